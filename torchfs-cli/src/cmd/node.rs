@@ -109,7 +109,9 @@ async fn wait_until_drained(global: &GlobalArgs, client: &Client, node: NodeId) 
             Some(left) => {
                 let total = progress.files_total.fetch_max(left, Relaxed).max(left);
                 progress.files.store(total - left, Relaxed);
-                deadline.check(left, &status)?;
+                deadline.check(left, &status).map_err(|failure| {
+                    failure.hint(format!("the node is still drained: `torchfs node drain {node} --cancel` ends that"))
+                })?;
             }
             // The leader has not counted them yet.
             None => deadline.check(u64::MAX, &status)?,
