@@ -52,6 +52,10 @@ fn one_command_restores_a_checkpoint_that_a_killed_program_has_truncated() {
     for mount in [&mount, &other] {
         assert!(fs::read(mount.join("model.ckpt")).expect("reads") == content);
     }
+    assert_eq!(cluster.torchfs(["versions", "-r", "/"]).ok().matches("overwritten").count(), 2, "of a replaced file");
+    let shortest = listed.lines().find(|line| line.contains("20.0 MiB")).expect("a truncated one is kept");
+    cluster.torchfs(["rm", "--now", shortest.split_whitespace().last().expect("its name")]).ok();
+    assert_eq!(cluster.torchfs(["versions", "/"]).ok().matches("overwritten").count(), 1);
     // The truncated one is an earlier version now.
     cluster.torchfs(["undelete", "/model.ckpt"]).ok();
     assert_eq!(fs::metadata(&path).expect("is there").len(), 21 << 20);

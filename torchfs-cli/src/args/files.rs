@@ -159,6 +159,7 @@ Examples:
   torchfs rm '/runs/*.tmp'
   torchfs rm -r /datasets/old
   torchfs rm -r --now /scratch/run7     frees the space in ten minutes
+  torchfs rm --now /model.ckpt@1207     deletes one of `torchfs versions`
 
 `torchfs undelete` restores what was removed. It is kept for an hour, or as long as `torchfs policy` says.")]
 pub struct RmArgs {
@@ -254,11 +255,11 @@ pub struct LnArgs {
 #[command(after_help = "\
 Examples:
   torchfs versions /checkpoints/model.ckpt   earlier versions of a file
-  torchfs versions /checkpoints              what was deleted in a directory
+  torchfs versions /checkpoints              deleted and replaced files in it
   torchfs versions -r /                      and below it
 
-The last column is the version's name for `torchfs undelete` and `torchfs get`. Files that are appended to or changed in \
-place have no versions. `torchfs policy` shows how long versions are kept.")]
+Each file's latest version comes last. The last column names a version for `torchfs undelete` and `torchfs get`. Files \
+that are appended to or changed in place have no versions. `torchfs policy` shows how long versions are kept.")]
 pub struct VersionsArgs {
     /// Include all subdirectories, also deleted ones
     #[arg(short, long)]

@@ -7,7 +7,7 @@ use crate::output::{self, NameStyle, json, short_time_text, size_text, table};
 use futures::{StreamExt, stream};
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
-use torchfs_core::meta::{FileKind, FileVersion, VersionEnd};
+use torchfs_core::meta::{Attr, DirEntry, FileKind, FileVersion, VersionEnd};
 use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{Client, ErrorKind, InodeId, IoContext};
 
@@ -90,44 +90,58 @@ async fn find(client: &Client, path: &RemotePath, is_recursive: bool) -> Command
             Some(ListedVersion { path, version })
         });
         let mut below: Vec<ListedVersion> = deleted.collect();
+        let entries = entries_in(client, directory).await?;
         if is_recursive {
             directories.extend(below.iter().filter_map(ListedVersion::directory));
-            below.extend(existing_below(client, directory, &path, &mut directories).await?);
+            let existing = entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory);
+            directories.extend(existing.map(|entry| (entry.attr.ino, path.join(entry.name.as_bytes()))));
         }
+        let deleted = below.iter().map(|found| (&found.version.attr, found.path.clone()));
+        let existing = entries.iter().map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
+        let contents = earlier_contents(client, deleted.chain(existing)).await?;
+        below.extend(contents);
+        below.sort_by(|one, other| {
+            let key = |found: &ListedVersion| (found.path.bytes().to_vec(), found.version.ended);
+            key(one).cmp(&key(other))
+        });
         found.append(&mut below);
     }
     Ok(found)
 }
 
-/// The earlier contents of the files in a directory. Adds the directories in it.
-async fn existing_below(
-    client: &Client,
-    directory: InodeId,
-    path: &RemotePath,
-    directories: &mut Vec<(InodeId, RemotePath)>,
-) -> CommandResult<Vec<ListedVersion>> {
+/// What a directory contains. A deleted directory is empty.
+async fn entries_in(client: &Client, directory: InodeId) -> CommandResult<Vec<DirEntry>> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
         let page = match client.meta().list(directory, after, LIST_ENTRIES_MAX as u32).await {
-            // A deleted directory is empty.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(found),
             page => page?,
         };
         after = page.entries.last().map(|last| last.name.clone());
-        let entries = page.entries.iter().map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
-        let (below, files): (Vec<_>, Vec<_>) = entries.partition(|(attr, _)| attr.kind == FileKind::Directory);
-        directories.extend(below.into_iter().map(|(attr, path)| (attr.ino, path)));
-        let files = files.into_iter().filter(|(attr, _)| attr.kind == FileKind::File);
-        let queries = files.map(async |(attr, path)| (client.meta().versions(attr.ino, None, None).await, path));
-        let mut answers = stream::iter(queries).buffered(QUERIES);
-        while let Some((versions, path)) = answers.next().await {
-            let versions = versions?.versions.into_iter();
-            found.extend(versions.map(|version| ListedVersion { path: path.clone(), version }));
-        }
+        found.extend(page.entries);
         if !page.more {
             return Ok(found);
         }
     }
+}
+
+/// The content that files had before they were overwritten.
+async fn earlier_contents<'a>(
+    client: &Client,
+    files: impl Iterator<Item = (&'a Attr, RemotePath)>,
+) -> CommandResult<Vec<ListedVersion>> {
+    let files = files.filter(|(attr, _)| attr.kind == FileKind::File);
+    let queries = files.map(async |(attr, path)| (client.meta().versions(attr.ino, None, None).await, path));
+    let (mut answers, mut found) = (stream::iter(queries).buffered(QUERIES), Vec::new());
+    while let Some((versions, path)) = answers.next().await {
+        let versions = match versions {
+            // It was deleted for good meanwhile.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            versions => versions?.versions,
+        };
+        found.extend(versions.into_iter().map(|version| ListedVersion { path: path.clone(), version }));
+    }
+    Ok(found)
 }
 
 /// The failure for a path of which nothing is kept.

@@ -204,7 +204,7 @@ impl Client {
     }
 
     /// Deletes all earlier versions of a path for good, with everything that was deleted below it. Their space is free
-    /// after the grace period of deleted files. Returns the number of versions.
+    /// after the grace period of deleted files. `PATH@VERSION` names a single version. Returns the number of versions.
     ///
     /// # Errors
     /// Errors of metadata.
@@ -212,7 +212,10 @@ impl Client {
         let path = path.as_ref();
         let drop = async {
             let mut dropped = 0;
-            let mut pages = vec![self.versions(path).await?];
+            let mut pages = match self.named_version(path).await? {
+                Some(version) => vec![vec![version]],
+                None => vec![self.versions(path).await?],
+            };
             while let Some(versions) = pages.pop() {
                 for directory in versions.iter().filter(|version| version.attr.kind == FileKind::Directory) {
                     match self.versions_in(directory.attr.ino).await {
