@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{NodeRecord, RepairStatus, ShardMove};
 use torchfs_protocol::placement::{Candidate, FailureDomain, PlacementPolicy, Placing, place_another};
-use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId};
+use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
 /// Maximum number of stripes that one survey returns.
 pub const STRIPES_MAX: usize = 4096;
@@ -41,6 +41,8 @@ pub struct RepairPlanner {
     /// Shards that no node has asked for yet, most urgent first.
     queues: BTreeMap<NodeId, VecDeque<ShardMove>>,
     assigned: BTreeMap<ShardId, Assignment>,
+    /// The nodes that did not store a shard in time. They get it again only if no other node can take it.
+    failed: BTreeMap<ShardId, Vec<NodeId>>,
     next_survey: Option<Instant>,
     /// The damaged and missing shards of the last survey.
     bad: BTreeSet<ShardId>,
@@ -101,7 +103,7 @@ impl RepairPlanner {
     ) {
         let now = Instant::now();
         self.next_survey = Some(now + SURVEY_INTERVAL.max(elapsed * SURVEY_SHARE));
-        self.assigned.retain(|_, assignment| assignment.expires > now);
+        self.expire_assignments(&survey, now);
         self.queues.clear();
         let urgent = survey.urgent.into_iter();
         let homeless_shards = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
@@ -113,6 +115,16 @@ impl RepairPlanner {
             leaving_nodes: survey.leaving.into_iter().collect(),
             ..RepairStatus::default()
         };
+    }
+
+    /// Ends the assignments that took too long, and remembers their nodes while the stripes need repair.
+    fn expire_assignments(&mut self, survey: &RepairSurvey, now: Instant) {
+        for (shard, assignment) in self.assigned.iter().filter(|(_, assignment)| assignment.expires <= now) {
+            self.failed.entry(*shard).or_default().push(assignment.node);
+        }
+        self.assigned.retain(|_, assignment| assignment.expires > now);
+        let stripes: BTreeSet<StripeId> = survey.urgent.iter().map(|repairable| repairable.stripe.id).collect();
+        self.failed.retain(|shard, _| stripes.contains(&shard.stripe));
     }
 
     /// Assigns the shards of one stripe, each to a node of its own. Returns the number of shards that no node can take.
@@ -131,16 +143,26 @@ impl RepairPlanner {
         let mut holders: Vec<NodeId> = (0..stripe.nodes.len()).filter_map(holder).collect();
         let mut homeless = 0;
         for &index in &shards {
-            if self.assigned.contains_key(&stripe.shard(index.into())) {
+            let shard = stripe.shard(index.into());
+            if self.assigned.contains_key(&shard) {
                 continue;
             }
             let shard_bytes = stripe.shape.shard_len(index.into()) as u64;
             let placing = Placing { shards: 1, shard_bytes, key: stripe.id.0 };
-            // A node first checks its own shard, because a report of damage may be wrong.
             let own = stripe.nodes[usize::from(index)].filter(|node| bad.contains(&index) && !holders.contains(node));
-            let own = own.filter(|node| !is_readable || targets.is_reliable(*node));
-            let choose = || if is_readable { targets.choose(policy, &holders, &placing) } else { None };
-            let Some(node) = own.or_else(choose) else {
+            let mut choose = |failed: &[NodeId]| {
+                let own = own.filter(|node| !failed.contains(node));
+                // A node first checks its own shard, because a report of damage may be wrong.
+                if !is_readable || own.is_some_and(|node| targets.is_reliable(node, shard_bytes)) {
+                    return own;
+                }
+                // The state refuses a second shard on a node, even if the first one is damaged.
+                let is_excluded =
+                    |node| failed.contains(&node) || stripe.nodes.contains(&Some(node)) && own != Some(node);
+                targets.choose(policy, &holders, &placing, is_excluded).or(own.filter(|node| targets.is_up(*node)))
+            };
+            let untried = choose(self.failed.get(&shard).map_or(&[], Vec::as_slice));
+            let Some(node) = untried.or_else(|| self.failed.remove(&shard).and_then(|_| choose(&[]))) else {
                 homeless += 1;
                 continue;
             };
@@ -236,15 +258,29 @@ impl RepairTargets {
         RepairTargets { domains, reliable: candidates(0), all: candidates(usize::MAX) }
     }
 
-    fn is_reliable(&self, node: NodeId) -> bool {
-        self.reliable.iter().any(|candidate| candidate.node == node)
+    /// Whether a node has few bad shards, and room for another shard.
+    fn is_reliable(&self, node: NodeId, shard_bytes: u64) -> bool {
+        self.reliable.iter().any(|candidate| candidate.node == node && candidate.free_bytes() >= shard_bytes)
     }
 
-    /// Chooses a node that has no other shard of the stripe.
-    fn choose(&mut self, policy: &dyn PlacementPolicy, holders: &[NodeId], placing: &Placing) -> Option<NodeId> {
+    fn is_up(&self, node: NodeId) -> bool {
+        self.all.iter().any(|candidate| candidate.node == node)
+    }
+
+    /// Chooses a node that shares the fewest failure domains with the holders of the other shards.
+    fn choose(
+        &mut self,
+        policy: &dyn PlacementPolicy,
+        holders: &[NodeId],
+        placing: &Placing,
+        is_excluded: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let domain = |node: &NodeId| (*node, self.domains.get(node).cloned().unwrap_or_default());
         let others: Vec<(NodeId, FailureDomain)> = holders.iter().map(domain).collect();
-        let choose = |candidates: &[Candidate]| place_another(policy, candidates, &others, placing);
+        let choose = |candidates: &[Candidate]| {
+            let allowed: Vec<Candidate> = candidates.iter().filter(|one| !is_excluded(one.node)).cloned().collect();
+            place_another(policy, &allowed, &others, placing)
+        };
         let node = choose(&self.reliable).or_else(|| choose(&self.all))?;
         for candidate in self.reliable.iter_mut().chain(&mut self.all).filter(|candidate| candidate.node == node) {
             candidate.used_bytes += placing.shard_bytes;
@@ -256,11 +292,10 @@ impl RepairTargets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
+    use torchfs_protocol::NodeUuid;
     use torchfs_protocol::layout::{Profile, Stripe, StripeShape};
     use torchfs_protocol::meta::{NodeLoad, NodeState};
     use torchfs_protocol::placement::LeastLoaded;
-    use torchfs_protocol::{NodeUuid, StripeId};
 
     fn targets(count: u32) -> RepairTargets {
         let record = |id: u32| NodeRecord {
@@ -319,5 +354,58 @@ mod tests {
         one.all.clone_from(&one.reliable);
         planner.assign(survey(&[2, 3]), &mut one, &LeastLoaded, Duration::ZERO);
         assert_eq!(planner.status().homeless_shards, 1);
+    }
+
+    /// A stripe on nodes 1 to 6, whose shard 3 on node 4 is damaged, and of which these shards need repair.
+    fn damaged(shards: &[u8]) -> RepairSurvey {
+        let mut survey = survey(&[]);
+        (survey.urgent[0].shards, survey.urgent[0].bad) = (shards.to_vec(), vec![3]);
+        survey
+    }
+
+    /// Plans, and returns the nodes with the indices of the shards that they get.
+    fn plan(planner: &mut RepairPlanner, survey: RepairSurvey, mut targets: RepairTargets) -> Vec<(u32, u8)> {
+        planner.assign(survey, &mut targets, &LeastLoaded, Duration::ZERO);
+        (1..=9).flat_map(|node| planner.take(NodeId(node)).into_iter().map(move |next| (node, next.index))).collect()
+    }
+
+    /// Regression: node 4 got the shard of the lost node, which the state refused in every plan.
+    #[test]
+    fn a_damaged_shard_is_restored_while_another_one_has_no_home() {
+        let mut targets = targets(6);
+        targets.reliable.retain(|candidate| candidate.node != NodeId(2));
+        targets.all.clone_from(&targets.reliable);
+        assert_eq!(plan(&mut RepairPlanner::default(), damaged(&[1, 3]), targets), [(4, 3)]);
+    }
+
+    #[test]
+    fn a_damaged_shard_leaves_a_full_node() {
+        let mut targets = targets(7);
+        targets.reliable[3].used_bytes = 1 << 30;
+        targets.all.clone_from(&targets.reliable);
+        assert_eq!(plan(&mut RepairPlanner::default(), damaged(&[3]), targets), [(7, 3)]);
+    }
+
+    /// Regression: a node whose disk took no writes got the same shard for ever.
+    #[tokio::test(start_paused = true)]
+    async fn after_a_failure_each_other_node_gets_its_turn() {
+        let mut planner = RepairPlanner::default();
+        for node in [4, 7, 4] {
+            assert_eq!(plan(&mut planner, damaged(&[3]), targets(7)), [(node, 3)]);
+            tokio::time::advance(ASSIGNMENT_EXPIRY).await;
+        }
+    }
+
+    #[test]
+    fn a_restored_shard_goes_to_the_rack_with_the_fewest_others() {
+        for spare in 6..=9 {
+            let mut targets = targets(9);
+            for candidate in targets.reliable.iter_mut().chain(&mut targets.all) {
+                let rack = if candidate.node.0 == spare { 2 } else { candidate.node.0 % 2 };
+                candidate.domain = format!("rack=r{rack},host=h{}", candidate.node).parse().expect("domain");
+                targets.domains.insert(candidate.node, candidate.domain.clone());
+            }
+            assert_eq!(plan(&mut RepairPlanner::default(), survey(&[5]), targets), [(spare, 5)]);
+        }
     }
 }
