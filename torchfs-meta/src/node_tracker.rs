@@ -203,7 +203,8 @@ impl NodeTracker {
     /// Notes that a node had damaged or missing shards. With many of them, it gets new shards only if the other nodes
     /// are too few. So a node that discards its data, or whose disk fails, harms few stripes.
     pub fn note_bad_shards(&mut self, node: NodeId, shards: u32) {
-        *self.bad_shards.entry(node).or_default() += shards;
+        let count = self.bad_shards.entry(node).or_default();
+        *count = count.saturating_add(shards);
     }
 
     /// The duration of writes from which on a node counts as slow.

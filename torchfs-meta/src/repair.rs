@@ -1,9 +1,8 @@
 //! The leader's part of repair: surveys the state regularly, and answers storage nodes from the plan.
 
-use crate::kv::KvRead;
 use crate::repair_planner::{RepairTargets, STRIPES_MAX};
 use crate::service::MetadataServer;
-use crate::state::{self, BalancePlan, UnusableNodes};
+use crate::state::{self, BalancePlan, NodeAvailability};
 use tokio::time::Instant;
 use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus};
 use torchfs_protocol::rpc::MetaFault;
@@ -13,12 +12,13 @@ impl MetadataServer {
     /// Surveys the state and plans repairs, if that is due.
     pub(crate) async fn plan_repairs(&self, term: u64) -> Result<(), MetaFault> {
         let begin = Instant::now();
-        if self.state.format_level() < FORMAT_LEVEL_REPAIR || !self.repairs().for_term(term).begin_survey(begin) {
+        if self.state.format_level() < FORMAT_LEVEL_REPAIR {
             return Ok(());
         }
+        let Some(round) = self.repairs().for_term(term).begin_survey(begin) else { return Ok(()) };
         let nodes = state::nodes(&*self.state.view()?)?;
-        let unusable = self.unusable_nodes(term, &nodes);
-        let survey = self.read(move |view: &dyn KvRead| state::repair_survey(view, &unusable, STRIPES_MAX)).await?;
+        let available = self.availability(term, &nodes);
+        let survey = self.read(move |view| state::repair_survey(view, &available, STRIPES_MAX, round)).await?;
         // Repair comes first.
         let balance = if survey.shards == 0 { self.plan_balance(term, &nodes).await? } else { None };
         let mut repairs = self.repairs();
@@ -54,11 +54,13 @@ impl MetadataServer {
         Ok(Some(plan))
     }
 
-    fn unusable_nodes(&self, term: u64, nodes: &[NodeRecord]) -> UnusableNodes {
+    fn availability(&self, term: u64, nodes: &[NodeRecord]) -> NodeAvailability {
         let silences = self.node_tracker().for_term(term).silences(nodes, Instant::now());
         let lost = silences.iter().filter(|(_, silence)| *silence >= self.settings.repair_after).map(|(node, _)| *node);
         let draining = nodes.iter().filter(|node| node.state == NodeState::Draining).map(|node| node.id);
-        UnusableNodes {
+        let targets = self.node_tracker().for_term(term).candidates(nodes, &[], usize::MAX);
+        NodeAvailability {
+            free_bytes: targets.iter().map(|target| (target.node, target.free_bytes())).collect(),
             leaving: lost.chain(draining).collect(),
             down: silences.into_iter().map(|(node, _)| node).collect(),
         }

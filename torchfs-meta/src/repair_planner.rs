@@ -16,7 +16,7 @@ use torchfs_protocol::meta::{NodeRecord, RepairStatus, ShardMove};
 use torchfs_protocol::placement::{Candidate, FailureDomain, PlacementPolicy, Placing, place_another};
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
-/// Maximum number of stripes that one survey returns.
+/// Maximum number of repairable stripes that one survey returns.
 pub const STRIPES_MAX: usize = 4096;
 
 /// Maximum number of shards that a storage node receives at a time.
@@ -44,6 +44,7 @@ pub struct RepairPlanner {
     /// The nodes that did not store a shard in time. They get it again only if no other node can take it.
     failed: BTreeMap<ShardId, Vec<NodeId>>,
     next_survey: Option<Instant>,
+    surveys: u32,
     /// The damaged and missing shards of the last survey.
     bad: BTreeSet<ShardId>,
     status: RepairStatus,
@@ -69,13 +70,14 @@ impl RepairPlanner {
         self
     }
 
-    /// Whether a survey is due. It then counts as begun.
-    pub fn begin_survey(&mut self, now: Instant) -> bool {
-        let is_due = self.next_survey.is_none_or(|next| next <= now);
-        if is_due {
-            self.next_survey = Some(now + SURVEY_INTERVAL);
+    /// Returns the number of the next survey if it is due. It then counts as begun.
+    pub fn begin_survey(&mut self, now: Instant) -> Option<u32> {
+        if self.next_survey.is_some_and(|next| next > now) {
+            return None;
         }
-        is_due
+        self.next_survey = Some(now + SURVEY_INTERVAL);
+        self.surveys = self.surveys.wrapping_add(1);
+        Some(self.surveys)
     }
 
     /// Counts the shards of each node that are damaged or missing since the last survey.
@@ -106,11 +108,11 @@ impl RepairPlanner {
         self.expire_assignments(&survey, now);
         self.queues.clear();
         let urgent = survey.urgent.into_iter();
-        let homeless_shards = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
+        let unassigned: u64 = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
         self.status = RepairStatus {
             waiting_shards: survey.shards,
             waiting_bytes: survey.bytes,
-            homeless_shards,
+            homeless_shards: survey.homeless_shards + unassigned,
             unreadable_stripes: survey.unreadable_stripes,
             leaving_nodes: survey.leaving.into_iter().collect(),
             ..RepairStatus::default()

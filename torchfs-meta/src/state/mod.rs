@@ -63,7 +63,7 @@ pub use lock::lock_holders;
 pub use members::{last_meta_id, restore, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
-pub use repair_survey::{RepairSurvey, RepairableStripe, UnusableNodes, repair_survey};
+pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{

@@ -8,15 +8,21 @@ use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{Redundancy, StripeCondition};
+use torchfs_protocol::placement::stable_hash;
 use torchfs_protocol::{NodeId, Result, StripeId};
 
-/// Storage nodes whose shards must be moved or cannot be read.
+/// Number of repairable stripes between two unreadable ones, whose repair may fail for ever.
+const REPAIRS_PER_CHECK: usize = 8;
+
+/// Which storage nodes can be read, can take shards, and must give up theirs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnusableNodes {
+pub struct NodeAvailability {
     /// Nodes that do not answer now.
     pub down: BTreeSet<NodeId>,
     /// Nodes whose shards are to be stored elsewhere: they were silent for too long, or are being drained.
     pub leaving: BTreeSet<NodeId>,
+    /// Nodes that take new shards, with their free space.
+    pub free_bytes: BTreeMap<NodeId, u64>,
 }
 
 /// A stripe with shards that should be stored again or elsewhere.
@@ -35,12 +41,14 @@ pub struct RepairableStripe {
 /// All shards that should be stored again or elsewhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairSurvey {
-    /// The stripes that tolerate the fewest further failures, most urgent first.
+    /// The stripes that tolerate the fewest further failures, most urgent first. Some unreadable ones are among them.
     pub urgent: Vec<RepairableStripe>,
     /// Number of shards in all stripes.
     pub shards: u64,
     /// Their size.
     pub bytes: u64,
+    /// Shards of the stripes for which no node can do anything.
+    pub homeless_shards: u64,
     /// Stripes of which too few shards can be read now.
     pub unreadable_stripes: u64,
     /// The nodes that leave, with the number of their shards that files need.
@@ -49,48 +57,78 @@ pub struct RepairSurvey {
 
 /// Finds the shards to repair. Reads the records of all degraded stripes, and returns the `limit` most urgent ones.
 ///
+/// Stripes that cannot be repaired displace no others. Those without a spare node are only counted. Up to `limit`
+/// unreadable ones are returned in addition, and each `round` chooses different ones.
+///
 /// # Errors
 /// If the store fails.
-pub fn repair_survey(view: &dyn KvRead, nodes: &UnusableNodes, limit: usize) -> Result<RepairSurvey> {
+pub fn repair_survey(view: &dyn KvRead, nodes: &NodeAvailability, limit: usize, round: u32) -> Result<RepairSurvey> {
     let tx = Tx::new(view);
-    let (mut survey, mut urgent) = (RepairSurvey::default(), BTreeMap::new());
+    let (mut survey, mut urgent, mut unreadable) = (RepairSurvey::default(), BTreeMap::new(), BTreeMap::new());
     survey.leaving = nodes.leaving.iter().map(|&node| (node, 0)).collect();
     for id in degraded(&tx, &nodes.leaving)? {
-        let record = stripe::get_named(&tx, StripeId(id))?;
-        for node in record.stripe.nodes.iter().flatten() {
-            survey.leaving.entry(*node).and_modify(|shards| *shards += 1);
+        let (found, failures_tolerated) = examine(stripe::get_named(&tx, StripeId(id))?, nodes);
+        survey.count(&found);
+        if found.shards.is_empty() || found.is_readable && !has_target(&found, nodes) {
+            survey.homeless_shards += found.shards.len() as u64;
+            continue;
         }
-        let is_good = |index: usize| record.bad & 1 << index == 0;
-        let redundancy = Redundancy::of(&record.stripe, is_good, |node| !nodes.down.contains(&node));
-        let is_bad_and_up = |index: &usize| {
-            !is_good(*index) && record.stripe.nodes[*index].is_some_and(|node| !nodes.down.contains(&node))
+        let (list, rank) = match found.is_readable {
+            true => (&mut urgent, failures_tolerated.into()),
+            false => (&mut unreadable, stable_hash(id, NodeId(round))),
         };
-        let is_readable = !matches!(redundancy.condition, StripeCondition::Lost | StripeCondition::Unavailable);
-        let shards: Vec<u8> = match is_readable {
-            // The reports of damage may be wrong. The nodes of these shards check that.
-            false => {
-                survey.unreadable_stripes += 1;
-                record.stripe.shape.stored_shards().filter(is_bad_and_up).map(|index| index as u8).collect()
-            }
-            true => {
-                let shards = shards_to_move(&record, &nodes.leaving);
-                survey.shards += shards.len() as u64;
-                let bytes = shards.iter().map(|&index| record.stripe.shape.shard_len(index.into()) as u64);
-                survey.bytes += bytes.sum::<u64>();
-                shards
-            }
-        };
-        if !shards.is_empty() {
-            let bad = shards.iter().copied().filter(|&index| !is_good(index.into())).collect();
-            let repairable = RepairableStripe { stripe: record.stripe, shards, bad, is_readable };
-            urgent.insert((redundancy.failures_tolerated, id), repairable);
-        }
-        if urgent.len() > limit {
-            urgent.pop_last();
+        list.insert((rank, id), found);
+        if list.len() > limit {
+            list.pop_last();
         }
     }
-    survey.urgent = urgent.into_values().collect();
+    let mut urgent = urgent.into_values();
+    for found in unreadable.into_values() {
+        survey.urgent.push(found);
+        survey.urgent.extend(urgent.by_ref().take(REPAIRS_PER_CHECK));
+    }
+    survey.urgent.extend(urgent);
     Ok(survey)
+}
+
+impl RepairSurvey {
+    fn count(&mut self, found: &RepairableStripe) {
+        for node in found.stripe.nodes.iter().flatten() {
+            self.leaving.entry(*node).and_modify(|shards| *shards += 1);
+        }
+        if found.is_readable {
+            self.shards += found.shards.len() as u64;
+            self.bytes +=
+                found.shards.iter().map(|&index| found.stripe.shape.shard_len(index.into()) as u64).sum::<u64>();
+        } else {
+            self.unreadable_stripes += 1;
+        }
+    }
+}
+
+/// Returns what a stripe needs, and how many further failures it tolerates.
+fn examine(record: StripeRecord, nodes: &NodeAvailability) -> (RepairableStripe, u32) {
+    let is_good = |index: usize| record.bad & 1 << index == 0;
+    let is_up = |node| !nodes.down.contains(&node);
+    let redundancy = Redundancy::of(&record.stripe, is_good, is_up);
+    let is_readable = !matches!(redundancy.condition, StripeCondition::Lost | StripeCondition::Unavailable);
+    let is_bad_and_up = |index: &usize| !is_good(*index) && record.stripe.nodes[*index].is_some_and(is_up);
+    let shards: Vec<u8> = match is_readable {
+        true => shards_to_move(&record, &nodes.leaving),
+        // The reports of damage may be wrong. The nodes of these shards check that.
+        false => record.stripe.shape.stored_shards().filter(is_bad_and_up).map(|index| index as u8).collect(),
+    };
+    let bad = shards.iter().copied().filter(|&index| !is_good(index.into())).collect();
+    (RepairableStripe { stripe: record.stripe, shards, bad, is_readable }, redundancy.failures_tolerated)
+}
+
+/// Whether a node can restore its own shard of the stripe, or has none and room for one.
+fn has_target(found: &RepairableStripe, nodes: &NodeAvailability) -> bool {
+    let RepairableStripe { stripe, shards, bad, .. } = found;
+    nodes.free_bytes.iter().any(|(&node, &free_bytes)| match stripe.nodes.contains(&Some(node)) {
+        true => bad.iter().any(|&index| stripe.nodes[usize::from(index)] == Some(node)),
+        false => shards.iter().any(|&index| stripe.shape.shard_len(index.into()) as u64 <= free_bytes),
+    })
 }
 
 /// The shards of a stripe that are missing, damaged, on a node that leaves, or on the same node as another one.
@@ -101,4 +139,55 @@ fn shards_to_move(record: &StripeRecord, leaving: &BTreeSet<NodeId>) -> Vec<u8> 
         _ => true,
     };
     record.stripe.shape.stored_shards().filter(|index| must_move(index)).map(|index| index as u8).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::state_test::{Machine, create, one_stripe};
+    use super::*;
+    use torchfs_protocol::meta::MetaOp;
+    use torchfs_protocol::{InodeId, ShardId};
+
+    /// Stripes from 1 on, on nodes 1 to 6, with these damaged shards.
+    fn damaged(stripes: &[&[u8]]) -> Machine {
+        let mut machine = Machine::founded();
+        for (id, bad) in (1..).zip(stripes) {
+            machine.run(create(InodeId::ROOT, &format!("{id}"), Some(one_stripe(id, 0, 1 << 20)))).expect("creates");
+            let bad = bad.iter().map(|&index| ShardId { stripe: StripeId(id), index }).collect();
+            machine.run(MetaOp::ReportShards(bad)).expect("reports");
+        }
+        machine
+    }
+
+    /// The nodes after `up` are down.
+    fn survey(machine: &Machine, up: u32, limit: usize, round: u32) -> RepairSurvey {
+        let free_bytes = (1..=up).map(|node| (NodeId(node), 1 << 30)).collect();
+        let nodes = NodeAvailability { down: (up + 1..=6).map(NodeId).collect(), leaving: BTreeSet::new(), free_bytes };
+        repair_survey(&machine.kv, &nodes, limit, round).expect("reads")
+    }
+
+    fn ids(survey: &RepairSurvey) -> Vec<u64> {
+        survey.urgent.iter().map(|found| found.stripe.id.0).collect()
+    }
+
+    #[test]
+    fn stripes_with_the_fewest_remaining_shards_come_first() {
+        let survey = survey(&damaged(&[&[0], &[], &[1], &[2, 3]]), 6, 2, 0);
+        assert_eq!((ids(&survey), survey.shards), (vec![4, 1], 4));
+    }
+
+    /// Regression: lost stripes filled every survey, and nothing else was repaired.
+    #[test]
+    fn lost_stripes_take_turns_and_displace_no_repairable_one() {
+        let machine = damaged(&[&[0, 1, 2], &[0, 1, 2], &[0, 1, 2], &[0]]);
+        let rounds: Vec<Vec<u64>> = (0..30).map(|round| ids(&survey(&machine, 6, 1, round))).collect();
+        assert!(rounds.iter().all(|ids| ids.len() == 2 && ids[1] == 4), "{rounds:?}");
+        assert_eq!(rounds.iter().map(|ids| ids[0]).collect::<BTreeSet<_>>(), [1, 2, 3].into());
+    }
+
+    #[test]
+    fn stripes_without_a_spare_node_are_only_counted() {
+        let survey = survey(&damaged(&[&[5], &[5], &[0]]), 5, 9, 0);
+        assert_eq!((ids(&survey), survey.homeless_shards), (vec![3], 2));
+    }
 }
