@@ -72,7 +72,8 @@ impl MetadataServer {
         let silences = self.node_tracker().for_term(term).silences(&nodes, Instant::now());
         let left = |silence| self.settings.repair_after.saturating_sub(silence).as_secs();
         let silent_nodes = silences.into_iter().map(|(node, silence)| (node, left(silence))).collect();
-        Ok(RepairStatus { silent_nodes, ..self.repairs().for_term(term).status() })
+        let is_rebalancing = state::is_rebalancing(&*self.state.view()?)?;
+        Ok(RepairStatus { silent_nodes, is_rebalancing, ..self.repairs().for_term(term).status() })
     }
 
     /// Updates the plan after a request.

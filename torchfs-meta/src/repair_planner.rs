@@ -176,7 +176,6 @@ impl RepairPlanner {
 
     /// Adds the moves of a plan that makes nodes equally full.
     pub fn add_balance(&mut self, plan: BalancePlan) {
-        self.status.is_rebalancing = true;
         self.status.unbalanced_bytes = plan.bytes;
         for (node, next) in plan.moves {
             if !self.assigned.contains_key(&next.shard()) {

@@ -1,6 +1,7 @@
 //! `torchfs rebalance`: moves shards from fuller storage nodes to emptier ones.
 
 use super::connect;
+use super::status::repair::RepairDeadline;
 use crate::args::{GlobalArgs, RebalanceArgs};
 use crate::exit::CommandResult;
 use crate::progress::ProgressDisplay;
@@ -36,13 +37,18 @@ pub async fn run(global: &GlobalArgs, args: RebalanceArgs) -> CommandResult {
 async fn wait_until_balanced(global: &GlobalArgs, client: &Client) -> CommandResult {
     let progress = Arc::<Progress>::default();
     let _display = ProgressDisplay::of("bytes", "moving", progress.clone(), global);
-    let mut has_begun = false;
+    let (mut deadline, mut work_before) = (RepairDeadline::default(), 0);
     loop {
         let status = client.meta().repair_status().await?;
-        if has_begun && !status.is_rebalancing {
+        if !status.is_rebalancing {
             return Ok(());
         }
-        has_begun |= status.is_rebalancing;
+        // Repair comes first, and the leader counts the bytes to move only after it.
+        let work = status.waiting_bytes + status.unbalanced_bytes;
+        if work > std::mem::replace(&mut work_before, work) {
+            deadline = RepairDeadline::default();
+        }
+        deadline.check(work, &status)?;
         let left = status.unbalanced_bytes;
         let total = progress.bytes_total.fetch_max(left, Relaxed).max(left);
         progress.bytes.store(total - left, Relaxed);

@@ -242,3 +242,11 @@ fn storage_nodes_verify_all_shards_on_request() {
     fixture.cluster.stop_store(1).expect("stops");
     assert!(fixture.fails(6, ["scrub"]).contains("storage node 1 (127.0.0.1:"));
 }
+
+/// Regression: the command waited for ever.
+#[test]
+fn rebalance_returns_if_there_is_nothing_to_move() {
+    let fixture = start(3, NEVER);
+    wait_until("the format level is reached", || fixture.run(["rebalance", "--cancel"]).code == Some(0));
+    assert_eq!(fixture.ok(["rebalance", "--wait"]), "all storage nodes are equally full\n");
+}
