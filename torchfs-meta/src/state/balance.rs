@@ -12,7 +12,7 @@ use torchfs_protocol::{NodeId, Result};
 /// Number of stripes that one scan reads.
 const PAGE: usize = 4096;
 
-/// Nodes whose use differs from the mean by less than one part in this many of their capacity are balanced.
+/// A cluster is balanced if the use of each node differs from its fair share by at most one part in this many.
 const TOLERANCE: u64 = 50;
 
 /// Shards to move from fuller nodes to emptier ones.
@@ -102,13 +102,11 @@ impl NodeBalance {
         let of = |bytes: &BTreeMap<NodeId, u64>, node: &NodeId| u128::from(bytes.get(node).copied().unwrap_or(0));
         let sum = |bytes: &BTreeMap<NodeId, u64>| domains.keys().map(|node| of(bytes, node)).sum::<u128>();
         let (total, capacity) = (sum(used), sum(capacities).max(1));
-        let surplus = |node: &NodeId| {
-            let mean = total * of(capacities, node) / capacity;
-            let surplus = of(used, node) as i64 - mean as i64;
-            // Small differences are not worth the moves.
-            let is_balanced = u128::from(surplus.unsigned_abs()) <= mean / u128::from(TOLERANCE);
-            (*node, if is_balanced { 0 } else { surplus })
-        };
+        let mean = |node: &NodeId| total * of(capacities, node) / capacity;
+        // Small differences are not worth the moves, unless they add up to a large one on another node.
+        let is_close = |node: &NodeId| of(used, node).abs_diff(mean(node)) <= mean(node) / u128::from(TOLERANCE);
+        let is_balanced = domains.keys().all(is_close);
+        let surplus = |node: &NodeId| (*node, if is_balanced { 0 } else { of(used, node) as i64 - mean(node) as i64 });
         NodeBalance { surplus: domains.keys().map(surplus).collect(), domains }
     }
 
@@ -145,5 +143,31 @@ impl NodeBalance {
 
     fn has_surplus(&self, node: NodeId, bytes: i64) -> bool {
         self.surplus.get(&node).is_some_and(|surplus| *surplus >= bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use torchfs_protocol::NodeUuid;
+
+    /// Regression: each of the full nodes was close to the mean, so none gave up a shard.
+    #[test]
+    fn a_new_node_is_filled_from_a_hundred_others() {
+        let record = |id: u32| NodeRecord {
+            id: NodeId(id),
+            uuid: NodeUuid(id.into()),
+            addr: format!("n{id}:1"),
+            domain: FailureDomain::default(),
+            capacity_bytes: 1 << 30,
+            state: NodeState::Up,
+        };
+        let nodes: Vec<NodeRecord> = (0..=100).map(record).collect();
+        let capacities = nodes.iter().map(|node| (node.id, node.capacity_bytes)).collect();
+        let to_move = |first: u64| {
+            let used = nodes.iter().map(|node| (node.id, if node.id.0 == 0 { first } else { 101_000 })).collect();
+            NodeBalance::new(nodes.iter(), &capacities, &used).surplus_bytes()
+        };
+        assert_eq!((to_move(0), to_move(100_000)), (100_000, 0));
     }
 }
