@@ -66,16 +66,22 @@ impl MetadataServer {
     }
 
     /// Collects deleted files that name any of these stripes, if no client has them open. Every client must have had
-    /// time to report its open files. Without a removal, the files are collected some minutes later.
+    /// time to report its open files. Collects nothing if other files use the stripes too.
     async fn collect_deleted(&self, stripes: BTreeSet<StripeId>) -> Result<(), MetaFault> {
         let settling = self.open_files().settling();
         if !self.open_files().has_settled(Instant::now()) {
             return Ok(());
         }
         let before = self.proposer.cluster_time().minus(settling);
-        let deleted = self.read(move |view| state::orphans_in(view, before, &stripes)).await?;
+        let wanted = stripes.clone();
+        let deleted = self.read(move |view| state::orphans_in(view, before, &wanted)).await?;
         let is_unused = |ino: &InodeId| !self.open_files().may_be_open(*ino);
         let unused: Vec<InodeId> = deleted.into_iter().filter(is_unused).collect();
+        let users = unused.clone();
+        if !self.read(move |view| state::are_used_only_by(view, &stripes, &users)).await? {
+            // The removal is refused anyway, so earlier versions stay.
+            return Ok(());
+        }
         for inodes in unused.chunks(state::COLLECT_INODES_MAX) {
             while !state::are_collected(&*self.state.view()?, inodes)? {
                 self.proposer.propose_internal(InternalOp::CollectInodes(inodes.to_vec())).await?;

@@ -1,11 +1,12 @@
 //! Shards of lost, drained and damaged storage nodes are stored on other nodes.
 
+use super::versions::keep_versions;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
-use torchfs_core::layout::Stripe;
+use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::meta::{MetaOp, RepairStatus, StripeCondition};
-use torchfs_core::{Client, NodeId, StripeId};
+use torchfs_core::{Client, ErrorKind, NodeId, StripeId};
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
 
@@ -202,6 +203,28 @@ async fn wrong_reports_of_damage_move_nothing() {
     wait_until_whole(&client, &[]).await;
     assert_eq!(stripes(&client).await, before);
     read_files(&client, &files).await;
+    cluster.shutdown().await.expect("stops");
+}
+
+/// Regression: the refused command had already deleted the earlier versions with shards on the node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_removal_of_a_node_deletes_no_earlier_version() {
+    // Deleted files count as closed before a stopped node counts as down.
+    let settings = MetaSettings { open_files_expiry: Duration::from_secs(1), ..MetaSettings::default() };
+    let builder = LocalCluster::builder().metas(1).stores(2).profile(Profile::new(1, 1).expect("a profile"));
+    let cluster = builder.meta_settings(settings).start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    keep_versions(&client, Duration::from_secs(3600)).await;
+    for path in ["/kept", "/deleted"] {
+        client.write_file(path, path).await.expect("writes");
+    }
+    client.unlink("/deleted").await.expect("deletes");
+    (1..=2).for_each(|number| cluster.stop_store(number).expect("stops"));
+    cluster.wait_for_stores(0, PATIENCE).await.expect("both are down");
+    client.meta().apply_for_done(MetaOp::RemoveNode(NodeId(1))).await.expect("the other node has everything");
+    let refused = client.meta().apply_for_done(MetaOp::RemoveNode(NodeId(2))).await.expect_err("a file needs it");
+    assert_eq!(refused.kind(), ErrorKind::Conflict, "{refused}");
+    assert_eq!(client.versions("/deleted").await.expect("lists").len(), 1);
     cluster.shutdown().await.expect("stops");
 }
 

@@ -67,8 +67,8 @@ pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{
-    Totals, abandoned, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients, horizon, map,
-    next_stripe, nodes, orphans, orphans_in, totals,
+    Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
+    horizon, map, next_stripe, nodes, orphans, orphans_in, totals,
 };
 pub use version::next_versions;
 

@@ -101,7 +101,26 @@ pub fn orphans_in(view: &dyn KvRead, before: Timestamp, stripes: &BTreeSet<Strip
     for ino in version::ended_before(&tx, before)? {
         found.extend(uses(&extent::live(&tx, ino)?).then_some(ino));
     }
+    // Versions whose retention has ended were found twice.
+    found.sort_unstable();
+    found.dedup();
     Ok(found)
+}
+
+/// Whether no other inodes than these use any of the stripes.
+///
+/// # Errors
+/// If the store fails.
+pub fn are_used_only_by(view: &dyn KvRead, stripes: &BTreeSet<StripeId>, inodes: &[InodeId]) -> Result<bool> {
+    let (tx, mut all_bytes, mut own_bytes) = (Tx::new(view), 0, 0);
+    for &id in stripes {
+        all_bytes += stripe::find(&tx, id)?.map_or(0, |record| record.live_bytes);
+    }
+    for &ino in inodes {
+        let live = extent::live(&tx, ino)?.into_iter();
+        own_bytes += live.filter(|(id, _)| stripes.contains(id)).map(|(_, bytes)| bytes).sum::<u64>();
+    }
+    Ok(own_bytes == all_bytes)
 }
 
 /// Calls `each` for all inodes without a name up to a key, with the bytes that they use of each stripe.
