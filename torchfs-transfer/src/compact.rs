@@ -409,14 +409,37 @@ mod tests {
         let ino = client.stat("/7").await.expect("is there").ino;
         let old = client.meta().open(ino).await.expect("opens").1.stripes.remove(0);
         client.write_file("/7", "new").await.expect("writes");
-        for index in old.shape.stored_shards() {
-            let store = stores.store(old.nodes[index].expect("is stored")).await.expect("is up");
-            store.delete(vec![old.shard(index)]).await.expect("deletes");
-        }
+        delete_shards(&stores, &old).await;
         compactor.finish().await;
         let CompactReport { moved, changed, failed, .. } = compactor.report;
         assert_eq!((moved, changed, failed.len()), (19, 1, 0), "{failed:?}");
         assert_eq!(client.read_file("/7").await.expect("reads"), "new");
         assert_eq!(client.read_file("/8").await.expect("reads"), vec![8; 100_000]);
+    }
+
+    #[tokio::test]
+    async fn files_are_stored_in_directory_order_and_stay_readable_without_their_old_shards() {
+        let stores = Arc::new(MemoryStores::with_nodes(6));
+        let client = Client::builder().build_with(Arc::new(MemoryMeta::with_nodes(6)), stores.clone());
+        let client = client.await.expect("builds");
+        for number in (10..50).rev() {
+            client.write_file(&format!("/{number}"), content(number)).await.expect("writes");
+        }
+        let list = async || client.meta().list_with_extents(InodeId::ROOT, None, 100).await.expect("lists");
+        let (open, before) = (client.open("/17").await.expect("opens"), list().await);
+        compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("compacts");
+        for old in &before.stripes {
+            delete_shards(&stores, old).await;
+        }
+        assert_eq!(open.read_at(0, 100_000).await.expect("reads"), content(17));
+        let place = |entry: &DirEntry| (entry.extents[0].stripe, entry.extents[0].stripe_offset);
+        assert!(list().await.entries.iter().map(place).is_sorted());
+    }
+
+    async fn delete_shards(stores: &MemoryStores, stripe: &Stripe) {
+        for index in stripe.shape.stored_shards() {
+            let store = stores.store(stripe.nodes[index].expect("is stored")).await.expect("is up");
+            store.delete(vec![stripe.shard(index)]).await.expect("deletes");
+        }
     }
 }

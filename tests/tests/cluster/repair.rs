@@ -228,6 +228,30 @@ async fn a_refused_removal_of_a_node_deletes_no_earlier_version() {
     cluster.shutdown().await.expect("stops");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_completes_short_stripes_and_moves_earlier_versions() {
+    let cluster = LocalCluster::builder().metas(3).stores(7).start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    keep_versions(&client, Duration::from_secs(3600)).await;
+    (6..=7).for_each(|number| cluster.stop_store(number).expect("stops"));
+    let files = write_files(&client).await;
+    client.unlink("/3").await.expect("deletes");
+    client.meta().set_draining(NodeId(1), true).await.expect("begins");
+    wait_for_status(&client, "nodes are needed", |status| status.homeless_shards > 0).await;
+    for number in 6..=7 {
+        cluster.start_store(number).await.expect("starts again");
+    }
+    cluster.stop_meta(cluster.leader().await.expect("there is one")).expect("stops");
+    let is_done = |status: &RepairStatus| status.waiting_shards == 0 && status.leaving_nodes == [(NodeId(1), 0)];
+    wait_for_status(&client, "nothing is left", is_done).await;
+    wait_until_whole(&client, &[NodeId(1)]).await;
+    (1..=3).for_each(|number| cluster.stop_store(number).expect("stops"));
+    let deleted = client.versions("/3").await.expect("lists").pop().expect("is kept");
+    client.restore_version(&deleted, "/3").await.expect("restores");
+    read_files(&client, &files).await;
+    cluster.shutdown().await.expect("stops");
+}
+
 fn walk(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
     let entries = std::fs::read_dir(directory).expect("lists").map(|entry| entry.expect("lists").path());
     entries.flat_map(|path| if path.is_dir() { walk(&path) } else { vec![path] }).collect()
