@@ -83,7 +83,7 @@ impl SmallCluster {
         }
     }
 
-    fn scrubber(&self) -> Scrubber {
+    pub(crate) fn scrubber(&self) -> Scrubber {
         Scrubber {
             store: self.disk.clone(),
             meta: self.meta.clone(),
@@ -95,7 +95,7 @@ impl SmallCluster {
     }
 
     async fn scrub(&self, window: std::ops::Range<u64>) -> ScrubResult {
-        self.scrubber().pass(window, |_| {}).await.expect("verifies")
+        self.scrubber().pass(window, |_| {}).await
     }
 }
 
@@ -161,4 +161,17 @@ async fn a_scrub_finds_altered_shards_here_and_discarded_ones_on_other_nodes() {
     let mut bad = [(OWN, 1), (liar, 1)];
     bad.sort_unstable();
     assert_eq!(cluster.meta.bad_shards().await.expect("answers"), bad);
+}
+
+#[tokio::test]
+async fn each_shard_is_verified_once_in_four_weeks_although_the_node_restarts() {
+    let cluster = SmallCluster::new();
+    for name in ["a", "b", "c"] {
+        cluster.write(name, true).await;
+    }
+    let mut read = 0;
+    for day in 0..=28 {
+        read += cluster.scrubber().hourly_pass(1_800_000_000 + day * 24 * 3600).await.read;
+    }
+    assert_eq!(read, 3);
 }

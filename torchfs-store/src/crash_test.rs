@@ -7,6 +7,7 @@ use crate::background_rate::BackgroundRate;
 use crate::background_test::{OWN, SmallCluster};
 use crate::gc::StrayShardCollector;
 use crate::repair::{MoveLock, ShardRepairer};
+use crate::scrub::Scrubber;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::future::pending;
@@ -20,9 +21,9 @@ use torchfs_core::meta::{
     Allocate, Allocation, Command, Heartbeat, HeartbeatReply, MetaQuery, MetaResponse, MetaSession, MetaStore,
     QueryReply, ShardMove, Watch, WatchAnswer,
 };
-use torchfs_core::shard::{ShardRead, ShardStores};
+use torchfs_core::shard::{ScrubRequest, ShardRead, ShardStores};
 use torchfs_core::stripe::StripeIo;
-use torchfs_core::{NodeId, Result, StripeId};
+use torchfs_core::{Error, ErrorKind, NodeId, Result, StripeId};
 
 /// More requests than the whole scenario has.
 const REQUESTS_MAX: i64 = 200;
@@ -35,6 +36,8 @@ struct CrashingMeta {
     /// Half requests until the crash: an even number dies before a request, an odd one after it.
     left: AtomicI64,
     crash: Notify,
+    /// Queries until one fails.
+    queries_left: AtomicI64,
 }
 
 impl CrashingMeta {
@@ -70,6 +73,9 @@ impl MetaStore for CrashingMeta {
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.live().await;
+        if self.queries_left.fetch_sub(1, Ordering::SeqCst) == 0 {
+            return Err(Error::new(ErrorKind::Unavailable, "no leader"));
+        }
         let answer = match query {
             MetaQuery::ShardMoves(_) => Ok(QueryReply::ShardMoves(std::mem::take(&mut *self.assigned.lock()))),
             query => self.meta.query(query).await,
@@ -109,6 +115,7 @@ impl CrashCase {
             assigned: Mutex::default(),
             left: AtomicI64::new(left),
             crash: Notify::new(),
+            queries_left: AtomicI64::new(i64::MAX),
         };
         CrashCase { cluster, meta: Arc::new(meta), stripe: stripe.id, index }
     }
@@ -206,4 +213,20 @@ async fn a_node_keeps_its_copy_while_a_move_may_still_succeed() {
     assert!(collection.is_err(), "it waits for the move");
     drop(reading);
     assert_eq!(collector.collect().await.expect("collects"), 1);
+}
+
+/// Regression: the pass ended, and `torchfs scrub` showed it as done.
+#[tokio::test(start_paused = true)]
+async fn a_scrub_continues_whichever_query_fails() {
+    let case = CrashCase::new(i64::MAX).await;
+    for queries in 0.. {
+        case.meta.queries_left.store(queries, Ordering::SeqCst);
+        let scrubber = Scrubber { meta: MetaSession::new(case.meta.clone()), ..case.cluster.scrubber() };
+        scrubber.full_pass().await;
+        let status = scrubber.control.answer(ScrubRequest::Status);
+        assert_eq!((status.read_shards, status.total_shards), (1, 1), "failure after {queries} queries");
+        if case.meta.queries_left.load(Ordering::SeqCst) >= 0 {
+            break;
+        }
+    }
 }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use torchfs_core::backoff::Backoff;
 use torchfs_core::blocking::blocking;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
@@ -35,6 +36,9 @@ const PASS_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Time until the first pass, in which a new cluster raises its format level.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
+
+/// The first and the longest pause after a failure.
+const RETRY_PAUSES: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(600);
 
 /// Stripes whose records are requested at a time.
 const STRIPES_AT_ONCE: usize = 512;
@@ -72,45 +76,37 @@ impl Scrubber {
             tokio::select! {
                 () = self.control.started() => self.full_pass().await,
                 () = sleep_until(next) => {
-                    self.hourly_pass().await;
+                    self.hourly_pass(unix_seconds()).await;
                     next = Instant::now() + PASS_INTERVAL;
                 }
             }
         }
     }
 
-    async fn hourly_pass(&self) {
-        let now = unix_seconds();
+    /// Verifies the shards whose turn has come since the last pass. `now` is Unix time in seconds.
+    pub(crate) async fn hourly_pass(&self, now: u64) -> ScrubResult {
         let store = self.store.clone();
         let last = blocking(move || store.last_scrub()).await.unwrap_or_default().unwrap_or(now).min(now);
-        match self.pass(last..now, |_| {}).await {
-            Ok(ScrubResult { read, bad, hashed }) => {
-                if bad > 0 || hashed > 0 {
-                    info!(read, bad, hashed, "verified shards");
-                }
-                let store = self.store.clone();
-                if let Err(error) = blocking(move || store.save_scrub(now)).await {
-                    warn!(%error, "cannot save when the shards were verified");
-                }
-            }
-            Err(error) => warn!(%error, "cannot verify the shards; the next attempt is in an hour"),
+        let result = self.pass(last..now, |_| {}).await;
+        if result.bad > 0 || result.hashed > 0 {
+            info!(read = result.read, bad = result.bad, hashed = result.hashed, "verified shards");
         }
+        let store = self.store.clone();
+        if let Err(error) = blocking(move || store.save_scrub(now)).await {
+            warn!(%error, "cannot save when the shards were verified");
+        }
+        result
     }
 
     /// Verifies all shards of the node.
     pub(crate) async fn full_pass(&self) {
-        let pass = async {
-            let total = self.count_shards().await?;
-            self.control.update(|status| status.total_shards = total);
-            let show = |result: &ScrubResult| {
-                self.control.update(|status| (status.read_shards, status.bad_shards) = (result.read, result.bad));
-            };
-            self.pass(ALWAYS, show).await
+        let total = repeat_until_done(|| self.count_shards()).await;
+        self.control.update(|status| status.total_shards = total);
+        let show = |result: &ScrubResult| {
+            self.control.update(|status| (status.read_shards, status.bad_shards) = (result.read, result.bad));
         };
-        match pass.await {
-            Ok(ScrubResult { read, bad, .. }) => info!(read, bad, "verified all shards"),
-            Err(error) => warn!(%error, "cannot verify all shards: start the scrub again"),
-        }
+        let ScrubResult { read, bad, .. } = self.pass(ALWAYS, show).await;
+        info!(read, bad, "verified all shards");
         self.control.update(|status| status.is_running = false);
     }
 
@@ -126,34 +122,37 @@ impl Scrubber {
     }
 
     /// Verifies the shards whose turn was in `window` (Unix time in seconds), and reads those without a hash. Calls
-    /// `show` after each shard.
-    pub(crate) async fn pass(&self, window: Range<u64>, show: impl Fn(&ScrubResult)) -> Result<ScrubResult> {
-        let node = *self.number.borrow();
+    /// `show` after each shard. Steps that fail are repeated, so a pass that ends is complete.
+    pub(crate) async fn pass(&self, window: Range<u64>, show: impl Fn(&ScrubResult)) -> ScrubResult {
+        let node = || *self.number.borrow();
         let (mut result, mut after) = (ScrubResult::default(), None);
         loop {
-            let page = self.meta.node_shards(node, after).await?;
-            let Some(last) = page.last() else { return Ok(result) };
+            let page = repeat_until_done(|| self.meta.node_shards(node(), after)).await;
+            let Some(last) = page.last() else { return result };
             after = Some(last.shard.stripe);
             for shards in page.chunks(STRIPES_AT_ONCE) {
-                self.verify_some(node, shards, &window, &mut result, &show).await?;
+                result = repeat_until_done(|| self.verify_some(node(), shards, &window, result, &show)).await;
             }
         }
     }
 
+    /// Returns `totals` with the results of these shards added.
     async fn verify_some(
         &self,
         node: NodeId,
         shards: &[NodeShard],
         window: &Range<u64>,
-        result: &mut ScrubResult,
+        mut totals: ScrubResult,
         show: &impl Fn(&ScrubResult),
-    ) -> Result<()> {
+    ) -> Result<ScrubResult> {
+        let result = &mut totals;
         let ids: Vec<StripeId> = shards.iter().map(|found| found.shard.stripe).collect();
         let records = self.meta.stripe_records(ids).await?;
         let mut hashes = Vec::new();
         for (found, stripe) in shards.iter().zip(records) {
-            // A shard that is known to be bad is restored, not verified.
-            let Some(stripe) = stripe.filter(|_| !found.is_bad) else { continue };
+            // A shard that is known to be bad is restored, not verified. Another one may have moved since it was listed.
+            let is_here = |stripe: &Stripe| stripe.nodes.get(usize::from(found.shard.index)) == Some(&Some(node));
+            let Some(stripe) = stripe.filter(|stripe| !found.is_bad && is_here(stripe)) else { continue };
             let (shard, known) = (found.shard, stripe.hash(found.shard.index.into()));
             if known.is_some() && !is_due(shard, window) {
                 continue;
@@ -170,7 +169,8 @@ impl Scrubber {
             self.check_neighbour(&stripe, shard, result).await?;
             show(result);
         }
-        self.report_hashes(node, hashes, result).await
+        self.report_hashes(node, hashes, result).await?;
+        Ok(totals)
     }
 
     async fn report_hashes(
@@ -209,6 +209,18 @@ impl Scrubber {
             Err(error) if is_bad(&error) => self.report(stripe, stripe.shard(index), result).await,
             _ => Ok(()),
         }
+    }
+}
+
+/// Repeats a step of a pass until the metadata and the disk work again.
+async fn repeat_until_done<T, F: Future<Output = Result<T>>>(step: impl Fn() -> F) -> T {
+    let mut pauses = Backoff::new(RETRY_PAUSES.start, RETRY_PAUSES.end);
+    loop {
+        match step().await {
+            Ok(done) => return done,
+            Err(error) => warn!(%error, "cannot verify shards; the scrub continues here after a pause"),
+        }
+        tokio::time::sleep(pauses.next_pause()).await;
     }
 }
 
