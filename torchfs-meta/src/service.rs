@@ -193,7 +193,8 @@ impl MetadataServer {
     /// Checks and prepares operations that need more than the state:
     /// - A storage node may register at another address only if it no longer runs at the old one. Otherwise its data
     ///   directory is a copy, or the node was not stopped.
-    /// - A storage node may take only the shards that the leader has assigned to it.
+    /// - A storage node may take only the shards that the leader has assigned to it. After a restore, it may also claim
+    ///   those that have moved to it since the backup.
     /// - A storage node may not take the address of another one that runs.
     /// - A client may change only its own locks.
     /// - Before a node is removed, its stripes must be readable without it.
@@ -205,7 +206,9 @@ impl MetadataServer {
             if let MetaOp::RemoveNode(node) = op {
                 self.prepare_removal(*node).await?;
             }
-            if let MetaOp::MoveShard { shard, to, .. } = op {
+            if let MetaOp::MoveShard { shard, to, .. } = op
+                && state::restored_backup(&*self.state.view()?)?.is_none()
+            {
                 self.repairs().check_assigned(*shard, *to)?;
             }
             if let MetaOp::Security(SecurityOp::SetPlainAccess(false)) = op {

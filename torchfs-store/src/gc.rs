@@ -5,6 +5,7 @@
 //!   names now stays unnamed.
 //! - Copies of shards that have moved to another node. The other node must confirm that it has the shard.
 
+use crate::claim::RESTORED_HORIZON;
 use crate::engine::StorageEngine;
 use crate::heartbeat::delete_all;
 use crate::repair::MoveLock;
@@ -72,8 +73,7 @@ impl StrayShardCollector {
     /// Deletes shards of abandoned stripes below the horizon, and copies of moved shards. Then removes empty
     /// directories. Returns the number of deleted shards.
     pub(crate) async fn collect(&self) -> Result<usize> {
-        // Zero: the metadata was restored from a backup, and an administrator has not confirmed that yet.
-        let Some(horizon) = self.horizon.borrow().filter(|horizon| *horizon > StripeId(0)) else { return Ok(0) };
+        let Some(horizon) = self.horizon.borrow().filter(|horizon| *horizon != RESTORED_HORIZON) else { return Ok(0) };
         let mut deleted = 0;
         let mut after = None;
         loop {

@@ -8,6 +8,7 @@ mod background_rate;
 #[cfg(test)]
 mod background_test;
 mod certificate;
+mod claim;
 mod config;
 #[cfg(test)]
 mod crash_test;

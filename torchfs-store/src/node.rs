@@ -5,6 +5,7 @@
 
 use crate::background_rate::BackgroundRate;
 use crate::certificate::NodeCertificate;
+use crate::claim::ShardClaimer;
 use crate::config::StoreConfig;
 use crate::disk::{DiskStore, Registration, wrong_cluster};
 use crate::engine::StorageEngine;
@@ -148,6 +149,7 @@ impl StoreNode {
         let garbage = background.garbage.clone();
         tasks.spawn(stop.clone().run_until_cancelled_owned(background.garbage.run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(background.repairer.run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(background.claimer.run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(background.scrubber.run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(check_headers(store.clone())));
         tasks.spawn(stop.clone().run_until_cancelled_owned(certificate.keep_current(membership.meta.clone())));
@@ -217,6 +219,7 @@ impl StoreNode {
 /// Tasks that read shards of other nodes.
 struct BackgroundTasks {
     garbage: StrayShardCollector,
+    claimer: ShardClaimer,
     repairer: ShardRepairer,
     scrubber: Scrubber,
 }
@@ -233,6 +236,14 @@ impl BackgroundTasks {
         let rate = Arc::new(BackgroundRate::new(store.clone(), bytes_per_second));
         let (lock, number) = (MoveLock::default(), membership.number.subscribe());
         BackgroundTasks {
+            claimer: ShardClaimer {
+                horizon: horizon.clone(),
+                store: store.clone(),
+                meta: meta.clone(),
+                stripes: stripes.clone(),
+                lock: lock.clone(),
+                number: number.clone(),
+            },
             garbage: StrayShardCollector {
                 horizon,
                 store: store.clone(),

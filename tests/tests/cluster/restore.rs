@@ -2,9 +2,11 @@
 //! has confirmed that.
 
 use bytes::Bytes;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use torchfs_core::layout::Profile;
 use torchfs_core::meta::MembersRequest;
-use torchfs_core::{Client, ErrorKind};
+use torchfs_core::{Client, ErrorKind, NodeId};
 use torchfs_local::LocalCluster;
 use torchfs_meta::{MetaSettings, backup};
 
@@ -36,12 +38,7 @@ async fn check(client: &Client, path: &str, expected: &Bytes) {
     assert!(client.read_file(path).await.expect("reads") == *expected, "{path} has other bytes");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
-    let cluster = LocalCluster::builder().metas(1).stores(6).meta_settings(SETTINGS()).start().await.expect("starts");
-    let client = cluster.client().await.expect("connects");
-    let (old, later, new) = (content(1), content(2), content(3));
-    client.write_file("/old", old.clone()).await.expect("writes");
+async fn save_backup(cluster: &LocalCluster, client: &Client) -> PathBuf {
     let file = cluster.data_dir().join("backup");
     let begin = Instant::now();
     // The cluster reaches the format level within a second.
@@ -49,9 +46,11 @@ async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
         assert!(begin.elapsed() < PATIENCE, "{error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    client.write_file("/later", later).await.expect("writes");
-    let lost = client.stat("/later").await.expect("exists").ino;
+    file
+}
 
+/// Replaces the only metadata node by one from a backup.
+async fn restore(cluster: &LocalCluster, file: PathBuf) {
     cluster.stop_meta(1).expect("stops");
     let data = cluster.data_dir().join("meta-1");
     let begin = Instant::now();
@@ -63,6 +62,19 @@ async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
     let restored = tokio::task::spawn_blocking(move || backup::restore(&file, &data)).await.expect("runs");
     restored.expect("restores");
     cluster.start_meta(1).await.expect("starts");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
+    let cluster = LocalCluster::builder().metas(1).stores(6).meta_settings(SETTINGS()).start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    let (old, later, new) = (content(1), content(2), content(3));
+    client.write_file("/old", old.clone()).await.expect("writes");
+    let file = save_backup(&cluster, &client).await;
+    client.write_file("/later", later).await.expect("writes");
+    let lost = client.stat("/later").await.expect("exists").ino;
+
+    restore(&cluster, file).await;
     cluster.wait_for_stores(6, PATIENCE).await.expect("the storage nodes accept the restored metadata");
 
     let client = cluster.client().await.expect("connects");
@@ -82,5 +94,43 @@ async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
     }
     check(&client, "/old", &old).await;
     check(&client, "/new", &new).await;
+    cluster.shutdown().await.expect("stops");
+}
+
+/// Regression: the file was lost, because the backup named only the former nodes of its shards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_are_found_on_nodes_that_were_added_after_the_backup() {
+    let data = tempfile::tempdir().expect("temp directory");
+    let start = async |stores| {
+        let builder = LocalCluster::builder().metas(1).stores(stores).profile(Profile::new(1, 1).expect("a profile"));
+        let cluster = builder.data_dir(data.path()).start().await.expect("starts");
+        let client = cluster.client().await.expect("connects");
+        (cluster, client)
+    };
+    let (cluster, client) = start(2).await;
+    client.write_file("/file", content(1)).await.expect("writes");
+    let file = save_backup(&cluster, &client).await;
+    cluster.shutdown().await.expect("stops");
+
+    let (cluster, client) = start(4).await;
+    for node in [NodeId(1), NodeId(2)] {
+        client.meta().set_draining(node, true).await.expect("begins");
+    }
+    let (begin, mut deleted) = (Instant::now(), 0);
+    while deleted < 2 {
+        assert!(begin.elapsed() < PATIENCE, "the old copies stay");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        deleted += collect(&cluster).await;
+    }
+    restore(&cluster, file).await;
+    let client = cluster.client().await.expect("connects");
+    while let Err(error) = client.read_file("/file").await {
+        assert!(begin.elapsed() < PATIENCE, "{error}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    check(&client, "/file", &content(1)).await;
+    cluster.wait_for_stores(4, PATIENCE).await.expect("the added nodes register again");
+    let nodes = client.meta().map().await.expect("answers").nodes;
+    assert!(nodes.iter().all(|node| !(3..=4).contains(&node.id.0)), "numbers are used again: {nodes:?}");
     cluster.shutdown().await.expect("stops");
 }

@@ -1,11 +1,15 @@
 //! What the state knows about metadata nodes and backups. Raft stores the members themselves.
 
+use super::inode::edit_counters;
 use super::tx::{Tx, TxResult};
 use super::{format, keys};
 use crate::kv::{KvRead, WriteBatch};
 use torchfs_protocol::meta::FORMAT_LEVEL;
 use torchfs_protocol::meta::{OpReply, RestoredBackup};
-use torchfs_protocol::{MetaId, Result};
+use torchfs_protocol::{MetaId, NodeId, Result};
+
+/// More storage nodes than a cluster gains between two backups. Running clients may still know their numbers.
+const SKIPPED_NODES: u32 = 1000;
 
 /// See [`InternalOp::UseMetaId`](torchfs_protocol::meta::InternalOp::UseMetaId).
 pub(super) fn use_meta_id(tx: &mut Tx<'_>, id: MetaId) -> TxResult<()> {
@@ -44,6 +48,7 @@ pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Re
     let mut tx = Tx::new(view);
     format::set(&mut tx, FORMAT_LEVEL, env!("CARGO_PKG_VERSION"))?;
     use_meta_id(&mut tx, last_id)?;
+    edit_counters(&mut tx, |counters| counters.next_node = NodeId(counters.next_node.0.saturating_add(SKIPPED_NODES)))?;
     tx.put(keys::restored_backup(), &backup)?;
     Ok(tx.into_batch())
 }

@@ -1,0 +1,97 @@
+//! [`ShardClaimer`]: tells metadata that was restored from a backup which shards have moved to this node since the backup.
+//!
+//! The backup names their former nodes, which have deleted their copies or are gone. The leader accepts such claims until
+//! an administrator confirms the restore.
+
+use crate::engine::StorageEngine;
+use crate::inventory;
+use crate::repair::MoveLock;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use torchfs_core::backoff::Backoff;
+use torchfs_core::layout::Stripe;
+use torchfs_core::meta::MetaSession;
+use torchfs_core::stripe::StripeIo;
+use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
+use tracing::{info, warn};
+
+/// The horizon that the leader sends between a restore and its confirmation.
+pub(crate) const RESTORED_HORIZON: StripeId = StripeId(0);
+
+/// The first and the longest pause between two passes.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// Shards whose records are requested at a time.
+const SHARDS_AT_ONCE: u32 = 512;
+
+/// Claims the shards that are on this node, and not on the node that metadata names.
+#[derive(Debug)]
+pub(crate) struct ShardClaimer {
+    pub(crate) horizon: watch::Receiver<Option<StripeId>>,
+    pub(crate) store: Arc<dyn StorageEngine>,
+    pub(crate) meta: MetaSession,
+    pub(crate) stripes: StripeIo,
+    pub(crate) lock: MoveLock,
+    pub(crate) number: watch::Receiver<NodeId>,
+}
+
+impl ShardClaimer {
+    /// Runs passes from each restore until its confirmation.
+    pub(crate) async fn run(mut self) {
+        while self.horizon.wait_for(|horizon| *horizon == Some(RESTORED_HORIZON)).await.is_ok() {
+            let mut pauses = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+            while *self.horizon.borrow() == Some(RESTORED_HORIZON) {
+                match self.pass().await {
+                    Ok(0) => {}
+                    Ok(shards) => {
+                        info!(shards, "reported shards that have moved here since the backup of the metadata")
+                    }
+                    Err(error) => warn!(%error, "cannot compare the shards with the restored metadata"),
+                }
+                tokio::time::sleep(pauses.next_pause()).await;
+            }
+        }
+    }
+
+    /// Claims shards, then reports those that have left this node. Returns the number of claimed shards.
+    async fn pass(&self) -> Result<usize> {
+        let (mut claimed, mut after, mut silent) = (0, None, BTreeSet::new());
+        loop {
+            let page = self.store.list(after, SHARDS_AT_ONCE).await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.shard);
+            let records = self.meta.stripe_records(page.iter().map(|stat| stat.shard.stripe).collect()).await?;
+            for (stat, stripe) in page.iter().zip(records) {
+                let Some(stripe) = stripe else { continue };
+                claimed += usize::from(self.claim(stat.shard, &stripe, &mut silent).await?);
+            }
+        }
+        inventory::compare(&*self.store, &self.meta).await?;
+        Ok(claimed)
+    }
+
+    /// Claims a shard if it is good here and its node does not return it. Nodes in `silent` are not asked again.
+    async fn claim(&self, shard: ShardId, stripe: &Stripe, silent: &mut BTreeSet<NodeId>) -> Result<bool> {
+        let (node, index) = (*self.number.borrow(), usize::from(shard.index));
+        // A node has one shard of a stripe. If the record names another one, its new node must claim that first.
+        let Some(&holder) = stripe.nodes.get(index).filter(|_| !stripe.nodes.contains(&Some(node))) else {
+            return Ok(false);
+        };
+        if let Some(holder) = holder.filter(|holder| !silent.contains(holder)) {
+            let Err(error) = self.stripes.check_shard(stripe, shard.index, 0).await else { return Ok(false) };
+            silent.extend(error.kind().is_transient().then_some(holder));
+        }
+        let _lock = self.lock.read().await;
+        let hash = self.store.read_hash(shard).await?;
+        if hash.is_none() || stripe.hash(index).is_some_and(|known| Some(known) != hash) {
+            return Ok(false);
+        }
+        match self.meta.move_shard(shard, holder, node).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::Conflict) => Ok(false),
+            moved => moved.map(|()| true),
+        }
+    }
+}
