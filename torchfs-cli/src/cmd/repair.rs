@@ -35,24 +35,23 @@ pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
         results.note(check.add(path).await.map_err(|failure| failure.context(path)))?;
     }
     drop(display);
-    let FileCheck { faults, unchecked, degraded, .. } = check;
     let (files, bytes) = (progress.files.load(Relaxed), size_text(progress.bytes.load(Relaxed)));
     let mut out = output::stdout();
     writeln!(out, "{} checked, {bytes} read", counted(files, "file", "files"))?;
     let nodes = client.meta().map().await?.nodes;
-    for ((node, fault), shards) in faults {
+    for (&(node, fault), &shards) in &check.faults {
         writeln!(out, "{}: {} {}", node_name(&nodes, node), counted(shards, "shard", "shards"), fault.word())?;
     }
     out.flush()?;
-    for (node, shards) in unchecked {
+    let stripes = check.degraded.len() as u64;
+    let failures = wait_until_whole(global, &client, &mut check).await?;
+    for (&node, &shards) in &check.unchecked {
         let (name, shards) = (node_name(&nodes, node), counted(shards, "shard was", "shards were"));
         let message = format!("{name} does not answer this machine, so {shards} not checked");
         let hint = "check the network between them, or wait until `torchfs status` lists the node as down";
         results.note(Err(CommandError::new(Exit::Unavailable, message).hint(hint)))?;
     }
-    let stripes = degraded.len() as u64;
-    let failures = wait_until_whole(global, &client, degraded).await?;
-    if stripes > 0 && failures.is_empty() {
+    if stripes > 0 && failures.is_empty() && check.unchecked.is_empty() {
         writeln!(out, "{} repaired", counted(stripes, "stripe", "stripes"))?;
     }
     out.flush()?;
@@ -72,15 +71,20 @@ pub fn node_name(nodes: &[NodeRecord], node: NodeId) -> String {
 async fn wait_until_whole(
     global: &GlobalArgs,
     client: &Client,
-    mut degraded: BTreeMap<StripeId, Vec<RemotePath>>,
+    check: &mut FileCheck<'_>,
 ) -> CommandResult<BTreeMap<RemotePath, CommandError>> {
+    let mut degraded = std::mem::take(&mut check.degraded);
     let (mut failures, mut deadline) = (BTreeMap::new(), RepairDeadline::default());
     let progress = Arc::<Progress>::default();
     progress.files_total.store(degraded.len() as u64, Relaxed);
     let _display = ProgressDisplay::of("stripes", "repairing", progress.clone(), global);
     while !degraded.is_empty() {
         let ids: Vec<StripeId> = degraded.keys().copied().collect();
-        for (id, condition) in ids.iter().zip(client.meta().stripe_conditions(&ids).await?) {
+        for (id, mut condition) in ids.iter().zip(client.meta().stripe_conditions(&ids).await?) {
+            if condition == StripeCondition::Whole {
+                // Metadata knows only what storage nodes have reported.
+                condition = check.verify(&[*id]).await?.pop().unwrap_or(condition);
+            }
             if condition == StripeCondition::Degraded {
                 continue;
             }

@@ -123,15 +123,9 @@ impl<'a> FileCheck<'a> {
         self.progress.files_total.fetch_add(files.len() as u64, Relaxed);
         let stripes = files.iter().flat_map(|(_, stripes)| stripes.iter().copied());
         let new: Vec<StripeId> = stripes.filter(|stripe| self.seen.insert(*stripe)).collect();
-        for some in new.chunks(STRIPES_AT_ONCE) {
-            let records = self.client.meta().stripe_records(some.to_vec()).await?;
-            let records: Vec<Stripe> = records.into_iter().flatten().collect();
-            let faulty = read_shards(self.client, &self.progress, &records).await;
-            self.report(faulty).await?;
-            for (stripe, condition) in some.iter().zip(self.client.meta().stripe_conditions(some).await?) {
-                if (StripeCondition::Degraded..=StripeCondition::Lost).contains(&condition) {
-                    self.degraded.insert(*stripe, Vec::new());
-                }
+        for (stripe, condition) in new.iter().zip(self.verify(&new).await?) {
+            if (StripeCondition::Degraded..=StripeCondition::Lost).contains(&condition) {
+                self.degraded.insert(*stripe, Vec::new());
             }
         }
         self.progress.files.fetch_add(files.len() as u64, Relaxed);
@@ -141,6 +135,19 @@ impl<'a> FileCheck<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Reads all shards of stripes from their present nodes, and reports the faulty ones. Returns the conditions after that.
+    pub async fn verify(&mut self, stripes: &[StripeId]) -> CommandResult<Vec<StripeCondition>> {
+        let mut conditions = Vec::new();
+        for some in stripes.chunks(STRIPES_AT_ONCE) {
+            let records = self.client.meta().stripe_records(some.to_vec()).await?;
+            let records: Vec<Stripe> = records.into_iter().flatten().collect();
+            let faulty = read_shards(self.client, &self.progress, &records).await;
+            self.report(faulty).await?;
+            conditions.extend(self.client.meta().stripe_conditions(some).await?);
+        }
+        Ok(conditions)
     }
 
     /// Reports faulty shards, so that the leader restores them at once.
