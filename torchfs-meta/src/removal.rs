@@ -44,6 +44,12 @@ impl MetadataServer {
         self.forget_garbage(node).await
     }
 
+    /// Forgets a node that is down and that no file needs. If it comes back, it registers with a new number.
+    pub(crate) async fn forget_node(&self, node: NodeId) -> Result<(), MetaFault> {
+        self.forget_garbage(node).await?;
+        self.proposer.propose_internal(InternalOp::ForgetNode(node)).await.map(drop)
+    }
+
     /// Refuses the removal if a stripe cannot be read without the node. A removal that has begun is cancelled.
     async fn require_nothing_lost(&self, node: NodeId) -> Result<(), MetaFault> {
         let read_lost = move |view: &dyn KvRead| state::stripes_lost_without(view, node);

@@ -3,10 +3,12 @@
 use crate::repair_planner::{RepairTargets, STRIPES_MAX};
 use crate::service::MetadataServer;
 use crate::state::{self, BalancePlan, NodeAvailability};
+use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus};
 use torchfs_protocol::rpc::MetaFault;
-use torchfs_protocol::{Result, ShardId};
+use torchfs_protocol::{NodeId, Result, ShardId};
+use tracing::debug;
 
 impl MetadataServer {
     /// Surveys the state and plans repairs, if that is due.
@@ -19,6 +21,11 @@ impl MetadataServer {
         let nodes = state::nodes(&*self.state.view()?)?;
         let available = self.availability(term, &nodes);
         let survey = self.read(move |view| state::repair_survey(view, &available, STRIPES_MAX, round)).await?;
+        for (&node, _) in survey.leaving.iter().filter(|(node, shards)| **shards == 0 && is_replaced(**node, &nodes)) {
+            if let Err(error) = self.forget_node(node).await {
+                debug!(%node, ?error, "a replaced storage node stays until the next survey");
+            }
+        }
         // Repair comes first.
         let balance = if survey.shards == 0 { self.plan_balance(term, &nodes).await? } else { None };
         let mut repairs = self.repairs();
@@ -55,8 +62,8 @@ impl MetadataServer {
     }
 
     fn availability(&self, term: u64, nodes: &[NodeRecord]) -> NodeAvailability {
-        let silences = self.node_tracker().for_term(term).silences(nodes, Instant::now());
-        let lost = silences.iter().filter(|(_, silence)| *silence >= self.settings.repair_after).map(|(node, _)| *node);
+        let silences = self.grace_left(term, nodes);
+        let lost = silences.iter().filter(|(_, left)| left.is_zero()).map(|(node, _)| *node);
         let draining = nodes.iter().filter(|node| node.state == NodeState::Draining).map(|node| node.id);
         let targets = self.node_tracker().for_term(term).candidates(nodes, &[], usize::MAX);
         NodeAvailability {
@@ -66,12 +73,19 @@ impl MetadataServer {
         }
     }
 
+    /// The nodes that are down, with the time until their shards are restored elsewhere.
+    fn grace_left(&self, term: u64, nodes: &[NodeRecord]) -> Vec<(NodeId, Duration)> {
+        let silences = self.node_tracker().for_term(term).silences(nodes, Instant::now());
+        let grace =
+            |node| if is_replaced(node, nodes) { self.settings.node_down_after } else { self.settings.repair_after };
+        silences.into_iter().map(|(node, silence)| (node, grace(node).saturating_sub(silence))).collect()
+    }
+
     /// The progress of repair, with the silent nodes.
     pub(crate) fn repair_status(&self, term: u64) -> Result<RepairStatus> {
         let nodes = state::nodes(&*self.state.view()?)?;
-        let silences = self.node_tracker().for_term(term).silences(&nodes, Instant::now());
-        let left = |silence| self.settings.repair_after.saturating_sub(silence).as_secs();
-        let silent_nodes = silences.into_iter().map(|(node, silence)| (node, left(silence))).collect();
+        let silent_nodes =
+            self.grace_left(term, &nodes).into_iter().map(|(node, left)| (node, left.as_secs())).collect();
         let is_rebalancing = state::is_rebalancing(&*self.state.view()?)?;
         Ok(RepairStatus { silent_nodes, is_rebalancing, ..self.repairs().for_term(term).status() })
     }
@@ -80,4 +94,10 @@ impl MetadataServer {
     pub(crate) fn note_stored_shards(&self, shards: &[ShardId]) {
         shards.iter().for_each(|shard| self.repairs().note_stored(*shard));
     }
+}
+
+/// Whether a node is down and a newer one runs at its address, as after `torchfs store --new` on an empty disk.
+fn is_replaced(node: NodeId, nodes: &[NodeRecord]) -> bool {
+    let old = nodes.iter().find(|old| old.id == node && old.state == NodeState::Down);
+    old.is_some_and(|old| nodes.iter().any(|new| new.id > old.id && new.addr == old.addr && new.state == NodeState::Up))
 }
