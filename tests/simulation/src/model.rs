@@ -56,6 +56,12 @@ impl FileModel {
         true
     }
 
+    /// The content of a file that exists and has no change of unknown outcome.
+    #[must_use]
+    pub fn certain(&self, name: &str) -> ModelContent {
+        self.files.get(name).filter(|possible| possible.len() == 1)?[0].content.clone()
+    }
+
     /// Whether the outcome of too many changes is unknown, so that the client should read the file.
     #[must_use]
     pub fn is_unclear(&self, name: &str) -> bool {

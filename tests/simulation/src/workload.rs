@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::{Client, ErrorKind, FileKey, OpenOptions, Result};
+use torchfs_core::meta::MetaOp;
+use torchfs_core::{Client, ErrorKind, FileKey, InodeId, OpenOptions, Result};
 
 /// Number of files of each client, and of those that all clients write.
 const OWN_FILES: u32 = 12;
@@ -23,13 +24,25 @@ const LARGE_BYTES_MAX: usize = 200_000;
 /// Pause after an operation. Faults need time to meet operations.
 const PAUSE_MS: std::ops::Range<u64> = 0..150;
 
+/// Short, so that garbage collection deletes earlier versions within a simulation.
+const RETENTION: Duration = Duration::from_secs(3);
+
 /// Pause after a failed operation.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Runs operations of one client until `machines` has enough.
 pub async fn run(machines: Arc<Machines>, client: usize, seed: u64) {
-    let mut workload =
-        ClientWorkload { own: client, client: connect().await, rng: StdRng::seed_from_u64(seed), machines };
+    let mut workload = ClientWorkload {
+        own: client,
+        client: connect().await,
+        rng: StdRng::seed_from_u64(seed),
+        machines,
+        deleted: Vec::new(),
+    };
+    let retention = MetaOp::SetRetention { ino: InodeId::ROOT, retention: Some(RETENTION) };
+    while workload.client.meta().apply_for_done(retention.clone()).await.is_err() {
+        sleep(FAILURE_PAUSE).await;
+    }
     while workload.machines.begin_operation() {
         let outcome = workload.operate().await;
         workload.machines.trace.add(format!("client {client}: {outcome:?}").as_bytes());
@@ -47,6 +60,8 @@ struct ClientWorkload {
     client: Client,
     own: usize,
     rng: StdRng,
+    /// Names, inodes and contents of deleted files.
+    deleted: Vec<(String, InodeId, Bytes)>,
 }
 
 impl ClientWorkload {
@@ -59,7 +74,8 @@ impl ClientWorkload {
             0..25 => self.replace(&name).await,
             25..40 => self.append(&name).await,
             40..50 => self.remove(&name).await,
-            50..75 => check_files(&self.machines, &self.client, self.own, &name).await,
+            50..54 => self.undelete().await,
+            54..75 => check_files(&self.machines, &self.client, self.own, &name).await,
             75..85 => {
                 let shared = self.shared_file();
                 self.client.write_file(shared, random_bytes(&mut self.rng)).await.map(drop)
@@ -97,12 +113,30 @@ impl ClientWorkload {
 
     async fn remove(&mut self, name: &str) -> Result<()> {
         let model = &self.machines.models[self.own];
+        let content = model.lock().certain(name);
+        let deleted = match content {
+            Some(content) => Some((name.to_owned(), self.client.stat(name).await?.ino, content)),
+            None => None,
+        };
         model.lock().begin(name, |_| None);
         match self.client.unlink(name).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             removed => removed?,
         }
         model.lock().acknowledged(name);
+        self.deleted.extend(deleted);
+        Ok(())
+    }
+
+    /// Restores the file that was deleted last, unless its retention has ended.
+    async fn undelete(&mut self) -> Result<()> {
+        let Some((name, ino, content)) = self.deleted.pop() else { return Ok(()) };
+        let versions = self.client.versions(&name).await?;
+        let Some(version) = versions.iter().find(|version| version.attr.ino == ino) else { return Ok(()) };
+        let model = &self.machines.models[self.own];
+        model.lock().begin(&name, |_| Some(content.clone()));
+        self.client.restore_version(version, &name).await?;
+        model.lock().acknowledged(&name);
         Ok(())
     }
 
