@@ -52,10 +52,14 @@ fn one_command_restores_a_checkpoint_that_a_killed_program_has_truncated() {
     for mount in [&mount, &other] {
         assert!(fs::read(mount.join("model.ckpt")).expect("reads") == content);
     }
-    assert_eq!(cluster.torchfs(["versions", "-r", "/"]).ok().matches("overwritten").count(), 2, "of a replaced file");
+    let kept = |args: &[&str]| {
+        let listed = cluster.torchfs(args).ok();
+        ["20.0 MiB", "21.0 MiB", "30.0 MiB"].map(|size| listed.matches(size).count())
+    };
+    assert_eq!(kept(&["versions", "-r", "/"]), [1, 1, 0], "the replaced file and its earlier content");
     let shortest = listed.lines().find(|line| line.contains("20.0 MiB")).expect("a truncated one is kept");
     cluster.torchfs(["rm", "--now", shortest.split_whitespace().last().expect("its name")]).ok();
-    assert_eq!(cluster.torchfs(["versions", "/"]).ok().matches("overwritten").count(), 1);
+    assert_eq!(kept(&["versions", "/"]), [0, 1, 0]);
     // The truncated one is an earlier version now.
     cluster.torchfs(["undelete", "/model.ckpt"]).ok();
     assert_eq!(fs::metadata(&path).expect("is there").len(), 21 << 20);
