@@ -49,15 +49,22 @@ impl Trainer {
         let client = client.expect("connected");
         put_tree(&client, &source, "/data", Default::default()).await.expect("put");
         let meta = client.meta().clone();
+        // The first epoch is counted too, so it begins with a lease.
+        meta.keep_lease();
+        let (leased, mut has_lease) = tokio::sync::watch::channel(false);
         let watch = tokio::spawn(async move {
             let mut seen = None;
             loop {
                 match meta.watch(seen).await {
-                    Ok(changes) => seen = Some(changes.upto),
+                    Ok(changes) => {
+                        seen = Some(changes.upto);
+                        leased.send_replace(!changes.lease.is_zero());
+                    }
                     Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                 }
             }
         });
+        tokio::time::timeout(EPOCH_DEADLINE, has_lease.wait_for(|has| *has)).await.expect("in time").expect("watches");
         let mut directories = HashMap::new();
         for directory in 0..DIRECTORIES {
             let attr = client.stat(format!("/data/class{directory}")).await.expect("there");
