@@ -222,27 +222,37 @@ def compaction(options):
     files = round(100_000 * options.files)
     with started(options) as cluster:
         mount = cluster.mount("mount")
-        directories = [mount.point / f"{number:04}" for number in range(-(-files // 1000))]
+        directories = [mount.point / "files" / f"{number:04}" for number in range(-(-files // 1000))]
         noise = random.Random(1).randbytes(16 * 1024 + 1000)
 
         def write(directory):
-            directory.mkdir()
+            directory.mkdir(parents=True)
             for number in range(1000):
                 (directory / f"{number:04}").write_bytes(noise[number:number + 16 * 1024])
 
         with ThreadPoolExecutor(8) as writers:
             writing = timed(lambda: list(writers.map(write, directories)))
-        stored = lambda: (status := cluster.status())["stored_bytes"] / status["bytes"]  # noqa: E731
-        before = {"stored_ratio": stored(), "read_s": cold_get(cluster)}
+        before = cold_reads(cluster, mount, "/files")
         seconds = timed(lambda: cluster.torchfs("compact", "/", deadline=DEADLINE_SECONDS))
-        after = {"stored_ratio": stored(), "read_s": cold_get(cluster)}
+        after = cold_reads(cluster, mount, "/files")
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+            make(Path(memory) / "files", files, 16 * 1024)
+            cluster.torchfs("put", "-r", Path(memory) / "files", "/imported", deadline=DEADLINE_SECONDS)
         return {"files": files, "write_s": writing, "compact_s": seconds, "before": before, "after": after,
-                "read_speedup": before["read_s"] / after["read_s"]}
+                "imported": cold_reads(cluster, mount, "/imported"),
+                "speedup": {reader: before[f"{reader}_s"] / after[f"{reader}_s"] for reader in ("get", "mount")}}
 
 
-def cold_get(cluster):
+def cold_reads(cluster, mount, path):
+    """The space of all files, and the seconds to read some in directory order: by `get -r`, and by one reader on a mount."""
+    status = cluster.status()
+    mount.remount()
     drop_page_cache()
-    return get(cluster, "/")
+    result = {"stored_ratio": status["stored_bytes"] / status["bytes"], "get_s": get(cluster, path)}
+    drop_page_cache()
+    directories = sorted((mount.point / path[1:]).iterdir())
+    read = lambda: sum(len(file.read_bytes()) for directory in directories for file in sorted(directory.iterdir()))  # noqa: E731
+    return {**result, "mount_s": timed(read)}
 
 
 def replacement(options):
