@@ -3,7 +3,8 @@
 //! - Shards of stripes that were written and never committed, because the client died first. Only stripes below the
 //!   horizon are examined. The metadata cluster refuses any commit that names one of them, so a stripe that no file
 //!   names now stays unnamed.
-//! - Copies of shards that have moved to another node. The other node must confirm that it has the shard.
+//! - Copies of shards that have moved to another node, or that their writer sent to two nodes. The other node must
+//!   confirm that it has the shard.
 
 use crate::claim::RESTORED_HORIZON;
 use crate::engine::StorageEngine;

@@ -82,7 +82,9 @@ async fn nodes_in_trouble_are_replaced_by_spares() {
             rig.assert_reads(&stripe, 0..LEN as u32, &content).await;
             bad.iter().for_each(|&index| rig.set(index as u32 + 1, None));
             let_it_settle().await;
-            assert_eq!(rig.shards_held(), 6, "copies beside the record's are deleted: {fault:?} {bad:?}");
+            // Regression: the writer deleted such copies, also after repair had made them the only ones.
+            let surplus = if matches!(fault, Fault::Delay(_) | Fault::LoseReply) { bad.len() } else { 0 };
+            assert_eq!(rig.shards_held(), 6 + surplus, "only nodes delete surplus copies: {fault:?} {bad:?}");
             rig.assert_reads(&stripe, 0..LEN as u32, &content).await;
         }
     }

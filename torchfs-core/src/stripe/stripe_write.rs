@@ -294,12 +294,15 @@ impl<'a> StripeWrite<'a> {
         Err(self.failure().await)
     }
 
-    /// Waits in the background for the remaining requests, and then deletes every copy that is not in the record.
+    /// Waits in the background for the remaining requests. Then deletes all copies, unless the stripe has a record.
+    ///
+    /// Surplus copies of a recorded stripe are left to their nodes. Repair may store the same shard there, and a delayed
+    /// request of this client would then delete it.
     fn clean_up(&mut self) {
-        let (stores, id) = (self.shared.stores.clone(), self.id);
+        let (stores, id, is_recorded) = (self.shared.stores.clone(), self.id, self.is_recorded);
         let indices: Vec<usize> = self.shards.iter().map(|shard| shard.coded.index).collect();
         let mut stray = std::mem::take(&mut self.stray);
-        if !self.is_recorded {
+        if !is_recorded {
             let stored = self.shards.iter().filter_map(|shard| Some((shard.stored_on?, shard.coded.index)));
             stray.extend(stored.map(|(node, index)| (node, ShardId { stripe: id, index: index as u8 })));
         }
@@ -314,7 +317,9 @@ impl<'a> StripeWrite<'a> {
                 }
                 stray.push((sent.node, ShardId { stripe: id, index: indices[sent.shard] as u8 }));
             }
-            delete_copies(stores, stray).await;
+            if !is_recorded {
+                delete_copies(stores, stray).await;
+            }
         });
     }
 
