@@ -76,8 +76,7 @@ impl ShardClaimer {
     /// Claims a shard if it is good here and its node does not return it. Nodes in `silent` are not asked again.
     async fn claim(&self, shard: ShardId, stripe: &Stripe, silent: &mut BTreeSet<NodeId>) -> Result<bool> {
         let (node, index) = (*self.number.borrow(), usize::from(shard.index));
-        // A node has one shard of a stripe. If the record names another one, its new node must claim that first.
-        let Some(&holder) = stripe.nodes.get(index).filter(|_| !stripe.nodes.contains(&Some(node))) else {
+        let Some(&holder) = stripe.nodes.get(index).filter(|holder| **holder != Some(node)) else {
             return Ok(false);
         };
         if let Some(holder) = holder.filter(|holder| !silent.contains(holder)) {

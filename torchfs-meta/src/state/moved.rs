@@ -9,7 +9,7 @@ use super::tx::{Tx, TxResult, fail};
 use crate::kv::KvRead;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::Stripe;
-use torchfs_protocol::meta::{NodeRecord, StripeUsage};
+use torchfs_protocol::meta::{FORMAT_LEVEL_VERSIONS, NodeRecord, RestoredBackup, StripeUsage};
 use torchfs_protocol::{ErrorKind, NodeId, Result, ShardId, StripeId};
 
 /// See [`MetaOp::MoveShard`](torchfs_protocol::meta::MetaOp::MoveShard).
@@ -27,7 +27,7 @@ pub(super) fn move_shard(tx: &mut Tx<'_>, shard: ShardId, from: Option<NodeId>, 
     if record.stripe.nodes[index] != from {
         return fail(ErrorKind::Conflict, format!("shard {shard} has moved to another storage node meanwhile"));
     }
-    if from != Some(to) && record.stripe.nodes.contains(&Some(to)) {
+    if from != Some(to) && record.stripe.nodes.contains(&Some(to)) && !may_swap(tx)? {
         let message = format!("storage node {to} has another shard of stripe {}", shard.stripe);
         return fail(ErrorKind::Conflict, message);
     }
@@ -49,6 +49,12 @@ pub(super) fn move_shard(tx: &mut Tx<'_>, shard: ShardId, from: Option<NodeId>, 
         counters.stored_bytes += added;
         counters.bad_shards -= u64::from(was_bad);
     })
+}
+
+/// Whether a node may get a second shard of a stripe. Two nodes may have swapped theirs since a restored backup, and one
+/// of them has to report that first.
+fn may_swap(tx: &Tx<'_>) -> TxResult<bool> {
+    Ok(tx.format_level()? >= FORMAT_LEVEL_VERSIONS && tx.get::<RestoredBackup>(&keys::restored_backup())?.is_some())
 }
 
 /// See [`MetaOp::ReportHashes`](torchfs_protocol::meta::MetaOp::ReportHashes).

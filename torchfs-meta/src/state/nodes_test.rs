@@ -4,9 +4,9 @@ use super::state_test::{Machine, create, name, one_stripe, stripe, time};
 use super::*;
 use crate::kv::{Durability, Kv};
 use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_protocol::meta::{ContentChange, NodeState, StripeCondition};
+use torchfs_protocol::meta::{ContentChange, NodeState, RestoredBackup, StripeCondition};
 use torchfs_protocol::placement::FailureDomain;
-use torchfs_protocol::{NodeId, NodeUuid, StripeId};
+use torchfs_protocol::{MetaId, NodeId, NodeUuid, StripeId};
 
 /// Regression: fsync(2) and close(2) failed with EINVAL for every file that was being written while a node was removed.
 #[test]
@@ -158,4 +158,21 @@ fn a_registration_with_a_long_failure_domain_is_refused_in_few_words() {
     let op = MetaOp::Register { uuid: NodeUuid(9), addr: "h:1".to_owned(), domain: long, capacity_bytes: 1 };
     let error = machine.run(op).expect_err("is refused");
     assert!(error.to_string().len() < 1100, "{} bytes are kept", error.to_string().len());
+}
+
+/// Regression: each node waited for the other one, and the file was lost.
+#[test]
+fn two_nodes_swap_their_shards_only_after_a_restore() {
+    let mut machine = Machine::founded();
+    machine.run(create(InodeId::ROOT, "a", Some(one_stripe(1, 0, 1 << 20)))).expect("creates");
+    let shard = |index| stripe(1, 1 << 20).shard(index);
+    let claim = |index, from, to| MetaOp::MoveShard { shard: shard(index), from: Some(NodeId(from)), to: NodeId(to) };
+    assert_eq!(machine.run(claim(0, 1, 2)).expect_err("has another one").kind(), ErrorKind::Conflict);
+    let batch = restore(&machine.kv, RestoredBackup { created: time(1), entry: 1 }, MetaId(1)).expect("reads");
+    machine.kv.write(batch, Durability::Process).expect("writes");
+    for op in [claim(0, 1, 2), claim(1, 2, 1)] {
+        machine.run(op).expect("claims");
+        machine.sound();
+    }
+    assert_eq!(stripe_conditions(&machine.kv, &[StripeId(1)]).expect("reads"), [StripeCondition::Whole]);
 }
