@@ -133,10 +133,12 @@ pub(super) fn drop_name(
     inode.nlink = if inode.is_directory() { 0 } else { inode.nlink.saturating_sub(1) };
     inode.ctime = times.wall;
     if inode.nlink == 0 {
-        // A directory with a retention of its own keeps what was in it for this time.
-        let directory = if inode.is_directory() { ino } else { location.0 };
         let is_new = tx.first_new_inode.is_some_and(|first| ino >= first);
-        let seconds = if is_new { 0 } else { retention::seconds(tx, Some(directory))? };
+        let seconds = match inode.is_directory() {
+            _ if is_new => 0,
+            true => retention::of_deleted_directory(tx, ino)?,
+            false => retention::seconds(tx, Some(location.0))?,
+        };
         let owner = VersionOwner { ino: location.0, name: Some(location.1.clone()) };
         version::enqueue(tx, times, ino, &mut inode, EndedVersion { owner, end, retention_seconds: seconds })?;
         count(tx, &inode, CountChange::Remove)?;

@@ -38,6 +38,26 @@ pub(super) fn seconds(tx: &Tx<'_>, directory: Option<InodeId>) -> TxResult<u32> 
     Ok(seconds)
 }
 
+/// How long a directory is kept that is deleted now, in seconds. It is the only way to the deleted directories below it,
+/// so their retentions count too.
+pub(super) fn of_deleted_directory(tx: &Tx<'_>, directory: InodeId) -> TxResult<u32> {
+    let (mut longest, mut steps) = (seconds(tx, Some(directory))?, 0);
+    for (mut at, seconds) in read_all(tx)?.0 {
+        while seconds > longest {
+            steps += 1;
+            // In doubt, the directory is kept.
+            if at == directory || steps > STEPS_MAX {
+                longest = seconds;
+                break;
+            }
+            let deleted = tx.get::<InodeRecord>(&keys::inode(at))?.filter(|inode| inode.orphan_since.is_some());
+            let Some(InodeBody::Directory { parent, .. }) = deleted.map(|inode| inode.body) else { break };
+            at = parent;
+        }
+    }
+    Ok(longest)
+}
+
 /// The retention in effect, and whether the directory itself sets it.
 pub(super) fn effective(tx: &Tx<'_>, directory: InodeId) -> TxResult<(Duration, bool)> {
     let (seconds, source) = find(tx, directory)?;

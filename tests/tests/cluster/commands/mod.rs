@@ -7,6 +7,7 @@ mod paths;
 mod privileges;
 mod repair;
 mod sync;
+mod undelete;
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;

@@ -171,7 +171,8 @@ impl NamespaceModel {
         let directory = if inode.is_directory() { ino } else { from.0 };
         if nlink == 0 {
             let is_new = ino >= self.first_new_inode;
-            let retention = if is_new { Duration::ZERO } else { self.retention(directory).0 };
+            let retention =
+                if is_new { Duration::ZERO } else { self.retention(directory).0.max(self.retention_below(ino)) };
             self.end_version(ino, (from.0, Some(from.1.clone())), end, retention);
         }
         self.attr(ino)

@@ -45,6 +45,15 @@ impl NamespaceModel {
         }
     }
 
+    /// The longest retention of the deleted directories below an inode.
+    pub(super) fn retention_below(&self, ino: InodeId) -> Duration {
+        let deleted_in =
+            |at: &InodeId| self.inodes.get(at).filter(|inode| inode.orphan_since.is_some()).map(|inode| inode.parent);
+        let is_below = |directory| std::iter::successors(Some(directory), deleted_in).any(|at| at == ino);
+        let below = self.retentions.iter().filter(|(directory, _)| is_below(**directory));
+        below.map(|(_, retention)| *retention).max().unwrap_or_default()
+    }
+
     pub(super) fn set_retention(&mut self, directory: InodeId, retention: Option<Duration>) -> Result<()> {
         self.entries(directory)?;
         match retention {
