@@ -1,7 +1,7 @@
 //! `torchfs undelete`: restores deleted files and directories, and the content before a file was replaced.
 
 use super::TargetPath;
-use super::paths::RemotePaths;
+use super::paths::{RemotePaths, check_parent};
 use super::versions::{end_word, no_versions};
 use crate::args::{GlobalArgs, RemotePath, UndeleteArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
@@ -46,6 +46,7 @@ async fn restore(
 ) -> CommandResult {
     let FoundVersion { path, version, others } = find(client, path).await?;
     let target = target.map_or_else(|| Ok(path.clone()), |target| target.path(path.file_name()))?;
+    check_parent(client, &target).await?;
     let RestoredFiles { restored, left } = match client.restore_version(&version, target.bytes()).await {
         Err(error) if error.kind() == ErrorKind::NotEmpty => {
             let hint = format!("restore it under another name: `torchfs undelete --to NEWPATH {}`", quoted(&path));

@@ -2,7 +2,7 @@
 
 use super::Client;
 use super::path::{parent_and_name, shown};
-use crate::error::{Context, ErrorKind, Result};
+use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
 use crate::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
@@ -31,38 +31,46 @@ impl Client {
     pub async fn versions(&self, path: impl AsRef<[u8]>) -> Result<Vec<FileVersion>> {
         let path = path.as_ref();
         let versions = async {
-            let resolved = match self.meta().resolve_no_follow(path).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => self.resolve_deleted(path).await?.ok_or(error)?,
-                resolved => resolved?,
-            };
-            self.versions_of(&resolved).await
+            let mut places = self.resolve_deleted(path).await?;
+            match self.meta().resolve_no_follow(path).await {
+                Err(error) if is_missing(&error) && !places.is_empty() => {}
+                resolved => places.push(resolved?),
+            }
+            let mut versions = Vec::new();
+            for place in &places {
+                versions.extend(self.versions_of(place).await?);
+            }
+            versions.sort_by_key(|version| (version.ended, version.attr.ino));
+            Ok(versions)
         };
         versions.await.context(|| shown(path))
     }
 
-    /// Resolves a path through directories that were deleted, each in its latest version.
-    async fn resolve_deleted(&self, path: &[u8]) -> Result<Option<Resolved>> {
-        let mut deleted = None;
-        let mut end = 0;
+    /// Resolves a path through deleted directories. Several of them may have had the same name, and so may an existing one.
+    async fn resolve_deleted(&self, path: &[u8]) -> Result<Vec<Resolved>> {
+        let (mut places, mut start) = (Vec::new(), 0);
         for component in path.split(|&byte| byte == b'/') {
-            end += component.len() + 1;
-            if component.is_empty() {
+            let above = &path[..start.max(1) - 1];
+            start += component.len() + 1;
+            if component.is_empty() || above.is_empty() {
                 continue;
             }
-            let resolved = match deleted {
-                Some(parent) => Resolved { parent, name: Some(Name::new(component)?), attr: None },
-                None => self.meta().resolve_no_follow(&path[..end - 1]).await?,
-            };
-            if end > path.len() {
-                return Ok(Some(resolved));
+            match self.meta().resolve_no_follow(above).await {
+                Err(error) if is_missing(&error) => {}
+                resolved => places.push(resolved?),
             }
-            let (None, Some(name)) = (&resolved.attr, resolved.name) else { continue };
-            let versions = self.meta().versions(resolved.parent, Some(name), None).await?.versions;
-            let directory = versions.iter().rfind(|version| version.attr.kind == FileKind::Directory);
-            let Some(directory) = directory else { return Ok(None) };
-            deleted = Some(directory.attr.ino);
+            for place in std::mem::take(&mut places) {
+                let deleted = self.versions_of(&place).await?.into_iter();
+                let deleted = deleted.filter(|version| version.attr.kind == FileKind::Directory);
+                let name = Name::new(component).ok();
+                places.extend(deleted.map(|version| Resolved {
+                    parent: version.attr.ino,
+                    name: name.clone(),
+                    attr: None,
+                }));
+            }
         }
-        Ok(None)
+        Ok(places)
     }
 
     async fn versions_of(&self, resolved: &Resolved) -> Result<Vec<FileVersion>> {
@@ -79,7 +87,6 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
-        versions.sort_by_key(|version| (version.ended, version.attr.ino));
         Ok(versions)
     }
 
@@ -250,6 +257,10 @@ impl Client {
             versions => Ok(versions?.into_iter().find(|known| known.attr.ino == version)),
         }
     }
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory)
 }
 
 /// The operation that restores the latest version of a name in a directory, if the name was deleted.

@@ -1,7 +1,7 @@
 //! `torchfs undelete`, `versions` and `rm --now` find every version that is kept, and delete only the named ones.
 
 use super::CliFixture;
-use torchfs_tests::{run_with_input, wait_until};
+use torchfs_tests::{exit, run_with_input, wait_until};
 
 fn start() -> CliFixture {
     let fixture = CliFixture::start();
@@ -25,4 +25,16 @@ fn a_long_retention_holds_below_a_deleted_scratch_directory() {
     fixture.ok(["undelete", "/scratch"]);
     assert_eq!(fixture.ok(["cat", "/scratch/run/kept/model"]), "weights");
     assert_eq!(fixture.ok(["ls", "/scratch/run"]), "kept\n");
+}
+
+#[test]
+fn a_file_comes_back_after_its_directory_was_deleted_and_created_again() {
+    let fixture = start();
+    fixture.ok(["mkdir", "-p", "/runs/7"]);
+    write(&fixture, "/runs/7/model", "weights");
+    fixture.ok(["rm", "-r", "/runs"]);
+    assert!(fixture.fails(exit::NOT_FOUND, ["undelete", "/runs/7/model"]).contains("mkdir -p /runs/7"));
+    fixture.ok(["mkdir", "-p", "/runs/7"]);
+    fixture.ok(["undelete", "/runs/7/model"]);
+    assert_eq!(fixture.ok(["cat", "/runs/7/model"]), "weights");
 }
