@@ -24,7 +24,13 @@ pub async fn run(global: &GlobalArgs, args: RmArgs) -> CommandResult {
             true => remove_tree(&client, path).await,
             false => remove_file(&client, path).await,
         };
-        let removed = if args.now { drop_versions(&client, path, removed).await } else { removed };
+        let removed = match removed {
+            removed if args.now => drop_versions(&client, path, removed).await,
+            Err(_) if matches!(client.named_version(path.bytes()).await, Ok(Some(_))) => {
+                Err(CommandError::usage("is an earlier version").hint("add --now to delete it for good"))
+            }
+            removed => removed,
+        };
         removed.map_err(|failure| failure.context(path))
     });
     let mut removals = removals.buffered(REMOVALS);

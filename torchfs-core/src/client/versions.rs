@@ -214,13 +214,16 @@ impl Client {
     /// after the grace period of deleted files. `PATH@VERSION` names a single version. Returns the number of versions.
     ///
     /// # Errors
-    /// Errors of metadata.
+    /// `NotEmpty` if a single version is a deleted file whose earlier contents are still kept. Errors of metadata.
     pub async fn drop_versions(&self, path: impl AsRef<[u8]>) -> Result<u64> {
         let path = path.as_ref();
         let drop = async {
             let mut dropped = 0;
             let mut pages = match self.named_version(path).await? {
-                Some(version) => vec![vec![version]],
+                Some(version) => {
+                    self.check_no_earlier_content(&version).await?;
+                    vec![vec![version]]
+                }
                 None => vec![self.versions(path).await?],
             };
             while let Some(versions) = pages.pop() {
@@ -239,6 +242,20 @@ impl Client {
             Ok(dropped)
         };
         drop.await.context(|| shown(path))
+    }
+
+    /// The earlier contents of a file are found only through that file, and are dropped with it.
+    async fn check_no_earlier_content(&self, version: &FileVersion) -> Result<()> {
+        if version.attr.kind != FileKind::File {
+            return Ok(());
+        }
+        let contents = self.meta().versions(version.attr.ino, None, None).await?.versions;
+        let names: Vec<String> = contents.iter().map(|content| format!("@{}", content.attr.ino)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let message = format!("its earlier contents would be lost with it; delete them first: {}", names.join(", "));
+        Err(Error::new(ErrorKind::NotEmpty, message))
     }
 
     /// Resolves `PATH@VERSION` to the version. Returns `None` if there is no such version, or if a file has exactly this

@@ -38,3 +38,20 @@ fn a_file_comes_back_after_its_directory_was_deleted_and_created_again() {
     fixture.ok(["undelete", "/runs/7/model"]);
     assert_eq!(fixture.ok(["cat", "/runs/7/model"]), "weights");
 }
+
+#[test]
+fn removing_one_version_removes_no_other() {
+    let fixture = start();
+    for content in ["good", "bad"] {
+        write(&fixture, "/model", content);
+    }
+    fixture.ok(["rm", "/model"]);
+    let listed = fixture.ok(["versions", "/model"]);
+    let names: Vec<&str> = listed.lines().skip(1).filter_map(|line| line.split_whitespace().last()).collect();
+    let [good, bad] = names[..] else { panic!("{listed}") };
+    assert!(fixture.fails(exit::USAGE, ["rm", bad]).contains("--now"));
+    assert!(fixture.run(["rm", "--now", bad]).stderr.contains("earlier contents would be lost"));
+    assert_eq!(fixture.ok(["cat", good]), "good");
+    fixture.ok(["rm", "--now", good]);
+    assert_eq!(fixture.ok(["cat", bad]), "bad");
+}
