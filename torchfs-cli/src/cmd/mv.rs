@@ -1,6 +1,6 @@
 //! `torchfs mv`: renames with rename(2), or moves into a directory like mv(1).
 
-use super::paths::{RemotePaths, expand_all};
+use super::paths::{PatternScope, RemotePaths, expand_all};
 use super::{TargetPath, sources_and_target};
 use crate::args::{GlobalArgs, MvArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult};
@@ -10,7 +10,7 @@ pub async fn run(global: &GlobalArgs, args: MvArgs) -> CommandResult {
     let mut results = BatchResult::new("mv");
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
     let (sources, target) = sources_and_target(&paths)?;
-    let sources = expand_all(&client, sources, &mut results).await?;
+    let sources = expand_all(&client, sources, PatternScope::Existing, &mut results).await?;
     if sources.is_empty() {
         return results.finish();
     }

@@ -8,6 +8,7 @@ mod expansion;
 mod mounted;
 mod pattern;
 
+pub use expansion::PatternScope;
 pub use mounted::{MountPath, mount_error, only_mount};
 
 use super::clusters::{given_metas, metas};
@@ -73,7 +74,7 @@ impl RemotePaths {
         results: &mut BatchResult,
     ) -> CommandResult<RemotePaths> {
         let found = RemotePaths::find(global, args).await?;
-        let paths = expand_all(&found.client, &found.paths, results).await?;
+        let paths = expand_all(&found.client, &found.paths, PatternScope::Existing, results).await?;
         Ok(RemotePaths { paths, ..found })
     }
 }
@@ -85,11 +86,12 @@ impl RemotePaths {
 pub async fn expand_all(
     client: &Client,
     paths: &[RemotePath],
+    scope: PatternScope,
     results: &mut BatchResult,
 ) -> CommandResult<Vec<RemotePath>> {
     let mut found = Vec::with_capacity(paths.len());
     for path in paths {
-        match expansion::expand(client, path).await {
+        match expansion::expand(client, path, scope).await {
             Ok(matching) => found.extend(matching),
             Err(failure) => results.note(Err(failure.context(path)))?,
         }

@@ -1,6 +1,6 @@
 //! `torchfs rm`: removes files and directories.
 
-use super::paths::RemotePaths;
+use super::paths::{PatternScope, RemotePaths, expand_all};
 use crate::args::{GlobalArgs, RemotePath, RmArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{counted, printable};
@@ -18,7 +18,9 @@ pub async fn run(global: &GlobalArgs, args: RmArgs) -> CommandResult {
     let mut results = if args.force { BatchResult::ignoring("rm", Exit::NotFound) } else { BatchResult::new("rm") };
     let (summary, mut entries) = (Summary::start(global), 0);
     args.paths.iter().try_for_each(|path| check_name(path))?;
-    let RemotePaths { client, paths, .. } = RemotePaths::expand(global, &args.paths, &mut results).await?;
+    let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
+    let scope = if args.now { PatternScope::ExistingAndDeleted } else { PatternScope::Existing };
+    let paths = expand_all(&client, &paths, scope, &mut results).await?;
     let removals = stream::iter(&paths).map(async |path| {
         let removed = match args.recursive {
             true => remove_tree(&client, path).await,

@@ -1,7 +1,7 @@
 //! `torchfs undelete`: restores deleted files and directories, and the content before a file was replaced.
 
 use super::TargetPath;
-use super::paths::{RemotePaths, check_parent};
+use super::paths::{PatternScope, RemotePaths, check_parent, expand_all};
 use super::versions::{end_word, no_versions};
 use crate::args::{GlobalArgs, RemotePath, UndeleteArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
@@ -15,11 +15,13 @@ pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
     let given: Vec<OsString> = args.paths.into_iter().chain(args.to.clone()).collect();
     let RemotePaths { client, mut paths, .. } = RemotePaths::find(global, &given).await?;
     let to = if args.to.is_some() { paths.pop() } else { None };
-    let target = match to {
+    let mut results = BatchResult::new("undelete");
+    let scope = if args.recursive { PatternScope::Existing } else { PatternScope::Deleted };
+    let paths = expand_all(&client, &paths, scope, &mut results).await?;
+    let target = match to.filter(|_| !paths.is_empty()) {
         Some(to) => Some(TargetPath::find(&client, to, paths.len()).await?),
         None => None,
     };
-    let mut results = BatchResult::new("undelete");
     for path in &paths {
         let restored = match args.recursive {
             true => restore_contents(global, &client, path).await,

@@ -1,6 +1,6 @@
 //! `torchfs versions`: lists earlier versions of files, and what was deleted in a directory.
 
-use super::paths::RemotePaths;
+use super::paths::{PatternScope, RemotePaths, expand_all};
 use crate::args::{GlobalArgs, RemotePath, VersionsArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, json, short_time_text, size_text, table};
@@ -34,7 +34,7 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
     let mut results = BatchResult::new("versions");
     let mut found = Vec::new();
-    for path in &paths {
+    for path in &expand_all(&client, &paths, PatternScope::ExistingAndDeleted, &mut results).await? {
         match find(&client, path, args.recursive).await {
             Ok(versions) => found.extend(versions),
             Err(failure) => results.note(Err(failure.context(path)))?,

@@ -55,3 +55,19 @@ fn removing_one_version_removes_no_other() {
     fixture.ok(["rm", "--now", good]);
     assert_eq!(fixture.ok(["cat", bad]), "bad");
 }
+
+#[test]
+fn patterns_match_deleted_files_and_a_deleted_name_is_no_pattern() {
+    let fixture = start();
+    for (path, content) in [("/a[1]", "odd"), ("/a1", "old"), ("/a1", "new"), ("/a2", "two")] {
+        write(&fixture, path, content);
+    }
+    fixture.ok(["rm", "/a[1]", "/a2"]);
+    fixture.ok(["rm", "--now", "/a[1]"]);
+    assert_eq!(fixture.ok(["versions", "/a*"]).lines().count(), 3, "a header, /a1 and /a2");
+    fixture.ok(["undelete", "/a*"]);
+    assert_eq!(fixture.ok(["cat", "/a*"]), "newtwo");
+    fixture.ok(["rm", "/a*"]);
+    fixture.ok(["rm", "--now", "/a*"]);
+    fixture.fails(exit::NOT_FOUND, ["undelete", "/a*"]);
+}

@@ -1,10 +1,11 @@
-//! Replaces a path with wildcards by the existing paths that match.
+//! Replaces a path with wildcards by the paths that match.
 
 use super::pattern::{NamePattern, has_wildcards};
 use crate::args::RemotePath;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::count_text;
 use futures::{StreamExt, stream};
+use std::collections::BTreeSet;
 use torchfs_core::meta::{DirEntry, FileKind, Name};
 use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{Client, ErrorKind, InodeId};
@@ -15,19 +16,30 @@ const MATCHES_MAX: usize = 100_000;
 /// Concurrent requests: enough to hide the round trip.
 const REQUESTS: usize = 16;
 
-/// The existing paths that match, sorted. A path without wildcards, or with a name that contains them, is returned
-/// unchanged.
+/// Which files a pattern matches. Its directories always have to exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PatternScope {
+    Existing,
+    /// Names that do not exist and can be restored.
+    Deleted,
+    ExistingAndDeleted,
+}
+
+/// The paths that match, sorted. A path without wildcards, or with a name that contains them, is returned unchanged.
 ///
 /// # Errors
 /// `NotFound` if nothing matches.
-pub async fn expand(client: &Client, path: &RemotePath) -> CommandResult<Vec<RemotePath>> {
-    if !has_wildcards(path.bytes()) || client.lstat(path.bytes()).await.is_ok() {
+pub async fn expand(client: &Client, path: &RemotePath, scope: PatternScope) -> CommandResult<Vec<RemotePath>> {
+    if !has_wildcards(path.bytes()) || is_name(client, path).await {
         return Ok(vec![path.clone()]);
     }
     let components = path.bytes().split(|&byte| byte == b'/').filter(|component| !component.is_empty());
     let components: Vec<NamePattern> = components.map(NamePattern::parse).collect();
-    let mut found = vec![RemotePath::from_bytes(b"/".to_vec())];
+    let (mut found, mut deleted) = (vec![RemotePath::from_bytes(b"/".to_vec())], BTreeSet::new());
     for (at, component) in components.iter().enumerate() {
+        if at + 1 == components.len() && scope != PatternScope::Existing {
+            deleted = deleted_matches(client, &found, component, path.has_trailing_slash()).await?;
+        }
         found = match component.literal() {
             Some(name) => found.iter().map(|directory| directory.join(&name)).collect(),
             None => matches(client, found, component, at + 1 < components.len() || path.has_trailing_slash()).await?,
@@ -36,11 +48,43 @@ pub async fn expand(client: &Client, path: &RemotePath) -> CommandResult<Vec<Rem
     if components.last().is_some_and(|last| last.literal().is_some()) {
         found = existing(client, found).await?;
     }
+    let found: Vec<RemotePath> = match scope {
+        PatternScope::Existing => found,
+        PatternScope::Deleted => deleted.difference(&found.into_iter().collect()).cloned().collect(),
+        PatternScope::ExistingAndDeleted => deleted.union(&found.into_iter().collect()).cloned().collect(),
+    };
     if found.is_empty() {
-        let message = "no file matches this pattern";
+        let message =
+            format!("no {} matches this pattern", if scope == PatternScope::Deleted { "deleted file" } else { "file" });
         return Err(CommandError::new(Exit::NotFound, message));
     }
     Ok(found.into_iter().map(|found| found.with_trailing_slash(path.has_trailing_slash())).collect())
+}
+
+/// Whether a file or an earlier version has exactly this path. Otherwise a repeated `rm 'a[1]'` would remove `a1`.
+async fn is_name(client: &Client, path: &RemotePath) -> bool {
+    client.lstat(path.bytes()).await.is_ok()
+        || client.versions(path.bytes()).await.is_ok_and(|versions| !versions.is_empty())
+        || client.named_version(path.bytes()).await.is_ok_and(|version| version.is_some())
+}
+
+/// The matching names in all directories that have earlier versions.
+async fn deleted_matches(
+    client: &Client,
+    directories: &[RemotePath],
+    pattern: &NamePattern,
+    only_directories: bool,
+) -> CommandResult<BTreeSet<RemotePath>> {
+    let mut found = BTreeSet::new();
+    for directory in directories {
+        let Some(ino) = directory_inode(client, directory).await? else { continue };
+        let versions = client.versions_in(ino).await?.into_iter();
+        let versions = versions.filter(|version| version.attr.kind == FileKind::Directory || !only_directories);
+        let names = versions.filter_map(|version| version.name).filter(|name| pattern.matches(name.as_bytes()));
+        found.extend(names.map(|name| directory.join(name.as_bytes())));
+        check_count(found.len())?;
+    }
+    Ok(found)
 }
 
 /// The matching entries of all directories.
