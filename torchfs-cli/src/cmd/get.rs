@@ -1,7 +1,7 @@
 //! `torchfs get`: copies files and directories out of TorchFS.
 
 use super::cat::to_stdout;
-use super::paths::RemotePaths;
+use super::paths::{RemotePaths, check_distinct_names};
 use super::put::report_tree;
 use super::{LinkHandling, needs_recursive, sources_and_target, versions};
 use crate::args::{GetArgs, GlobalArgs, RemotePath};
@@ -66,6 +66,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
         return results.finish();
     }
     let local = LocalTarget::find(&target, sources.len())?;
+    check_distinct_names(sources.iter().filter_map(RemotePath::file_name))?;
     let (preserve_permissions, devices) = (args.preserve_permissions, args.devices);
     let options =
         TreeOptions { preserve_permissions, devices, progress: state.progress.clone(), ..TreeOptions::default() };

@@ -1,6 +1,6 @@
 //! `torchfs mv`: renames with rename(2), or moves into a directory like mv(1).
 
-use super::paths::{PatternScope, RemotePaths, expand_all};
+use super::paths::{PatternScope, RemotePaths, check_distinct_names, expand_all};
 use super::{TargetPath, sources_and_target};
 use crate::args::{GlobalArgs, MvArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult};
@@ -14,6 +14,7 @@ pub async fn run(global: &GlobalArgs, args: MvArgs) -> CommandResult {
     if sources.is_empty() {
         return results.finish();
     }
+    check_distinct_names(sources.iter().filter_map(RemotePath::file_name))?;
     let target = TargetPath::find(&client, target, sources.len()).await?;
     for source in &sources {
         results.note(rename(&client, source, &target).await)?;

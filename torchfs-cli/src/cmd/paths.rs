@@ -17,6 +17,7 @@ use crate::args::{GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
 use mounted::path_without_links;
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -219,6 +220,18 @@ pub async fn check_parent(client: &Client, path: &RemotePath) -> CommandResult {
         Some(_) => Ok(()),
         None => Err(no_directory(&parent)),
     }
+}
+
+/// Checks the names of sources that go into one directory.
+///
+/// # Errors
+/// `Usage` if one of them would replace another.
+pub fn check_distinct_names<'a>(mut names: impl Iterator<Item = &'a OsStr>) -> CommandResult {
+    let mut seen = HashSet::new();
+    let Some(name) = names.find(|name| !seen.insert(*name)) else { return Ok(()) };
+    let message =
+        format!("several sources have the name '{}', and would replace each other", printable(name.as_bytes()));
+    Err(CommandError::usage(message).hint("give each of them a target of its own"))
 }
 
 /// The failure for a missing directory, with the command that creates it.

@@ -1,6 +1,6 @@
 //! `torchfs put`: copies files, directories and the output of pipes and devices into TorchFS.
 
-use super::paths::find_path;
+use super::paths::{check_distinct_names, find_path};
 use super::{CLEANUP_DEADLINE, LinkHandling, TargetPath, check_stdin, needs_recursive, sources_and_target};
 use crate::args::{GlobalArgs, PutArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
@@ -75,6 +75,8 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
     };
     let mut shown = target.clone();
     let target = TargetPath::find(&client, target, sources.len()).await?;
+    // cp(1) merges directories.
+    check_distinct_names(sources.iter().map(Path::new).filter(|path| !path.is_dir()).filter_map(Path::file_name))?;
     let copy = Upload { client, target, links: LinkHandling::for_recursive(args.recursive), options, state };
     let bar = ProgressDisplay::start("put", copy.options.progress.clone(), global);
     let (mut results, mut hints) = (BatchResult::new("put"), Vec::new());

@@ -1,7 +1,7 @@
 //! `torchfs undelete`: restores deleted files and directories, and the content before a file was replaced.
 
 use super::TargetPath;
-use super::paths::{PatternScope, RemotePaths, check_parent, expand_all};
+use super::paths::{PatternScope, RemotePaths, check_distinct_names, check_parent, expand_all};
 use super::versions::{end_word, no_versions};
 use crate::args::{GlobalArgs, RemotePath, UndeleteArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
@@ -19,7 +19,10 @@ pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
     let scope = if args.recursive { PatternScope::Existing } else { PatternScope::Deleted };
     let paths = expand_all(&client, &paths, scope, &mut results).await?;
     let target = match to.filter(|_| !paths.is_empty()) {
-        Some(to) => Some(TargetPath::find(&client, to, paths.len()).await?),
+        Some(to) => {
+            check_distinct_names(paths.iter().filter_map(RemotePath::file_name))?;
+            Some(TargetPath::find(&client, to, paths.len()).await?)
+        }
         None => None,
     };
     for path in &paths {

@@ -187,3 +187,16 @@ fn a_sync_deletes_nothing_on_other_mounts() {
     assert!(!target.join("extra").exists());
     other.unmount();
 }
+
+#[test]
+fn sources_with_the_same_name_do_not_replace_each_other() {
+    let fixture = CliFixture::start();
+    let [runs, one, two] =
+        ["runs", "runs/1/model", "runs/2/model"].map(|name| fixture.path(name).display().to_string());
+    [&one, &two].into_iter().for_each(|path| torchfs_tests::write_file(path.as_ref(), path.as_bytes()));
+    fixture.ok(["put", "-r", &runs, "/runs"]);
+    for args in [vec!["put", &one, &two, "/"], vec!["get", "/runs/*/model", &runs], vec!["mv", "/runs/*/model", "/"]] {
+        assert!(fixture.fails(2, args).contains("several sources have the name 'model'"));
+    }
+    assert_eq!(fixture.ok(["ls", "/"]), "runs\n");
+}
