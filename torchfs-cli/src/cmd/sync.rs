@@ -119,7 +119,11 @@ fn report_failures(report: SyncReport, paths: &SyncPaths) -> CommandResult {
     let mut note = |path: PathBuf, error: Error| {
         let is_in_the_way = error.kind() == ErrorKind::IsDirectory;
         let failure = CommandError::from(error).context(printable(path.as_os_str().as_bytes()));
-        results.note(Err(if is_in_the_way { failure.hint("--delete replaces it") } else { failure }))
+        results.note(Err(if is_in_the_way {
+            failure.hint("--delete replaces it, unless it has excluded files")
+        } else {
+            failure
+        }))
     };
     for (path, error) in report.copied.failed {
         let path = match paths {

@@ -204,7 +204,13 @@ impl<'a> ClusterTarget<'a> {
         there: Option<&DirEntry>,
     ) -> Result<()> {
         if self.options.is_dry_run {
-            self.report.count_planned(source, path, replaced);
+            let obstacle = there.filter(|there| there.attr.kind == FileKind::Directory && !self.options.is_delete);
+            match obstacle {
+                Some(there) if !self.client.meta().list(there.attr.ino, None, 1).await?.entries.is_empty() => {
+                    self.report.copied.failed.push((path, in_the_way()));
+                }
+                _ => self.report.count_planned(source, path, replaced),
+            }
             return Ok(());
         }
         let parent = self.directories.last().and_then(|directory| directory.ino);

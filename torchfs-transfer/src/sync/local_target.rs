@@ -319,7 +319,10 @@ impl LocalTarget {
             EntryChange::Copy(replaced) | EntryChange::Link(replaced) => replaced,
             EntryChange::Keep | EntryChange::SetAttributes => ReplacedEntry::Nothing,
         };
-        if is_dry_run {
+        let is_obstacle = replaced == ReplacedEntry::Obstacle && !is_directory && !self.options.is_delete;
+        if is_dry_run && is_obstacle && path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+            self.report.copied.failed.push((below, in_the_way()));
+        } else if is_dry_run {
             self.report.count_planned(source, below, replaced);
             if is_directory {
                 changes.entered.push(EnteredDirectory { ino, path, names: LocalNames::Nothing });

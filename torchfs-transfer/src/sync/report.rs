@@ -45,7 +45,7 @@ impl SyncReport {
             *path = path.strip_prefix(root).unwrap_or(path).to_owned();
         }
         if is_dry_run {
-            self.copied.failed = copied.failed;
+            self.copied.failed.extend(copied.failed);
         } else {
             self.copied = copied;
         }

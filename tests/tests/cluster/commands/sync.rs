@@ -193,3 +193,15 @@ fn a_repeated_put_says_that_the_copy_is_nested() {
     let removed = fixture.run(["rm", "-r", "/data"]);
     assert!(removed.stderr.contains(" entries removed in "), "{removed:?}");
 }
+
+#[test]
+fn a_dry_run_fails_where_the_real_one_would() {
+    let fixture = CliFixture::start();
+    let [file, directory] = ["file", "directory"].map(|name| fixture.path(name).display().to_string());
+    ["file/a", "directory/a/b"].into_iter().for_each(|name| write_file(&fixture.path(name), b"x"));
+    fixture.ok(["put", "-r", &file, &directory, "/"]);
+    for (source, target) in [(&*file, "//directory"), ("//file", &*directory)] {
+        assert!(fixture.fails(10, ["sync", "-n", source, target]).contains("--delete replaces it"));
+        assert_eq!(fixture.ok(["sync", "-n", "--delete", source, target]), "delete a\ncopy a\n");
+    }
+}
