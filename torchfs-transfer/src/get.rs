@@ -3,6 +3,7 @@
 //! A directory is created before it is listed, so its entries can be created at once. Several directories are listed at
 //! a time, until enough data is planned. Stripes are fetched in the order in which listings first refer to them.
 
+use crate::Progress;
 use crate::cluster_page::{PageWithXattrs, list_one, no_target};
 use crate::fetch_plan::{FetchPlan, GroupRead, WantedStripe, pieces};
 use crate::local_file::{
@@ -258,7 +259,7 @@ impl<'a> TreeDownload<'a> {
             let group = if can_wait { self.plan.take_complete() } else { self.plan.take_any() };
             let Some(group) = group else { break };
             self.bytes_in_flight += group.bytes;
-            self.fetches.spawn(fetch(self.client.clone(), group));
+            self.fetches.spawn(fetch(self.client.clone(), group, self.options.progress.clone()));
         }
     }
 
@@ -426,7 +427,10 @@ impl<'a> TreeDownload<'a> {
                 self.new_directories.extend(new);
                 self.directories.push(PendingDirectory { ino, path, after: None, names });
             }
-            CreatedEntry::File(finished) => self.record_finished(finished)?,
+            CreatedEntry::File(finished) => {
+                self.options.progress.files.fetch_add(finished.result.is_ok().into(), Relaxed);
+                self.record_finished(finished)?;
+            }
             CreatedEntry::Other(_, Ok(())) => self.report.others += 1,
             CreatedEntry::Other(path, Err(error)) => self.record_failure(path, error)?,
         }
@@ -438,7 +442,6 @@ impl<'a> TreeDownload<'a> {
             Ok(bytes) => {
                 self.report.files += 1;
                 self.report.bytes += bytes;
-                self.options.progress.files.fetch_add(1, Relaxed);
                 Ok(())
             }
             Err(error) => self.record_failure(finished.path, error),
@@ -456,7 +459,6 @@ impl<'a> TreeDownload<'a> {
 
     fn finish_fetch(&mut self, fetched: FetchResult) -> Result<()> {
         self.bytes_in_flight -= fetched.wanted_bytes;
-        self.options.progress.bytes.fetch_add(fetched.wanted_bytes, Relaxed);
         fetched.finished.into_iter().try_for_each(|finished| self.record_finished(finished))?;
         match fetched.failure {
             None => self.failures = 0,
@@ -495,7 +497,7 @@ impl<'a> TreeDownload<'a> {
 }
 
 /// Fetches a group and writes its pieces.
-async fn fetch(client: Client, group: WantedStripe) -> Result<FetchResult> {
+async fn fetch(client: Client, group: WantedStripe, progress: Arc<Progress>) -> Result<FetchResult> {
     let wanted_bytes = group.bytes;
     let reads = group.into_reads().into_iter().map(|GroupRead { read, wants }| (read, wants));
     let (reads, wants): (Vec<_>, Vec<_>) = reads.unzip();
@@ -509,6 +511,6 @@ async fn fetch(client: Client, group: WantedStripe) -> Result<FetchResult> {
             fetched.push(FetchedPiece { file: want.file, offset: want.offset, data });
         }
     }
-    let finished = blocking(move || write_pieces(fetched)).await?;
+    let finished = blocking(move || write_pieces(fetched, &progress)).await?;
     Ok(FetchResult { wanted_bytes, finished, failure })
 }

@@ -7,6 +7,7 @@
 //! Other users may own directories of the destination. Therefore names are only used relative to directories of the
 //! [`LocalTree`]. Owner and mode are only set through open descriptors that are known to refer to the created entry.
 
+use crate::Progress;
 use crate::local_tree::{FileId, LocalTree, open_directory, open_source, path_of_open};
 use crate::xattr::{self, Xattrs};
 use bytes::Bytes;
@@ -169,7 +170,6 @@ impl LocalFile {
 
     /// Writes a piece. Returns a result once: after the last piece, or after the first failure.
     fn write(&self, offset: u64, data: Result<Bytes>) -> Option<FinishedFile> {
-        let data = self.tree.check_not_given_up().and(data);
         let written = data.and_then(|data| match self.open()? {
             Some(file) => {
                 self.written_end.fetch_max(offset + data.len() as u64, Ordering::Relaxed);
@@ -288,9 +288,17 @@ fn remove(directory: &OwnedFd, temporary: &OsStr) {
     let _ = rustix::fs::unlinkat(directory, temporary, AtFlags::empty());
 }
 
-/// Writes fetched pieces and returns the files that are finished.
-pub fn write_pieces(pieces: Vec<FetchedPiece>) -> Vec<FinishedFile> {
-    pieces.into_iter().filter_map(|piece| piece.file.write(piece.offset, piece.data)).collect()
+/// Writes fetched pieces and returns the files that are finished. Counts each at once, because the copy may be
+/// interrupted.
+pub fn write_pieces(pieces: Vec<FetchedPiece>, progress: &Progress) -> Vec<FinishedFile> {
+    let write = |piece: FetchedPiece| {
+        let data = piece.file.tree.check_not_given_up().and(piece.data);
+        progress.bytes.fetch_add(data.as_ref().map_or(0, |data| data.len() as u64), Ordering::Relaxed);
+        let finished = piece.file.write(piece.offset, data)?;
+        progress.files.fetch_add(finished.result.is_ok().into(), Ordering::Relaxed);
+        Some(finished)
+    };
+    pieces.into_iter().filter_map(write).collect()
 }
 
 /// An entry that needs no data from storage nodes.

@@ -60,7 +60,7 @@ fn metadata(kind: FileKind) -> FileMetadata {
 
 fn finish(file: &Arc<LocalFile>) -> torchfs_core::Result<u64> {
     let piece = FetchedPiece { file: Arc::clone(file), offset: 0, data: Ok(Bytes::from_static(b"new")) };
-    write_pieces(vec![piece]).pop().expect("settled").result
+    write_pieces(vec![piece], &Default::default()).pop().expect("settled").result
 }
 
 #[test]

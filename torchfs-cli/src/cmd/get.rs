@@ -17,6 +17,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, IoContext};
 use torchfs_transfer::{Progress, TreeOptions, TreeReport, get_stream, get_tree};
@@ -102,7 +103,10 @@ async fn one(
     }
     let target = target.path(source)?;
     if let Some(version) = client.named_version(source.bytes()).await? {
-        return versions::copy_out(client, &version, &target).await;
+        versions::copy_out(client, &version, &target).await?;
+        options.progress.files.fetch_add(1, Relaxed);
+        options.progress.bytes.fetch_add(version.attr.size, Relaxed);
+        return Ok(());
     }
     let content = match links {
         LinkHandling::Copy => source.clone(),

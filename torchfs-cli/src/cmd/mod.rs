@@ -97,6 +97,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         CliCommand::Put(args) => put::run(global, args, &mut stop).await,
         CliCommand::Get(args) => get::run(global, args, &mut stop).await,
         CliCommand::Sync(args) => sync::run(global, args, &mut stop).await,
+        CliCommand::Rm(args) => rm::run(global, args, &mut stop).await,
         CliCommand::Warm(args) => warm::run(global, args, &mut stop).await,
         CliCommand::Trace(args) => trace::run(global, args, &mut stop).await,
         CliCommand::Completions(args) => completions::run(args),
@@ -117,7 +118,6 @@ async fn file_command(global: &GlobalArgs, command: CliCommand) -> CommandResult
         CliCommand::Stat(args) => stat::run(global, args).await,
         CliCommand::Mkdir(args) => mkdir::run(global, args).await,
         CliCommand::Mv(args) => mv::run(global, args).await,
-        CliCommand::Rm(args) => rm::run(global, args).await,
         CliCommand::Versions(args) => versions::run(global, args).await,
         CliCommand::Undelete(args) => undelete::run(global, args).await,
         CliCommand::Du(args) => du::run(global, args).await,
@@ -142,6 +142,7 @@ async fn file_command(global: &GlobalArgs, command: CliCommand) -> CommandResult
         CliCommand::Put(_)
         | CliCommand::Get(_)
         | CliCommand::Sync(_)
+        | CliCommand::Rm(_)
         | CliCommand::Warm(_)
         | CliCommand::Mount(_)
         | CliCommand::Umount(_)

@@ -4,6 +4,7 @@ use super::paths::{PatternScope, RemotePaths, expand_all};
 use crate::args::{GlobalArgs, RemotePath, RmArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{counted, printable};
+use crate::signal::StopSignals;
 use crate::summary::Summary;
 use futures::{StreamExt, stream};
 use std::ffi::OsStr;
@@ -14,9 +15,19 @@ use torchfs_core::{Client, ErrorKind};
 /// Files removed concurrently. The metadata stores their removals together.
 const REMOVALS: usize = 32;
 
-pub async fn run(global: &GlobalArgs, args: RmArgs) -> CommandResult {
+/// Removes until done or interrupted.
+pub async fn run(global: &GlobalArgs, args: RmArgs, stop: &mut StopSignals) -> CommandResult {
+    let summary = Summary::start(global);
+    stop.before(remove(global, args, summary)).await.unwrap_or_else(|| {
+        let hint = "the same command removes the rest; `torchfs versions -r DIR` lists what can be restored";
+        summary.show(format_args!("interrupted after {}; some entries may be removed\n  hint: {hint}", summary.time()));
+        Err(CommandError::silent(Exit::Interrupted))
+    })
+}
+
+async fn remove(global: &GlobalArgs, args: RmArgs, summary: Summary) -> CommandResult {
     let mut results = if args.force { BatchResult::ignoring("rm", Exit::NotFound) } else { BatchResult::new("rm") };
-    let (summary, mut entries) = (Summary::start(global), 0);
+    let mut entries = 0;
     args.paths.iter().try_for_each(|path| check_name(path))?;
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
     let scope = if args.now { PatternScope::ExistingAndDeleted } else { PatternScope::Existing };
