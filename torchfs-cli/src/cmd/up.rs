@@ -139,7 +139,8 @@ async fn get_ready(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster) -
     };
     let cache_dir = args.data.join("cache");
     let client = cluster.client_builder().cache(Cache::builder(&cache_dir));
-    let client = client.listed_as(PeerKind::Mount(mountpoint.display().to_string()));
+    let absolute = std::path::absolute(mountpoint).unwrap_or_else(|_| mountpoint.clone());
+    let client = client.listed_as(PeerKind::Mount(absolute.display().to_string()));
     let options = MountOptions { source: cluster.meta_addrs().join(","), ..MountOptions::default() };
     let mounted = mount(client.patience(Duration::MAX).connect().await?, mountpoint, options)?;
     say(global, cluster, Some(mountpoint), &join_lines);
