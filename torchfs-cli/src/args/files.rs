@@ -259,7 +259,14 @@ Examples:
   torchfs versions -r /                      and below it
 
 Each file's latest version comes last. The last column names a version for `torchfs undelete` and `torchfs get`. Files \
-that are appended to or changed in place have no versions. `torchfs policy` shows how long versions are kept.")]
+that are appended to or changed in place have no versions. `torchfs policy` shows how long versions are kept.
+
+Column `by`:
+  deleted       the name was removed
+  replaced      another file got the name, by a rename or by `torchfs undelete`
+  overwritten   the file was truncated and written again
+
+TorchFS cannot tell whether a program had finished writing a version. A short one may be that of a killed program.")]
 pub struct VersionsArgs {
     /// Include all subdirectories, also deleted ones
     #[arg(short, long)]
@@ -277,6 +284,7 @@ Examples:
   torchfs undelete /checkpoints/model.ckpt         the version before
   torchfs undelete /checkpoints/model.ckpt@1207    one of `torchfs versions`
   torchfs undelete /datasets/images                a directory with its content
+  torchfs undelete '/runs/*.log'                   the deleted files that match
   torchfs undelete -r /datasets                    all that was deleted in it
   torchfs undelete --to /old.ckpt /model.ckpt      without replacing the file
 

@@ -50,12 +50,13 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
         let names = NameStyle::for_stdout();
         let mut rows = table(&["ended", "by", "size", "kept until", "version"], "<<><<");
         for ListedVersion { path, version } in &found {
-            let name = names.bytes(&[path.bytes(), format!("@{}", version.attr.ino).as_bytes()].concat());
+            let name = names.bytes(&[path.bytes(), format!("@{}", version.id()).as_bytes()].concat());
             let size = match version.attr.kind {
                 FileKind::File => size_text(version.attr.size),
                 kind => output::kind_text(kind).to_owned(),
             };
-            let (ended, until) = (short_time_text(version.ended), short_time_text(version.kept_until));
+            let ended = format!("{}:{:02}", short_time_text(version.ended), version.ended.seconds.rem_euclid(60));
+            let until = short_time_text(version.kept_until);
             let end = end_word(version.end).to_owned();
             rows.add_row([ended, end, size, until, String::from_utf8_lossy(&name).into_owned()]);
         }

@@ -104,6 +104,8 @@ impl EntryJson {
 pub struct VersionJson {
     #[serde(flatten)]
     pub entry: EntryJson,
+    /// The number in `PATH@VERSION`.
+    pub id: u64,
     /// deleted, replaced or overwritten.
     pub end: &'static str,
     pub ended: String,
@@ -113,7 +115,13 @@ pub struct VersionJson {
 impl VersionJson {
     pub fn new(path: &[u8], version: &FileVersion, end: &'static str) -> Self {
         let entry = EntryJson::new(path, &version.attr, None);
-        VersionJson { entry, end, ended: time_text(version.ended), kept_until: time_text(version.kept_until) }
+        VersionJson {
+            entry,
+            id: version.id(),
+            end,
+            ended: time_text(version.ended),
+            kept_until: time_text(version.kept_until),
+        }
     }
 }
 

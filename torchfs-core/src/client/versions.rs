@@ -250,7 +250,7 @@ impl Client {
             return Ok(());
         }
         let contents = self.meta().versions(version.attr.ino, None, None).await?.versions;
-        let names: Vec<String> = contents.iter().map(|content| format!("@{}", content.attr.ino)).collect();
+        let names: Vec<String> = contents.iter().map(|content| format!("@{}", content.id())).collect();
         if names.is_empty() {
             return Ok(());
         }
@@ -271,7 +271,7 @@ impl Client {
         }
         match self.versions(file).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            versions => Ok(versions?.into_iter().find(|known| known.attr.ino == version)),
+            versions => Ok(versions?.into_iter().find(|known| known.id() == version)),
         }
     }
 }
@@ -287,11 +287,11 @@ fn restoration(parent: InodeId, version: &FileVersion) -> Option<MetaOp> {
 }
 
 /// Splits `PATH@VERSION`.
-fn split_version(path: &[u8]) -> Option<(&[u8], InodeId)> {
+fn split_version(path: &[u8]) -> Option<(&[u8], u64)> {
     let at = path.iter().rposition(|&byte| byte == b'@')?;
     let version =
         std::str::from_utf8(&path[at + 1..]).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))?;
-    Some((&path[..at], InodeId(version.parse().ok()?)))
+    Some((&path[..at], version.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -344,7 +344,7 @@ mod tests {
         client.remove_all("/d").await.expect("removes");
         client.unlink("/a@12").await.expect("removes");
         let version = client.versions("/d/below/b").await.expect("lists").remove(0);
-        let name = format!("/d/below/b@{}", version.attr.ino);
+        let name = format!("/d/below/b@{}", version.id());
         assert_eq!(client.named_version(&name).await.expect("finds"), Some(version));
         assert_eq!(client.named_version("/a@12").await.expect("finds"), None, "it is a name");
         assert_eq!(client.versions("/a@12").await.expect("lists").len(), 1);
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn a_version_is_the_number_after_the_last_at_sign() {
-        assert_eq!(split_version(b"/a@b@17"), Some((&b"/a@b"[..], InodeId(17))));
+        assert_eq!(split_version(b"/a@b@17"), Some((&b"/a@b"[..], 17)));
         for path in ["/a", "/a@", "/a@x", "/a@1/b", "/a@+1", "/a@99999999999999999999"] {
             assert_eq!(split_version(path.as_bytes()), None, "{path}");
         }

@@ -36,7 +36,7 @@ pub enum VersionEnd {
 pub struct FileVersion {
     /// The name that the inode had; `None` for earlier content of a file.
     pub name: Option<Name>,
-    /// The attributes. The inode number identifies the version.
+    /// The attributes. Operations name the version by its inode number.
     pub attr: Attr,
     /// How it ended.
     pub end: VersionEnd,
@@ -44,6 +44,16 @@ pub struct FileVersion {
     pub ended: Timestamp,
     /// Until when it is kept at least, unless the cluster is full.
     pub kept_until: Timestamp,
+}
+
+impl FileVersion {
+    /// The number in `PATH@VERSION`: ten digits that name one content. The inode number does not, because a restored inode
+    /// can be changed and become a version again.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        let parts = [self.attr.ino.0, self.ended.seconds as u64, self.ended.nanos.into()];
+        1_000_000_000 + u64::from(crc32c::crc32c(parts.map(u64::to_le_bytes).as_flattened()))
+    }
 }
 
 /// A page of earlier versions, sorted by name and then by time.

@@ -71,3 +71,16 @@ fn patterns_match_deleted_files_and_a_deleted_name_is_no_pattern() {
     fixture.ok(["rm", "--now", "/a*"]);
     fixture.fails(exit::NOT_FOUND, ["undelete", "/a*"]);
 }
+
+#[test]
+fn the_name_of_a_restored_version_never_gets_other_content() {
+    let fixture = start();
+    write(&fixture, "/model", "good");
+    fixture.ok(["rm", "/model"]);
+    let listed = fixture.ok(["versions", "/model"]);
+    let name = listed.split_whitespace().last().expect("its name");
+    fixture.ok(["undelete", name]);
+    write(&fixture, "/model", "bad");
+    fixture.ok(["rm", "/model"]);
+    fixture.fails(exit::NOT_FOUND, ["cat", name]);
+}
