@@ -10,6 +10,11 @@ const IDLE_PART: f64 = 0.01;
 /// Waits of this length mean that a node or the network was down.
 const LONG_US: u64 = 500_000;
 
+/// Explains numbers that differ from what a training loop measures.
+const LEGEND: &str = "\
+(N) is an epoch without an announced order. Waits are sums over all readers; training itself waits less if workers read ahead.
+Files in the kernel's page cache need no bytes from storage. On a read-only mount, their opens and epochs are not counted.";
+
 /// Writes a line for each epoch, and a conclusion about the last complete one.
 pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
     let Some(last) = last_whole(epochs) else {
@@ -49,7 +54,8 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
     }
     output::write_table(out, &rows)?;
     writeln!(out)?;
-    writeln!(out, "{}", verdict(last))
+    writeln!(out, "{}", verdict(last))?;
+    writeln!(out, "\n{LEGEND}")
 }
 
 /// The number of an announced order, or in brackets that of an epoch without one.
