@@ -7,7 +7,7 @@ use std::ffi::OsString;
 #[command(after_help = "\
 Examples:
   torchfs put model.ckpt /checkpoints/          into an existing directory
-  torchfs put -r ./imagenet /datasets/imagenet  a directory
+  torchfs put -r ./imagenet /imagenet           a directory
   tar c . | torchfs put - /backup.tar           from stdin
   torchfs put <(zcat labels.gz) /labels         the output of a pipe
 
@@ -225,7 +225,9 @@ pub struct DuArgs {
 Example:
   torchfs df
 
-\"for content\" is the free space divided by the redundancy of the root directory's profile."
+\"for content\" is the free space divided by the redundancy of the root directory's profile. Used space includes parity and \
+deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only the content of \
+existing files. Each metadata node also reserves 32 MiB on its own disk."
 )]
 pub struct DfArgs {
     /// Accepted for compatibility with df: sizes always have a unit
