@@ -301,7 +301,9 @@ pub struct StoreArgs {
     pub domain: FailureDomain,
     /// Join the cluster that printed this token (`torchfs token create store`). Needed at the first start only, and not
     /// on a machine where the same user administers the cluster
-    #[arg(long, value_name = "TOKEN")]
+    ///
+    /// Other users of this machine see arguments with ps(1), but not the environment variable.
+    #[arg(long, value_name = "TOKEN", env = "TORCHFS_JOIN", hide_env_values = true)]
     pub join: Option<JoinToken>,
     /// Bytes per second that repair and verification of shards may read and write, like 100M. They use an eighth of it while
     /// clients are busy on the node

@@ -104,7 +104,9 @@ pub struct MetaNodeArgs {
     #[arg(long, value_name = "K+M", default_value_t = Profile::DEFAULT)]
     pub ec: Profile,
     /// Get the cluster's keys from another metadata node. The first node prints the token, or `torchfs token create meta`
-    #[arg(long, value_name = "TOKEN")]
+    ///
+    /// Other users of this machine see arguments with ps(1), but not the environment variable.
+    #[arg(long, value_name = "TOKEN", env = "TORCHFS_JOIN", hide_env_values = true)]
     pub join: Option<JoinToken>,
     /// Create the cluster without TLS: every machine that reaches a port can read and delete all files
     #[arg(long, conflicts_with = "join")]
