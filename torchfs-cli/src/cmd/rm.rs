@@ -9,11 +9,13 @@ use crate::summary::Summary;
 use futures::{StreamExt, stream};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use torchfs_core::meta::FileKind;
+use torchfs_core::meta::{FileKind, FileVersion};
 use torchfs_core::{Client, ErrorKind};
 
 /// Files removed concurrently. The metadata stores their removals together.
 const REMOVALS: usize = 32;
+
+const RECURSIVE_HINT: &str = "add -r to remove it with all its content";
 
 /// Removes until done or interrupted.
 pub async fn run(global: &GlobalArgs, args: RmArgs, stop: &mut StopSignals) -> CommandResult {
@@ -32,20 +34,8 @@ async fn remove(global: &GlobalArgs, args: RmArgs, summary: Summary) -> CommandR
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
     let scope = if args.now { PatternScope::ExistingAndDeleted } else { PatternScope::Existing };
     let paths = expand_all(&client, &paths, scope, &mut results).await?;
-    let removals = stream::iter(&paths).map(async |path| {
-        let removed = match args.recursive {
-            true => remove_tree(&client, path).await,
-            false => remove_file(&client, path).await,
-        };
-        let removed = match removed {
-            removed if args.now => drop_versions(&client, path, removed).await,
-            Err(_) if matches!(client.named_version(path.bytes()).await, Ok(Some(_))) => {
-                Err(CommandError::usage("is an earlier version").hint("add --now to delete it for good"))
-            }
-            removed => removed,
-        };
-        removed.map_err(|failure| failure.context(path))
-    });
+    let removals = stream::iter(&paths)
+        .map(async |path| remove_path(&client, path, &args).await.map_err(|failure| failure.context(path)));
     let mut removals = removals.buffered(REMOVALS);
     while let Some(removed) = removals.next().await {
         results.note(removed.map(|removed| entries += removed))?;
@@ -68,25 +58,54 @@ fn check_name(path: &OsStr) -> CommandResult {
 }
 
 /// Returns the number of removed entries.
+async fn remove_path(client: &Client, path: &RemotePath, args: &RmArgs) -> CommandResult<u64> {
+    if let Some(version) = client.named_version(path.bytes()).await? {
+        if !args.now {
+            return Err(CommandError::usage("is an earlier version").hint("add --now to delete it for good"));
+        }
+        check_no_earlier_content(client, &version).await?;
+        return drop_versions(client, vec![version], args).await;
+    }
+    let removed = if args.recursive { remove_tree(client, path).await } else { remove_file(client, path).await };
+    // With --now, the path may have been removed before.
+    if !args.now || removed.as_ref().is_err_and(|failure| failure.exit != Exit::NotFound) {
+        return removed;
+    }
+    match drop_versions(client, client.versions(path.bytes()).await?, args).await? {
+        0 => removed,
+        dropped => Ok(removed.unwrap_or(dropped)),
+    }
+}
+
 async fn remove_file(client: &Client, path: &RemotePath) -> CommandResult<u64> {
     match client.unlink(path.bytes()).await {
         Err(error) if matches!(error.kind(), ErrorKind::IsDirectory | ErrorKind::NotPermitted) => {
-            let failure = CommandError::new(Exit::WrongType, "is a directory");
-            Err(failure.hint("add -r to remove it with all its content"))
+            Err(CommandError::new(Exit::WrongType, "is a directory").hint(RECURSIVE_HINT))
         }
         outcome => Ok(outcome.map(|()| 1)?),
     }
 }
 
-/// Deletes what `torchfs undelete` could restore. The path may have been removed before.
-async fn drop_versions(client: &Client, path: &RemotePath, removed: CommandResult<u64>) -> CommandResult<u64> {
-    match removed {
-        Err(failure) if failure.exit != Exit::NotFound => Err(failure),
-        removed => match client.drop_versions(path.bytes()).await? {
-            0 => removed,
-            dropped => Ok(removed.unwrap_or(dropped)),
-        },
+/// Deletes what `torchfs undelete` could restore.
+async fn drop_versions(client: &Client, versions: Vec<FileVersion>, args: &RmArgs) -> CommandResult<u64> {
+    if !args.recursive && versions.iter().any(|version| version.attr.kind == FileKind::Directory) {
+        return Err(CommandError::new(Exit::WrongType, "is a deleted directory").hint(RECURSIVE_HINT));
     }
+    Ok(client.drop_versions(versions).await?)
+}
+
+/// The earlier contents of a file are found only through that file, and are dropped with it.
+async fn check_no_earlier_content(client: &Client, version: &FileVersion) -> CommandResult {
+    if version.attr.kind != FileKind::File {
+        return Ok(());
+    }
+    let contents = client.meta().versions(version.attr.ino, None, None).await?.versions;
+    let names: Vec<String> = contents.iter().map(|content| format!("@{}", content.id())).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    let failure = CommandError::new(Exit::Failed, "its earlier contents would be lost with it");
+    Err(failure.hint(format!("delete them first: {}", names.join(", "))))
 }
 
 async fn remove_tree(client: &Client, path: &RemotePath) -> CommandResult<u64> {

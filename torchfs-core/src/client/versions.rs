@@ -210,52 +210,27 @@ impl Client {
         }
     }
 
-    /// Deletes all earlier versions of a path for good, with everything that was deleted below it. Their space is free
-    /// after the grace period of deleted files. `PATH@VERSION` names a single version. Returns the number of versions.
+    /// Deletes earlier versions for good, with their earlier contents and everything that was deleted below them. Their
+    /// space is free after the grace period of deleted files. Returns the number of versions.
     ///
     /// # Errors
-    /// `NotEmpty` if a single version is a deleted file whose earlier contents are still kept. Errors of metadata.
-    pub async fn drop_versions(&self, path: impl AsRef<[u8]>) -> Result<u64> {
-        let path = path.as_ref();
-        let drop = async {
-            let mut dropped = 0;
-            let mut pages = match self.named_version(path).await? {
-                Some(version) => {
-                    self.check_no_earlier_content(&version).await?;
-                    vec![vec![version]]
+    /// Errors of metadata.
+    pub async fn drop_versions(&self, versions: Vec<FileVersion>) -> Result<u64> {
+        let (mut dropped, mut pages) = (0, vec![versions]);
+        while let Some(versions) = pages.pop() {
+            for directory in versions.iter().filter(|version| version.attr.kind == FileKind::Directory) {
+                match self.versions_in(directory.attr.ino).await {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    page => pages.push(page?),
                 }
-                None => vec![self.versions(path).await?],
-            };
-            while let Some(versions) = pages.pop() {
-                for directory in versions.iter().filter(|version| version.attr.kind == FileKind::Directory) {
-                    match self.versions_in(directory.attr.ino).await {
-                        Err(error) if error.kind() == ErrorKind::NotFound => {}
-                        page => pages.push(page?),
-                    }
-                }
-                let inodes: Vec<InodeId> = versions.iter().map(|version| version.attr.ino).collect();
-                for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
-                    self.meta().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
-                }
-                dropped += inodes.len() as u64;
             }
-            Ok(dropped)
-        };
-        drop.await.context(|| shown(path))
-    }
-
-    /// The earlier contents of a file are found only through that file, and are dropped with it.
-    async fn check_no_earlier_content(&self, version: &FileVersion) -> Result<()> {
-        if version.attr.kind != FileKind::File {
-            return Ok(());
+            let inodes: Vec<InodeId> = versions.iter().map(|version| version.attr.ino).collect();
+            for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
+                self.meta().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
+            }
+            dropped += inodes.len() as u64;
         }
-        let contents = self.meta().versions(version.attr.ino, None, None).await?.versions;
-        let names: Vec<String> = contents.iter().map(|content| format!("@{}", content.id())).collect();
-        if names.is_empty() {
-            return Ok(());
-        }
-        let message = format!("its earlier contents would be lost with it; delete them first: {}", names.join(", "));
-        Err(Error::new(ErrorKind::NotEmpty, message))
+        Ok(dropped)
     }
 
     /// Resolves `PATH@VERSION` to the version. Returns `None` if there is no such version, or if a file has exactly this

@@ -33,6 +33,7 @@ fn a_file_comes_back_after_its_directory_was_deleted_and_created_again() {
     fixture.ok(["mkdir", "-p", "/runs/7"]);
     write(&fixture, "/runs/7/model", "weights");
     fixture.ok(["rm", "-r", "/runs"]);
+    assert!(fixture.fails(exit::WRONG_KIND, ["rm", "--now", "/*"]).contains("add -r"));
     assert!(fixture.fails(exit::NOT_FOUND, ["undelete", "/runs/7/model"]).contains("mkdir -p /runs/7"));
     fixture.ok(["mkdir", "-p", "/runs/7"]);
     fixture.ok(["undelete", "/runs/7/model"]);
@@ -51,6 +52,8 @@ fn removing_one_version_removes_no_other() {
     let [good, bad] = names[..] else { panic!("{listed}") };
     assert!(fixture.fails(exit::USAGE, ["rm", bad]).contains("--now"));
     assert!(fixture.run(["rm", "--now", bad]).stderr.contains("earlier contents would be lost"));
+    write(&fixture, good, "a file with the name of a version");
+    fixture.ok(["rm", "--now", good]);
     assert_eq!(fixture.ok(["cat", good]), "good");
     fixture.ok(["rm", "--now", good]);
     assert_eq!(fixture.ok(["cat", bad]), "bad");
