@@ -30,7 +30,7 @@ pub enum PatternScope {
 /// # Errors
 /// `NotFound` if nothing matches.
 pub async fn expand(client: &Client, path: &RemotePath, scope: PatternScope) -> CommandResult<Vec<RemotePath>> {
-    if !has_wildcards(path.bytes()) || is_name(client, path).await {
+    if !has_wildcards(path.bytes()) || is_name(client, path, scope).await {
         return Ok(vec![path.clone()]);
     }
     let components = path.bytes().split(|&byte| byte == b'/').filter(|component| !component.is_empty());
@@ -61,10 +61,11 @@ pub async fn expand(client: &Client, path: &RemotePath, scope: PatternScope) -> 
     Ok(found.into_iter().map(|found| found.with_trailing_slash(path.has_trailing_slash())).collect())
 }
 
-/// Whether a file or an earlier version has exactly this path. Otherwise a repeated `rm 'a[1]'` would remove `a1`.
-async fn is_name(client: &Client, path: &RemotePath) -> bool {
+/// Whether a file or an earlier version has exactly this path. Otherwise `rm --now 'a[1]'` could remove `a1`.
+async fn is_name(client: &Client, path: &RemotePath, scope: PatternScope) -> bool {
     client.lstat(path.bytes()).await.is_ok()
-        || client.versions(path.bytes()).await.is_ok_and(|versions| !versions.is_empty())
+        || scope != PatternScope::Existing
+            && client.versions(path.bytes()).await.is_ok_and(|versions| !versions.is_empty())
         || client.named_version(path.bytes()).await.is_ok_and(|version| version.is_some())
 }
 
