@@ -12,6 +12,7 @@ use crate::signal::StopSignals;
 use crate::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -67,7 +68,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
         return results.finish();
     }
     let local = LocalTarget::find(&target, sources.len())?;
-    check_distinct_names(sources.iter().filter_map(RemotePath::file_name))?;
+    check_sources(&client, &sources).await?;
     let (preserve_permissions, devices) = (args.preserve_permissions, args.devices);
     let options =
         TreeOptions { preserve_permissions, devices, progress: state.progress.clone(), ..TreeOptions::default() };
@@ -88,6 +89,20 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
         summary.show_copied(&state.progress, shown, &results);
     }
     results.finish()
+}
+
+/// Refuses different files with the same name. Directories are merged, as by cp(1).
+async fn check_sources(client: &Client, sources: &[RemotePath]) -> CommandResult {
+    if check_distinct_names(sources.iter().filter_map(RemotePath::file_name)).is_ok() {
+        return Ok(());
+    }
+    let mut files = BTreeSet::new();
+    for source in sources {
+        if !client.lstat(source.bytes()).await.is_ok_and(|attr| attr.kind == FileKind::Directory) {
+            files.insert(source);
+        }
+    }
+    check_distinct_names(files.into_iter().filter_map(RemotePath::file_name))
 }
 
 async fn one(

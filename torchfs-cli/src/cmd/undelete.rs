@@ -20,7 +20,12 @@ pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
     let paths = expand_all(&client, &paths, scope, &mut results).await?;
     let target = match to.filter(|_| !paths.is_empty()) {
         Some(to) => {
-            check_distinct_names(paths.iter().filter_map(RemotePath::file_name))?;
+            let mut files = Vec::new();
+            for path in &paths {
+                // Failures are reported when the path has its turn.
+                files.extend(find(&client, path).await.ok().map(|found| found.path));
+            }
+            check_distinct_names(files.iter().filter_map(RemotePath::file_name))?;
             Some(TargetPath::find(&client, to, paths.len()).await?)
         }
         None => None,

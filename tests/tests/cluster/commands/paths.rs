@@ -199,4 +199,5 @@ fn sources_with_the_same_name_do_not_replace_each_other() {
         assert!(fixture.fails(2, args).contains("several sources have the name 'model'"));
     }
     assert_eq!(fixture.ok(["ls", "/"]), "runs\n");
+    fixture.ok(["get", "/runs/1/model", "/runs/1/*", &runs]);
 }

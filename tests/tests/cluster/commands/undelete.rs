@@ -50,6 +50,7 @@ fn removing_one_version_removes_no_other() {
     let listed = fixture.ok(["versions", "/model"]);
     let names: Vec<&str> = listed.lines().skip(1).filter_map(|line| line.split_whitespace().last()).collect();
     let [good, bad] = names[..] else { panic!("{listed}") };
+    assert!(fixture.fails(exit::USAGE, ["undelete", "--to", "/", good, bad]).contains("several sources"));
     assert!(fixture.fails(exit::USAGE, ["rm", bad]).contains("--now"));
     assert!(fixture.run(["rm", "--now", bad]).stderr.contains("earlier contents would be lost"));
     write(&fixture, good, "a file with the name of a version");
