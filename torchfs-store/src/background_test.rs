@@ -175,3 +175,16 @@ async fn each_shard_is_verified_once_in_four_weeks_although_the_node_restarts() 
     }
     assert_eq!(read, 3);
 }
+
+#[tokio::test]
+async fn a_scrub_reports_a_shard_that_cannot_be_opened() {
+    let cluster = SmallCluster::new();
+    let (stripe, index) = cluster.write("a", true).await;
+    let groups = cluster.disk.root().join("data").read_dir().expect("lists").flatten();
+    let mut paths = groups.map(|group| group.path().join(stripe.shard(index.into()).to_string()));
+    let path = paths.find(|path| path.exists()).expect("has a file");
+    std::fs::remove_file(&path).expect("deletes");
+    std::os::unix::fs::symlink(&path, &path).expect("leads to itself");
+    let result = tokio::time::timeout(std::time::Duration::from_secs(60), cluster.scrub(ALWAYS)).await;
+    assert_eq!(result.expect("ends"), ScrubResult { read: 1, bad: 1, hashed: 0 });
+}

@@ -3,7 +3,7 @@
 //! The backup names their former nodes, which have deleted their copies or are gone. The leader accepts such claims until
 //! an administrator confirms the restore.
 
-use crate::engine::StorageEngine;
+use crate::engine::{StorageEngine, usable_hash};
 use crate::inventory;
 use crate::repair::MoveLock;
 use std::collections::BTreeSet;
@@ -84,7 +84,7 @@ impl ShardClaimer {
             silent.extend(error.kind().is_transient().then_some(holder));
         }
         let _lock = self.lock.read().await;
-        let hash = self.store.read_hash(shard).await?;
+        let hash = usable_hash(&*self.store, shard).await?;
         if hash.is_none() || stripe.hash(index).is_some_and(|known| Some(known) != hash) {
             return Ok(false);
         }

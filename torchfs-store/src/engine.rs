@@ -93,3 +93,15 @@ pub trait StorageEngine: ShardStore {
     /// stays locked until the running requests end, because a write may still reach the disk.
     async fn close(&self);
 }
+
+/// Like [`StorageEngine::read_hash`], and also `None` if the disk works but does not return this shard. So one such file
+/// stops no pass over all shards.
+pub(crate) async fn usable_hash(store: &dyn StorageEngine, shard: ShardId) -> Result<Option<ShardHash>> {
+    match store.read_hash(shard).await {
+        Err(error) if !error.kind().is_transient() && store.disk().failure().is_none() => {
+            tracing::warn!(%shard, %error, "cannot read a shard");
+            Ok(None)
+        }
+        hash => hash,
+    }
+}

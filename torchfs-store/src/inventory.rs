@@ -4,7 +4,7 @@
 //! Metadata learns of missing shards before a client reads them. It also learns of shards that were reported as damaged
 //! or missing and are good again, for example after their disk was mounted.
 
-use crate::engine::StorageEngine;
+use crate::engine::{StorageEngine, usable_hash};
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::integrity::ShardHash;
@@ -102,7 +102,7 @@ async fn good_shards(
     }
     let hashes = meta.shard_hashes(shards.clone()).await?;
     for (shard, hash) in shards.into_iter().zip(hashes) {
-        if let Some(found) = store.read_hash(shard).await?.filter(|found| hash.is_none_or(|hash| hash == *found)) {
+        if let Some(found) = usable_hash(store, shard).await?.filter(|found| hash.is_none_or(|hash| hash == *found)) {
             good.push((shard, found));
         }
     }

@@ -11,7 +11,7 @@
 //!   that has lost or discarded its data, even if that node reports nothing.
 
 use crate::background_rate::BackgroundRate;
-use crate::engine::StorageEngine;
+use crate::engine::{StorageEngine, usable_hash};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -158,7 +158,7 @@ impl Scrubber {
                 continue;
             }
             self.rate.admit(stripe.shape.shard_len(shard.index.into())).await;
-            let hash = self.store.read_hash(shard).await?;
+            let hash = usable_hash(&*self.store, shard).await?;
             result.read += 1;
             match (hash, known) {
                 (None, _) => self.report(&stripe, shard, result).await?,
