@@ -4,6 +4,7 @@ use crate::disk::{Registration, StoreIdentity};
 use async_trait::async_trait;
 use std::path::Path;
 use std::sync::Arc;
+use torchfs_core::blocking::blocking;
 use torchfs_core::disk_monitor::DiskMonitor;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::meta::NodeLoad;
@@ -98,7 +99,9 @@ pub trait StorageEngine: ShardStore {
 /// stops no pass over all shards.
 pub(crate) async fn usable_hash(store: &dyn StorageEngine, shard: ShardId) -> Result<Option<ShardHash>> {
     match store.read_hash(shard).await {
-        Err(error) if !error.kind().is_transient() && store.disk().failure().is_none() => {
+        Err(error) if !error.kind().is_transient() => {
+            let disk = store.disk().clone();
+            blocking(move || disk.probe()).await?;
             tracing::warn!(%shard, %error, "cannot read a shard");
             Ok(None)
         }
