@@ -191,6 +191,9 @@ Prints a line for every directory, as du(1) does. Sizes are in KiB without -h or
 holes do not count. A file with several names counts once."
 )]
 pub struct DuArgs {
+    /// Also print files
+    #[arg(short, long, conflicts_with = "summarize")]
+    pub all: bool,
     /// Print only the total of each PATH
     #[arg(short, long, conflicts_with = "max_depth")]
     pub summarize: bool,

@@ -20,7 +20,7 @@ pub async fn run(global: &GlobalArgs, mut args: DuArgs) -> CommandResult {
     let (mut seen, mut total, mut printed) = (HashSet::new(), UsageJson::default(), Vec::new());
     let max_depth = if args.summarize { 0 } else { args.max_depth.unwrap_or(usize::MAX) };
     for path in &paths {
-        let mut usage = TreeUsage { directories: Vec::new(), max_depth, seen: &mut seen };
+        let mut usage = TreeUsage { directories: Vec::new(), max_depth, lists_files: args.all, seen: &mut seen };
         if let Err(failure) = usage.add_tree(&client, path).await {
             results.note(Err(failure.context(path)))?;
             continue;
@@ -80,6 +80,8 @@ impl DirectoryUsage {
 struct TreeUsage<'a> {
     directories: Vec<DirectoryUsage>,
     max_depth: usize,
+    /// Whether other entries are printed like directories.
+    lists_files: bool,
     /// Files with several names, which count once.
     seen: &'a mut HashSet<InodeId>,
 }
@@ -103,19 +105,16 @@ impl TreeUsage<'_> {
             let counter = counted_by.remove(directory).unwrap_or(0);
             let depth = self.directories[counter].depth + 1;
             for entry in entries {
-                if entry.attr.kind != FileKind::Directory {
-                    self.add(counter, &entry.attr);
-                    continue;
-                }
+                let is_directory = entry.attr.kind == FileKind::Directory;
                 let path = directory.join(entry.name.as_bytes());
                 let mut own = counter;
-                if depth <= self.max_depth {
+                if depth <= self.max_depth && (is_directory || self.lists_files) {
                     own = self.directories.len();
                     let usage = UsageJson::default();
                     self.directories.push(DirectoryUsage { path: path.clone(), depth, parent: Some(counter), usage });
                 }
                 self.add(own, &entry.attr);
-                counted_by.insert(path, own);
+                counted_by.extend(is_directory.then_some((path, own)));
             }
             Ok(())
         })

@@ -89,6 +89,7 @@ fn sizes_are_printed_as_by_coreutils() {
     assert_eq!(fixture.ok(["du", "/d"]), "3000\t/d/a/b\n3010\t/d/a\n1\t/d/c\n3012\t/d\n");
     assert_eq!(fixture.ok(["du", "-h", "--max-depth=1", "/d"]), "3.0M\t/d/a\n1.0K\t/d/c\n3.0M\t/d\n");
     assert_eq!(fixture.ok(["du", "-shc", "/d/*"]), "3.0M\t/d/a\n2.0K\t/d/c\n0\t/d/f\n3.0M\ttotal\n");
+    assert_eq!(fixture.ok(["du", "-a", "-d1", "/d"]), "3010\t/d/a\n1\t/d/c\n1\t/d/f\n3012\t/d\n");
     assert_eq!(fixture.ok(["du", "-sb", "/d/c"]), "2048\t/d/c\n");
     assert_eq!(fixture.ok(["du", "--inodes", "-d0", "/d"]), "8\t/d\n");
     let long = fixture.ok(["ls", "-lhS", "/d/a"]);
