@@ -76,8 +76,15 @@ async fn restore(
         let files = counted(left, "file or directory", "files and directories");
         note!("  {files} deleted earlier: `torchfs undelete -r {}` restores them too", quoted(&target));
     }
-    if others > 0 {
-        let others = counted(others as u64, "other version", "other versions");
+    // A program that is killed twice while it saves leaves two short versions. Whole ones vary little in size.
+    let is_longer = |other: &&FileVersion| other.attr.size > version.attr.size + version.attr.size / 100;
+    let longest = others.iter().filter(is_longer).max_by_key(|other| other.attr.size);
+    if let Some(longest) = longest.filter(|_| version.attr.kind == FileKind::File) {
+        let (size, name) = (size_text(longest.attr.size), format!("{}@{}", quoted(&path), longest.id()));
+        note!("  warning: it may be incomplete, because an older version has {size}: `torchfs undelete {name}`");
+    }
+    if !others.is_empty() {
+        let others = counted(others.len() as u64, "other version", "other versions");
         note!("  {others} of {path} can be restored: `torchfs versions {}` lists them", quoted(&path));
     }
     Ok(())
@@ -92,17 +99,21 @@ struct FoundVersion {
     /// Its path, without the name of the version.
     path: RemotePath,
     version: FileVersion,
-    /// Number of other versions of the path, if the user chose none.
-    others: usize,
+    /// The other versions of the path, if the user chose none.
+    others: Vec<FileVersion>,
 }
 
 /// The version that `PATH@VERSION` names, or the latest one of `PATH`.
 async fn find(client: &Client, path: &RemotePath) -> CommandResult<FoundVersion> {
     if let Some(version) = client.named_version(path.bytes()).await? {
         let end = path.bytes().iter().rposition(|&byte| byte == b'@').unwrap_or(path.bytes().len());
-        return Ok(FoundVersion { path: RemotePath::from_bytes(path.bytes()[..end].to_vec()), version, others: 0 });
+        return Ok(FoundVersion {
+            path: RemotePath::from_bytes(path.bytes()[..end].to_vec()),
+            version,
+            others: Vec::new(),
+        });
     }
     let mut versions = client.versions(path.bytes()).await?;
     let version = versions.pop().ok_or_else(no_versions)?;
-    Ok(FoundVersion { path: path.clone(), version, others: versions.len() })
+    Ok(FoundVersion { path: path.clone(), version, others: versions })
 }

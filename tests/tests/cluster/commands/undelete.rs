@@ -88,3 +88,14 @@ fn the_name_of_a_restored_version_never_gets_other_content() {
     fixture.ok(["rm", "/model"]);
     fixture.fails(exit::NOT_FOUND, ["cat", name]);
 }
+
+#[test]
+fn after_two_short_saves_undelete_names_the_longer_version() {
+    let fixture = start();
+    for content in ["complete", "com", "comp"] {
+        write(&fixture, "/model", content);
+    }
+    let warning = fixture.run(["undelete", "/model"]).stderr;
+    fixture.ok(warning.split('`').nth(1).expect("a command").split(' ').skip(1));
+    assert_eq!(fixture.ok(["cat", "/model"]), "complete");
+}
