@@ -25,7 +25,8 @@ pub async fn run(global: &GlobalArgs, args: RebalanceArgs) -> CommandResult {
             "{}",
             match (args.cancel, args.wait) {
                 (true, _) => "no more shards are moved",
-                (_, true) => "no shards are left to move; the space of their old copies returns within an hour",
+                (_, true) =>
+                    "rebalancing is complete; the space of moved shards on their old nodes returns within an hour",
                 _ => "shards move to emptier storage nodes; `torchfs status` shows the progress",
             }
         );

@@ -248,5 +248,5 @@ fn storage_nodes_verify_all_shards_on_request() {
 fn rebalance_returns_if_there_is_nothing_to_move() {
     let fixture = start(3, NEVER);
     wait_until("the format level is reached", || fixture.run(["rebalance", "--cancel"]).code == Some(0));
-    assert!(fixture.ok(["rebalance", "--wait"]).starts_with("no shards are left to move"));
+    assert!(fixture.ok(["rebalance", "--wait"]).starts_with("rebalancing is complete"));
 }

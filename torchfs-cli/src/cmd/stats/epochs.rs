@@ -114,8 +114,8 @@ fn verdict(epoch: &EpochStats) -> String {
             format!("{all}: mount-bound, and few files were cached; {}", storage_advice(epoch))
         }
         Bottleneck::Mount => format!(
-            "{all}: mount-bound; the files were cached, and opening and reading them took the time: use larger files \
-             or more workers, faster storage does not help"
+            "{all}: mount-bound; the files were cached, and opening and reading them took the time: if training \
+             waits for its loader, use larger files or more workers; faster storage does not help"
         ),
     }
 }
