@@ -170,6 +170,7 @@ impl LocalFile {
 
     /// Writes a piece. Returns a result once: after the last piece, or after the first failure.
     fn write(&self, offset: u64, data: Result<Bytes>) -> Option<FinishedFile> {
+        let data = self.tree.check_not_given_up().and(data);
         let written = data.and_then(|data| match self.open()? {
             Some(file) => {
                 self.written_end.fetch_max(offset + data.len() as u64, Ordering::Relaxed);
@@ -292,9 +293,8 @@ fn remove(directory: &OwnedFd, temporary: &OsStr) {
 /// interrupted.
 pub fn write_pieces(pieces: Vec<FetchedPiece>, progress: &Progress) -> Vec<FinishedFile> {
     let write = |piece: FetchedPiece| {
-        let data = piece.file.tree.check_not_given_up().and(piece.data);
-        progress.bytes.fetch_add(data.as_ref().map_or(0, |data| data.len() as u64), Ordering::Relaxed);
-        let finished = piece.file.write(piece.offset, data)?;
+        progress.bytes.fetch_add(piece.data.as_ref().map_or(0, |data| data.len() as u64), Ordering::Relaxed);
+        let finished = piece.file.write(piece.offset, piece.data)?;
         progress.files.fetch_add(finished.result.is_ok().into(), Ordering::Relaxed);
         Some(finished)
     };
