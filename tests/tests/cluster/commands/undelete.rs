@@ -22,7 +22,7 @@ fn a_long_retention_holds_below_a_deleted_scratch_directory() {
     write(&fixture, "/scratch/run/kept/model", "weights");
     write(&fixture, "/scratch/run/temporary", "rubbish");
     fixture.ok(["rm", "-r", "/scratch"]);
-    fixture.ok(["undelete", "/scratch"]);
+    fixture.run(["undelete", "/scratch"]).ok();
     assert_eq!(fixture.ok(["cat", "/scratch/run/kept/model"]), "weights");
     assert_eq!(fixture.ok(["ls", "/scratch/run"]), "kept\n");
 }
@@ -36,7 +36,7 @@ fn a_file_comes_back_after_its_directory_was_deleted_and_created_again() {
     assert!(fixture.fails(exit::WRONG_KIND, ["rm", "--now", "/*"]).contains("add -r"));
     assert!(fixture.fails(exit::NOT_FOUND, ["undelete", "/runs/7/model"]).contains("mkdir -p /runs/7"));
     fixture.ok(["mkdir", "-p", "/runs/7"]);
-    fixture.ok(["undelete", "/runs/7/model"]);
+    fixture.run(["undelete", "/runs/7/model"]).ok();
     assert_eq!(fixture.ok(["cat", "/runs/7/model"]), "weights");
 }
 
@@ -69,7 +69,7 @@ fn patterns_match_deleted_files_and_a_deleted_name_is_no_pattern() {
     fixture.ok(["rm", "/a[1]", "/a2"]);
     fixture.ok(["rm", "--now", "/a[1]"]);
     assert_eq!(fixture.ok(["versions", "/a*"]).lines().count(), 3, "a header, /a1 and /a2");
-    fixture.ok(["undelete", "/a*"]);
+    fixture.run(["undelete", "/a*"]).ok();
     assert_eq!(fixture.ok(["cat", "/a*"]), "newtwo");
     fixture.ok(["rm", "/a*"]);
     fixture.ok(["rm", "--now", "/a*"]);
@@ -83,7 +83,7 @@ fn the_name_of_a_restored_version_never_gets_other_content() {
     fixture.ok(["rm", "/model"]);
     let listed = fixture.ok(["versions", "/model"]);
     let name = listed.split_whitespace().last().expect("its name");
-    fixture.ok(["undelete", name]);
+    fixture.run(["undelete", name]).ok();
     write(&fixture, "/model", "bad");
     fixture.ok(["rm", "/model"]);
     fixture.fails(exit::NOT_FOUND, ["cat", name]);
@@ -96,6 +96,6 @@ fn after_two_short_saves_undelete_names_the_longer_version() {
         write(&fixture, "/model", content);
     }
     let warning = fixture.run(["undelete", "/model"]).stderr;
-    fixture.ok(warning.split('`').nth(1).expect("a command").split(' ').skip(1));
+    fixture.run(warning.split('`').nth(1).expect("a command").split(' ').skip(1)).ok();
     assert_eq!(fixture.ok(["cat", "/model"]), "complete");
 }
