@@ -173,15 +173,16 @@ pub struct TargetDirectory {
 }
 
 impl TargetDirectory {
-    /// Whether a local entry is this directory, seen through a mount.
+    /// Whether a local entry is this directory, seen through a mount, and existed before the copy.
     fn is_at(&self, entry_ref: EntryRef<'_>, found: &Stat) -> bool {
-        match self.ino {
-            Some(ino) => found.st_ino == ino.0 && entry_ref.inode_on_mount(self.cluster) == self.ino,
-            None => {
-                entry_ref.name.as_bytes() == self.name.as_bytes()
-                    && inode_on_mount(entry_ref.directory, self.cluster) == Some(self.parent)
-            }
-        }
+        self.ino == Some(InodeId(found.st_ino)) && entry_ref.inode_on_mount(self.cluster) == self.ino
+    }
+
+    /// Whether the copy creates this directory in a local one, seen through a mount.
+    fn is_created_in(&self, directory: &OwnedFd) -> bool {
+        self.ino.is_none()
+            && rustix::fs::fstat(directory).is_ok_and(|found| found.st_ino == self.parent.0)
+            && inode_on_mount(directory, self.cluster) == Some(self.parent)
     }
 }
 
@@ -239,7 +240,7 @@ impl Walker {
         while let Some((path, slot)) = directories.pop() {
             let listed = self.source.tree.open_directory(&path);
             let listed = listed.and_then(|directory| Ok((sorted_names(&directory, &path)?, directory)));
-            let (names, directory) = match listed {
+            let (mut names, directory) = match listed {
                 Ok(listed) => listed,
                 Err(error) => {
                     self.send(WalkEvent::Failed(path, error))?;
@@ -247,6 +248,7 @@ impl Walker {
                     continue;
                 }
             };
+            self.skip_new_target(&directory, &path, &mut names)?;
             let first = directories.len();
             for name in names {
                 let here = OsStr::from_bytes(name.as_bytes()).to_owned();
@@ -263,10 +265,20 @@ impl Walker {
         if self.exclusions.is_some() { self.send(WalkEvent::DirectoryEnd { slot, is_listed }) } else { Ok(()) }
     }
 
-    fn is_excluded(&self, path: &Path, found: &Stat) -> bool {
-        let is_directory = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
+    /// Reports the target if the copy creates it in this directory, whether or not it is among the `names` yet.
+    fn skip_new_target(&self, directory: &OwnedFd, path: &Path, names: &mut Vec<Name>) -> Result<(), ReceiverClosed> {
+        let Some(target) = self.target.as_ref().filter(|target| target.is_created_in(directory)) else { return Ok(()) };
+        names.retain(|name| *name != target.name);
+        let path = path.join(OsStr::from_bytes(target.name.as_bytes()));
+        if self.is_excluded(&path, FileType::Directory) {
+            return Ok(());
+        }
+        self.send(WalkEvent::Failed(path, into_itself()))
+    }
+
+    fn is_excluded(&self, path: &Path, kind: FileType) -> bool {
         let below = path.strip_prefix(&self.root).unwrap_or(path);
-        self.exclusions.as_ref().is_some_and(|exclusions| exclusions.contains(below, is_directory))
+        self.exclusions.as_ref().is_some_and(|exclusions| exclusions.contains(below, kind == FileType::Directory))
     }
 
     fn visit(
@@ -277,7 +289,7 @@ impl Walker {
         directories: &mut Vec<(PathBuf, Slot)>,
     ) -> Result<(), ReceiverClosed> {
         let found = match entry_ref.look() {
-            Ok(found) if self.is_excluded(entry_ref.path, &found) => return Ok(()),
+            Ok(found) if self.is_excluded(entry_ref.path, FileType::from_raw_mode(found.st_mode)) => return Ok(()),
             found => found.and_then(|found| self.describe(entry_ref, &found, parent, name)),
         };
         let found = match found {

@@ -202,8 +202,9 @@ fn a_copy_of_a_directory_into_itself_through_a_mount_ends() {
     let text = cluster.torchfs(["put", "-r", source, "/data/copy"]).failed_with(exit::USAGE);
     assert!(text.contains("cannot copy a directory into itself"), "{text}");
     assert_eq!(fs::read(mount.join("data/copy/data/f")).expect("the rest is copied"), b"content");
-    // The copy creates its target, and may then find it in the source.
-    cluster.torchfs(["put", "-r", source, "/data/new"]);
+    // The copy creates its target, before or after it lists the source.
+    let text = cluster.torchfs(["put", "-r", source, "/data/new"]).failed_with(exit::USAGE);
+    assert!(text.contains("cannot copy a directory into itself"), "{text}");
     assert!(mount.join("data/new/f").exists() && !mount.join("data/new/new").exists());
     let target = mount.join("data/got");
     let text = cluster.torchfs(["get", "-r", "/data", target.to_str().expect("UTF-8")]).failed_with(exit::USAGE);
