@@ -35,7 +35,22 @@ pub(super) struct Disk {
     index: IndexFile,
     next_name: AtomicU64,
     spares: Mutex<SpareFiles>,
+    /// Sum of all [`DiskReservation`]s.
+    writing_bytes: AtomicU64,
     _lock: File,
+}
+
+/// Space for a write in progress. The file system still reports it as free.
+#[derive(Debug)]
+pub(super) struct DiskReservation<'a> {
+    disk: &'a Disk,
+    bytes: u64,
+}
+
+impl Drop for DiskReservation<'_> {
+    fn drop(&mut self) {
+        self.disk.writing_bytes.fetch_sub(self.bytes, Ordering::Release);
+    }
 }
 
 /// Files that left the cache and are still on the disk, by name and length. New content reuses them, and the memory
@@ -85,7 +100,7 @@ impl Disk {
         }
         let next_name = records.iter().map(|record| record.name + 1).max().unwrap_or(0);
         let (next_name, spares) = (AtomicU64::new(next_name), Mutex::default());
-        Ok((Disk { dir: dir.into(), index, next_name, spares, _lock: lock }, records))
+        Ok((Disk { dir: dir.into(), index, next_name, spares, writing_bytes: AtomicU64::new(0), _lock: lock }, records))
     }
 
     /// The directory of this process: the one that was given or, if other processes use it too, a subdirectory.
@@ -175,7 +190,13 @@ impl Disk {
 
     /// How many bytes must be freed before `bytes` more can be written while [`reserve_bytes`] stay free.
     pub fn missing_bytes(&self, bytes: u64) -> u64 {
-        bytes.saturating_sub(self.free_bytes())
+        (bytes + self.writing_bytes.load(Ordering::Acquire)).saturating_sub(self.free_bytes())
+    }
+
+    /// Makes [`Disk::missing_bytes`] count `bytes` as used until the result is dropped.
+    pub fn reserve(&self, bytes: u64) -> DiskReservation<'_> {
+        self.writing_bytes.fetch_add(bytes, Ordering::Relaxed);
+        DiskReservation { disk: self, bytes }
     }
 
     /// How many bytes can be written while [`reserve_bytes`] stay free.
@@ -310,6 +331,16 @@ fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexR
 mod tests {
     use super::super::index_file::record;
     use super::*;
+
+    #[test]
+    fn space_for_a_write_in_progress_is_not_free() {
+        let dir = tempfile::tempdir().expect("directory");
+        let (disk, _) = Disk::open(dir.path(), ClusterId(5)).expect("opened");
+        let reservation = disk.reserve(1 << 60);
+        assert!(disk.missing_bytes(1) > 0);
+        drop(reservation);
+        assert_eq!(disk.missing_bytes(1), 0);
+    }
 
     #[test]
     fn evicted_files_are_reused() {

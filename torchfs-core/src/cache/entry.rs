@@ -379,9 +379,9 @@ impl EntryHold {
     /// Writes if the disk has room, after evicting other files if necessary.
     fn write_with_room(&self, chunks: Range<u32>, data: &Bytes) -> Result<()> {
         let bytes = data.len() as u64;
-        if !self.shared.make_disk_room(bytes) {
+        let Some(_reservation) = self.shared.reserve_disk(bytes) else {
             return Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"));
-        }
+        };
         match self.write(chunks.clone(), data) {
             Err(error) if error.kind() == ErrorKind::NoSpace && self.shared.evict(bytes) > 0 => {
                 self.write(chunks, data)

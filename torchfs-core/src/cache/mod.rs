@@ -84,7 +84,7 @@ use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident};
 use async_trait::async_trait;
 use bytes::Bytes;
-use disk::Disk;
+use disk::{Disk, DiskReservation};
 use entry::CacheEntry;
 use epochs::{Availability, Epochs};
 use index_file::IndexRecord;
@@ -183,7 +183,7 @@ struct Shared {
     unwritten: Arc<Semaphore>,
     writers: Arc<Writers>,
     write_back: WriteBack,
-    /// Held while files are evicted because the disk is full.
+    /// Held while disk space is reserved.
     making_room: Mutex<()>,
     /// Bytes of files that have their room in the cache, and will reuse disk files that left it.
     incoming_bytes: AtomicU64,
@@ -403,21 +403,19 @@ impl Shared {
         self.disk.remove_spares().max(freed)
     }
 
-    /// Returns whether `bytes` can be written without filling up the disk, and evicts files if necessary. Blocks on the
-    /// disk.
-    fn make_disk_room(&self, bytes: u64) -> bool {
-        if self.disk.missing_bytes(bytes) == 0 {
-            return true;
-        }
-        // One thread at a time. Otherwise each thread would evict files for the same bytes.
+    /// Reserves disk space for a write, and evicts files if necessary. `None` if the write would fill up the disk.
+    /// Blocks on the disk.
+    fn reserve_disk(&self, bytes: u64) -> Option<DiskReservation<'_>> {
+        // One thread at a time. Otherwise each thread would take the same space, or evict files for the same bytes.
         let _turn = self.making_room.lock();
         for _ in 0..ROOM_ROUNDS_MAX {
-            let missing = self.disk.missing_bytes(bytes);
-            if missing == 0 || self.evict(missing) == 0 {
-                return missing == 0;
+            match self.disk.missing_bytes(bytes) {
+                0 => return Some(self.disk.reserve(bytes)),
+                missing if self.evict(missing) == 0 => break,
+                _ => {}
             }
         }
-        false
+        None
     }
 
     /// Records in the index that a file is complete, for the next start and for other processes in the directory.
