@@ -90,6 +90,21 @@ async fn nodes_in_trouble_are_replaced_by_spares() {
     }
 }
 
+/// Regression: a write waited for seconds if the first spare hung too, or two of the three nodes of a small file.
+#[tokio::test(start_paused = true)]
+async fn any_m_hanging_nodes_delay_a_write_by_a_second() {
+    for len in [1000, LEN] {
+        for bad in subsets(8, 2) {
+            let rig = StripeRig::new(8);
+            bad.iter().for_each(|&index| rig.set(index as u32 + 1, Some(Fault::Hang)));
+            let began = Instant::now();
+            let (stripe, _) = rig.write(Profile::DEFAULT, len, 2).await;
+            assert!(began.elapsed() < Duration::from_millis(1100), "{len} {bad:?} took {:?}", began.elapsed());
+            assert!(!stripe.is_under_spread(), "{len} {bad:?}");
+        }
+    }
+}
+
 /// Regression: after metadata was restored from an outdated backup, new files destroyed files that the backup did not
 /// contain.
 #[tokio::test(start_paused = true)]

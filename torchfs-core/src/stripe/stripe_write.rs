@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 /// Minimum time before a spare node also gets a shard, however fast the others were.
 const PATIENCE_MIN: Duration = Duration::from_millis(500);
-/// This time is also at least this many times what the faster half of the shards took.
+/// This time is also at least this many times what the fast shards took.
 const PATIENCE_FACTOR: u32 = 4;
 /// Minimum time before a shard is left out, or a node gets a second one, because there is no unused spare.
 const NO_SPARE_MIN: Duration = Duration::from_secs(3);
@@ -59,7 +59,8 @@ struct ShardUpload {
     /// Nodes that are receiving the shard.
     sending_to: Vec<NodeId>,
     last_sent: Instant,
-    hedges: u32,
+    /// Which nodes may get the shard when it is late again. `None` after the last attempt.
+    next_fallback: Option<FallbackLevel>,
     /// It took too long, and there is no other node for it.
     is_given_up: bool,
 }
@@ -85,8 +86,8 @@ pub(super) struct StripeWrite<'a> {
     /// Copies that may exist and are not in the stripe's record.
     stray: Vec<ShardCopy>,
     began: Instant,
-    /// How long the faster half of the shards took.
-    half_took: Option<Duration>,
+    /// How long the fast shards took: half of them, or all but m if these are fewer.
+    fast_latency: Option<Duration>,
     is_recorded: bool,
 }
 
@@ -113,12 +114,12 @@ impl<'a> StripeWrite<'a> {
             stored_on: None,
             sending_to: Vec::new(),
             last_sent: began,
-            hedges: 0,
+            next_fallback: Some(FallbackLevel::Unused),
             is_given_up: false,
         };
         let shards = coded.into_iter().map(progress).collect();
         let (sends, stray) = (FuturesUnordered::new(), Vec::new());
-        StripeWrite { shared, id, shape, spread, shards, sends, stray, began, half_took: None, is_recorded: false }
+        StripeWrite { shared, id, shape, spread, shards, sends, stray, began, fast_latency: None, is_recorded: false }
     }
 
     /// Sends all shards, and returns the record of the stripe.
@@ -203,7 +204,7 @@ impl<'a> StripeWrite<'a> {
         match sent.result {
             Ok(()) if progress.stored_on.is_none() => {
                 progress.stored_on = Some(sent.node);
-                self.note_half();
+                self.note_latency();
             }
             Ok(()) => {
                 self.spread.release(sent.shard, sent.node);
@@ -232,10 +233,12 @@ impl<'a> StripeWrite<'a> {
         }
     }
 
-    fn note_half(&mut self) {
+    fn note_latency(&mut self) {
         let stored = self.shards.iter().filter(|shard| shard.stored_on.is_some()).count();
-        if self.half_took.is_none() && stored * 2 >= self.shards.len() {
-            self.half_took = Some(self.began.elapsed());
+        // A small file has 1+m shards, so more than half of its nodes may hang.
+        let all_but_parity = self.shards.len().saturating_sub(self.shape.profile.parity.into());
+        if self.fast_latency.is_none() && stored >= self.shards.len().div_ceil(2).min(all_but_parity) {
+            self.fast_latency = Some(self.began.elapsed());
         }
     }
 
@@ -245,13 +248,13 @@ impl<'a> StripeWrite<'a> {
     }
 
     fn hedge_time(&self, shard: usize) -> Option<Instant> {
-        let patience = (self.half_took? * PATIENCE_FACTOR).max(PATIENCE_MIN);
+        let patience = (self.fast_latency? * PATIENCE_FACTOR).max(PATIENCE_MIN);
         let progress = &self.shards[shard];
-        match (progress.is_settled(), progress.hedges) {
-            (false, 0) => Some(progress.last_sent + patience),
-            (false, 1) => Some(progress.last_sent + (patience * NO_SPARE_FACTOR).max(NO_SPARE_MIN)),
-            _ => None,
-        }
+        let delay = match progress.next_fallback? {
+            FallbackLevel::Unused => patience,
+            FallbackLevel::Doubled | FallbackLevel::Doubtful => (patience * NO_SPARE_FACTOR).max(NO_SPARE_MIN),
+        };
+        (!progress.is_settled()).then(|| progress.last_sent + delay)
     }
 
     /// Sends late shards to another node too.
@@ -263,18 +266,26 @@ impl<'a> StripeWrite<'a> {
             self.shared.writes.note_failure(node);
             self.spread.suspect(node);
         }
-        let mut is_second = false;
-        for shard in late {
-            let reach = if self.shards[shard].hedges == 0 { FallbackLevel::Unused } else { FallbackLevel::Doubled };
-            is_second |= reach == FallbackLevel::Doubled;
-            self.shards[shard].hedges += 1;
-            match self.spread.assign(shard, reach) {
-                Some(node) => self.send(shard, node),
-                None => self.shards[shard].is_given_up = reach == FallbackLevel::Doubled,
-            }
-        }
-        if is_second {
+        let is_last = late.iter().any(|&shard| self.shards[shard].next_fallback == Some(FallbackLevel::Doubled));
+        late.into_iter().for_each(|shard| self.hedge_shard(shard));
+        if is_last {
             self.send_unsent(FallbackLevel::Doubled);
+        }
+    }
+
+    /// A spare may hang too. So up to m unused nodes get the shard in turn, before the long wait for the last attempt.
+    fn hedge_shard(&mut self, shard: usize) {
+        let Some(level) = self.shards[shard].next_fallback.take() else { return };
+        let node = self.spread.assign(shard, level);
+        if let Some(node) = node {
+            self.send(shard, node);
+        }
+        let progress = &mut self.shards[shard];
+        if level == FallbackLevel::Unused {
+            let may_try_spare = node.is_some() && progress.sending_to.len() <= self.shape.profile.parity.into();
+            progress.next_fallback = Some(if may_try_spare { FallbackLevel::Unused } else { FallbackLevel::Doubled });
+        } else {
+            progress.is_given_up = node.is_none();
         }
     }
 
