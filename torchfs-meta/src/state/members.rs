@@ -11,6 +11,9 @@ use torchfs_protocol::{MetaId, NodeId, Result};
 /// More storage nodes than a cluster gains between two backups. Running clients may still know their numbers.
 const SKIPPED_NODES: u32 = 1000;
 
+/// The same for metadata nodes. Their old directories and certificates may still exist.
+const SKIPPED_META_IDS: u64 = 100;
+
 /// See [`InternalOp::UseMetaId`](torchfs_protocol::meta::InternalOp::UseMetaId).
 pub(super) fn use_meta_id(tx: &mut Tx<'_>, id: MetaId) -> TxResult<()> {
     let last: Option<MetaId> = tx.get(&keys::last_meta_id())?;
@@ -47,7 +50,8 @@ pub fn restored_backup(view: &dyn KvRead) -> Result<Option<RestoredBackup>> {
 pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Result<WriteBatch> {
     let mut tx = Tx::new(view);
     format::set(&mut tx, FORMAT_LEVEL, env!("CARGO_PKG_VERSION"))?;
-    use_meta_id(&mut tx, last_id)?;
+    let last_id = last_meta_id(view)?.map_or(last_id, |recorded| recorded.max(last_id));
+    use_meta_id(&mut tx, MetaId(last_id.0.saturating_add(SKIPPED_META_IDS)))?;
     edit_counters(&mut tx, |counters| counters.next_node = NodeId(counters.next_node.0.saturating_add(SKIPPED_NODES)))?;
     tx.put(keys::restored_backup(), &backup)?;
     Ok(tx.into_batch())

@@ -230,7 +230,7 @@ async fn a_new_cluster_starts_from_a_backup() {
     assert!(beat(&session, node).await.expect("is known").horizon > StripeId(0));
     assert_eq!(list(&session).await.1, None);
 
-    assert_eq!(add(&mut cluster, &session).await, MetaId(4));
+    assert_eq!(add(&mut cluster, &session).await, MetaId(104), "the lost cluster may have added nodes");
     assert_eq!(names(&session).await.len(), 2);
     cluster.settle().await;
     cluster.stop_all().await;
