@@ -395,6 +395,12 @@ impl Cluster {
         kill(self.metas[number].take());
     }
 
+    /// Stops a metadata node with SIGTERM, and returns its exit code.
+    pub fn terminate_meta(&mut self, number: usize) -> Option<i32> {
+        signal(self.metas[number].as_ref(), rustix::process::Signal::TERM);
+        self.wait_for_end_of_meta(number)
+    }
+
     /// Kills a storage node with SIGKILL.
     pub fn kill_store(&mut self, number: usize) {
         kill(self.stores[number].take());

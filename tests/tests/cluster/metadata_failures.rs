@@ -19,6 +19,15 @@ fn names(cluster: &Cluster, dir: &str) -> BTreeSet<String> {
 /// was applied twice would fail with "exists", since each client uses its own names.
 #[test]
 fn killed_leaders_lose_nothing_and_double_nothing() {
+    create_directories_while_leaders_end(Cluster::kill_meta);
+}
+
+#[test]
+fn leaders_that_get_sigterm_lose_nothing_and_double_nothing() {
+    create_directories_while_leaders_end(|cluster, leader| assert_eq!(cluster.terminate_meta(leader), Some(0)));
+}
+
+fn create_directories_while_leaders_end(end: impl Fn(&mut Cluster, usize)) {
     let options = ClusterOptions { stores: 1, ..ClusterOptions::default() };
     let mut cluster = Cluster::start_with(options);
     cluster.torchfs(["mkdir", "/made"]).ok();
@@ -53,12 +62,12 @@ fn killed_leaders_lose_nothing_and_double_nothing() {
             let before = made.load(Ordering::Relaxed);
             wait_until("some directories are made", || made.load(Ordering::Relaxed) >= before + 20);
             let leader = cluster.leader();
-            cluster.kill_meta(leader);
+            end(&mut cluster, leader);
             let killed = Instant::now();
             let before = made.load(Ordering::Relaxed);
             // Each client may have received one answer just before the kill.
             wait_until("directories are made again", || made.load(Ordering::Relaxed) > before + 3);
-            println!("metadata worked again {} ms after its leader was killed", killed.elapsed().as_millis());
+            println!("metadata worked again {} ms after its leader ended", killed.elapsed().as_millis());
             cluster.start_meta(leader);
         }
         stop.store(true, Ordering::Relaxed);
