@@ -51,7 +51,29 @@ pub(super) fn commit(
     Ok(inode.attr(ino))
 }
 
-/// Whether a commit stores the same content elsewhere, as compaction does.
+/// See [`MetaOp::MoveExtents`](torchfs_protocol::meta::MetaOp::MoveExtents). The inode's record is not written.
+pub(super) fn move_extents(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    ino: InodeId,
+    version: Version,
+    content: &ContentChange,
+) -> TxResult<()> {
+    check(content)?;
+    let mut inode = inode::get(tx, ino)?;
+    inode::require_file(ino, &inode)?;
+    if version != inode.version {
+        return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
+    }
+    let before = (inode.size, inode.allocated);
+    change(tx, times, ino, &mut inode, content)?;
+    if content.keep_bytes.is_some() || !content.holes.is_empty() || (inode.size, inode.allocated) != before {
+        return fail(ErrorKind::InvalidInput, format!("a move must not change the size or the holes of inode {ino}"));
+    }
+    Ok(())
+}
+
+/// Whether a commit stores the same content elsewhere. Compaction by earlier releases truncates the file for it.
 fn is_move(inode: &InodeRecord, change: &ContentChange) -> bool {
     change.mtime == SetTime::At(inode.mtime) && change.size_min == inode.size
 }

@@ -204,6 +204,9 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         MetaOp::CommitIfVersion { ino, version, change } => {
             content::commit(tx, times, *ino, Some(*version), change).map(OpReply::Attr)
         }
+        MetaOp::MoveExtents { ino, version, change } => {
+            content::move_extents(tx, times, *ino, *version, change).map(done)
+        }
         MetaOp::SetXattr { ino, name, value, mode } => xattr::set(tx, times, *ino, name, value, *mode).map(done),
         MetaOp::RemoveXattr { ino, name } => xattr::remove(tx, times, *ino, name).map(done),
         MetaOp::SetProfile { ino, profile } => inode::set_profile(tx, times, *ino, *profile).map(done),

@@ -8,6 +8,7 @@ mod cache;
 pub mod conformance;
 mod feed;
 mod health;
+mod internal_op;
 mod leases;
 mod lock;
 mod members;
@@ -32,6 +33,7 @@ pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, W
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
 };
+pub use internal_op::InternalOp;
 pub use leases::Leases;
 pub use lock::{FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner};
 pub use members::{BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
@@ -39,7 +41,7 @@ pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
 pub use op::{
     FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, IfExists,
-    InternalOp, MetaOp, OpReply, OpRules, RenameMode, XattrMode,
+    MetaOp, OpReply, OpRules, RenameMode, XattrMode,
 };
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use query::{MetaQuery, QueryReply};

@@ -5,15 +5,16 @@
 //! table of their permissions and format levels. CONTRIBUTING.md lists the steps for a new operation.
 
 use super::feed::ChangedObject;
+use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
 use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NoBatch};
-use super::types::{Attr, AttrChange, ContentChange, NewInode, NodeState, Timestamp};
-use crate::ids::{ClientId, ClusterId, InodeId, MetaId, NodeId, NodeUuid, ShardId, StripeId, Version};
+use super::types::{Attr, AttrChange, ContentChange, NewInode};
+use crate::ids::{ClusterId, InodeId, NodeId, NodeUuid, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::Profile;
 use crate::placement::FailureDomain;
-use crate::security::{AuthorityPem, Permission, PublicKey, SecurityOp, TokenId};
+use crate::security::{Permission, SecurityOp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -261,94 +262,17 @@ pub enum MetaOp {
         /// The retention in whole seconds.
         retention: Option<Duration>,
     },
-}
-
-/// Mutations that only the leader proposes. They are refused from clients.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum InternalOp {
-    /// Founds the cluster: sets its id and creates the root directory. It is the first entry; later ones change
-    /// nothing.
-    Found {
-        /// The new cluster's id.
-        cluster: ClusterId,
-        /// The root directory's profile.
-        profile: Profile,
+    /// Replaces extents of a file by a copy of their bytes. The version and the times stay, so cached content stays
+    /// valid. Answers `Done`. Fails with `Stale` if the file has another version, and with `InvalidInput` if its size or
+    /// its holes would change.
+    MoveExtents {
+        /// The file.
+        ino: InodeId,
+        /// The version that was copied.
+        version: Version,
+        /// The new extents and their stripes. Its time is ignored.
+        change: ContentChange,
     },
-    /// Sets the state of a storage node.
-    SetNodeState {
-        /// The node.
-        node: NodeId,
-        /// The new state.
-        state: NodeState,
-    },
-    /// Reserves consecutive stripe ids, which the leader hands out. Answers `Stripes` with the first.
-    ReserveStripes {
-        /// Number of stripe ids.
-        count: u32,
-    },
-    /// Gives up the uncommitted stripes below this id. A later commit that names one of them is `Stale`.
-    AdvanceHorizon {
-        /// The first stripe that is not given up.
-        stripe: StripeId,
-    },
-    /// Reports deleted shards of garbage stripes. A stripe is forgotten with its last shard.
-    Deleted(Vec<ShardId>),
-    /// Deletes some inodes without a name, and forgets some silent clients with their stored answers. The amount of
-    /// work is bounded, so repeat it regularly.
-    Collect {
-        /// Deletes inodes that lost their last name before this time.
-        before: Timestamp,
-        /// Forgets clients that have been silent since before this time.
-        clients_before: Timestamp,
-    },
-    /// Reports shards that a storage node found damaged.
-    Damaged(Vec<ShardId>),
-    /// Sets the format level by which the following entries are applied. Every metadata node has reported that it
-    /// supports the level.
-    SetFormatLevel {
-        /// The new level. A level below the active one changes nothing.
-        level: u32,
-        /// The release that proposes it. Releases that do not know the level name it in their error.
-        release: String,
-    },
-    /// Deletes these inodes and their content if they have no name. Work that would take too long is left for later.
-    CollectInodes(Vec<InodeId>),
-    /// Removes the shards of a node that is being removed from their stripes. Shards that a stripe needs to be readable
-    /// stay.
-    DropShards(Vec<ShardId>),
-    /// Counts some stripes from before format level 2 by their parity. Repeat it until all are counted.
-    CountStripes,
-    /// Begins or cancels the removal of a node that is down. Once it has begun, the node cannot come back.
-    SetRemoval {
-        /// The node.
-        node: NodeId,
-        /// Whether it is being removed.
-        has_begun: bool,
-    },
-    /// Removes a node that is down and has no shards from the cluster map. It may register again.
-    ForgetNode(NodeId),
-    /// Raises the lower bound of new inode numbers and stripe ids, and of new versions of files with lower inode
-    /// numbers.
-    SkipNumbers {
-        /// A number above all that were ever used, also before the state was restored from a backup.
-        first: u64,
-    },
-    /// Removes some locks of a client that was silent for too long. Repeat it until the client has none.
-    ExpireLocks(ClientId),
-    /// Records that a certificate is issued for a token. Fails with `PermissionDenied` if the token does not permit it.
-    UseToken {
-        /// The token.
-        token: TokenId,
-        /// The key to certify; `None` for a renewal.
-        key: Option<PublicKey>,
-    },
-    /// Gives the metadata nodes of an earlier release a certificate authority. Connections without TLS stay possible.
-    /// Changes nothing if the cluster has access rules.
-    ShareAuthority(AuthorityPem),
-    /// Records that metadata nodes with ids up to this one have existed. New nodes get higher ids.
-    UseMetaId(MetaId),
-    /// Lets storage nodes delete shards again after the metadata was restored from a backup.
-    ConfirmRestore,
 }
 
 /// The answer to a [`MetaOp`].
@@ -410,23 +334,6 @@ fn is_short(change: &ContentChange) -> bool {
     change.extents.len() + change.stripes.len() <= SHORT_CHANGE_MAX
 }
 
-impl InternalOp {
-    fn format_level(&self) -> u32 {
-        match self {
-            InternalOp::CollectInodes(_)
-            | InternalOp::DropShards(_)
-            | InternalOp::CountStripes
-            | InternalOp::SetRemoval { .. }
-            | InternalOp::SkipNumbers { .. }
-            | InternalOp::ForgetNode(_)
-            | InternalOp::ExpireLocks(_) => 2,
-            InternalOp::UseToken { .. } | InternalOp::ShareAuthority(_) => 4,
-            InternalOp::UseMetaId(_) | InternalOp::ConfirmRestore => FORMAT_LEVEL_MEMBERS,
-            _ => 1,
-        }
-    }
-}
-
 impl MetaOp {
     /// Whether clients may propose the operation.
     #[must_use]
@@ -453,6 +360,7 @@ impl MetaOp {
             MetaOp::Unlink { .. } | MetaOp::Rmdir { .. } | MetaOp::Rename { .. } | MetaOp::SetAttr { .. } => file,
             MetaOp::Commit { change, .. } => commit(change),
             MetaOp::CommitIfVersion { change, .. } => OpRules { format_level: 2, ..commit(change) },
+            MetaOp::MoveExtents { change, .. } => OpRules { format_level: FORMAT_LEVEL_VERSIONS, ..commit(change) },
             MetaOp::SetXattr { value, .. } => {
                 OpRules { is_batched: value.len() <= SHORT_VALUE_BYTES_MAX, adds_records: true, ..file }
             }
@@ -493,7 +401,8 @@ impl MetaOp {
     #[must_use]
     pub fn format_level(&self) -> u32 {
         let has_hashes = |change: &ContentChange| change.stripes.iter().any(|stripe| !stripe.hashes.is_empty());
-        if self.content().is_some_and(has_hashes) { FORMAT_LEVEL_HASHES } else { self.rules().format_level }
+        let level = self.rules().format_level;
+        if self.content().is_some_and(has_hashes) { level.max(FORMAT_LEVEL_HASHES) } else { level }
     }
 
     /// The change of content in the operation.
@@ -501,7 +410,9 @@ impl MetaOp {
     pub fn content(&self) -> Option<&ContentChange> {
         match self {
             MetaOp::Create { content, .. } => content.as_ref(),
-            MetaOp::Commit { change, .. } | MetaOp::CommitIfVersion { change, .. } => Some(change),
+            MetaOp::Commit { change, .. }
+            | MetaOp::CommitIfVersion { change, .. }
+            | MetaOp::MoveExtents { change, .. } => Some(change),
             _ => None,
         }
     }
@@ -509,7 +420,9 @@ impl MetaOp {
     pub(crate) fn content_mut(&mut self) -> Option<&mut ContentChange> {
         match self {
             MetaOp::Create { content, .. } => content.as_mut(),
-            MetaOp::Commit { change, .. } | MetaOp::CommitIfVersion { change, .. } => Some(change),
+            MetaOp::Commit { change, .. }
+            | MetaOp::CommitIfVersion { change, .. }
+            | MetaOp::MoveExtents { change, .. } => Some(change),
             _ => None,
         }
     }
@@ -533,6 +446,7 @@ impl MetaOp {
             MetaOp::SetAttr { ino, .. }
             | MetaOp::Commit { ino, .. }
             | MetaOp::CommitIfVersion { ino, .. }
+            | MetaOp::MoveExtents { ino, .. }
             | MetaOp::SetXattr { ino, .. }
             | MetaOp::RemoveXattr { ino, .. }
             | MetaOp::SetProfile { ino, .. }
@@ -557,6 +471,7 @@ impl MetaOp {
             MetaOp::SetAttr { ino, .. }
             | MetaOp::Commit { ino, .. }
             | MetaOp::CommitIfVersion { ino, .. }
+            | MetaOp::MoveExtents { ino, .. }
             | MetaOp::SetXattr { ino, .. }
             | MetaOp::RemoveXattr { ino, .. }
             | MetaOp::SetProfile { ino, .. }
@@ -567,6 +482,23 @@ impl MetaOp {
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
             MetaOp::MoveShard { .. } | MetaOp::ReportHashes { .. } | MetaOp::SetDraining { .. } => Vec::new(),
             MetaOp::SetRebalancing(_) | MetaOp::DropVersions(_) => Vec::new(),
+        }
+    }
+}
+
+impl InternalOp {
+    fn format_level(&self) -> u32 {
+        match self {
+            InternalOp::CollectInodes(_)
+            | InternalOp::DropShards(_)
+            | InternalOp::CountStripes
+            | InternalOp::SetRemoval { .. }
+            | InternalOp::SkipNumbers { .. }
+            | InternalOp::ForgetNode(_)
+            | InternalOp::ExpireLocks(_) => 2,
+            InternalOp::UseToken { .. } | InternalOp::ShareAuthority(_) => 4,
+            InternalOp::UseMetaId(_) | InternalOp::ConfirmRestore => FORMAT_LEVEL_MEMBERS,
+            _ => 1,
         }
     }
 }

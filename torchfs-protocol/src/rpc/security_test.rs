@@ -196,6 +196,7 @@ fn operations() -> Vec<(MetaOp, &'static [Role])> {
         ),
         (MetaOp::SetAttr { ino, change: AttrChange::default() }, WRITERS),
         (MetaOp::Commit { ino, change: change.clone() }, WRITERS),
+        (MetaOp::MoveExtents { ino, version: crate::Version(1), change: change.clone() }, WRITERS),
         (MetaOp::CommitIfVersion { ino, version: crate::Version(1), change }, WRITERS),
         (MetaOp::SetXattr { ino, name: label.clone(), value: Vec::new(), mode: XattrMode::Either }, WRITERS),
         (MetaOp::RemoveXattr { ino, name: label }, WRITERS),

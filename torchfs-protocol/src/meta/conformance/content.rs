@@ -55,6 +55,29 @@ pub(super) async fn changes(case: Case) {
     assert!(attr.version.0 >= first.0 + 5);
     appends(&case, ino).await;
     commits_to_a_version(&case, ino).await;
+    moves(&case, ino).await;
+}
+
+/// Moved extents change no attribute, and cannot change which ranges have data.
+async fn moves(case: &Case, ino: InodeId) {
+    let (old, new) = (case.stripe(100).await, case.stripe(100).await);
+    let first = ContentChange { keep_bytes: Some(0), size_min: 120, ..lay(&old, 0, 100) };
+    let attr = case.meta.commit(ino, first).await.expect("commits");
+    let apply = |version, change| case.meta.apply_for_done(MetaOp::MoveExtents { ino, version, change });
+    let outdated = apply(Version(attr.version.0 - 1), lay(&new, 0, 40)).await;
+    assert_eq!(outdated.expect_err("another version").kind(), ErrorKind::Stale);
+    for change in [
+        lay(&new, 70, 40),
+        ContentChange { size_min: 121, ..lay(&new, 0, 40) },
+        ContentChange { keep_bytes: Some(40), ..lay(&new, 0, 40) },
+        ContentChange { holes: vec![(0, 10)], ..lay(&new, 100, 10) },
+    ] {
+        assert_eq!(apply(attr.version, change).await.expect_err("is no move").kind(), ErrorKind::InvalidInput);
+    }
+    apply(attr.version, lay(&new, 0, 40)).await.expect("moves");
+    let (moved, content) = case.meta.open(ino).await.expect("opens");
+    assert_eq!(moved, attr);
+    assert_eq!(content.extents, [extent(0, 40, &new, 0), extent(40, 60, &old, 40)]);
 }
 
 /// A change based on one version is not applied to another.

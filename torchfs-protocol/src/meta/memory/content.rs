@@ -118,6 +118,31 @@ impl NamespaceModel {
         self.attr(ino)
     }
 
+    /// Replaces extents without a change of the attributes.
+    pub(super) fn move_extents(&mut self, ino: InodeId, version: Version, change: &ContentChange) -> Result<()> {
+        check(change)?;
+        self.require_file(ino)?;
+        let inode = self.inode(ino)?;
+        if version != inode.version {
+            return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
+        }
+        self.check_content(change)?;
+        let has_data =
+            |new: &Extent| inode.extents.within(new.offset..new.end()).map(|old| old.len).sum::<u32>() == new.len;
+        let removes = change.keep_bytes.is_some() || !change.holes.is_empty();
+        if removes || change.size_min > inode.size || !change.extents.iter().all(has_data) {
+            return fail(
+                ErrorKind::InvalidInput,
+                format!("a move must not change the size or the holes of inode {ino}"),
+            );
+        }
+        let kept = (inode.version, inode.mtime, inode.ctime);
+        self.change_content(ino, change)?;
+        let inode = self.inode_mut(ino)?;
+        (inode.version, inode.mtime, inode.ctime) = kept;
+        Ok(())
+    }
+
     pub(super) fn require_file(&self, ino: InodeId) -> Result<()> {
         match self.inode(ino)?.kind.kind() {
             FileKind::File => Ok(()),

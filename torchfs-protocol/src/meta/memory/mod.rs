@@ -309,6 +309,7 @@ impl NamespaceModel {
             MetaOp::CommitIfVersion { ino, version, change } => {
                 self.commit(*ino, Some(*version), change).map(OpReply::Attr)
             }
+            MetaOp::MoveExtents { ino, version, change } => self.move_extents(*ino, *version, change).map(done),
             MetaOp::SetXattr { ino, name, value, mode } => self.set_xattr(*ino, name, value, *mode).map(done),
             MetaOp::RemoveXattr { ino, name } => self.remove_xattr(*ino, name).map(done),
             MetaOp::SetProfile { ino, profile } => self.set_profile(*ino, *profile).map(done),
