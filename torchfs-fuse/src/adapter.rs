@@ -465,7 +465,7 @@ impl Filesystem for Adapter {
         let (call, caller) = (call(TracedOp::CopyFileRange, request, ino), caller(request));
         let call = OperationRecord { handle: to.0, offset: to_offset, len: bytes, ..call };
         self.answer(call, reply, |volume, _| async move {
-            volume.copy_range((from.0, from_offset), (to.0, to_offset), bytes, caller)
+            volume.copy_range((from.0, from_offset), (to.0, to_offset), bytes, caller).await
         });
     }
 

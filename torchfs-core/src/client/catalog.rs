@@ -1,7 +1,7 @@
 //! [`Catalog`]: a listing of files in some directories, indexed by path and position, with the location of small files.
 //!
 //! It is designed for millions of files. Names are stored as hashes, and locations only for files in a single stripe. A
-//! location stays valid as long as that version of the file exists. Opening a file always asks metadata.
+//! location stays valid until that version of the file is deleted or compacted. Opening a file always asks metadata.
 
 mod listing;
 

@@ -110,8 +110,24 @@ impl ClusterSource {
     }
 
     async fn large(&self, mut coming: PendingFetch, base: CommittedVersion) {
-        let stored = StoredVersion { base: Arc::new(base), stripes: self.stripes.clone() };
-        if let Err(error) = coming.deliver_from(&stored).await {
+        let delivered = coming.deliver_from(&self.stored(base)).await;
+        self.finish(coming, delivered).await;
+    }
+
+    fn stored(&self, base: CommittedVersion) -> StoredVersion {
+        StoredVersion { base: Arc::new(base), stripes: self.stripes.clone() }
+    }
+
+    /// Ends a prefetch. If its stripe was deleted, tries once more: compaction may have moved the file.
+    async fn finish(&self, mut coming: PendingFetch, mut delivered: Result<()>) {
+        if delivered.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
+            self.catalogs.note_moved(coming.key());
+            delivered = match Box::pin(self.base(&coming)).await {
+                Ok(base) => coming.deliver_from(&self.stored(base)).await,
+                Err(error) => Err(error),
+            };
+        }
+        if let Err(error) = delivered {
             self.not_fetched(&mut coming, &error);
         }
     }
@@ -146,9 +162,7 @@ impl ClusterSource {
             Ok(data) => coming.deliver(data).await,
             Err(error) => Err(error),
         };
-        if let Err(error) = delivered {
-            self.not_fetched(&mut coming, &error);
-        }
+        self.finish(coming, delivered).await;
     }
 }
 

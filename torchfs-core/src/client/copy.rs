@@ -25,6 +25,9 @@ impl File {
     /// The result is the same as reading and writing the bytes, except that holes stay holes. Later changes of one file
     /// do not affect the other. Other clients see the copy when `target` is committed.
     ///
+    /// If this file has been open for minutes, call [`Client::refresh`] first. Its content may have been replaced or
+    /// compacted meanwhile, and the commit of `target` would then fail with `Stale`.
+    ///
     /// # Errors
     /// `FileTooLarge`, `NotPermitted` if `target` was opened for reading, `InvalidInput` for overlapping ranges of one
     /// file.

@@ -203,7 +203,13 @@ impl ReadaheadWindow {
                 let ahead = self.ahead.take().filter(|ahead| ahead.range.contains(&at));
                 self.run = waiting_for(WaitCause::Storage, async {
                     let (start, data) = match ahead {
-                        Some(ahead) => (ahead.range.start, ahead.task.await.map_err(cancelled)??),
+                        Some(PendingReadahead { range, task }) => match task.await.map_err(cancelled)? {
+                            // It may have begun before compaction moved the file.
+                            Err(error) if error.kind() == ErrorKind::Stale => {
+                                (range.start, version.fetch(range).await?)
+                            }
+                            fetched => (range.start, fetched?),
+                        },
                         None => {
                             let run = self.next_run(at..range.end, attr.size);
                             (run.start, version.fetch(run).await?)

@@ -192,7 +192,10 @@ impl Client {
         for part in &record.parts {
             match self.recover_part(unsaved, &file, part, part.start).await {
                 Err(error)
-                    if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::DataLoss | ErrorKind::NotFound) =>
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Corrupt | ErrorKind::DataLoss | ErrorKind::NotFound | ErrorKind::Stale
+                    ) =>
                 {
                     // `punch` affects only ranges inside the file.
                     file.truncate(file.attr().size.max(part.end)).await?;

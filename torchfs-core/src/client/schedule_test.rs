@@ -4,7 +4,9 @@ use super::*;
 use crate::cache::Cache;
 use crate::client::test::{ClientRig, open_or_create, pattern, write_packed};
 use crate::ids::FileKey;
+use crate::meta::{ContentChange, MetaOp};
 use crate::policy::Dataset;
+use crate::shard::ShardStore;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -261,4 +263,28 @@ async fn files_that_change_or_go_after_they_were_announced_are_read_as_they_are(
     }
     let announced = client.announce(EpochOrder::paths(1, order())).await.expect("announced");
     assert_eq!((announced.entries, announced.unknown), (90, 10));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_was_compacted_after_it_was_listed_is_prefetched() {
+    let cached = Cached::new(64 << 20).await;
+    cached.put(&names(1)).await;
+    let FileKey { ino, version } = cached.dataset(tree()).await.files()[0].key;
+    let other = cached.rig.client().await;
+    let old = other.meta().open(ino).await.expect("opens").1.stripes.remove(0);
+    let copy = other.write_file("/copy", content(b"image00000")).await.expect("writes");
+    let extents = other.meta().open(copy.ino).await.expect("opens").1.extents;
+    let change = ContentChange { extents, ..ContentChange::nothing() };
+    other.meta().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await.expect("moves");
+    for node in &cached.rig.nodes {
+        node.delete(old.shape.stored_shards().map(|index| old.shard(index)).collect()).await.expect("deletes");
+    }
+    let announced = cached.client.announce(EpochOrder::indices(0, "/data", vec![0])).await.expect("announces");
+    let fetched = async {
+        while cached.client.cache_stats().expect("a cache").storage_bytes < announced.bytes {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, fetched).await.expect("is fetched from its new stripe");
+    assert!(cached.client.read_file("/data/class0/image00000").await.expect("reads") == content(b"image00000"));
 }

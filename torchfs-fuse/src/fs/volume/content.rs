@@ -151,9 +151,11 @@ impl Volume {
     }
 
     /// copy_file_range(2), from a handle and offset to another. Includes uncommitted writes to the source.
-    pub fn copy_range(&self, from: (u64, u64), to: (u64, u64), bytes: u64, caller: Caller) -> Result<u64> {
+    pub async fn copy_range(&self, from: (u64, u64), to: (u64, u64), bytes: u64, caller: Caller) -> Result<u64> {
         let (source, target) = (self.handles.file(from.0)?, self.handles.file(to.0)?);
         target.writers.add(caller);
+        // The copy names the stripes of the source, and a notification about their compaction may have been dropped.
+        self.refresh(source.file.ino()).await;
         source.file.copy_range(from.1, target.change(), to.1, bytes)
     }
 
