@@ -4,31 +4,30 @@
 //! A small file that is alone in its stripe takes up to three times its size, because parity shards are as long as its
 //! data. In a shared stripe it takes 1.5 times its size with the default profile, and files of a directory are read
 //! with few requests. A stripe is deleted as a whole, so it takes its full space until its last file has left.
+//!
+//! Large files get short or sparse stripes by scattered writes, overwrites and truncation. Only their
+//! extents in such stripes are moved, into stripes of their own.
+
+mod source_file;
 
 use crate::Progress;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt};
+use source_file::{SourceFile, SourceStripe, saves_space, stored_bytes};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::layout::{Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
-    Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, SetTime, StripeUsage, Timestamp,
+    Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
 };
 use torchfs_core::settings::{LIST_ENTRIES_MAX, PACK_BYTES_MAX};
-use torchfs_core::stripe::{PackedStripe, StripePacker};
+use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result, StripeId};
 
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;
-
-/// Files are moved if their stripes take this much more than a full stripe, in percent.
-const WASTE_PERCENT_MIN: u64 = 10;
-
-/// Files are moved if their stripe has less data in use than this, in percent. Moving them costs as many bytes as are in
-/// use, and frees the others.
-const SPARSE_PERCENT_MAX: u64 = 50;
 
 /// Which files to move, and how fast.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,7 +45,7 @@ pub struct CompactOptions {
 pub struct CompactReport {
     /// Files that were examined.
     pub examined: u64,
-    /// Files that were moved into shared stripes.
+    /// Files that were moved, in whole or in part.
     pub moved: u64,
     /// Files that changed meanwhile. They stay as they are.
     pub changed: u64,
@@ -54,31 +53,17 @@ pub struct CompactReport {
     pub stored_before_bytes: u64,
     /// Bytes that they take now.
     pub stored_bytes: u64,
-    /// Directories and files that could not be read, with the path of their directory.
+    /// Directories and files that could not be read, with their paths.
     pub failed: Vec<(String, Error)>,
 }
 
-/// A small file that is to be moved.
-#[derive(Debug)]
-struct SmallFile {
-    attr: Attr,
-    extents: Vec<Extent>,
-    stripes: Vec<SourceStripe>,
-}
-
-/// A stripe that has small files.
-#[derive(Clone, Debug)]
-struct SourceStripe {
-    stripe: Arc<Stripe>,
-    /// Bytes of it that files use.
-    live_bytes: u64,
-}
-
-/// Moves the small files below a directory into shared stripes, in the order of their names. Contents and modification
-/// times stay the same; files get a new version. The space of the old stripes is freed some minutes later.
+/// Moves the small files below a directory into shared stripes, in the order of their names, and parts of other files
+/// out of short and sparse stripes. Contents, times and versions stay the same, so caches stay valid. The space of the
+/// old stripes is freed some minutes later.
 ///
 /// # Errors
-/// `NotFound` or `NotDirectory` for `path`; all other errors are in the report.
+/// `NotFound` or `NotDirectory` for `path`, or if the cluster lets this client move nothing. All other errors are in
+/// the report.
 pub async fn compact_tree(
     client: &Client,
     path: impl AsRef<[u8]>,
@@ -90,11 +75,14 @@ pub async fn compact_tree(
     if root.kind != FileKind::Directory {
         return Err(Error::new(ErrorKind::NotDirectory, format!("{path} is not a directory")));
     }
+    if !options.is_dry_run {
+        check_moves_allowed(client, &root).await?;
+    }
     let mut compactor =
         Compactor { client, options, progress, packers: HashMap::new(), report: CompactReport::default() };
     let mut directories = vec![(root.ino, path.trim_end_matches('/').to_owned())];
     while let Some((ino, path)) = directories.pop() {
-        match compactor.compact_directory(ino).await {
+        match compactor.compact_directory(ino, &path).await {
             // The stack returns the last one first.
             Ok(below) => directories.extend(below.into_iter().rev().map(|(ino, name)| (ino, format!("{path}/{name}")))),
             Err(error) => compactor.report.failed.push((path, error)),
@@ -104,17 +92,27 @@ pub async fn compact_tree(
     Ok(compactor.report)
 }
 
+/// Fails before any data is copied if the format level is too low, or if the client may not change files.
+async fn check_moves_allowed(client: &Client, directory: &Attr) -> Result<()> {
+    let probe =
+        MetaOp::MoveExtents { ino: directory.ino, version: directory.version, change: ContentChange::nothing() };
+    match client.meta().apply_for_done(probe).await {
+        Err(error) if error.kind() != ErrorKind::IsDirectory => Err(error),
+        _ => Ok(()),
+    }
+}
+
 struct Compactor<'a> {
     client: &'a Client,
     options: CompactOptions,
     progress: &'a Progress,
-    packers: HashMap<Profile, StripePacker<SmallFile>>,
+    packers: HashMap<Profile, StripePacker<SourceFile>>,
     report: CompactReport,
 }
 
 impl Compactor<'_> {
     /// Collects the small files of a directory. Returns its subdirectories.
-    async fn compact_directory(&mut self, ino: InodeId) -> Result<Vec<(InodeId, String)>> {
+    async fn compact_directory(&mut self, ino: InodeId, path: &str) -> Result<Vec<(InodeId, String)>> {
         let (mut directories, mut after) = (Vec::new(), None);
         loop {
             let page = self.client.meta().list_with_extents(ino, after, LIST_ENTRIES_MAX as u32);
@@ -125,7 +123,7 @@ impl Compactor<'_> {
             for entry in entries {
                 match entry.attr.kind {
                     FileKind::Directory => directories.push((entry.attr.ino, entry.name.to_string())),
-                    FileKind::File => self.add(entry, &stripes).await,
+                    FileKind::File => self.add(path, entry, &stripes).await,
                     _ => {}
                 }
             }
@@ -159,26 +157,54 @@ impl Compactor<'_> {
         Ok(stripes.into_iter().zip(usage).map(source).collect())
     }
 
-    async fn add(&mut self, entry: DirEntry, stripes: &BTreeMap<StripeId, SourceStripe>) {
+    async fn add(&mut self, directory: &str, entry: DirEntry, stripes: &BTreeMap<StripeId, SourceStripe>) {
         self.report.examined += 1;
-        let DirEntry { attr, extents, .. } = entry;
-        let Some(profile) = attr.profile.filter(|_| (1..=PACK_BYTES_MAX).contains(&attr.size)) else { return };
-        let named: BTreeMap<StripeId, &SourceStripe> =
-            extents.iter().filter_map(|extent| Some((extent.stripe, stripes.get(&extent.stripe)?))).collect();
-        if self.options.unchanged_since.is_some_and(|since| attr.ctime > since) {
-            return;
+        let path = format!("{directory}/{}", entry.name);
+        let Some(file) = SourceFile::new(entry, stripes) else {
+            let error = Error::new(ErrorKind::Protocol, "metadata sent no record of a stripe of this file");
+            return self.report.failed.push((path, error));
+        };
+        let is_recent = self.options.unchanged_since.is_some_and(|since| file.attr.ctime > since);
+        let Some(profile) = file.attr.profile.filter(|_| !is_recent && file.is_wasteful()) else { return };
+        let len = file.data_bytes();
+        if len <= PACK_BYTES_MAX {
+            let packer = self.packers.entry(profile).or_insert_with(|| StripePacker::new(profile));
+            if let Some(packed) = packer.push(file, len as u32) {
+                self.move_files(packed).await;
+            }
+        } else if let Err(error) = self.move_parts(&file, profile).await {
+            self.report.failed.push((path, error));
         }
-        // A file with holes would get longer.
-        let is_full = extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == attr.size;
-        if !is_full || !named.values().any(|source| source.is_wasteful()) {
-            return;
+    }
+
+    /// Moves the wasteful extents of a large file.
+    async fn move_parts(&mut self, file: &SourceFile, profile: Profile) -> Result<()> {
+        let shape = |part: &SourceFile| StripeShape::for_content(profile, part.data_bytes());
+        let mut parts = file.wasteful_parts(content_bytes_per_stripe(profile));
+        parts.retain(|part| saves_space(part.stored_bytes(), stored_bytes(&shape(part))));
+        if parts.is_empty() {
+            return Ok(());
         }
-        let len = attr.size as u32;
-        let file = SmallFile { attr, extents, stripes: named.into_values().cloned().collect() };
-        let packer = self.packers.entry(profile).or_insert_with(|| StripePacker::new(profile));
-        if let Some(packed) = packer.push(file, len) {
-            self.move_files(packed).await;
+        self.progress.files_total.fetch_add(1, Relaxed);
+        self.progress.files.fetch_add(1, Relaxed);
+        for part in parts {
+            if !self.options.is_dry_run && !self.with_pause(self.write_part(&part, shape(&part))).await? {
+                self.report.changed += 1;
+                return Ok(());
+            }
+            self.report.stored_before_bytes += part.stored_bytes();
+            self.report.stored_bytes += stored_bytes(&shape(&part));
         }
+        self.report.moved += 1;
+        Ok(())
+    }
+
+    /// Moves extents into a stripe of their own. The result is that of [`Compactor::commit`].
+    async fn write_part(&self, part: &SourceFile, shape: StripeShape) -> Result<bool> {
+        let _retained = self.client.retain_uncommitted();
+        let Some(content) = part.read_unchanged(self.client).await? else { return Ok(false) };
+        let stripe = self.client.stripes().write(shape, content).await?;
+        self.commit(part, &stripe, 0).await
     }
 
     async fn finish(&mut self) {
@@ -190,10 +216,10 @@ impl Compactor<'_> {
     }
 
     /// Stores files in one stripe and commits them there, if that saves space.
-    async fn move_files(&mut self, packed: PackedStripe<SmallFile>) {
+    async fn move_files(&mut self, packed: PackedStripe<SourceFile>) {
         let before: u64 = packed.places.iter().map(|place| place.file.stored_bytes()).sum();
         let after = stored_bytes(&packed.shape);
-        if after * (100 + WASTE_PERCENT_MIN) >= before * 100 {
+        if !saves_space(before, after) {
             return;
         }
         let count = packed.places.len() as u64;
@@ -215,7 +241,7 @@ impl Compactor<'_> {
     }
 
     /// Returns the number of files that are in the new stripe.
-    async fn write(&self, packed: PackedStripe<SmallFile>) -> Result<u64> {
+    async fn write(&self, packed: PackedStripe<SourceFile>) -> Result<u64> {
         let _retained = self.client.retain_uncommitted();
         let reads = packed.places.iter().map(|place| place.file.read_unchanged(self.client));
         let contents: Vec<Option<Bytes>> = futures::stream::iter(reads).buffered(FILES_AT_ONCE).try_collect().await?;
@@ -227,87 +253,23 @@ impl Compactor<'_> {
             unchanged.push(place);
         }
         let stripe = self.client.stripes().write(packed.shape, data.freeze()).await?;
-        let commits = unchanged.into_iter().map(|place| {
-            let (attr, stripe) = (place.file.attr.clone(), stripe.clone());
-            let extent = Extent { offset: 0, len: place.len, stripe: stripe.id, stripe_offset: place.offset };
-            let change = ContentChange {
-                keep_bytes: Some(0),
-                extents: vec![extent],
-                stripes: vec![stripe],
-                size_min: attr.size,
-                mtime: SetTime::At(attr.mtime),
-                ..ContentChange::nothing()
-            };
-            async move {
-                let commit = MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change };
-                match self.client.meta().apply(commit).await {
-                    Ok(_) => Ok(1),
-                    // The file was changed or removed meanwhile.
-                    Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(0),
-                    Err(error) => Err(error),
-                }
-            }
-        });
-        futures::stream::iter(commits).buffer_unordered(FILES_AT_ONCE).try_fold(0, async |sum, one| Ok(sum + one)).await
-    }
-}
-
-impl SmallFile {
-    /// Bytes on storage nodes for this file. It shares the cost of a stripe with the other files there.
-    fn stored_bytes(&self) -> u64 {
-        let share = |extent: &Extent| {
-            let source = self.source(extent);
-            source.map_or(0, |source| {
-                stored_bytes(&source.stripe.shape) * u64::from(extent.len) / source.live_bytes.max(1)
-            })
-        };
-        self.extents.iter().map(share).sum()
+        let commits = unchanged.into_iter().map(|place| self.commit(&place.file, &stripe, place.offset));
+        let commits = futures::stream::iter(commits).buffer_unordered(FILES_AT_ONCE);
+        commits.try_fold(0, async |sum, is_moved| Ok(sum + u64::from(is_moved))).await
     }
 
-    fn source(&self, extent: &Extent) -> Option<&SourceStripe> {
-        self.stripes.iter().find(|source| source.stripe.id == extent.stripe)
-    }
-
-    /// Returns the content, or `None` if the file was changed or removed so long ago that the content is deleted.
-    async fn read_unchanged(&self, client: &Client) -> Result<Option<Bytes>> {
-        let error = match self.read(client).await {
-            Ok(content) => return Ok(Some(content)),
-            Err(error) => error,
-        };
-        match client.meta().attr(self.attr.ino).await {
-            Ok(attr) if attr.version != self.attr.version => Ok(None),
-            Err(missing) if missing.kind() == ErrorKind::NotFound => Ok(None),
-            _ => Err(error),
+    /// Replaces extents by their copy at an offset of a stripe. Returns `false` if the file was changed or removed
+    /// meanwhile.
+    async fn commit(&self, file: &SourceFile, stripe: &Stripe, offset: u32) -> Result<bool> {
+        let Attr { ino, version, .. } = file.attr;
+        let (extents, stripes) = (file.extents_in(stripe.id, offset), vec![stripe.clone()]);
+        let change = ContentChange { extents, stripes, ..ContentChange::nothing() };
+        match self.client.meta().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
+            // A client is not notified of its own changes, and may have the file open.
+            Ok(()) => self.client.refresh(ino).await.map(|_| true),
+            Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(false),
+            Err(error) => Err(error),
         }
-    }
-
-    async fn read(&self, client: &Client) -> Result<Bytes> {
-        let mut content = BytesMut::with_capacity(self.attr.size as usize);
-        for extent in &self.extents {
-            let Some(SourceStripe { stripe, .. }) = self.source(extent) else {
-                let message = format!("metadata sent no record of stripe {}", extent.stripe);
-                return Err(Error::new(ErrorKind::Protocol, message));
-            };
-            let range = extent.stripe_offset..extent.stripe_offset + extent.len;
-            content.extend_from_slice(&client.stripes().read(stripe, range).await?);
-        }
-        Ok(content.freeze())
-    }
-}
-
-/// Total length of all shards, parity included.
-fn stored_bytes(shape: &StripeShape) -> u64 {
-    shape.stored_shards().map(|index| shape.shard_len(index) as u64).sum()
-}
-
-impl SourceStripe {
-    /// Whether it takes notably more space for its files than a full stripe.
-    fn is_wasteful(&self) -> bool {
-        let shape = &self.stripe.shape;
-        let (Profile { data, parity, .. }, data_bytes) = (shape.profile, u64::from(shape.data_bytes));
-        let full = data_bytes * u64::from(data + parity) / u64::from(data);
-        let is_short = stored_bytes(shape) * 100 > full * (100 + WASTE_PERCENT_MIN);
-        is_short || self.live_bytes * 100 < data_bytes * SPARSE_PERCENT_MAX
     }
 }
 
@@ -315,9 +277,9 @@ impl SourceStripe {
 mod tests {
     use super::*;
     use std::time::Duration;
-    use torchfs_core::InodeId;
-    use torchfs_core::meta::MetaOp;
+    use torchfs_core::OpenOptions;
     use torchfs_core::meta::memory::MemoryMeta;
+    use torchfs_core::meta::{AttrChange, SetTime};
     use torchfs_core::shard::ShardStores;
     use torchfs_core::shard::memory::MemoryStores;
 
@@ -405,12 +367,16 @@ mod tests {
         let (options, progress) = (CompactOptions::default(), Progress::default());
         let (packers, report) = (HashMap::new(), CompactReport::default());
         let mut compactor = Compactor { client: &client, options, progress: &progress, packers, report };
-        compactor.compact_directory(InodeId::ROOT).await.expect("lists");
+        compactor.compact_directory(InodeId::ROOT, "").await.expect("lists");
         let ino = client.stat("/7").await.expect("is there").ino;
         let old = client.meta().open(ino).await.expect("opens").1.stripes.remove(0);
         client.write_file("/7", "new").await.expect("writes");
         delete_shards(&stores, &old).await;
+        let (touched, mtime) = (client.stat("/8").await.expect("is there").ino, std::time::UNIX_EPOCH.into());
+        let touch = AttrChange { mtime: Some(SetTime::At(mtime)), ..AttrChange::default() };
+        client.meta().set_attr(touched, touch).await.expect("sets the time");
         compactor.finish().await;
+        assert_eq!(client.stat("/8").await.expect("is there").mtime, mtime);
         let CompactReport { moved, changed, failed, .. } = compactor.report;
         assert_eq!((moved, changed, failed.len()), (19, 1, 0), "{failed:?}");
         assert_eq!(client.read_file("/7").await.expect("reads"), "new");
@@ -434,6 +400,91 @@ mod tests {
         assert_eq!(open.read_at(0, 100_000).await.expect("reads"), content(17));
         let place = |entry: &DirEntry| (entry.extents[0].stripe, entry.extents[0].stripe_offset);
         assert!(list().await.entries.iter().map(place).is_sorted());
+    }
+
+    /// Commits each write by itself, and compacts. Returns the stored bytes before and after that.
+    async fn compact_writes(writes: impl IntoIterator<Item = (usize, usize)>) -> (u64, u64) {
+        let (client, mut expected) = (client().await, Vec::new());
+        let file = OpenOptions::new().write(true).create(true).open(&client, "/f").await.expect("creates");
+        for (number, (offset, len)) in writes.into_iter().enumerate() {
+            let period: Vec<u8> = (0..251).map(|at| (at + number) as u8).collect();
+            let data = Bytes::from(period.repeat(len / 251 + 1)).slice(..len);
+            expected.resize(expected.len().max(offset + len), 0);
+            expected[offset..offset + len].copy_from_slice(&data);
+            file.write_at(offset as u64, data).await.expect("writes");
+            file.commit().await.expect("commits");
+        }
+        file.close().await.expect("closes");
+        let state = async || {
+            let attr = client.stat("/f").await.expect("is there");
+            (attr, client.status().await.expect("answers").stored_bytes)
+        };
+        let compact = async |is_dry_run| {
+            let options = CompactOptions { is_dry_run, ..CompactOptions::default() };
+            let report = compact_tree(&client, "/", options, &Progress::default()).await.expect("compacts");
+            assert!(report.failed.is_empty() && report.changed == 0, "{report:?}");
+            (report.moved, report.stored_bytes)
+        };
+        let before = state().await;
+        assert_eq!(compact(true).await, compact(false).await, "a dry run predicts the result");
+        let after = state().await;
+        assert_eq!(before.0, after.0);
+        assert!(client.read_file("/f").await.expect("reads") == expected);
+        assert_eq!(compact(false).await, (0, 0), "there is nothing left to do");
+        (before.1, after.1)
+    }
+
+    #[tokio::test]
+    async fn the_space_of_overwritten_parts_of_a_large_file_is_freed() {
+        let (before, after) = compact_writes([(0, 48 << 20), (7 << 20, 18 << 20), (36 << 20, 9 << 20)]).await;
+        assert_eq!((before, after), (225 << 19, 72 << 20), "21 MiB of the first write move into two stripes");
+    }
+
+    #[tokio::test]
+    async fn holes_stay_holes() {
+        let (before, after) = compact_writes((1..=24).map(|number| (number << 19, 1 << 16))).await;
+        assert_eq!((before, after), (9 << 19, 9 << 18));
+    }
+
+    #[tokio::test]
+    async fn a_single_short_stripe_at_the_end_of_a_large_file_stays() {
+        let (before, after) = compact_writes([(0, 4 << 20), (4 << 20, 1 << 15)]).await;
+        assert_eq!(before, after);
+    }
+
+    /// Regression: a slow reader of `torchfs cat` got an error although the file had not changed.
+    #[tokio::test]
+    async fn a_download_continues_after_a_compaction_but_not_after_a_change() {
+        use tokio::io::AsyncReadExt;
+        for is_changed in [false, true] {
+            let stores = Arc::new(MemoryStores::with_nodes(6));
+            let client = Client::builder().build_with(Arc::new(MemoryMeta::with_nodes(6)), stores.clone());
+            let client = client.await.expect("builds");
+            let file = OpenOptions::new().write(true).create(true).open(&client, "/f").await.expect("creates");
+            for number in 0..100 {
+                file.write_at(u64::from(number) * 300_000, vec![number; 20_000].into()).await.expect("writes");
+                file.commit().await.expect("commits");
+            }
+            let expected = client.read_file("/f").await.expect("reads");
+            let old = client.meta().open(file.ino()).await.expect("opens").1.stripes;
+            let (writer, mut reader) = tokio::io::duplex(1 << 12);
+            let read = async {
+                let mut bytes = vec![reader.read_u8().await.expect("begins")];
+                compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("compacts");
+                for stripe in &old {
+                    delete_shards(&stores, stripe).await;
+                }
+                if is_changed {
+                    file.write_at(29_700_000, "new".into()).await.expect("writes");
+                    file.commit().await.expect("commits");
+                }
+                reader.read_to_end(&mut bytes).await.expect("ends");
+                bytes
+            };
+            let (result, bytes) = tokio::join!(crate::get_stream(&client, "/f", writer), read);
+            assert_eq!(result.err().map(|error| error.kind()), is_changed.then_some(ErrorKind::Stale));
+            assert!(expected.starts_with(&bytes) && (bytes.len() < expected.len()) == is_changed);
+        }
     }
 
     async fn delete_shards(stores: &MemoryStores, stripe: &Stripe) {

@@ -11,6 +11,7 @@ use crate::local_file::{
     NewDirectory, create_directory, finish_directory, make, write_pieces,
 };
 use crate::local_tree::{LocalTree, inode_on_mount, into_itself};
+use crate::moved_content::retry_if_moved;
 use crate::op_queue::is_of_the_cluster;
 use crate::options::{SourceLink, TreeOptions};
 use crate::report::TreeReport;
@@ -507,7 +508,8 @@ async fn fetch(client: Client, group: WantedStripe, progress: Arc<Progress>) -> 
     let mut fetched = Vec::new();
     for (answer, wants) in answers.into_iter().zip(wants) {
         for (want, range) in wants {
-            let data = answer.as_ref().map(|bytes| bytes.slice(range)).map_err(Clone::clone);
+            let read = answer.as_ref().map(|bytes| bytes.slice(range.clone())).map_err(Clone::clone);
+            let data = retry_if_moved(&client, want.file.attr(), want.offset, range.len(), read).await;
             fetched.push(FetchedPiece { file: want.file, offset: want.offset, data });
         }
     }

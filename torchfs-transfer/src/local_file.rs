@@ -157,6 +157,11 @@ impl LocalFile {
         LocalFile { tree, path, metadata, pieces_left, written_end, progress: Mutex::new(WriteState::New) }
     }
 
+    /// The attributes of its source.
+    pub fn attr(&self) -> &Attr {
+        &self.metadata.attr
+    }
+
     fn progress(&self) -> parking_lot::MutexGuard<'_, WriteState> {
         self.progress.lock()
     }

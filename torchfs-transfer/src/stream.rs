@@ -2,6 +2,7 @@
 //! length.
 
 use crate::fetch_plan::pieces;
+use crate::moved_content::retry_if_moved;
 use crate::tasks::{BYTES_IN_FLIGHT, joined, stripes_in_flight};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
@@ -135,7 +136,7 @@ async fn next_stored(writes: &mut JoinSet<Result<StoredExtent>>) -> Result<Optio
 #[derive(Debug)]
 enum StreamPart {
     Hole(u64),
-    Data(Arc<Stripe>, Range<u32>),
+    Data { offset: u64, stripe: Arc<Stripe>, range: Range<u32> },
 }
 
 /// Writes a file's content to a stream and returns its size. Data is fetched ahead of the write position.
@@ -162,7 +163,10 @@ pub async fn get_stream(
     let fetch = |part| async {
         match part {
             StreamPart::Hole(len) => Ok((len, Bytes::new())),
-            StreamPart::Data(stripe, range) => client.stripes().read(&stripe, range).await.map(|data| (0, data)),
+            StreamPart::Data { offset, stripe, range } => {
+                let read = client.stripes().read(&stripe, range.clone()).await;
+                retry_if_moved(client, &attr, offset, range.len(), read).await.map(|data| (0, data))
+            }
         }
     };
     let mut fetched = stream::iter(parts).map(fetch).buffered(PIECES_AHEAD);
@@ -185,7 +189,8 @@ fn parts(size: u64, extents: &[Extent], stripes: &HashMap<StripeId, Arc<Stripe>>
         if extent.offset > at {
             parts.push(StreamPart::Hole(extent.offset - at));
         }
-        parts.extend(pieces(extent, stripe)?.into_iter().map(|(_, range)| StreamPart::Data(Arc::clone(stripe), range)));
+        let part = |(offset, range)| StreamPart::Data { offset, stripe: Arc::clone(stripe), range };
+        parts.extend(pieces(extent, stripe)?.into_iter().map(part));
         at = extent.end();
     }
     if size > at {

@@ -213,8 +213,10 @@ Examples:
 A small file that was written by itself takes up to three times its size, and 1.6 times its size together with others. \
 They are then also read faster. Files from `torchfs put -r` are stored together already, but their space is only freed \
 when all files that are stored together are deleted, or when this command has moved the remaining ones. Contents and \
-modification times stay, and files can be used meanwhile. Caches load the files again. The space is free after ten \
+modification times stay, and files can be used meanwhile. Caches stay valid. The space is free after ten \
 minutes.
+
+Large files are compacted too, when parts of them were overwritten or cut off.
 
 One of the mounts with write access does the same once a day, slowly.")]
 pub struct CompactArgs {

@@ -44,7 +44,7 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
     println!(
         "{files} of {} {}: {before} on storage nodes {} {after}, {} {} freed",
         total.examined,
-        if args.dry_run { "could be stored together" } else { "stored together" },
+        if args.dry_run { "could be compacted" } else { "compacted" },
         if args.dry_run { "would become" } else { "became" },
         size_text(freed),
         if args.dry_run { "would be" } else { "are being" },
@@ -64,7 +64,7 @@ pub async fn run_daily(client: impl Fn() -> Option<Client>) -> Infallible {
         match compact_if_due(&client, SystemTime::now().into()).await {
             Ok(Some(CompactReport { moved, stored_before_bytes, stored_bytes, failed, .. })) => {
                 let (freed_bytes, failed) = (stored_before_bytes.saturating_sub(stored_bytes), failed.len());
-                info!(moved, freed_bytes, failed, "stored small files together");
+                info!(moved, freed_bytes, failed, "compacted files");
             }
             Ok(None) => {}
             Err(error) => debug!(%error, "cannot compact files; the next attempt is in an hour"),

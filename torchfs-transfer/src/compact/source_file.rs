@@ -1,0 +1,138 @@
+//! [`SourceFile`]: content that a compaction may move, and the space that it takes in its present stripes.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::meta::{Attr, DirEntry};
+use torchfs_core::stripe::StripeRead;
+use torchfs_core::{Client, ErrorKind, Result, StripeId};
+
+/// Content is moved if it takes this much more space than it would afterwards, in percent.
+const WASTE_PERCENT_MIN: u64 = 10;
+
+/// Content is moved if its stripe has less data in use than this, in percent. Moving it costs as many bytes as are in
+/// use, and frees the others.
+const SPARSE_PERCENT_MAX: u64 = 50;
+
+/// Maximum number of extents that one commit replaces.
+const PART_EXTENTS_MAX: usize = 1024;
+
+/// All or some extents of one version of a file.
+#[derive(Debug)]
+pub struct SourceFile {
+    pub attr: Attr,
+    /// In file order, each with its stripe.
+    extents: Vec<(Extent, SourceStripe)>,
+}
+
+/// A stripe and its usage.
+#[derive(Clone, Debug)]
+pub struct SourceStripe {
+    pub stripe: Arc<Stripe>,
+    /// Bytes of it that files use.
+    pub live_bytes: u64,
+}
+
+impl SourceFile {
+    /// Returns `None` if a stripe of the file is not among `stripes`.
+    pub fn new(entry: DirEntry, stripes: &BTreeMap<StripeId, SourceStripe>) -> Option<Self> {
+        let with_stripe = |extent: Extent| Some((extent, stripes.get(&extent.stripe)?.clone()));
+        let extents = entry.extents.into_iter().map(with_stripe).collect::<Option<_>>()?;
+        Some(SourceFile { attr: entry.attr, extents })
+    }
+
+    /// Total length of the extents.
+    pub fn data_bytes(&self) -> u64 {
+        self.extents.iter().map(|(extent, _)| u64::from(extent.len)).sum()
+    }
+
+    /// Bytes on storage nodes for the extents. They share the cost of a stripe with the other files there.
+    pub fn stored_bytes(&self) -> u64 {
+        let share = |(extent, source): &(Extent, SourceStripe)| {
+            stored_bytes(&source.stripe.shape) * u64::from(extent.len) / source.live_bytes.max(1)
+        };
+        self.extents.iter().map(share).sum()
+    }
+
+    /// Whether an extent is in a short or sparse stripe.
+    pub fn is_wasteful(&self) -> bool {
+        self.extents.iter().any(|(_, source)| source.is_wasteful())
+    }
+
+    /// The extents that are in short or sparse stripes, in parts of at most `bytes_max`.
+    pub fn wasteful_parts(&self, bytes_max: u64) -> Vec<SourceFile> {
+        let (mut parts, mut room) = (Vec::<SourceFile>::new(), 0);
+        for (extent, source) in self.extents.iter().cloned() {
+            let len = u64::from(extent.len);
+            // An extent of a wider profile may not fit.
+            if !source.is_wasteful() || len > bytes_max {
+                continue;
+            }
+            match parts.last_mut().filter(|part| len <= room && part.extents.len() < PART_EXTENTS_MAX) {
+                Some(part) => part.extents.push((extent, source)),
+                None => {
+                    parts.push(SourceFile { attr: self.attr.clone(), extents: vec![(extent, source)] });
+                    room = bytes_max;
+                }
+            }
+            room -= len;
+        }
+        parts
+    }
+
+    /// The extents after their content was stored without gaps at an offset of a stripe. Adjacent ones are joined.
+    pub fn extents_in(&self, stripe: StripeId, mut stripe_offset: u32) -> Vec<Extent> {
+        let mut moved: Vec<Extent> = Vec::new();
+        for (extent, _) in &self.extents {
+            match moved.last_mut().filter(|last| last.end() == extent.offset) {
+                Some(last) => last.len += extent.len,
+                None => moved.push(Extent { stripe, stripe_offset, ..*extent }),
+            }
+            stripe_offset += extent.len;
+        }
+        moved
+    }
+
+    /// Returns the content of the extents, or `None` if it was replaced or moved so long ago that it is deleted.
+    ///
+    /// # Errors
+    /// Errors of storage.
+    pub async fn read_unchanged(&self, client: &Client) -> Result<Option<Bytes>> {
+        let read = |(extent, source): &(Extent, SourceStripe)| StripeRead {
+            stripe: source.stripe.clone(),
+            range: extent.stripe_offset..extent.stripe_offset + extent.len,
+        };
+        let reads: Vec<StripeRead> = self.extents.iter().map(read).collect();
+        let pieces: Result<Vec<Bytes>> = client.stripes().read_many(reads).await.into_iter().collect();
+        match pieces {
+            Ok(pieces) => Ok(Some(pieces.concat().into())),
+            Err(error) if error.kind() == ErrorKind::Stale => Ok(None),
+            Err(error) => match client.meta().attr(self.attr.ino).await {
+                Ok(attr) if attr.version != self.attr.version => Ok(None),
+                Err(missing) if missing.kind() == ErrorKind::NotFound => Ok(None),
+                _ => Err(error),
+            },
+        }
+    }
+}
+
+impl SourceStripe {
+    /// Whether it takes notably more space for its files than a full stripe.
+    fn is_wasteful(&self) -> bool {
+        let shape = &self.stripe.shape;
+        let (Profile { data, parity, .. }, data_bytes) = (shape.profile, u64::from(shape.data_bytes));
+        let full = data_bytes * u64::from(data + parity) / u64::from(data);
+        saves_space(stored_bytes(shape), full) || self.live_bytes * 100 < data_bytes * SPARSE_PERCENT_MAX
+    }
+}
+
+/// Total length of all shards, parity included.
+pub fn stored_bytes(shape: &StripeShape) -> u64 {
+    shape.stored_shards().map(|index| shape.shard_len(index) as u64).sum()
+}
+
+/// Whether the difference between two stored sizes is worth a move.
+pub fn saves_space(before: u64, after: u64) -> bool {
+    before * 100 > after * (100 + WASTE_PERCENT_MIN)
+}
