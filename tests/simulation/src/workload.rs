@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::meta::MetaOp;
 use torchfs_core::{Client, ErrorKind, FileKey, InodeId, OpenOptions, Result};
+use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
 /// Number of files of each client, and of those that all clients write.
 const OWN_FILES: u32 = 12;
@@ -80,6 +81,7 @@ impl ClientWorkload {
                 let shared = self.shared_file();
                 self.client.write_file(shared, random_bytes(&mut self.rng)).await.map(drop)
             }
+            85..88 => self.compact().await,
             _ => self.read_version().await,
         }
     }
@@ -138,6 +140,13 @@ impl ClientWorkload {
         self.client.restore_version(version, &name).await?;
         model.lock().acknowledged(&name);
         Ok(())
+    }
+
+    /// Moves the files of all clients while they use them. No model changes.
+    async fn compact(&self) -> Result<()> {
+        let report = compact_tree(&self.client, "/", CompactOptions::default(), &Progress::default()).await?;
+        tracing::debug!(report.moved, report.changed, "compacted");
+        report.failed.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
     }
 
     /// Reads a file that all clients write.
