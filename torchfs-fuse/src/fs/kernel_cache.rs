@@ -230,9 +230,26 @@ impl KernelCache {
         self.tables().cached.contains_key(&ino)
     }
 
-    /// Call this when these attributes are sent to the kernel.
-    pub fn attributes_sent(&self, attr: &Attr) {
-        self.tables().attributes_sent(attr, self.ttl);
+    /// Call this when these attributes are sent to the kernel. Returns how long it may cache them.
+    ///
+    /// The root is neither cached nor invalidated before [`KernelCache::directory_accessed`]. The kernel ignores a reply
+    /// that an invalidation overtakes. It would then check access with the mode that the root was mounted with, which
+    /// fusermount3 sets to 0 (`fuse_permission` in fs/fuse/dir.c of Linux).
+    pub fn attributes_sent(&self, attr: &Attr) -> Duration {
+        let mut tables = self.tables();
+        if attr.ino == InodeId::ROOT && !tables.cached.contains_key(&attr.ino) {
+            return Duration::ZERO;
+        }
+        tables.attributes_sent(attr, self.ttl);
+        self.ttl
+    }
+
+    /// Call this when the kernel searches or lists a directory. It has checked the directory's attributes before.
+    pub fn directory_accessed(&self, dir: InodeId) {
+        // Other directories are known since their lookup.
+        if dir == InodeId::ROOT {
+            self.tables().cached(dir, Version::NEW);
+        }
     }
 
     /// Call this when these attributes are sent to the kernel with a name in the directory `parent`. Adds a lookup,

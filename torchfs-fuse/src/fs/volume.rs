@@ -198,12 +198,12 @@ impl Volume {
         attr
     }
 
-    /// Prepares attributes that are sent to the kernel.
-    async fn send(&self, attr: Attr) -> Attr {
+    /// Prepares attributes that are sent to the kernel, and says how long it may cache them.
+    async fn send(&self, attr: Attr) -> (Attr, Duration) {
         let attr = self.current(attr).await;
-        self.kernel.attributes_sent(&attr);
+        let ttl = self.kernel.attributes_sent(&attr);
         // Programs see the inode number in the whole file system, also on a mount of a subdirectory.
-        Attr { ino: self.client.cluster_inode(attr.ino), ..attr }
+        (Attr { ino: self.client.cluster_inode(attr.ino), ..attr }, ttl)
     }
 
     /// Adds uncommitted changes to attributes from metadata. If these are newer than the open file, first moves the
@@ -228,6 +228,7 @@ impl Volume {
     }
 
     pub async fn lookup(&self, parent: InodeId, name: Name) -> Result<Attr> {
+        self.kernel.directory_accessed(parent);
         if let Some(inode) = ControlInode::lookup(parent, &name) {
             let is_link = parent == InodeId::ROOT && self.control_dir.is_some();
             return inode.map(|inode| self.control_attr(if is_link { ControlInode::Link } else { inode }));
@@ -259,15 +260,14 @@ impl Volume {
         if ino == InodeId::ROOT {
             return self.root_attr().await;
         }
-        let attr = match self.client.meta().attr(ino).await {
-            Ok(attr) => self.send(attr).await,
+        match self.client.meta().attr(ino).await {
+            Ok(attr) => Ok(self.send(attr).await),
             // The file is deleted, but still open here.
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                Attr { nlink: 0, ..self.kernel.open_attr(ino).ok_or(error)? }
+                Ok((Attr { nlink: 0, ..self.kernel.open_attr(ino).ok_or(error)? }, self.kernel.ttl))
             }
-            Err(error) => return Err(error),
-        };
-        Ok((attr, self.kernel.ttl))
+            Err(error) => Err(error),
+        }
     }
 
     /// The root's attributes. Uses the last known ones if metadata does not answer in time, so that `.torchfs` stays
@@ -283,9 +283,9 @@ impl Volume {
             },
             None => request.await?,
         };
-        let fresh = self.send(fresh).await;
+        let (fresh, ttl) = self.send(fresh).await;
         *root() = Some(fresh.clone());
-        Ok((fresh, self.kernel.ttl))
+        Ok((fresh, ttl))
     }
 
     /// Changes the size and other attributes. Uses the handle for the size, if there is one.
@@ -304,7 +304,7 @@ impl Volume {
             return self.attr(ino).await;
         }
         let attr = self.client.set_attr_inode(ino, change).await?;
-        Ok((self.send(attr).await, self.kernel.ttl))
+        Ok(self.send(attr).await)
     }
 
     pub async fn make(&self, parent: InodeId, name: Name, inode: NewInode) -> Result<Attr> {

@@ -267,7 +267,7 @@ mod tests {
         cache.entry_sent(InodeId::ROOT, &attr(OLD));
         assert!(!cache.pages_are_of(INO, OLD));
         assert_eq!(
-            preload(&cache, OLD, true, || cache.attributes_sent(&attr(NEW))),
+            preload(&cache, OLD, true, || _ = cache.attributes_sent(&attr(NEW))),
             overtaken,
             "another client's change"
         );

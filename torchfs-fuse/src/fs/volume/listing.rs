@@ -43,6 +43,7 @@ impl Volume {
             list_control(offset, self.began.1, take);
             return Ok(());
         }
+        self.kernel.directory_accessed(dir.ino);
         if offset < DOTS_END {
             let parent = self.client.meta().parent(dir.ino).await?.ino;
             for (next, (name, ino)) in (1..).zip([(b".".as_slice(), dir.ino), (b"..".as_slice(), parent)]) {

@@ -5,8 +5,8 @@ use crate::fs::caller::Caller;
 use crate::fs::kernel_cache::KernelNotifier;
 use std::io;
 use torchfs_core::Version;
-use torchfs_core::meta::NewKind;
 use torchfs_core::meta::memory::MemoryMeta;
+use torchfs_core::meta::{ChangedObject, NewKind};
 use torchfs_core::shard::memory::MemoryStores;
 
 /// Records which inodes were invalidated.
@@ -106,4 +106,17 @@ async fn an_open_file_follows_a_commit_of_another_client_and_the_kernel_drops_it
     assert_eq!(volume.read(handle, 0, 100).await.expect("read"), "one, two");
     assert!(kernel.take_invalidated().contains(&attr.ino));
     assert!(volume.attr(attr.ino).await.expect("attributes").0.version > Version::NEW);
+}
+
+/// An invalidation would let the kernel ignore the first attributes, and refuse access to ordinary users.
+#[tokio::test]
+async fn the_root_is_not_invalidated_before_the_kernel_has_its_attributes() {
+    let (volume, _, _) = mount().await;
+    let is_invalidated = || volume.kernel.is_cached(&ChangedObject::Inode(InodeId::ROOT));
+    assert_eq!(volume.attr(InodeId::ROOT).await.expect("attributes").1, Duration::ZERO);
+    assert!(!is_invalidated() && volume.kernel.inodes().is_empty());
+
+    volume.lookup(InodeId::ROOT, name("missing")).await.expect_err("the root is empty");
+    assert_eq!(volume.attr(InodeId::ROOT).await.expect("attributes").1, volume.kernel.ttl);
+    assert_eq!(volume.kernel.inodes(), [InodeId::ROOT]);
 }
