@@ -14,7 +14,7 @@ use crate::Progress;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt};
 use source_file::{SourceFile, SourceStripe, saves_space, stored_bytes};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -78,8 +78,7 @@ pub async fn compact_tree(
     if !options.is_dry_run {
         check_moves_allowed(client, &root).await?;
     }
-    let mut compactor =
-        Compactor { client, options, progress, packers: HashMap::new(), report: CompactReport::default() };
+    let mut compactor = Compactor::new(client, options, progress);
     let mut directories = vec![(root.ino, path.trim_end_matches('/').to_owned())];
     while let Some((ino, path)) = directories.pop() {
         match compactor.compact_directory(ino, &path).await {
@@ -107,10 +106,17 @@ struct Compactor<'a> {
     options: CompactOptions,
     progress: &'a Progress,
     packers: HashMap<Profile, StripePacker<SourceFile>>,
+    /// The wasteful files with several names that were found so far.
+    linked: HashSet<InodeId>,
     report: CompactReport,
 }
 
-impl Compactor<'_> {
+impl<'a> Compactor<'a> {
+    fn new(client: &'a Client, options: CompactOptions, progress: &'a Progress) -> Self {
+        let (packers, linked, report) = Default::default();
+        Compactor { client, options, progress, packers, linked, report }
+    }
+
     /// Collects the small files of a directory. Returns its subdirectories.
     async fn compact_directory(&mut self, ino: InodeId, path: &str) -> Result<Vec<(InodeId, String)>> {
         let (mut directories, mut after) = (Vec::new(), None);
@@ -166,6 +172,9 @@ impl Compactor<'_> {
         };
         let is_recent = self.options.unchanged_since.is_some_and(|since| file.attr.ctime > since);
         let Some(profile) = file.attr.profile.filter(|_| !is_recent && file.is_wasteful()) else { return };
+        if file.attr.nlink > 1 && !self.linked.insert(file.attr.ino) {
+            return;
+        }
         let len = file.data_bytes();
         if len <= PACK_BYTES_MAX {
             let packer = self.packers.entry(profile).or_insert_with(|| StripePacker::new(profile));
@@ -325,6 +334,23 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(5), open.close()).await.expect("in time").expect("closes");
     }
 
+    /// Regression: each name got a copy, so the new stripe was sparse and was compacted again by each run.
+    #[tokio::test]
+    async fn a_file_with_several_names_is_moved_once() {
+        let client = client().await;
+        for number in 0..10 {
+            client.write_file(&format!("/{number}"), vec![number; 100_000]).await.expect("writes");
+            for link in 0..5 {
+                client.link(&format!("/{number}"), &format!("/{number}-{link}")).await.expect("links");
+            }
+        }
+        for expected in [10, 0] {
+            let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await;
+            assert_eq!(report.expect("compacts").moved, expected);
+        }
+        assert!(client.status().await.expect("answers").stored_bytes < 1_700_000);
+    }
+
     /// Regression: a stripe with one small file left took its full space for ever.
     #[tokio::test]
     async fn files_leave_stripes_whose_other_files_were_deleted() {
@@ -364,9 +390,8 @@ mod tests {
         for number in 0..20 {
             client.write_file(&format!("/{number}"), vec![number; 100_000]).await.expect("writes");
         }
-        let (options, progress) = (CompactOptions::default(), Progress::default());
-        let (packers, report) = (HashMap::new(), CompactReport::default());
-        let mut compactor = Compactor { client: &client, options, progress: &progress, packers, report };
+        let progress = Progress::default();
+        let mut compactor = Compactor::new(&client, CompactOptions::default(), &progress);
         compactor.compact_directory(InodeId::ROOT, "").await.expect("lists");
         let ino = client.stat("/7").await.expect("is there").ino;
         let old = client.meta().open(ino).await.expect("opens").1.stripes.remove(0);
