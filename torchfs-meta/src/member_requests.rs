@@ -2,7 +2,7 @@
 
 use crate::service::MetadataServer;
 use crate::state;
-use torchfs_protocol::meta::{BackupPart, InternalOp, MembersReply, MembersRequest};
+use torchfs_protocol::meta::{BackupPart, FORMAT_LEVEL_VERSIONS, InternalOp, MembersReply, MembersRequest};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
@@ -74,14 +74,19 @@ impl MetadataServer {
     }
 
     /// Makes a snapshot for the first request of a transfer, and reads a part of it.
-    async fn read_backup(&self, transfer: u64, offset: u64, peer: Peer) -> Result<BackupPart> {
+    async fn read_backup(&self, transfer: u64, offset: u64, peer: Peer) -> Result<BackupPart, MetaFault> {
         let authority = self.security.authority().map(|authority| AuthorityPem(authority.to_pem()));
         if authority.is_some() && !matches!(peer, Peer::Certified(..)) {
             let message = "a backup contains the certificate authority: connect with an administrator's credentials";
-            return Err(Error::new(ErrorKind::PermissionDenied, message));
+            return Err(Error::new(ErrorKind::PermissionDenied, message).into());
+        }
+        // Lower format levels have no compaction. Full disks must not prevent a backup.
+        if offset == 0 && self.state.format_level() >= FORMAT_LEVEL_VERSIONS && !self.consensus.is_disk_short() {
+            self.proposer.propose_internal(InternalOp::BeginBackup).await?;
         }
         // The key is sent with the first part only.
         let authority = authority.filter(|_| offset == 0);
-        self.backup.read(self.state.clone(), authority, self.consensus.reports().wall_time(), (transfer, offset)).await
+        let now = self.consensus.reports().wall_time();
+        Ok(self.backup.read(self.state.clone(), authority, now, (transfer, offset)).await?)
     }
 }

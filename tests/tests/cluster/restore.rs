@@ -1,6 +1,7 @@
 //! A cluster whose metadata is lost and restored from a backup. Its storage nodes delete nothing before an administrator
 //! has confirmed that.
 
+use crate::versions::keep_versions;
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use torchfs_core::meta::MembersRequest;
 use torchfs_core::{Client, ErrorKind, NodeId};
 use torchfs_local::LocalCluster;
 use torchfs_meta::{MetaSettings, backup};
+use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -132,5 +134,37 @@ async fn shards_are_found_on_nodes_that_were_added_after_the_backup() {
     cluster.wait_for_stores(4, PATIENCE).await.expect("the added nodes register again");
     let nodes = client.meta().map().await.expect("answers").nodes;
     assert!(nodes.iter().all(|node| !(3..=4).contains(&node.id.0)), "numbers are used again: {nodes:?}");
+    cluster.shutdown().await.expect("stops");
+}
+
+/// Regression: the files were lost, because the backup named only their stripes from before the compaction.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_that_were_compacted_after_the_backup_are_whole() {
+    let cluster = LocalCluster::builder().metas(1).stores(6).meta_settings(SETTINGS()).start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    keep_versions(&client, Duration::ZERO).await;
+    let small = |number: usize| content(number).slice(..50_000);
+    for number in 0..10 {
+        client.write_file(format!("/{number}"), small(number)).await.expect("writes");
+    }
+    let file = save_backup(&cluster, &client).await;
+    let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("compacts");
+    assert_eq!(report.moved, 10);
+    let held_bytes = client.status().await.expect("answers").deleted_bytes;
+    // Garbage is deleted in the order of its age.
+    client.write_file("/later", content(1)).await.expect("writes");
+    client.write_file("/later", Bytes::new()).await.expect("empties");
+    let begin = Instant::now();
+    while client.status().await.expect("answers").deleted_bytes > held_bytes {
+        assert!(begin.elapsed() < PATIENCE, "later garbage stays");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+
+    restore(&cluster, file).await;
+    cluster.wait_for_stores(6, PATIENCE).await.expect("the storage nodes accept the restored metadata");
+    let client = cluster.client().await.expect("connects");
+    for number in 0..10 {
+        check(&client, &format!("/{number}"), &small(number)).await;
+    }
     cluster.shutdown().await.expect("stops");
 }

@@ -7,7 +7,7 @@ use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{lock, retention, stripe, xattr};
+use super::{lock, members, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{Attr, ContentChange, SetTime, Timestamp, VersionEnd};
@@ -66,6 +66,8 @@ pub(super) fn move_extents(
         return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
     }
     let before = (inode.size, inode.allocated);
+    // A backup may still refer to the old stripes.
+    let times = EntryTimes { cluster: members::backup_hold_end(tx, times.cluster)?, ..times };
     change(tx, times, ino, &mut inode, content)?;
     if content.keep_bytes.is_some() || !content.holes.is_empty() || (inode.size, inode.allocated) != before {
         return fail(ErrorKind::InvalidInput, format!("a move must not change the size or the holes of inode {ino}"));

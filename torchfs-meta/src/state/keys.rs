@@ -80,6 +80,10 @@ pub(super) fn retentions() -> Vec<u8> {
     vec![META, 10]
 }
 
+pub(super) fn last_backup() -> Vec<u8> {
+    vec![META, 11]
+}
+
 pub(super) fn plain_access() -> Vec<u8> {
     vec![ACCESS, 0]
 }

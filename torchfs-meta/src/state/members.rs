@@ -4,8 +4,7 @@ use super::inode::edit_counters;
 use super::tx::{Tx, TxResult};
 use super::{format, keys};
 use crate::kv::{KvRead, WriteBatch};
-use torchfs_protocol::meta::FORMAT_LEVEL;
-use torchfs_protocol::meta::{OpReply, RestoredBackup};
+use torchfs_protocol::meta::{BACKUP_HOLD, FORMAT_LEVEL, OpReply, RestoredBackup, Timestamp};
 use torchfs_protocol::{MetaId, NodeId, Result};
 
 /// More storage nodes than a cluster gains between two backups. Running clients may still know their numbers.
@@ -26,6 +25,17 @@ pub(super) fn use_meta_id(tx: &mut Tx<'_>, id: MetaId) -> TxResult<()> {
 /// If the store fails.
 pub fn last_meta_id(view: &dyn KvRead) -> Result<Option<MetaId>> {
     Ok(Tx::new(view).get(&keys::last_meta_id())?)
+}
+
+/// See [`InternalOp::BeginBackup`](torchfs_protocol::meta::InternalOp::BeginBackup).
+pub(super) fn begin_backup(tx: &mut Tx<'_>, now: Timestamp) -> TxResult<()> {
+    tx.put(keys::last_backup(), &now)
+}
+
+/// The cluster time from which no backup needs a stripe that compaction empties now.
+pub(super) fn backup_hold_end(tx: &Tx<'_>, now: Timestamp) -> TxResult<Timestamp> {
+    let last: Option<Timestamp> = tx.get(&keys::last_backup())?;
+    Ok(last.map_or(now, |last| last.plus(BACKUP_HOLD).max(now)))
 }
 
 /// See [`InternalOp::ConfirmRestore`](torchfs_protocol::meta::InternalOp::ConfirmRestore).

@@ -258,6 +258,7 @@ fn run_internal(tx: &mut Tx<'_>, times: EntryTimes, op: &InternalOp) -> TxResult
         InternalOp::ShareAuthority(authority) => security::share_authority(tx, authority).map(done),
         InternalOp::UseMetaId(id) => members::use_meta_id(tx, *id).map(done),
         InternalOp::ConfirmRestore => Ok(members::confirm_restore(tx)),
+        InternalOp::BeginBackup => members::begin_backup(tx, times.cluster).map(done),
     }
 }
 

@@ -302,6 +302,7 @@ fn internal() -> impl Strategy<Value = InternalOp> {
             .prop_map(|(id, key)| InternalOp::UseToken { token: TokenId(id), key: KEYS.get(key).cloned() }),
         1 => (1u64..9).prop_map(|id| InternalOp::UseMetaId(MetaId(id))),
         1 => Just(InternalOp::ConfirmRestore),
+        1 => Just(InternalOp::BeginBackup),
         1 => Just(InternalOp::ShareAuthority(AuthorityPem("key".to_owned()))),
         1 => vec(1u64..12, 0..4)
             .prop_map(|inodes| InternalOp::CollectInodes(inodes.into_iter().map(InodeId).collect())),

@@ -93,4 +93,7 @@ pub enum InternalOp {
     UseMetaId(MetaId),
     /// Lets storage nodes delete shards again after the metadata was restored from a backup.
     ConfirmRestore,
+    /// Records that a backup begins. Stripes that compaction empties then stay until [`BACKUP_HOLD`](super::BACKUP_HOLD)
+    /// has passed, because unchanged files of the backup refer to them.
+    BeginBackup,
 }

@@ -6,6 +6,11 @@ use super::types::{MetaStatus, Timestamp};
 use crate::ids::MetaId;
 use crate::security::AuthorityPem;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How long after a backup no stripe that compaction empties counts as garbage. It covers daily backups. Applying
+/// changes depends on it, so another value needs a new format level.
+pub const BACKUP_HOLD: Duration = Duration::from_secs(25 * 3600);
 
 /// A request about the metadata nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,7 +36,7 @@ pub use health::{
 pub use internal_op::InternalOp;
 pub use leases::Leases;
 pub use lock::{FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner};
-pub use members::{BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
+pub use members::{BACKUP_HOLD, BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
 pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
 pub use op::{

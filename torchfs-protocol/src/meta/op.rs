@@ -498,6 +498,7 @@ impl InternalOp {
             | InternalOp::ExpireLocks(_) => 2,
             InternalOp::UseToken { .. } | InternalOp::ShareAuthority(_) => 4,
             InternalOp::UseMetaId(_) | InternalOp::ConfirmRestore => FORMAT_LEVEL_MEMBERS,
+            InternalOp::BeginBackup => FORMAT_LEVEL_VERSIONS,
             _ => 1,
         }
     }

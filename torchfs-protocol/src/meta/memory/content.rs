@@ -137,7 +137,12 @@ impl NamespaceModel {
             );
         }
         let kept = (inode.version, inode.mtime, inode.ctime);
-        self.change_content(ino, change)?;
+        // Emptied stripes become garbage as of the time of the change.
+        let now = self.now;
+        self.now = self.backup_held_until.map_or(now, |until| until.max(now));
+        let changed = self.change_content(ino, change);
+        self.now = now;
+        changed?;
         let inode = self.inode_mut(ino)?;
         (inode.version, inode.mtime, inode.ctime) = kept;
         Ok(())

@@ -166,6 +166,8 @@ struct NamespaceModel {
     tokens: BTreeMap<TokenId, TokenRecord>,
     /// Whether connections without TLS are possible, if that was ever set.
     allows_plain: Option<bool>,
+    /// Until when a backup needs the stripes that compaction empties.
+    backup_held_until: Option<Timestamp>,
     /// The client of the current request.
     client: ClientId,
     /// The inodes that the current request creates have this number or a higher one.
@@ -245,6 +247,7 @@ impl NamespaceModel {
             retentions: BTreeMap::new(),
             tokens: BTreeMap::new(),
             allows_plain: None,
+            backup_held_until: None,
             client: ClientId(0),
             first_new_inode: InodeId(2),
             applied: 0,
@@ -393,6 +396,10 @@ impl NamespaceModel {
             InternalOp::SetFormatLevel { .. } | InternalOp::CountStripes => Ok(OpReply::Done),
             InternalOp::ExpireLocks(client) => {
                 self.locks.values_mut().for_each(|locks| locks.expire(*client));
+                Ok(OpReply::Done)
+            }
+            InternalOp::BeginBackup => {
+                self.backup_held_until = Some(self.now.plus(super::BACKUP_HOLD));
                 Ok(OpReply::Done)
             }
             // This store has no metadata nodes.
