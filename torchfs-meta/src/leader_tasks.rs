@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{InternalOp, MetaOp, NodeRecord, NodeState, Timestamp};
+use torchfs_protocol::meta::{DROPPED_AGE, InternalOp, MetaOp, NodeRecord, NodeState, Timestamp};
 use torchfs_protocol::rpc::MetaFault;
+use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
 use torchfs_protocol::{ClusterId, InodeId, Result};
 use tracing::{debug, info};
 
@@ -26,6 +27,9 @@ const RUN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of orphaned inodes that one run examines.
 const ORPHANS_READ_MAX: usize = 1024;
+
+/// A new leader collects inodes at once that were dropped at most this long before it began to lead.
+const DROPPED_RECENTLY: Duration = Duration::from_secs(10);
 
 /// Maximum number of lock holders that one run checks.
 const LOCK_HOLDERS_MAX: usize = 4096;
@@ -52,6 +56,8 @@ pub struct LeaderTasks {
     client_expiry: Option<Duration>,
     /// Orphaned inodes up to this key are in use. The next run continues after it.
     in_use_upto: Vec<u8>,
+    /// Dropped inodes up to this key are collected or in use.
+    dropped_upto: Vec<u8>,
 }
 
 impl LeaderTasks {
@@ -67,6 +73,7 @@ impl LeaderTasks {
             collected: None,
             client_expiry: None,
             in_use_upto: Vec::new(),
+            dropped_upto: Vec::new(),
         }
     }
 
@@ -98,6 +105,9 @@ impl LeaderTasks {
             self.leading_since = Some(Instant::now());
             self.collected = self.leading_since;
             self.in_use_upto.clear();
+            // This node may have missed the reports for inodes that were dropped long ago.
+            let recently = self.server.proposer.cluster_time().minus(DROPPED_AGE + DROPPED_RECENTLY);
+            self.dropped_upto = state::orphans_key(recently);
             *self.server.client_activity() = ClientActivity::default();
             self.last_run = Instant::now();
         }
@@ -120,11 +130,8 @@ impl LeaderTasks {
         self.advance_horizon(term).await?;
         self.expire_locks().await?;
         self.server.plan_repairs(term).await?;
-        if self.server.reclaim_versions(term).await? {
-            // Their space is needed now.
-            self.collected = None;
-            self.in_use_upto.clear();
-        }
+        self.server.reclaim_versions(term, self.knows_open_files()).await?;
+        self.collect_dropped(now).await?;
         self.collect_garbage(now).await
     }
 
@@ -255,6 +262,33 @@ impl LeaderTasks {
         self.leading_since.is_some_and(|since| open_files.is_complete(since, now))
     }
 
+    /// Removes dropped inodes for the time of one run. Those that are open are examined again once per collection.
+    async fn collect_dropped(&mut self, now: Timestamp) -> Result<(), MetaFault> {
+        let (before, began) = (now.minus(DROPPED_AGE + UNLINKED_REPORT_DEADLINE), Instant::now());
+        while began.elapsed() < RUN_INTERVAL {
+            let after = self.dropped_upto.clone();
+            let dropped = move |view: &dyn KvRead| state::orphans(view, &after, before, state::COLLECT_INODES_MAX);
+            let dropped = self.server.read(dropped).await?;
+            let Some((last, _)) = dropped.last() else { break };
+            let unused = self.unused(&dropped);
+            if !unused.is_empty() {
+                self.server.proposer.propose_internal(InternalOp::CollectInodes(unused.clone())).await?;
+            }
+            // Inodes with many extents take several steps.
+            if state::are_collected(&*self.server.state.view()?, &unused)? {
+                self.dropped_upto.clone_from(last);
+            }
+        }
+        Ok(())
+    }
+
+    /// The first of these inodes that no client has open, as many as one operation collects.
+    fn unused(&self, orphans: &[(Vec<u8>, InodeId)]) -> Vec<InodeId> {
+        let open_files = self.server.open_files();
+        let unused = orphans.iter().map(|(_, ino)| *ino).filter(|ino| !open_files.may_be_open(*ino));
+        unused.take(state::COLLECT_INODES_MAX).collect()
+    }
+
     /// Collects garbage once per interval. Each run does a bounded amount of work until nothing is left.
     async fn collect_garbage(&mut self, now: Timestamp) -> Result<(), MetaFault> {
         let settings = self.server.settings;
@@ -268,6 +302,9 @@ impl LeaderTasks {
         };
         let are_clients_done = self.forget_clients(now.minus(client_expiry)).await?;
         if self.collect_orphans(before).await? && are_clients_done {
+            if self.knows_open_files() {
+                self.dropped_upto.clear();
+            }
             self.collected = Some(Instant::now());
             self.client_expiry = None;
         }
@@ -298,13 +335,10 @@ impl LeaderTasks {
         if !self.knows_open_files() {
             return Ok(true);
         }
-        let after = self.in_use_upto.clone();
+        // Dropped inodes come first. Clients may still be about to report them.
+        let after = self.in_use_upto.clone().max(state::orphans_key(before.minus(DROPPED_AGE / 2)));
         let orphans = self.server.read(move |view| state::orphans(view, &after, before, ORPHANS_READ_MAX)).await?;
-        let unused: Vec<InodeId> = {
-            let open_files = self.server.open_files();
-            let unused = orphans.iter().map(|(_, ino)| *ino).filter(|ino| !open_files.may_be_open(*ino));
-            unused.take(state::COLLECT_INODES_MAX).collect()
-        };
+        let unused = self.unused(&orphans);
         if !unused.is_empty() {
             let collect = match self.server.state.format_level() {
                 // Metadata nodes of the previous release know only this operation. It also removes open files.

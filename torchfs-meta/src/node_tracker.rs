@@ -188,6 +188,14 @@ impl NodeTracker {
         Ok(allocations)
     }
 
+    /// Whether enough nodes are up for the data shards of a stripe, but too few of them have room.
+    #[must_use]
+    pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {
+        let (candidates, needed) = (self.candidates(nodes, &[], usize::MAX), usize::from(request.profile.data));
+        let with_room = candidates.iter().filter(|node| node.free_bytes() >= u64::from(request.shard_bytes));
+        candidates.len() >= needed && with_room.count() < needed
+    }
+
     /// The nodes that can take new shards. Unreliable nodes, and nodes whose load is unknown because they sent no report in
     /// this term, are included only if fewer than `wanted` others can. Slow nodes count as busy.
     #[must_use]

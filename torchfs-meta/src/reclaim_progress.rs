@@ -1,14 +1,17 @@
-//! [`ReclaimProgress`]: when the leader has last made room by dropping earlier versions of files.
+//! [`ReclaimProgress`]: when writes have found no space, and when the leader has last made room for them.
 
 use tokio::time::Instant;
+use torchfs_protocol::meta::Timestamp;
 
 /// The progress of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct ReclaimProgress {
-    /// Whether a write has found no space since the last step.
-    pub(crate) is_write_refused: bool,
+    /// The cluster time at which a write has last found no space, if that was after the last step.
+    pub(crate) refused_at: Option<Timestamp>,
+    /// The first and the last write of the latest series that found no space.
+    pub(crate) shortage: Option<(Instant, Instant)>,
     /// When the leader last compared the free space.
     pub(crate) last_step: Option<Instant>,
-    /// When it last dropped versions.
+    /// When it last dropped inodes.
     pub(crate) last_drop: Option<Instant>,
 }

@@ -27,7 +27,7 @@ use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp, Leases,
     MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
-    OpenFilesReport, QueryReply, Status, StoreStatus, Timestamp, Watch, WatchAnswer, taken_over,
+    OpenFilesReport, QueryReply, Status, StoreStatus, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_protocol::rpc::{MetaFault, MetaService, Peer};
@@ -301,10 +301,6 @@ impl MetadataServer {
         }
         Ok(())
     }
-
-    pub(crate) fn garbage_before(&self) -> Timestamp {
-        self.proposer.cluster_time().minus(self.settings.garbage_grace)
-    }
 }
 
 /// Whether the cluster map needs the new capacity. If other programs write to the disk, the capacity differs at every
@@ -426,17 +422,13 @@ impl MetaService for MetadataServer {
         self.skip_numbers().await?;
         let term = self.read_barrier().await?;
         let records = state::nodes(&*self.state.view()?)?;
+        let is_full = self.node_tracker().for_term(term).is_full(&records, &request);
+        if is_full && self.note_refused_write().await? {
+            return Err(Error::busy("the storage nodes are full, and the space of deleted files is being freed").into());
+        }
         let ids = self.stripe_ids(term, request.stripes).await?;
         // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
-        let allocated = self.node_tracker().for_term(term).allocate(&*self.policy, &records, &request, ids);
-        match allocated {
-            // Clients that get no space for several stripes ask for one.
-            Err(error) if error.kind() == ErrorKind::NoSpace && self.can_reclaim_versions().await? => {
-                let kind = if request.stripes > 1 { ErrorKind::NoSpace } else { ErrorKind::Unavailable };
-                Err(error.with_kind(kind).context("space is being freed").into())
-            }
-            allocated => Ok(allocated?),
-        }
+        Ok(self.node_tracker().for_term(term).allocate(&*self.policy, &records, &request, ids)?)
     }
 
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault> {

@@ -108,6 +108,10 @@ pub const LOCK_EXPIRY: Duration = Duration::from_secs(30);
 /// Time between two reports of a client's open files.
 pub const OPEN_FILES_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Within this time, a client reports an open file after it has learned that the file has no name. Dropped files are
+/// deleted after it.
+pub const UNLINKED_REPORT_DEADLINE: Duration = Duration::from_secs(2);
+
 /// A file that no client has reported as open for this long counts as closed. A client may be disconnected for this
 /// long without losing files without a name and uncommitted content.
 pub const OPEN_FILES_EXPIRY: Duration = Duration::from_secs(600);

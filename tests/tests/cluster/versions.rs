@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use std::fs;
 use std::io::{Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use torchfs_core::meta::MetaOp;
 use torchfs_core::{Client, ErrorKind, InodeId};
 use torchfs_local::LocalCluster;
-use torchfs_meta::MetaSettings;
 use torchfs_tests::{Mount, Noise, exit, mounted_or_skip, run, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -130,25 +130,10 @@ pub async fn keep_versions(client: &Client, retention: Duration) {
     }
 }
 
-/// Writes a file, and waits for the space of versions. Those that ended within the grace period, a second here, stay.
-async fn write_with_patience(client: &Client, path: &str, content: Bytes) {
-    let begin = Instant::now();
-    while let Err(error) = client.write_file(path, content.clone()).await {
-        assert!(error.kind() == ErrorKind::NoSpace && begin.elapsed() < PATIENCE, "{error}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 /// Three times as much is written and deleted as the cluster can hold.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_files_give_way_when_a_write_needs_their_space() {
-    let settings = MetaSettings {
-        open_files_expiry: Duration::from_secs(2),
-        garbage_grace: Duration::from_secs(1),
-        collect_interval: Duration::from_millis(200),
-        ..MetaSettings::default()
-    };
-    let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(40 * MIB as u64).meta_settings(settings);
+    let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(40 * MIB as u64);
     let cluster = builder.start().await.expect("starts");
     let client = cluster.client().await.expect("connects");
     keep_versions(&client, Duration::from_secs(3600)).await;
@@ -156,7 +141,7 @@ async fn deleted_files_give_way_when_a_write_needs_their_space() {
     client.write_file("/kept", content(0)).await.expect("writes");
     for number in 1..=24 {
         let path = format!("/file-{number}");
-        write_with_patience(&client, &path, content(number)).await;
+        client.write_file(&path, content(number)).await.expect("waits for space");
         client.unlink(&path).await.expect("removes");
     }
     let latest = client.versions("/file-24").await.expect("lists");
@@ -175,4 +160,50 @@ async fn deleted_files_give_way_when_a_write_needs_their_space() {
     let error: torchfs_core::Error = full.await.expect_err("the cluster is full");
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
     cluster.shutdown().await.expect("stops");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_retention_deleted_and_overwritten_content_gives_way_too() {
+    let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(12 * MIB as u64);
+    let cluster = builder.start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    keep_versions(&client, Duration::ZERO).await;
+    let content = |number: u64| Bytes::from(Noise::new(number).bytes(12 * MIB));
+    for number in 0..10 {
+        client.write_file("/file", content(number)).await.expect("waits for space");
+        if number < 5 {
+            client.unlink("/file").await.expect("removes");
+        }
+    }
+    assert!(client.read_file("/file").await.expect("reads") == content(9));
+    cluster.shutdown().await.expect("stops");
+}
+
+/// The cluster is younger than the grace period, and than the interval between reports of open files.
+#[test]
+fn rm_now_frees_the_space_except_that_of_open_files() {
+    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    fs::create_dir_all(mount.join("all/scratch")).expect("creates");
+    let keep_nothing = || cluster.torchfs(["policy", "set", "/all/scratch", "--keep-deleted", "0"]).code == Some(0);
+    wait_until("versions are kept", keep_nothing);
+    let content = Noise::new(1).bytes(4 * MIB);
+    // The first file is overwritten.
+    for name in ["all/file", "all/file", "all/scratch/file", "open"] {
+        fs::write(mount.join(name), &content).expect("writes");
+    }
+    let reader = Mount::start(&cluster, "reader");
+    let mut open = fs::File::open(reader.join("open")).expect("opens");
+    // Without --now first, so that a busy machine has time for the report.
+    cluster.torchfs(["rm", "/open"]).ok();
+    wait_until("the reader knows it", || open.metadata().is_ok_and(|found| found.nlink() == 0));
+    cluster.torchfs(["rm", "--now", "/open"]).ok();
+    cluster.torchfs(["rm", "-r", "--now", "/all"]).ok();
+    let deleted_bytes = || {
+        let status: serde_json::Value = serde_json::from_str(&cluster.torchfs(["status", "--json"]).stdout).ok()?;
+        status["deleted_bytes"].as_u64()
+    };
+    wait_until("only the open file takes space", || deleted_bytes() == Some(6 * MIB as u64));
+    let mut read = Vec::new();
+    open.read_to_end(&mut read).expect("reads");
+    assert!(read == content);
 }

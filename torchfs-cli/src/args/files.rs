@@ -158,7 +158,7 @@ Examples:
   torchfs rm /old.ckpt
   torchfs rm '/runs/*.tmp'
   torchfs rm -r /datasets/old
-  torchfs rm -r --now /scratch/run7     frees the space in ten minutes
+  torchfs rm -r --now /scratch/run7     frees the space within seconds
   torchfs rm --now /model.ckpt@1207     deletes one of `torchfs versions`
 
 `torchfs undelete` restores what was removed. It is kept for an hour, or as long as `torchfs policy` says.")]

@@ -66,7 +66,7 @@ async fn remove_path(client: &Client, path: &RemotePath, args: &RmArgs) -> Comma
         check_no_earlier_content(client, &version).await?;
         return drop_versions(client, vec![version], args).await;
     }
-    let removed = if args.recursive { remove_tree(client, path).await } else { remove_file(client, path).await };
+    let removed = remove_existing(client, path, args).await;
     // With --now, the path may have been removed before.
     if !args.now || removed.as_ref().is_err_and(|failure| failure.exit != Exit::NotFound) {
         return removed;
@@ -77,12 +77,18 @@ async fn remove_path(client: &Client, path: &RemotePath, args: &RmArgs) -> Comma
     }
 }
 
-async fn remove_file(client: &Client, path: &RemotePath) -> CommandResult<u64> {
-    match client.unlink(path.bytes()).await {
-        Err(error) if matches!(error.kind(), ErrorKind::IsDirectory | ErrorKind::NotPermitted) => {
-            Err(CommandError::new(Exit::WrongType, "is a directory").hint(RECURSIVE_HINT))
-        }
-        outcome => Ok(outcome.map(|()| 1)?),
+async fn remove_existing(client: &Client, path: &RemotePath, args: &RmArgs) -> CommandResult<u64> {
+    let is_directory = || CommandError::new(Exit::WrongType, "is a directory").hint(RECURSIVE_HINT);
+    match (args.recursive, args.now) {
+        (true, false) => Ok(client.remove_all(path.bytes()).await?),
+        (false, true) if client.lstat(path.bytes()).await?.kind == FileKind::Directory => Err(is_directory()),
+        (_, true) => Ok(client.purge(path.bytes()).await?),
+        (false, false) => match client.unlink(path.bytes()).await {
+            Err(error) if matches!(error.kind(), ErrorKind::IsDirectory | ErrorKind::NotPermitted) => {
+                Err(is_directory())
+            }
+            outcome => Ok(outcome.map(|()| 1)?),
+        },
     }
 }
 
@@ -106,13 +112,4 @@ async fn check_no_earlier_content(client: &Client, version: &FileVersion) -> Com
     }
     let failure = CommandError::new(Exit::Failed, "its earlier contents would be lost with it");
     Err(failure.hint(format!("delete them first: {}", names.join(", "))))
-}
-
-async fn remove_tree(client: &Client, path: &RemotePath) -> CommandResult<u64> {
-    let attr = client.lstat(path.bytes()).await?;
-    if attr.kind == FileKind::Directory {
-        Ok(client.remove_all(path.bytes()).await?)
-    } else {
-        Ok(client.unlink(path.bytes()).await.map(|()| 1)?)
-    }
 }

@@ -128,7 +128,7 @@ struct Inner {
     locks: Arc<LockTable>,
     /// Each [`StripeRetention`] holds a clone.
     retentions: Arc<()>,
-    _reporter: OpenFileReporter,
+    reporter: OpenFileReporter,
     /// Renews the client's certificate, and reports its unfinished writes.
     _connection_tasks: Vec<AbortOnDropHandle<()>>,
 }
@@ -375,7 +375,7 @@ impl ClientBuilder {
             requests,
             patience: self.patience,
             retentions: Arc::default(),
-            _reporter: OpenFileReporter::start(client.clone(), interval),
+            reporter: OpenFileReporter::start(client.clone(), interval),
             _connection_tasks: connection.map_or_else(Vec::new, |ClusterConnection { renewal, meta }| {
                 vec![renewal, introduction::report_unfinished_writes(client.clone(), meta)]
             }),
@@ -477,6 +477,9 @@ impl Client {
             FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
             _ => return Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
         }
+        if attr.nlink == 0 {
+            self.inner.reporter.note_unlinked(ino);
+        }
         let base = Arc::new(CommittedVersion::new(attr, content));
         let open = known.unwrap_or_else(|| self.open_files().get_or_insert(&base));
         open.state().update_latest(&base);
@@ -491,6 +494,9 @@ impl Client {
     pub async fn refresh(&self, ino: InodeId) -> Result<Option<Attr>> {
         let Some(open) = self.open_files().get(ino) else { return Ok(None) };
         let (attr, content) = self.meta().open(ino).await?;
+        if attr.nlink == 0 {
+            self.inner.reporter.note_unlinked(ino);
+        }
         let mut state = open.state();
         state.update_latest(&Arc::new(CommittedVersion::new(attr, content)));
         Ok(Some(state.latest.attr.clone()))

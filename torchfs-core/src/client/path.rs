@@ -8,7 +8,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{
-    Attr, AttrChange, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, RenameMode, Resolved,
+    Attr, AttrChange, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, RenameMode, Resolved,
 };
 use crate::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
 use futures::stream::{self, BoxStream};
@@ -17,6 +17,15 @@ use futures::{StreamExt, TryFutureExt, TryStreamExt};
 /// Passes over a directory that remove nothing before [`Client::remove_all`] fails. Other clients may change entries
 /// between listing and removal.
 const FRUITLESS_PASSES_MAX: u32 = 8;
+
+/// What happens to removed files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disposal {
+    /// They stay for the retention of their directory.
+    Keep,
+    /// They are deleted at once.
+    Drop,
+}
 
 impl Client {
     /// Attributes of the inode at a path. Symbolic links are followed.
@@ -172,22 +181,44 @@ impl Client {
     /// `NotFound`, or the first error that persists after retries.
     pub async fn remove_all(&self, path: impl AsRef<[u8]>) -> Result<u64> {
         let path = path.as_ref();
-        self.remove_tree(path).await.context(|| shown(path))
+        self.remove_tree(path, Disposal::Keep).await.context(|| shown(path))
     }
 
-    async fn remove_tree(&self, path: &[u8]) -> Result<u64> {
+    /// [`Client::remove_all`], but the removed files cannot be restored. Their space is free within seconds, unless a
+    /// client reports them as open. [`Client::drop_versions`] deletes the directories, and what was removed before.
+    ///
+    /// # Errors
+    /// As [`Client::remove_all`].
+    pub async fn purge(&self, path: impl AsRef<[u8]>) -> Result<u64> {
+        let path = path.as_ref();
+        self.remove_tree(path, Disposal::Drop).await.context(|| shown(path))
+    }
+
+    async fn dispose(&self, files: Vec<InodeId>, disposal: Disposal) -> Result<()> {
+        if disposal == Disposal::Keep || files.is_empty() {
+            return Ok(());
+        }
+        match self.meta().apply_for_done(MetaOp::DropVersions(files)).await {
+            // Lower format levels keep nothing, and free the space after the grace period.
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
+            dropped => dropped,
+        }
+    }
+
+    async fn remove_tree(&self, path: &[u8], disposal: Disposal) -> Result<u64> {
         let (attr, (parent, name)) = {
             let (attr, resolved) = self.existing_no_follow(path).await?;
             (attr, parent_and_name(resolved)?)
         };
         if attr.kind != FileKind::Directory {
-            self.meta().unlink(parent, name).await?;
-            return Ok(1);
+            let removed = self.meta().unlink(parent, name).await?;
+            self.name_removed(removed.ino).await;
+            return self.dispose(vec![removed.ino], disposal).await.map(|()| 1);
         }
         let mut removed = 0;
         let mut fruitless_passes = 0;
         loop {
-            removed += self.remove_contents(attr.ino).await?;
+            removed += self.remove_contents(attr.ino, disposal).await?;
             match self.meta().rmdir(parent, name.clone()).await {
                 Ok(()) => return Ok(removed + 1),
                 Err(error) if error.kind() == ErrorKind::NotEmpty && fruitless_passes < FRUITLESS_PASSES_MAX => {
@@ -199,12 +230,12 @@ impl Client {
     }
 
     /// Removes everything below a directory, depth first. It uses an explicit stack, because trees may be deep.
-    async fn remove_contents(&self, root: InodeId) -> Result<u64> {
+    async fn remove_contents(&self, root: InodeId, disposal: Disposal) -> Result<u64> {
         let mut removed = 0;
         let mut fruitless_passes = 0;
         let mut stack = vec![root];
         while let Some(&directory) = stack.last() {
-            let pass = match self.remove_page(directory).await {
+            let pass = match self.remove_page(directory, disposal).await {
                 Err(error) if error.kind() == ErrorKind::NotFound && directory != root => RemovalPass::default(),
                 pass => pass?,
             };
@@ -223,7 +254,7 @@ impl Client {
         Ok(removed)
     }
 
-    async fn remove_page(&self, directory: InodeId) -> Result<RemovalPass> {
+    async fn remove_page(&self, directory: InodeId, disposal: Disposal) -> Result<RemovalPass> {
         let page = self.meta().list(directory, None, BATCH_OPS_MAX as u32).await?;
         if page.entries.is_empty() {
             return Ok(RemovalPass::default());
@@ -233,6 +264,13 @@ impl Client {
             _ => MetaOp::Unlink { parent: directory, name: entry.name.clone() },
         };
         let replies = self.meta().batch(page.entries.iter().map(op).collect()).await?;
+        let removed = replies.iter().flatten().filter_map(OpReply::attr);
+        let files: Vec<InodeId> =
+            removed.filter(|attr| attr.kind != FileKind::Directory).map(|attr| attr.ino).collect();
+        for &ino in &files {
+            self.name_removed(ino).await;
+        }
+        self.dispose(files, disposal).await?;
         let mut pass = RemovalPass { has_more: page.more, ..RemovalPass::default() };
         for (entry, reply) in page.entries.iter().zip(replies) {
             match reply {

@@ -126,8 +126,11 @@ fn stripes_of(pieces: &[FilePiece]) -> Vec<Stripe> {
 
 impl Client {
     /// Must be called after a name of a file was removed by inode. After the last name is gone, the file's saved writes
-    /// are deleted.
+    /// are deleted. If the file is open, metadata is told to keep it.
     pub async fn name_removed(&self, ino: InodeId) {
+        if self.open_files().get(ino).is_some() {
+            self.inner.reporter.note_unlinked(ino);
+        }
         let Some(recovery) = self.inner.recovery.clone().filter(|recovery| recovery.may_contain(ino)) else { return };
         let is_gone = match tokio::time::timeout(NAME_DEADLINE, self.meta().attr(ino)).await {
             Ok(Ok(attr)) => attr.nlink == 0,

@@ -1,15 +1,20 @@
 //! [`OpenFileReporter`]: reports open files and uncommitted stripes to metadata. Metadata then does not delete these
 //! files when they lose their last name, nor the stripes.
 //!
-//! A client that opens files only briefly, like `torchfs put`, sends no reports.
+//! A client that opens files only briefly, like `torchfs put`, sends no reports. A file without a name may be dropped
+//! at any time, so it is reported at once.
 
 use super::copy::BORROWED_AGE_MAX;
 use super::{Client, Inner};
 use crate::blocking::blocking;
 use crate::ids::InodeId;
-use crate::meta::OpenFilesReport;
+use crate::meta::{MetaSession, OpenFilesReport};
+use crate::settings::UNLINKED_REPORT_DEADLINE;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Sends reports until it is dropped.
@@ -18,14 +23,46 @@ pub(super) struct OpenFileReporter {
     _reports: AbortOnDropHandle<()>,
     /// Copies stripes that open files share with other files, before the cluster may delete them.
     _copies: AbortOnDropHandle<()>,
+    unlinked: Arc<UnlinkedFiles>,
+    _unlinked_reports: AbortOnDropHandle<()>,
+}
+
+/// Open files that have lost a name and are not reported yet.
+#[derive(Debug, Default)]
+struct UnlinkedFiles {
+    inodes: Mutex<BTreeSet<InodeId>>,
+    added: Notify,
 }
 
 impl OpenFileReporter {
     pub fn start(client: Weak<Inner>, interval: Duration) -> Self {
+        let unlinked = Arc::<UnlinkedFiles>::default();
         OpenFileReporter {
             _reports: repeat(client.clone(), interval, report),
-            _copies: repeat(client, interval, copy_borrowed),
+            _copies: repeat(client.clone(), interval, copy_borrowed),
+            _unlinked_reports: AbortOnDropHandle::new(tokio::spawn(report_unlinked(client, unlinked.clone()))),
+            unlinked,
         }
+    }
+
+    /// Reports an open file soon, because it may have no name.
+    pub fn note_unlinked(&self, ino: InodeId) {
+        self.unlinked.inodes.lock().insert(ino);
+        self.unlinked.added.notify_one();
+    }
+}
+
+async fn report_unlinked(client: Weak<Inner>, unlinked: Arc<UnlinkedFiles>) {
+    loop {
+        unlinked.added.notified().await;
+        // Most files are closed meanwhile. A report would keep their space for minutes.
+        tokio::time::sleep(UNLINKED_REPORT_DEADLINE / 8).await;
+        let Some(client) = client.upgrade() else { return };
+        let noted = std::mem::take(&mut *unlinked.inodes.lock());
+        let open: Vec<InodeId> = noted.into_iter().filter(|ino| client.open.lock().get(*ino).is_some()).collect();
+        let meta = client.meta.clone();
+        drop(client);
+        send(&meta, OpenFilesReport::split(&open, None)).await;
     }
 }
 
@@ -57,7 +94,11 @@ async fn report(client: Arc<Inner>) {
     let meta = client.meta.clone();
     // There may be thousands of open files, each with many written pieces.
     let reports = blocking(move || Ok(client.open_files_reports())).await;
-    for report in reports.unwrap_or_default() {
+    send(&meta, reports.unwrap_or_default()).await;
+}
+
+async fn send(meta: &MetaSession, reports: Vec<OpenFilesReport>) {
+    for report in reports {
         if let Err(error) = meta.store().report_open_files(report).await {
             tracing::debug!("open files are not reported to metadata until the next attempt: {error}");
             return;

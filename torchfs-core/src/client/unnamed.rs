@@ -22,6 +22,7 @@ impl Client {
         let unlinked = replies.into_iter().reduce(|created, unlinked| created.and(unlinked));
         let attr = unlinked.and_then(|reply| reply.map(|reply| reply.attr().cloned()).transpose());
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::Protocol, "metadata returned no inode"))??;
+        self.inner.reporter.note_unlinked(attr.ino);
         let open = self.open_files().get_or_insert(&Arc::new(CommittedVersion::new(attr, Content::default())));
         Ok(File::new(self.clone(), open, OpenMode::ReadWrite))
     }

@@ -211,7 +211,7 @@ impl Client {
     }
 
     /// Deletes earlier versions for good, with their earlier contents and everything that was deleted below them. Their
-    /// space is free after the grace period of deleted files. Returns the number of versions.
+    /// space is free within seconds, unless a client reports them as open. Returns the number of versions.
     ///
     /// # Errors
     /// Errors of metadata.

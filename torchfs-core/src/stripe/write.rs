@@ -116,7 +116,9 @@ impl StripeIo {
         let coding = offload(given, move || encode_stripe(shape, &pieces));
         let (mut spread, shards) = tokio::join!(self.spread(shape), coding);
         let (shards, mut pauses) = (shards??, Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX));
+        let mut was_full = false;
         loop {
+            let is_allocated = spread.is_ok();
             let written = match spread {
                 Ok((id, spread)) => {
                     Box::pin(StripeWrite::new(&self.shared, id, shape, shards.clone(), spread).run()).await
@@ -127,6 +129,12 @@ impl StripeIo {
                 Ok(stripe) => {
                     self.shared.meta.uncommitted().add(&stripe);
                     return Ok(stripe);
+                }
+                // The leader frees space if it is asked again, once it knows that the nodes are full.
+                Err(error) if error.kind() == ErrorKind::NoSpace && is_allocated && !was_full => {
+                    was_full = true;
+                    self.shared.writes.allocations.forget();
+                    tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 }
                 Err(error) if error.kind() != ErrorKind::Unavailable || began.elapsed() >= retry_deadline(&error) => {
                     return Err(error);

@@ -68,7 +68,7 @@ pub use security::{AccessRules, access_rules, changes_access, check_token, secur
 pub use standalone::StandaloneMetaStore;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
-    horizon, map, next_stripe, nodes, orphans, orphans_in, totals,
+    horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
 };
 pub use version::next_versions;
 
@@ -229,7 +229,7 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         MetaOp::RestoreVersion { version, parent, name, may_replace } => {
             undelete::restore(tx, times, *version, (*parent, name), *may_replace)
         }
-        MetaOp::DropVersions(versions) => undelete::drop_versions(tx, versions).map(done),
+        MetaOp::DropVersions(versions) => undelete::drop_versions(tx, times.cluster, versions).map(done),
         MetaOp::SetRetention { ino, retention } => inode::set_retention(tx, *ino, *retention).map(done),
     }
 }

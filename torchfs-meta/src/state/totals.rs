@@ -10,6 +10,7 @@ use super::tx::{Tx, TxResult, broken, decode, fail, successor};
 use super::version;
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use torchfs_protocol::meta::{ClusterMap, FsStat, NodeLoad, NodeRecord, NodeState, Timestamp};
 use torchfs_protocol::{ClusterId, ErrorKind, InodeId, NodeId, Result, ShardId, StripeId};
 
@@ -142,6 +143,25 @@ pub fn orphans(view: &dyn KvRead, after: &[u8], before: Timestamp, limit: usize)
     let from = if after.is_empty() { vec![keys::ORPHANS] } else { [after, &[0]].concat() };
     let found = Tx::new(view).scan(&from, &keys::orphans_before(before), limit)?;
     Ok(found.into_iter().filter_map(|(key, _)| keys::last_number(&key).map(|ino| (key, InodeId(ino)))).collect())
+}
+
+/// The key after which [`orphans`] finds the inodes that lost their last name at a time or later.
+#[must_use]
+pub fn orphans_key(time: Timestamp) -> Vec<u8> {
+    keys::orphans_before(time)
+}
+
+/// Inodes without a name that have content and are due for collection within a range of time. Examines at most `limit`
+/// inodes.
+///
+/// # Errors
+/// If the store fails.
+pub fn orphans_with_data(view: &dyn KvRead, due: Range<Timestamp>, limit: usize) -> Result<Vec<InodeId>> {
+    let (tx, mut found) = (Tx::new(view), Vec::new());
+    for (_, ino) in orphans(view, &keys::orphans_before(due.start), due.end, limit)? {
+        found.extend((inode::get(&tx, ino)?.allocated > 0).then_some(ino));
+    }
+    Ok(found)
 }
 
 /// Whether the answers stored for retries take more than `bytes_max`.

@@ -9,7 +9,9 @@ use super::rename;
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::xattr::name_in;
 use super::{keys, version};
-use torchfs_protocol::meta::{FileVersion, Name, OpReply, VERSIONS_DROPPED_MAX, VersionListing};
+use torchfs_protocol::meta::{
+    DROPPED_AGE, FileVersion, Name, OpReply, Timestamp, VERSIONS_DROPPED_MAX, VersionListing,
+};
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Number of versions after which a page ends.
@@ -51,29 +53,32 @@ pub(super) fn restore(
 }
 
 /// See [`MetaOp::DropVersions`](torchfs_protocol::meta::MetaOp::DropVersions).
-pub(super) fn drop_versions(tx: &mut Tx<'_>, versions: &[InodeId]) -> TxResult<()> {
+pub(super) fn drop_versions(tx: &mut Tx<'_>, now: Timestamp, versions: &[InodeId]) -> TxResult<()> {
     if versions.len() > VERSIONS_DROPPED_MAX {
         let message =
             format!("{} versions in one request; at most {VERSIONS_DROPPED_MAX} are possible", versions.len());
         return fail(ErrorKind::InvalidInput, message);
     }
+    let since = now.minus(DROPPED_AGE);
     for &ino in versions {
-        let is_version = drop_one(tx, ino)?;
-        let earlier = if is_version { version::list(tx, &VersionOwner { ino, name: None })? } else { Vec::new() };
-        for version in earlier {
-            drop_one(tx, version.ino)?;
+        if drop_one(tx, ino, since)? {
+            for version in version::list(tx, &VersionOwner { ino, name: None })? {
+                drop_one(tx, version.ino, since)?;
+            }
         }
     }
     Ok(())
 }
 
-fn drop_one(tx: &mut Tx<'_>, ino: InodeId) -> TxResult<bool> {
+/// Lets an inode count as deleted since a time. Returns `false` if it has a name or does not exist.
+fn drop_one(tx: &mut Tx<'_>, ino: InodeId, since: Timestamp) -> TxResult<bool> {
     let Some(mut inode) = inode::find(tx, ino)? else { return Ok(false) };
-    let is_version = version::drop_version(tx, ino, &mut inode)?;
-    if is_version {
-        inode::put(tx, ino, &inode)?;
-    }
-    Ok(is_version)
+    let Some(until) = inode.orphan_since.replace(since) else { return Ok(false) };
+    version::unlist(tx, ino, until)?;
+    tx.delete(keys::orphan(until, ino));
+    tx.put(keys::orphan(since, ino), &())?;
+    inode::put(tx, ino, &inode)?;
+    Ok(true)
 }
 
 /// Answers [`MetaQuery::Versions`](torchfs_protocol::meta::MetaQuery::Versions).

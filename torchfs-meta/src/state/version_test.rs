@@ -209,12 +209,8 @@ fn the_versions_that_end_next_are_dropped_first_when_space_is_needed() {
     machine.run(MetaOp::DropVersions(inodes[..2].to_vec())).expect("drops");
     machine.sound();
     assert_eq!(totals(&machine), RetainedTotals { versions: 2, bytes: 200 });
-    let deleted = orphans(&machine.kv, &[], time(999), 9).expect("reads");
-    assert_eq!(
-        deleted.into_iter().map(|(_, ino)| ino).collect::<Vec<_>>(),
-        inodes[..2],
-        "as if deleted at 110 and 120"
-    );
+    let deleted = orphans(&machine.kv, &[], time(0), 9).expect("reads");
+    assert_eq!(deleted.into_iter().map(|(_, ino)| ino).collect::<Vec<_>>(), inodes[..2], "they are due for collection");
 }
 
 /// While metadata nodes of an earlier release are members, all replicas must write what that release writes.

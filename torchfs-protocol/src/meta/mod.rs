@@ -56,8 +56,8 @@ pub use types::{
 };
 pub use uncommitted_stripes::UncommittedStripes;
 pub use versions::{
-    FileVersion, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals, VERSIONS_DROPPED_MAX, VERSIONS_MAX, VersionEnd,
-    VersionListing, surplus_version,
+    DROPPED_AGE, FileVersion, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals, VERSIONS_DROPPED_MAX, VERSIONS_MAX,
+    VersionEnd, VersionListing, surplus_version,
 };
 
 use crate::error::{Error, ErrorKind, Result};

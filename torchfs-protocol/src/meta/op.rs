@@ -251,8 +251,8 @@ pub enum MetaOp {
         /// Whether to replace what has the name, as a rename does. Otherwise the operation fails with `Exists`.
         may_replace: bool,
     },
-    /// Ends the retention of earlier versions, and of the earlier content of these files. They are deleted like other
-    /// files without a name. Answers `Done`. Other inodes are ignored.
+    /// Ends the retention and the grace period of inodes without a name, and of their earlier content. They are deleted
+    /// within seconds, unless a client reports them as open. Answers `Done`. Other inodes are ignored.
     DropVersions(Vec<InodeId>),
     /// Sets how long earlier versions are kept in a directory and below it. `None` inherits the parent's retention.
     /// Answers `Done`.

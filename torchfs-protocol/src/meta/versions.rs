@@ -20,6 +20,10 @@ pub const VERSIONS_MAX: usize = 16;
 /// Maximum number of versions in one [`MetaOp::DropVersions`](super::MetaOp::DropVersions).
 pub const VERSIONS_DROPPED_MAX: usize = 1024;
 
+/// A dropped inode counts as deleted this long ago, so every grace period is over. Part of the format level, like
+/// [`RETENTION_DEFAULT`].
+pub const DROPPED_AGE: Duration = Duration::from_secs(1000 * 365 * 24 * 3600);
+
 /// How a version ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VersionEnd {

@@ -5,8 +5,8 @@ use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::{Extent, ExtentMap};
 use crate::meta::{
-    ContentChange, FileKind, FileVersion, Name, OpReply, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals, SetTime,
-    Timestamp, VERSIONS_DROPPED_MAX, VersionEnd, VersionListing, surplus_version,
+    ContentChange, DROPPED_AGE, FileKind, FileVersion, Name, OpReply, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals,
+    SetTime, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd, VersionListing, surplus_version,
 };
 use std::time::Duration;
 
@@ -111,12 +111,14 @@ impl NamespaceModel {
             return fail(ErrorKind::InvalidInput, "too many versions");
         }
         for &ino in versions {
-            if self.version(ino).is_none() {
+            if self.inodes.get(&ino).is_none_or(|inode| inode.orphan_since.is_none()) {
                 continue;
             }
-            self.drop_version(ino);
             let earlier = self.versions.get(&(ino, None)).cloned().unwrap_or_default();
-            earlier.iter().for_each(|version| self.drop_version(version.ino));
+            for dropped in earlier.iter().map(|version| version.ino).chain([ino]) {
+                self.unlist_version(dropped);
+                self.inode_mut(dropped)?.orphan_since = Some(self.now.minus(DROPPED_AGE));
+            }
         }
         Ok(())
     }
