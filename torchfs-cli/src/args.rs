@@ -237,7 +237,10 @@ Examples:
   torchfs up --data ./cluster --listen 10.0.0.1:7100   for several machines
 
 DIR keeps the cluster: the same command starts it again with all files. A larger --stores adds storage nodes to it. They \
-use any free ports, unless --port or --listen is given again.")]
+use any free ports, unless --port or --listen is given again.
+
+These nodes start and stop together. To try the failure of one node, add a separate one with `torchfs store`, give it \
+shards with `torchfs rebalance --wait`, and end its process.")]
 pub struct UpArgs {
     /// Directory for all data of the cluster
     #[arg(long, value_name = "DIR")]
@@ -373,8 +376,8 @@ pub struct MountArgs {
     /// Mount this directory of the file system instead of its root
     #[arg(long, value_name = "PATH")]
     pub subdir: Option<RemotePath>,
-    /// Directory for cached files [default: below /var/cache/torchfs or ~/.cache/torchfs]. Mounts that share it copy
-    /// files from each other; each has its own size limit
+    /// Directory for cached files [default: below /var/cache/torchfs for root, else below ~/.cache/torchfs]. Mounts that
+    /// share it copy files from each other; each has its own size limit
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
     /// Maximum size of the cached files, like 200G or 25% of the disk. They occupy whole disk blocks, mostly 4 KiB

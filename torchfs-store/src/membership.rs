@@ -146,11 +146,11 @@ pub(crate) async fn retry_transient<T, F: Future<Output = Result<T>>>(
             Err(error) if error.kind().is_transient() => {
                 if logged.is_none_or(|last: Instant| last.elapsed() >= WAITING_LOG_EVERY) {
                     // A cluster that is starting answers before the second message.
-                    let advice = match logged {
-                        Some(_) => "; if it runs, check its address in --meta or --join, and the network",
-                        None => "",
-                    };
-                    warn!(%error, "waiting for the metadata cluster: {what}{advice}");
+                    let advice = "if it runs, check its address in --meta or --join, and the network";
+                    match logged {
+                        Some(_) => warn!(%error, "waiting for the metadata cluster: {what}; {advice}"),
+                        None => info!("waiting for the metadata cluster: {what} ({error})"),
+                    }
                     logged = Some(Instant::now());
                 }
                 tokio::time::sleep(pauses.next_pause()).await;

@@ -199,7 +199,7 @@ fn rm_now_frees_the_space_except_that_of_open_files() {
     cluster.torchfs(["rm", "--now", "/open"]).ok();
     cluster.torchfs(["rm", "-r", "--now", "/all"]).ok();
     let deleted_bytes = || {
-        let status: serde_json::Value = serde_json::from_str(&cluster.torchfs(["status", "--json"]).stdout).ok()?;
+        let status: serde_json::Value = serde_json::from_slice(&cluster.torchfs(["status", "--json"]).stdout).ok()?;
         status["deleted_bytes"].as_u64()
     };
     wait_until("only the open file takes space", || deleted_bytes() == Some(6 * MIB as u64));

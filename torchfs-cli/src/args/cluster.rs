@@ -72,7 +72,8 @@ Examples:
   torchfs node drain 3 --wait  the same, and wait until node 3 has none
   torchfs node rm 3            remove node 3, which no longer runs
 
-To take a node out of service: drain it, stop it, remove it.
+To take a node out of service: drain it, stop its process, remove it. The nodes of `torchfs up` share one process; \
+`torchfs up --help` says how to try a failure there.
 
 If a node fails, do nothing: after ten minutes its shards are restored on other nodes. Remove it if it will not return.
 

@@ -49,7 +49,7 @@ async fn list(global: &GlobalArgs, client: &Client, is_json: bool) -> CommandRes
         json::write(&mut out, &rows.collect::<Vec<_>>())?;
         return Ok(out.flush()?);
     }
-    let mut nodes = table(&["node", "address", "domain", "state", "used", "capacity", "shards left"], "><<<>>>");
+    let mut nodes = table(&["node", "address", "domain", "state", "used", "capacity", "shards to move"], "><<<>>>");
     for (row, store) in rows.zip(stores) {
         nodes.add_row([
             row.id.to_string(),
@@ -58,7 +58,7 @@ async fn list(global: &GlobalArgs, client: &Client, is_json: bool) -> CommandRes
             store_state(store.record.state).to_owned(),
             row.used_bytes.map_or("?".to_owned(), size_text),
             size_text(row.capacity_bytes),
-            row.shards_left.map(count_text).unwrap_or_default(),
+            count_text(row.shards_left.unwrap_or_default()),
         ]);
     }
     output::write_table(&mut out, &nodes)?;

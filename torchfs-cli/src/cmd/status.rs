@@ -20,9 +20,9 @@ use loss::LossCheck;
 use std::io::{self, IsTerminal, Write};
 use std::pin::pin;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use torchfs_core::meta::{self, Health, NodeState, RetainedTotals, StripeCondition};
-use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
+use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE, HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
 use torchfs_core::{Client, Error, Result};
 
 /// Metadata nodes of earlier releases do not answer [`Client::health`]. After this time, [`Client::status`] is sent as
@@ -95,7 +95,7 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
 
 async fn find(global: &GlobalArgs) -> CommandResult<(Client, Findings)> {
     let client = connect(global).await?;
-    let (status, health) = fetch_health(&client).await.map_err(no_status)?;
+    let (status, health) = fetch_settled_health(&client).await.map_err(no_status)?;
     let profile = match &health {
         Some(health) => health.profile,
         None => client.profile("/").await.map_err(no_status)?,
@@ -132,6 +132,20 @@ async fn find(global: &GlobalArgs) -> CommandResult<(Client, Findings)> {
         retained,
     };
     Ok((client, findings))
+}
+
+/// Waits until a new leader has heard of each storage node, or has marked it as down. Until then, a node that did not
+/// start counts as up.
+async fn fetch_settled_health(client: &Client) -> Result<(meta::Status, Option<Health>)> {
+    let end = Instant::now() + NODE_DOWN_AFTER + HEARTBEAT_INTERVAL;
+    loop {
+        let (status, health) = fetch_health(client).await?;
+        let is_unheard = |store: &meta::StoreStatus| store.record.state == NodeState::Up && store.load.is_none();
+        if !status.stores.iter().any(is_unheard) || Instant::now() >= end {
+            return Ok((status, health));
+        }
+        sleep(HEARTBEAT_INTERVAL / 2).await;
+    }
 }
 
 /// Asks for the health of the cluster. Earlier releases only answer the status.
@@ -287,7 +301,7 @@ pub fn write_deleted(out: &mut impl Write, deleted_bytes: u64, retained: Retaine
     let files = counted(retained.versions, "deleted or replaced file", "deleted or replaced files");
     writeln!(out, "deleted data still uses {deleted}, with redundancy:")?;
     writeln!(out, "  {files} with {} of content: kept for undelete until space is needed", size_text(retained.bytes))?;
-    writeln!(out, "  the rest: returns within {minutes} min")
+    writeln!(out, "  other deleted data, if there is any: freed within {minutes} min")
 }
 
 /// The ratio of stored bytes to file sizes. Omitted for extreme values, which a few small files cause.
@@ -311,7 +325,7 @@ mod tests {
         assert_eq!(text(973 << 20, 0, 0), "deleted data still uses 973 MiB, which returns within 11 min\n");
         let both = "deleted data still uses 973 MiB, with redundancy:\n  \
                     17 deleted or replaced files with 251 MiB of content: kept for undelete until space is needed\n  \
-                    the rest: returns within 11 min\n";
+                    other deleted data, if there is any: freed within 11 min\n";
         assert_eq!(text(973 << 20, 17, 251 << 20), both);
     }
 }

@@ -48,8 +48,8 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
         note!("{}", next_step(args.role));
         if token.metadata_addrs.iter().all(|addr| is_loopback(addr)) {
             note!(
-                "torchfs: warning: other machines cannot reach this cluster at {}: restart it with `torchfs up --data \
-                 DIR --listen IP:PORT` and an address of this machine, then create a new token",
+                "this token works on this machine only, because the cluster listens at {}. For other machines, restart it \
+                 with `torchfs up --data DIR --listen IP:PORT`, and create a new token",
                 token.metadata_addrs.join(",")
             );
         }

@@ -12,8 +12,10 @@ const LONG_US: u64 = 500_000;
 
 /// Explains numbers that differ from what a training loop measures.
 const LEGEND: &str = "\
-(N) is an epoch without an announced order. Waits are sums over all readers; training itself waits less if workers read ahead.
-Files in the kernel's page cache need no bytes from storage. On a read-only mount, their opens and epochs are not counted.";
+(N) is an epoch without an announced order. Other reads during or after an epoch count for it too.
+Waits are sums over all readers. Training itself waits less, because workers read ahead.
+A file is missed if it is not in the cache directory. If it is still in memory, it needs no bytes from storage.
+A read-only mount does not see reads of files in memory: it has no line for an epoch that reads only such files.";
 
 /// Writes a line for each epoch, and a conclusion about the last complete one.
 pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
@@ -98,7 +100,7 @@ fn verdict(epoch: &EpochStats) -> String {
     };
     // Times are sums over all readers, several of which may wait or compute at once.
     let (waited, total) = (micros_text(time.waited_us()), micros_text(time.total_us()));
-    let all = format!("{name} waited {waited} of {total} for the mount");
+    let all = format!("in {name}, all readers together waited {waited} of {total}");
     match bottleneck {
         Bottleneck::Compute if (time.waited_us() as f64) < time.total_us() as f64 * IDLE_PART => {
             format!("{all}: compute-bound, faster storage would not help")
@@ -114,8 +116,9 @@ fn verdict(epoch: &EpochStats) -> String {
             format!("{all}: mount-bound, and few files were cached; {}", storage_advice(epoch))
         }
         Bottleneck::Mount => format!(
-            "{all}: mount-bound; the files were cached, and opening and reading them took the time: if training \
-             waits for its loader, use larger files or more workers; faster storage does not help"
+            "{all}: mount-bound; the files were cached, so faster storage would not help. Opening and reading them \
+             took the time. This matters only if training waits for its loader: then use more workers, larger files or \
+             a read-only mount"
         ),
     }
 }
@@ -174,7 +177,10 @@ mod tests {
             lines[2].contains("99.50 %") && lines[2].contains("96.0 MiB") && lines[2].contains("50.0 ms"),
             "{text}"
         );
-        assert!(lines[4].starts_with("epoch 3 waited 50.0 ms of 10.0 s for the mount: compute-bound"), "{text}");
+        assert!(
+            lines[4].starts_with("in epoch 3, all readers together waited 50.0 ms of 10.0 s: compute-bound"),
+            "{text}"
+        );
         assert!(shown(&[]).starts_with("no file was opened"));
     }
 
@@ -185,7 +191,7 @@ mod tests {
         let waiting = ReaderTime { compute_us: 0, storage_us: 1, metadata_us: 2, mount_us: 900_000 };
         for (epoch, what) in [
             (of(ReaderTime { storage_us: 500_000, ..COMPUTING }), "mostly compute-bound"),
-            (slow, "for the mount: storage-bound; files are opened faster"),
+            (slow, ": storage-bound; files are opened faster"),
             (EpochStats { stalls: 2, ..slow }, "must have been down"),
             (EpochStats { misses: 500, ..slow }, "opened in the announced order"),
             (EpochStats { epoch: None, ..slow }, "no announced order contains these files"),

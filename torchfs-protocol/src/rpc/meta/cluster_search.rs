@@ -60,7 +60,11 @@ pub(super) async fn find_cluster(nodes: &[Arc<NodeConnection>]) -> Result<(usize
 fn unreachable(failures: Vec<Error>) -> Error {
     let first = failures.first().map_or(ErrorKind::Unavailable, Error::kind);
     let kind = if failures.iter().all(|error| error.kind() == first) { first } else { ErrorKind::Unavailable };
-    Error::new(kind, format!("cannot reach the cluster: {}", list(&failures)))
+    match kind {
+        // All nodes give the same reason.
+        ErrorKind::PermissionDenied => Error::new(kind, format!("no access to the cluster: {}", list(&failures[..1]))),
+        _ => Error::new(kind, format!("cannot reach the cluster: {}", list(&failures))),
+    }
 }
 
 /// The error while metadata nodes run, but wait for others before they form the cluster.
