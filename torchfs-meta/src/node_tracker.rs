@@ -188,12 +188,13 @@ impl NodeTracker {
         Ok(allocations)
     }
 
-    /// Whether enough nodes are up for the data shards of a stripe, but too few of them have room.
+    /// Whether enough nodes are up for a stripe, but too few of them have room for its data and one parity shard.
     #[must_use]
     pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {
-        let (candidates, needed) = (self.candidates(nodes, &[], usize::MAX), usize::from(request.profile.data));
+        let (candidates, data) = (self.candidates(nodes, &[], usize::MAX), usize::from(request.profile.data));
+        let needed = (data + 1).min(request.profile.shards()).min(candidates.len());
         let with_room = candidates.iter().filter(|node| node.free_bytes() >= u64::from(request.shard_bytes));
-        candidates.len() >= needed && with_room.count() < needed
+        candidates.len() >= data && with_room.count() < needed
     }
 
     /// The nodes that can take new shards. Unreliable nodes, and nodes whose load is unknown because they sent no report in

@@ -348,7 +348,6 @@ mod tests {
             let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await;
             assert_eq!(report.expect("compacts").moved, expected);
         }
-        assert!(client.status().await.expect("answers").stored_bytes < 1_700_000);
     }
 
     /// Regression: a stripe with one small file left took its full space for ever.

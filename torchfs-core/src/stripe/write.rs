@@ -33,6 +33,8 @@ const CHORES_MAX: usize = 64;
 /// For how long a write with too few nodes is repeated. A node may be restarting, or the metadata leader may be
 /// changing.
 const RETRY_DEADLINE: Duration = Duration::from_secs(5);
+/// How often a write is repeated whose nodes were full. Their next heartbeats tell the leader.
+const FULL_RETRIES_MAX: u32 = 3;
 /// For how long a write is repeated while nodes are busy. They work, so it succeeds when others have finished.
 const BUSY_DEADLINE: Duration = Duration::from_secs(120);
 /// Maximum pause before the first repeated write: a heartbeat of the storage nodes.
@@ -116,7 +118,7 @@ impl StripeIo {
         let coding = offload(given, move || encode_stripe(shape, &pieces));
         let (mut spread, shards) = tokio::join!(self.spread(shape), coding);
         let (shards, mut pauses) = (shards??, Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX));
-        let mut was_full = false;
+        let mut full_attempts = 0;
         loop {
             let is_allocated = spread.is_ok();
             let written = match spread {
@@ -131,8 +133,10 @@ impl StripeIo {
                     return Ok(stripe);
                 }
                 // The leader frees space if it is asked again, once it knows that the nodes are full.
-                Err(error) if error.kind() == ErrorKind::NoSpace && is_allocated && !was_full => {
-                    was_full = true;
+                Err(error)
+                    if error.kind() == ErrorKind::NoSpace && is_allocated && full_attempts < FULL_RETRIES_MAX =>
+                {
+                    full_attempts += 1;
                     self.shared.writes.allocations.forget();
                     tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 }
