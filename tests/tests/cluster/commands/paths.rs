@@ -44,6 +44,18 @@ fn patterns_match_existing_paths() {
     assert_eq!(fixture.ok(["ls", "/runs"]), ".hidden\n");
 }
 
+/// Regression: `rm` in a current directory `run[1]` removed the files of `run1`.
+#[test]
+fn an_existing_directory_is_no_pattern() {
+    let fixture = CliFixture::start();
+    fixture.ok(["mkdir", "-p", "/run[1]", "/run1/ckpt"]);
+    write(&fixture, "/run[1]/own.tmp", b"");
+    write(&fixture, "/run1/other.tmp", b"");
+    fixture.ok(["rm", "-rf", "/run[1]/ckpt", "/run[1]/*.tmp"]);
+    assert_eq!(fixture.ok(["ls", "/run[1]"]), "");
+    assert_eq!(fixture.ok(["ls", "/run1"]), "ckpt\nother.tmp\n");
+}
+
 /// The entries of a directory arrive in pages of 4,096.
 #[test]
 fn a_pattern_finds_all_matches_in_a_large_directory() {

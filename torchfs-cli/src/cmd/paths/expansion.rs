@@ -26,16 +26,25 @@ pub enum PatternScope {
 }
 
 /// The paths that match, sorted. A path without wildcards, or with a name that contains them, is returned unchanged.
+/// Likewise, a directory that exists is no pattern. It may be the current directory, which the user has not written.
 ///
 /// # Errors
 /// `NotFound` if nothing matches.
 pub async fn expand(client: &Client, path: &RemotePath, scope: PatternScope) -> CommandResult<Vec<RemotePath>> {
-    if !has_wildcards(path.bytes()) || is_name(client, path, scope).await {
+    if !has_wildcards(path.bytes()) || is_name(client, path, scope).await? {
         return Ok(vec![path.clone()]);
     }
-    let components = path.bytes().split(|&byte| byte == b'/').filter(|component| !component.is_empty());
+    let mut base = path.parent();
+    while base.bytes() != b"/" && directory_inode(client, &base).await?.is_none() {
+        base = base.parent();
+    }
+    let pattern = &path.bytes()[base.bytes().len()..];
+    if !has_wildcards(pattern) {
+        return Ok(vec![path.clone()]);
+    }
+    let components = pattern.split(|&byte| byte == b'/').filter(|component| !component.is_empty());
     let components: Vec<NamePattern> = components.map(NamePattern::parse).collect();
-    let (mut found, mut deleted) = (vec![RemotePath::from_bytes(b"/".to_vec())], BTreeSet::new());
+    let (mut found, mut deleted) = (vec![base], BTreeSet::new());
     for (at, component) in components.iter().enumerate() {
         if at + 1 == components.len() && scope != PatternScope::Existing {
             deleted = deleted_matches(client, &found, component, path.has_trailing_slash()).await?;
@@ -62,11 +71,15 @@ pub async fn expand(client: &Client, path: &RemotePath, scope: PatternScope) -> 
 }
 
 /// Whether a file or an earlier version has exactly this path. Otherwise `rm --now 'a[1]'` could remove `a1`.
-async fn is_name(client: &Client, path: &RemotePath, scope: PatternScope) -> bool {
-    client.lstat(path.bytes()).await.is_ok()
+async fn is_name(client: &Client, path: &RemotePath, scope: PatternScope) -> CommandResult<bool> {
+    let or_missing = |found: torchfs_core::Result<bool>| match found {
+        Err(error) if is_missing(error.kind()) => Ok(false),
+        found => found,
+    };
+    Ok(or_missing(client.lstat(path.bytes()).await.map(|_| true))?
         || scope != PatternScope::Existing
-            && client.versions(path.bytes()).await.is_ok_and(|versions| !versions.is_empty())
-        || client.named_version(path.bytes()).await.is_ok_and(|version| version.is_some())
+            && or_missing(client.versions(path.bytes()).await.map(|versions| !versions.is_empty()))?
+        || or_missing(client.named_version(path.bytes()).await.map(|version| version.is_some()))?)
 }
 
 /// The matching names in all directories that have earlier versions.
@@ -154,9 +167,9 @@ async fn directory_inode(client: &Client, path: &RemotePath) -> CommandResult<Op
     }
 }
 
-/// A link in a pattern may lead nowhere, or to a file.
+/// A link in a pattern may lead nowhere, or to a file. A pattern may be longer than a name.
 fn is_missing(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::NotFound | ErrorKind::NotDirectory | ErrorKind::SymlinkLoop)
+    matches!(kind, ErrorKind::NotFound | ErrorKind::NotDirectory | ErrorKind::SymlinkLoop | ErrorKind::NameTooLong)
 }
 
 /// The paths that exist.
