@@ -296,7 +296,9 @@ Examples:
   torchfs undelete -r /datasets                    all that was deleted in it
   torchfs undelete --to /old.ckpt /model.ckpt      without replacing the file
 
-If PATH exists, it is replaced, and becomes an earlier version itself. So a second undelete undoes the first one.")]
+If PATH exists, it is replaced, and becomes an earlier version itself. So a second undelete undoes the first one. \
+In a directory with `--keep-deleted 0`, the command refuses instead. The version is moved to its name; `torchfs get \
+PATH@VERSION` copies it.")]
 pub struct UndeleteArgs {
     /// Restore everything that was deleted in an existing directory and is still kept
     #[arg(short, long, conflicts_with = "to")]

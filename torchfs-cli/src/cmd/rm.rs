@@ -71,7 +71,12 @@ async fn remove_path(client: &Client, path: &RemotePath, args: &RmArgs) -> Comma
     if !args.now || removed.as_ref().is_err_and(|failure| failure.exit != Exit::NotFound) {
         return removed;
     }
-    match drop_versions(client, client.versions(path.bytes()).await?, args).await? {
+    let mut versions = client.versions(path.bytes()).await?;
+    if removed.is_ok() && !args.recursive {
+        // A directory that had the name of this file stays.
+        versions.retain(|version| version.attr.kind != FileKind::Directory);
+    }
+    match drop_versions(client, versions, args).await? {
         0 => removed,
         dropped => Ok(removed.unwrap_or(dropped)),
     }

@@ -7,9 +7,10 @@ use crate::args::{GlobalArgs, RemotePath, UndeleteArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::{counted, shell_quoted, short_time_text, size_text};
 use std::ffi::OsString;
+use torchfs_core::Client;
+use torchfs_core::ErrorKind::{Exists, IsDirectory, NotDirectory, NotEmpty};
 use torchfs_core::client::RestoredFiles;
 use torchfs_core::meta::{FileKind, FileVersion};
-use torchfs_core::{Client, ErrorKind};
 
 pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
     let given: Vec<OsString> = args.paths.into_iter().chain(args.to.clone()).collect();
@@ -58,7 +59,7 @@ async fn restore(
     let target = target.map_or_else(|| Ok(path.clone()), |target| target.path(path.file_name()))?;
     check_parent(client, &target).await?;
     let RestoredFiles { restored, left } = match client.restore_version(&version, target.bytes()).await {
-        Err(error) if error.kind() == ErrorKind::NotEmpty => {
+        Err(error) if matches!(error.kind(), NotEmpty | Exists | IsDirectory | NotDirectory) => {
             let hint = format!("restore it under another name: `torchfs undelete --to NEWPATH {}`", quoted(&path));
             return Err(CommandError::from(error).hint(hint));
         }

@@ -111,7 +111,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` if the version is no longer kept; `NotEmpty`, `IsDirectory` or `NotDirectory` if it cannot replace what
-    /// has the name.
+    /// has the name; `Exists` if that would be lost, because the retention of its directory is zero.
     pub async fn restore_version(&self, version: &FileVersion, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
         let path = path.as_ref();
         let restore = async {
@@ -120,8 +120,14 @@ impl Client {
                 _ => version.ended,
             };
             let (parent, name) = parent_and_name(self.meta().resolve_no_follow(path).await?)?;
-            let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace: true };
-            self.meta().apply(op).await?;
+            let may_replace = !self.meta().retention(parent).await?.0.is_zero();
+            let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
+            self.meta().apply(op).await.map_err(|error| match error.kind() {
+                ErrorKind::Exists => {
+                    Error::new(ErrorKind::Exists, "would be lost: its directory keeps no replaced files")
+                }
+                _ => error,
+            })?;
             let mut files = RestoredFiles { restored: 1, left: 0 };
             if version.attr.kind == FileKind::Directory {
                 self.restore_below(version.attr.ino, since, &mut files).await?;

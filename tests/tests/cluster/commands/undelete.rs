@@ -99,3 +99,15 @@ fn after_two_short_saves_undelete_names_the_longer_version() {
     fixture.run(warning.split('`').nth(1).expect("a command").split(' ').skip(1)).ok();
     assert_eq!(fixture.ok(["cat", "/model"]), "complete");
 }
+
+#[test]
+fn a_file_that_could_not_be_restored_is_not_replaced() {
+    let fixture = start();
+    write(&fixture, "/model", "first");
+    write(&fixture, "/model", "second");
+    fixture.ok(["policy", "set", "/", "--keep-deleted", "0"]);
+    let refused = fixture.fails(exit::EXISTS, ["undelete", "/model"]);
+    assert!(refused.contains("would be lost") && refused.contains("--to NEWPATH"), "{refused}");
+    fixture.run(["undelete", "--to", "/old", "/model"]).ok();
+    assert_eq!(fixture.ok(["cat", "/old", "/model"]), "firstsecond");
+}
