@@ -11,7 +11,7 @@ use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use crate::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -145,7 +145,7 @@ pub fn note_left_out(source: &RemotePath, report: &TreeReport) {
     }
 }
 
-/// Writes the content of a file into an existing pipe or device.
+/// Writes the content of a file into an existing pipe, device or descriptor.
 async fn to_stream(client: &Client, source: &RemotePath, target: &Path) -> CommandResult {
     let shown = || format!("write to {}", target.display());
     let found = tokio::fs::symlink_metadata(target).await.io(shown)?;
@@ -159,8 +159,13 @@ async fn to_stream(client: &Client, source: &RemotePath, target: &Path) -> Comma
             CommandError::new(Exit::Permission, message).hint("use the path it leads to, or remove the link first")
         );
     }
-    let mut stream = options.write(true).open(target).await.io(shown)?;
-    Ok(get_stream(client, source.bytes(), &mut stream).await.map(drop)?)
+    // The shell has truncated the file behind a descriptor, unless it is to be appended to.
+    let is_file = tokio::fs::metadata(target).await.io(shown)?.is_file();
+    let mut stream = options.write(true).append(is_file).open(target).await.io(shown)?;
+    match client.named_version(source.bytes()).await? {
+        Some(version) => versions::write_content(client, &version, &mut stream, target).await,
+        None => Ok(get_stream(client, source.bytes(), &mut stream).await.map(drop)?),
+    }
 }
 
 /// The path in TorchFS of a file below the copy.
@@ -188,12 +193,18 @@ async fn followed_file(client: &Client, path: &RemotePath) -> CommandResult<Remo
     Err(CommandError::new(Exit::Failed, "too many symbolic links"))
 }
 
+/// Whether a path is a link to an open descriptor, like /dev/stdout. A copy must not replace it.
+fn is_descriptor(path: &Path) -> bool {
+    let open = |how| rustix::fs::openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), how);
+    path.is_symlink() && open(ResolveFlags::empty()).is_ok() && open(ResolveFlags::NO_MAGICLINKS).is_err()
+}
+
 /// The local target, interpreted as by cp(1).
 #[derive(Debug)]
 enum LocalTarget {
     Into(PathBuf),
     As(PathBuf),
-    /// An existing pipe or device, which receives the bytes.
+    /// An existing pipe, device or open descriptor, which receives the bytes.
     Stream(PathBuf),
 }
 
@@ -206,7 +217,7 @@ impl LocalTarget {
         }
         if sources == 1 && !has_trailing_slash {
             // With links followed: the link of a pipe in /dev/fd leads to no path.
-            let is_stream = std::fs::metadata(&path).is_ok_and(|found| !found.is_file());
+            let is_stream = std::fs::metadata(&path).is_ok_and(|found| !found.is_file()) || is_descriptor(&path);
             return Ok(if is_stream { LocalTarget::Stream(path) } else { LocalTarget::As(path) });
         }
         let shown = path.display();

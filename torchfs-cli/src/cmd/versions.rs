@@ -5,6 +5,7 @@ use crate::args::{GlobalArgs, RemotePath, VersionsArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, json, short_time_text, size_text, table};
 use futures::{StreamExt, stream};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, FileVersion, VersionEnd};
@@ -151,25 +152,39 @@ pub fn no_versions() -> CommandError {
     CommandError::new(Exit::NotFound, "no earlier version is kept").hint(hint)
 }
 
-/// Copies a version to a local file, which gets its name when it is complete.
+/// Copies a version to a local file, which gets its name when it is complete. It gets no permission that a file with this
+/// name lacks.
 pub async fn copy_out(client: &Client, version: &FileVersion, target: &Path) -> CommandResult {
+    let shown = || format!("write {}", target.display());
+    let directory = target.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+    let (partial, path) = tempfile::NamedTempFile::new_in(directory).io(shown)?.into_parts();
+    let mut partial = tokio::fs::File::from_std(partial);
+    write_content(client, version, &mut partial, target).await?;
+    partial.sync_all().await.io(shown)?;
+    let allowed = tokio::fs::metadata(target).await.map_or(0o777, |replaced| replaced.mode() & 0o777);
+    let mode = version.attr.mode & allowed & !super::umask();
+    rustix::fs::fchmod(&partial, rustix::fs::Mode::from_raw_mode(mode)).io(shown)?;
+    path.persist(target).map_err(|error| error.error).io(shown)?;
+    Ok(())
+}
+
+/// Writes the content of a version to an open file. `target` names that file in errors.
+pub async fn write_content(
+    client: &Client,
+    version: &FileVersion,
+    out: &mut tokio::fs::File,
+    target: &Path,
+) -> CommandResult {
     if version.attr.kind != FileKind::File {
         let failure = CommandError::new(Exit::WrongType, "is not a file");
         return Err(failure.hint("restore it with `torchfs undelete --to NEWPATH`, then copy it"));
     }
     let shown = || format!("write {}", target.display());
     let file = client.open_inode(version.attr.ino).await?;
-    let directory = target.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-    let (partial, path) = tempfile::NamedTempFile::new_in(directory).io(shown)?.into_parts();
-    let mut partial = tokio::fs::File::from_std(partial);
     let size = file.attr().size;
     for offset in (0..size).step_by(READ_BYTES as usize) {
         let bytes = file.read_at(offset, READ_BYTES.min(size - offset) as usize).await?;
-        partial.write_all(&bytes).await.io(shown)?;
+        out.write_all(&bytes).await.io(shown)?;
     }
-    partial.sync_all().await.io(shown)?;
-    let mode = version.attr.mode & 0o777 & !super::umask();
-    rustix::fs::fchmod(&partial, rustix::fs::Mode::from_raw_mode(mode)).io(shown)?;
-    path.persist(target).map_err(|error| error.error).io(shown)?;
-    Ok(())
+    Ok(out.flush().await.io(shown)?)
 }

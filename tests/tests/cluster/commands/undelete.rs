@@ -111,3 +111,20 @@ fn a_file_that_could_not_be_restored_is_not_replaced() {
     fixture.run(["undelete", "--to", "/old", "/model"]).ok();
     assert_eq!(fixture.ok(["cat", "/old", "/model"]), "firstsecond");
 }
+
+/// Regression: root replaced /dev/stdout by a file.
+#[test]
+fn get_writes_files_and_versions_through_a_link_to_a_descriptor() {
+    let fixture = start();
+    write(&fixture, "/model", "first");
+    write(&fixture, "/model", "second");
+    let versions = fixture.ok(["versions", "/model"]);
+    let (link, out) = (fixture.path("stdout"), fixture.path("out"));
+    std::os::unix::fs::symlink("/proc/self/fd/1", &link).expect("links");
+    for source in [versions.split_whitespace().last().expect("a version"), "/model"] {
+        let stdout = std::fs::File::options().create(true).append(true).open(&out).expect("opens");
+        assert!(fixture.command(["get", source]).arg(&link).stdout(stdout).status().expect("runs").success());
+    }
+    assert!(link.is_symlink());
+    assert_eq!(std::fs::read_to_string(out).expect("reads"), "firstsecond");
+}
