@@ -1,6 +1,7 @@
 //! Arguments of `torchfs sync`: [`SyncArgs`], and [`SyncPaths`], which says what is on which side.
 
 use super::RemotePath;
+use crate::output::shell_quoted;
 use clap::Args;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -71,7 +72,7 @@ impl SyncPaths {
     pub fn parse(source: &OsStr, target: &OsStr) -> Result<SyncPaths, (String, String)> {
         let is_marked = |path: &OsStr| path.as_bytes().starts_with(b"//");
         let is_absolute = |path: &OsStr| path.as_bytes().starts_with(b"/");
-        let (from, to) = (source.to_string_lossy(), target.to_string_lossy());
+        let (from, to) = (shell_quoted(source.as_bytes()), shell_quoted(target.as_bytes()));
         let is_remote = match (is_marked(source), is_marked(target)) {
             (false, false) => (is_absolute(source), is_absolute(target)),
             marked => marked,

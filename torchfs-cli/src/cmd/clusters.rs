@@ -4,7 +4,25 @@ use crate::args::{GlobalArgs, address};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::shell_quoted;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::OnceLock;
 use torchfs_core::security::{ClusterContext, Keyring};
+
+/// How hints begin a command, if the cluster of this command is not the one that `torchfs` alone uses.
+static PROGRAM: OnceLock<String> = OnceLock::new();
+
+/// Notes the cluster of this command, so that commands in hints use it too.
+pub fn note_cluster(global: &GlobalArgs) {
+    let default = metas(&GlobalArgs { meta: Vec::new(), ..global.clone() }).unwrap_or_default();
+    let used = given_metas(global);
+    if !used.is_empty() && !used.iter().any(|addr| default.contains(addr)) {
+        PROGRAM.get_or_init(|| format!("torchfs --meta {}", used.join(",")));
+    }
+}
+
+/// The beginning of a command in a hint.
+pub fn program() -> &'static str {
+    PROGRAM.get().map_or("torchfs", String::as_str)
+}
 
 /// The metadata addresses from `--meta` or the environment, else those of the default cluster.
 pub fn metas(global: &GlobalArgs) -> CommandResult<Vec<String>> {

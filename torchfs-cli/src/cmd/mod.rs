@@ -50,6 +50,7 @@ mod warm;
 use crate::args::{Cli, CliCommand, GlobalArgs, RemotePath};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
+pub use clusters::program;
 use clusters::{metas, unreachable_hint};
 use mount::LogFile;
 use rustix::fs::{FileType, Mode, OFlags, major, minor};

@@ -11,7 +11,7 @@ mod pattern;
 pub use expansion::PatternScope;
 pub use mounted::{MountPath, mount_error, only_mount};
 
-use super::clusters::{given_metas, metas};
+use super::clusters::{given_metas, metas, note_cluster, program};
 use super::{blocking, connect, stat_if_exists};
 use crate::args::{GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
@@ -58,6 +58,7 @@ impl RemotePaths {
         let is_mounted = located.iter().any(|located| located.mount.is_some());
         let meta = if is_mounted { cluster_of(global, &located)? } else { global.meta.clone() };
         let global = GlobalArgs { meta, ..global.clone() };
+        note_cluster(&global);
         let client = connect(&global).await?;
         for located in &located {
             check_meaning(&client, located).await?;
@@ -236,6 +237,6 @@ pub fn check_distinct_names<'a>(mut names: impl Iterator<Item = &'a OsStr>) -> C
 
 /// The failure for a missing directory, with the command that creates it.
 pub fn no_directory(path: &RemotePath) -> CommandError {
-    let hint = format!("create it first: torchfs mkdir -p {}", shell_quoted(path.bytes()));
+    let hint = format!("create it first: {} mkdir -p {}", program(), shell_quoted(path.bytes()));
     CommandError::new(Exit::NotFound, format!("no directory {path}")).hint(hint)
 }

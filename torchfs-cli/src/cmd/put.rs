@@ -143,7 +143,7 @@ impl Upload<'_> {
             return None;
         }
         let (source, directory_text) = sync_arguments(source, directory);
-        let command = format!("torchfs sync {source} {directory_text}");
+        let command = format!("{} sync {source} {directory_text}", super::program());
         Some(format!("{directory} existed, so {target} is a directory in it; `{command}` updates {directory} itself"))
     }
 

@@ -58,9 +58,10 @@ async fn restore(
     let FoundVersion { path, version, others } = find(client, path).await?;
     let target = target.map_or_else(|| Ok(path.clone()), |target| target.path(path.file_name()))?;
     check_parent(client, &target).await?;
+    let torchfs = super::program();
     let RestoredFiles { restored, left } = match client.restore_version(&version, target.bytes()).await {
         Err(error) if matches!(error.kind(), NotEmpty | Exists | IsDirectory | NotDirectory) => {
-            let hint = format!("restore it under another name: `torchfs undelete --to NEWPATH {}`", quoted(&path));
+            let hint = format!("restore it under another name: `{torchfs} undelete --to NEWPATH {}`", quoted(&path));
             return Err(CommandError::from(error).hint(hint));
         }
         restored => restored?,
@@ -75,18 +76,18 @@ async fn restore(
     note!("restored {target}: {content}, {} {}", end_word(version.end), short_time_text(version.ended));
     if left > 0 {
         let files = counted(left, "file or directory", "files and directories");
-        note!("  {files} deleted earlier: `torchfs undelete -r {}` restores them too", quoted(&target));
+        note!("  {files} deleted earlier: `{torchfs} undelete -r {}` restores them too", quoted(&target));
     }
     // A program that is killed twice while it saves leaves two short versions. Whole ones vary little in size.
     let is_longer = |other: &&FileVersion| other.attr.size > version.attr.size + version.attr.size / 100;
     let longest = others.iter().filter(is_longer).max_by_key(|other| other.attr.size);
     if let Some(longest) = longest.filter(|_| version.attr.kind == FileKind::File) {
         let (size, name) = (size_text(longest.attr.size), format!("{}@{}", quoted(&path), longest.id()));
-        note!("  warning: it may be incomplete, because an older version has {size}: `torchfs undelete {name}`");
+        note!("  warning: it may be incomplete, because an older version has {size}: `{torchfs} undelete {name}`");
     }
     if !others.is_empty() {
         let others = counted(others.len() as u64, "other version", "other versions");
-        note!("  {others} of {path} can be restored: `torchfs versions {}` lists them", quoted(&path));
+        note!("  {others} of {path} can be restored: `{torchfs} versions {}` lists them", quoted(&path));
     }
     Ok(())
 }

@@ -91,6 +91,17 @@ fn a_missing_directory_is_created_with_the_command_in_the_error() {
 }
 
 #[test]
+fn a_hint_names_a_cluster_that_is_not_the_default() {
+    let fixture = CliFixture::start();
+    let metas = fixture.cluster.meta_addrs().join(",");
+    let mut mkdir = fixture.command(["mkdir", "--meta", &metas, "/a/b"]);
+    let error = run(mkdir.env("TORCHFS_META", "127.0.0.1:1")).failed_with(exit::NOT_FOUND);
+    let words: Vec<&str> = error.split("first: torchfs ").nth(1).expect("a hint").split_whitespace().collect();
+    run(fixture.command(words).env("TORCHFS_META", "127.0.0.1:1")).ok();
+    fixture.ok(["mkdir", "/a/b"]);
+}
+
+#[test]
 fn sizes_are_printed_as_by_coreutils() {
     let fixture = CliFixture::start();
     fixture.ok(["mkdir", "-p", "/d/a/b", "/d/c"]);
