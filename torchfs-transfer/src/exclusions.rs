@@ -25,8 +25,13 @@ impl Exclusions {
             let pattern = pattern.as_ref();
             let invalid =
                 |error| Error::caused(ErrorKind::InvalidInput, format!("'{pattern}' is no valid pattern"), error);
-            // In a file, such a line is a comment.
-            let escaped = if pattern.starts_with('#') { format!("\\{pattern}") } else { pattern.to_owned() };
+            let escaped = match pattern.split_once("./") {
+                // In a file, such a line is a comment.
+                _ if pattern.starts_with('#') => format!("\\{pattern}"),
+                // No relative path begins with "./", so the pattern would protect nothing from `--delete`.
+                Some((negation @ ("" | "!"), path)) => format!("{negation}/{path}"),
+                _ => pattern.to_owned(),
+            };
             builder.add_line(None, &escaped).map_err(invalid)?;
         }
         let built = builder.build();
@@ -51,9 +56,10 @@ mod tests {
 
     #[test]
     fn patterns_work_as_in_a_gitignore_file() {
-        let excluded = Exclusions::new(["*.tmp", "/build", "cache/", "a/**/z", "!keep.tmp", "#*#"]).expect("valid");
+        let excluded =
+            Exclusions::new(["*.tmp", "/build", "cache/", "a/**/z", "!keep.tmp", "#*#", "./out"]).expect("valid");
         let contains = |path: &str, is_directory| excluded.contains(Path::new(path), is_directory);
-        for path in ["x.tmp", "deep/below/x.tmp", "build", "a/b/c/z", "#draft#"] {
+        for path in ["x.tmp", "deep/below/x.tmp", "build", "a/b/c/z", "#draft#", "out"] {
             assert!(contains(path, false), "{path}");
         }
         assert!(contains("cache", true) && contains("deep/cache", true));

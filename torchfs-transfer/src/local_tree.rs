@@ -109,6 +109,19 @@ pub fn open_directory(above: impl AsFd, name: &OsStr, path: &Path) -> Result<Own
     }
 }
 
+/// Lets this user change the entries of a read-only directory that the user owns. If that fails, the change reports the
+/// error. A sync sets the mode of each directory at its end.
+pub fn make_writable(directory: &OwnedFd) {
+    let user = rustix::process::geteuid();
+    if let (Ok(found), Some(path)) = (rustix::fs::fstat(directory), path_of_open(directory))
+        && found.st_uid == user.as_raw()
+        && !user.is_root()
+        && found.st_mode & 0o200 == 0
+    {
+        let _ = rustix::fs::chmod(path, Mode::from_raw_mode(found.st_mode) | Mode::WUSR);
+    }
+}
+
 /// Opens the regular file `name`, relative to `directory`, for reading. Links are not followed. If a pipe has replaced
 /// the file, the call does not block.
 pub fn open_source(directory: impl AsFd, name: &Path, path: &Path) -> Result<File> {

@@ -16,7 +16,7 @@ use super::{blocking, connect, stat_if_exists};
 use crate::args::{GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
-use mounted::path_without_links;
+use mounted::{path_without_links, real_path};
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -130,14 +130,19 @@ pub async fn mark_mounted(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Gl
     let given = arg.to_owned();
     let finding = blocking(move || {
         let path = Path::new(&given);
-        let real = path_without_links(path).map_err(|error| mount_error(path, "find it", error))?;
-        Ok(mount_of(&real)?.is_some())
+        let find_error = |error| mount_error(path, "find it", error);
+        // A link to the directory is followed, unless its name may be a path in TorchFS.
+        if path.is_symlink() && (path.is_relative() || mount_of(path)?.is_some()) {
+            let real = real_path(path).map_err(find_error)?;
+            if mount_of(&real)?.is_some() {
+                return Ok(Some(real.into_os_string()));
+            }
+        }
+        Ok(mount_of(&path_without_links(path).map_err(find_error)?)?.map(|_| given))
     });
-    let is_mounted = !arg.as_bytes().starts_with(b"//") && within_deadline(finding).await?;
-    if !is_mounted {
-        return Ok((global.clone(), arg.to_owned()));
-    }
-    let found = RemotePaths::find(global, &[arg]).await?;
+    let mounted = if arg.as_bytes().starts_with(b"//") { None } else { within_deadline(finding).await? };
+    let Some(mounted) = mounted else { return Ok((global.clone(), arg.to_owned())) };
+    let found = RemotePaths::find(global, &[mounted]).await?;
     let marked = found.paths.iter().map(|path| [b"/", path.bytes()].concat()).next().unwrap_or_default();
     Ok((found.global, OsString::from_vec(marked)))
 }

@@ -1,7 +1,7 @@
 //! Removes local entries that the source of a sync does not have. Follows no symbolic link.
 
 use crate::exclusions::Exclusions;
-use crate::local_tree::{LocalTree, open_directory};
+use crate::local_tree::{LocalTree, make_writable, open_directory};
 use crate::walk::sorted_names;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
@@ -53,6 +53,9 @@ impl LocalRemoval {
             if is_directory {
                 let directory = open_directory(&above, name, &path)?;
                 check_mount(directory.as_fd()).context(what)?;
+                if !self.is_dry_run {
+                    make_writable(&directory);
+                }
                 let names = sorted_names(&directory, &path)?;
                 found.extend(names.iter().map(|name| path.join(OsStr::from_bytes(name.as_bytes()))));
                 directories.push(path);

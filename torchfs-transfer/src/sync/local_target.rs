@@ -10,7 +10,7 @@ use super::plan::{ComparedAttributes, EntryChange, ListedEntry, ReplacedEntry, S
 use super::report::{PlannedAction, SyncReport, in_the_way};
 use crate::cluster_page::{PageWithXattrs, listed};
 use crate::local_file::{ExistingPermissions, FileMetadata, LocalFile, NewDirectory, update_file};
-use crate::local_tree::{FileId, LocalTree};
+use crate::local_tree::{FileId, LocalTree, make_writable};
 use crate::tasks::blocking;
 use crate::walk::{LocalEntry, describe_entries, sorted_names};
 use std::collections::HashSet;
@@ -109,6 +109,8 @@ pub struct EnteredDirectory {
 /// Changes of existing local entries.
 #[derive(Debug, Default)]
 pub struct LocalWork {
+    /// A directory whose entries change. Its owner may lack the permission for that.
+    changed_directory: Option<PathBuf>,
     /// Directories in place of files, and the reverse. They are removed before their replacement is copied.
     obstacles: Vec<PathBuf>,
     /// Entries that the source does not have.
@@ -128,12 +130,18 @@ pub struct LocalWorkResult {
 impl LocalWork {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
-        self.obstacles.is_empty() && self.extra.is_empty() && self.updates.is_empty()
+        self.changed_directory.is_none()
+            && self.obstacles.is_empty()
+            && self.extra.is_empty()
+            && self.updates.is_empty()
     }
 
     /// Does the work, on a blocking thread.
     pub fn run(self, removal: &LocalRemoval, is_delete: bool) -> LocalWorkResult {
         let mut result = LocalWorkResult::default();
+        if let Some(Ok(directory)) = self.changed_directory.map(|path| removal.tree.open_directory(&path)) {
+            make_writable(&directory);
+        }
         for path in self.obstacles {
             match remove_obstacle(removal, &path, is_delete) {
                 Ok(deleted) => result.deleted += deleted,
@@ -256,6 +264,11 @@ impl LocalTarget {
             changes.work.extra = plan.extra.iter().map(|at| below(directory, &there[*at].name)).collect();
         } else {
             self.report.only_in_target += plan.extra.len() as u64;
+        }
+        let is_changed = !page.listing.entries.is_empty() || !changes.work.extra.is_empty();
+        let needs_permission = !self.options.is_dry_run && !rustix::process::geteuid().is_root();
+        if is_changed && needs_permission && directory.starts_with(&self.root) {
+            changes.work.changed_directory = Some(directory.to_owned());
         }
         if self.options.is_dry_run {
             let below =

@@ -145,6 +145,9 @@ fn paths_in_a_mount_mean_the_files_that_programs_find_there() {
     std::os::unix::fs::symlink("mnt/runs", cluster.dir().join("link")).expect("link");
     assert_eq!(run_in(&cluster, cluster.dir(), &["cat", "link/a/f"]), "content");
 
+    run_in(&cluster, cluster.dir(), &["sync", "link", "copy"]);
+    assert!(cluster.dir().join("copy/a/f").exists());
+
     run_in(&cluster, &mount.join("runs"), &["mkdir", "b"]);
     run_in(&cluster, &mount.join("runs"), &["put", "/etc/hostname", "b"]);
     run_in(&cluster, &mount.join("runs"), &["mv", "a/f", "/runs/b/g"]);

@@ -205,3 +205,36 @@ fn a_dry_run_fails_where_the_real_one_would() {
         assert_eq!(fixture.run(["sync", "-n", "--delete", source, target]).ok(), "delete a\ncopy a\n");
     }
 }
+
+#[test]
+fn an_ordinary_user_updates_directories_that_are_read_only() {
+    if !rustix::process::geteuid().is_root() {
+        println!("skipped: not root");
+        return;
+    }
+    let fixture = CliFixture::start();
+    let script = r#"
+        set -eu
+        chmod 755 .
+        mkdir -p source/top/below home
+        echo old | tee source/top/changed > source/top/below/removed
+        chmod 555 source/top source/top/below
+        cp "$0" home/torchfs
+        cp -r "$TORCHFS_CREDENTIALS" home/credentials
+        chown -R nobody home
+        both() {
+            "$0" sync --delete source /source
+            setpriv --reuid nobody --clear-groups env TORCHFS_CREDENTIALS=home/credentials \
+                home/torchfs sync --delete /source home/copy
+        }
+        both
+        echo newer > source/top/changed
+        rm -r source/top/below
+        both
+        diff -r source home/copy
+        stat -c %a home/copy/top
+    "#;
+    let mut shell = Command::new("sh");
+    fixture.give_access(shell.args(["-c", script]).arg(binary()).current_dir(fixture.directory.path()));
+    assert_eq!(run(&mut shell).ok(), "555\n");
+}

@@ -166,7 +166,7 @@ fn below(mountpoint: PathBuf, real: &Path) -> CommandResult<MountPath> {
 }
 
 /// The absolute path of a file that need not exist, with links followed.
-fn real_path(path: &Path) -> io::Result<PathBuf> {
+pub fn real_path(path: &Path) -> io::Result<PathBuf> {
     match (path.canonicalize(), path.parent(), path.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
             let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
