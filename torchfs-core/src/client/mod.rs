@@ -31,6 +31,7 @@ mod shared_file;
 mod small;
 mod spans;
 mod staging;
+mod stats;
 mod unnamed;
 mod versions;
 mod warm;
@@ -50,17 +51,15 @@ pub use schedule::{AnnouncedOrder, EpochOrder, PathList};
 pub use versions::RestoredFiles;
 pub use warm::{WarmOrder, Warming};
 
-use crate::cache::{AnsweredRequest, Cache, CacheBuilder, CacheStats, EpochStats, PinnedPath, Prefetcher};
+use crate::cache::{Cache, CacheBuilder, PinnedPath, Prefetcher};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{ClusterId, FileKey, InodeId, Version};
 use crate::meta::{
-    Attr, AttrChange, Content, DirEntry, FileKind, FsStat, Health, IfExists, MetaSession, MetaStore, Name, NewInode,
-    Status, Subdirectory,
+    Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaSession, MetaStore, Name, NewInode, Subdirectory,
 };
-use crate::observe::{Observed, RequestCounters, RequestStats};
+use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
 use crate::policy::DataFile;
-use crate::policy::prefetch::Prefetch;
 use crate::rpc::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials, MetaClient, PeerKind, StorePool};
 use crate::security::{Encryption, Keyring};
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
@@ -529,18 +528,6 @@ impl Client {
         self.inner.recovery.as_ref().map(|recovery| recovery.cache_dir())
     }
 
-    /// Counters of the cache; `None` without a cache.
-    #[must_use]
-    pub fn cache_stats(&self) -> Option<CacheStats> {
-        self.inner.cache.as_ref().map(Cache::stats)
-    }
-
-    /// The name of the eviction policy and the prefetch policy of the cache; `None` without a cache.
-    #[must_use]
-    pub fn policies(&self) -> Option<(&'static str, Prefetch)> {
-        self.inner.cache.as_ref().map(Cache::policies)
-    }
-
     /// Passes a part of a directory listing to the cache, which predicts reads in that order. `first` is the number of
     /// entries before `entries`. Parts come in order of names. [`Client::read_dir`] calls it; callers that list by
     /// inode must call it themselves.
@@ -556,25 +543,6 @@ impl Client {
         }
     }
 
-    /// Cache statistics of the latest epochs, the latest last; `None` without a cache.
-    #[must_use]
-    pub fn epochs(&self) -> Option<Vec<EpochStats>> {
-        self.inner.cache.as_ref().map(Cache::epochs)
-    }
-
-    /// Records an answered request of this client. [`EpochStats::reader_time`] is computed from these records.
-    pub fn request_answered(&self, request: &AnsweredRequest) {
-        if let Some(cache) = &self.inner.cache {
-            cache.request_answered(request);
-        }
-    }
-
-    /// Counts and latencies of requests to the cluster.
-    #[must_use]
-    pub fn request_stats(&self) -> RequestStats {
-        self.inner.requests.stats()
-    }
-
     /// The outage that operations of this client wait for, if they have [patience](ClientBuilder::patience). Writes
     /// need metadata, so an outage of metadata hides one of storage nodes.
     #[must_use]
@@ -587,30 +555,6 @@ impl Client {
     /// Writes that they could not commit are [saved for recovery](unsaved_writes).
     pub fn stop_waiting(&self) {
         self.inner.patience.end();
-    }
-
-    /// Capacity and usage of the file system.
-    ///
-    /// # Errors
-    /// `Unavailable`.
-    pub async fn fs_stat(&self) -> Result<FsStat> {
-        self.inner.meta.fs_stat().await
-    }
-
-    /// A summary of the cluster.
-    ///
-    /// # Errors
-    /// `Unavailable`.
-    pub async fn status(&self) -> Result<Status> {
-        self.inner.meta.status().await
-    }
-
-    /// The state of the cluster and the redundancy of its files.
-    ///
-    /// # Errors
-    /// If metadata does not answer, or runs a release without this request.
-    pub async fn health(&self) -> Result<Health> {
-        self.inner.meta.health().await
     }
 
     fn open_files(&self) -> parking_lot::MutexGuard<'_, OpenFiles> {

@@ -1,0 +1,65 @@
+//! Statistics of a client, its cache and its cluster.
+
+use super::Client;
+use crate::cache::{AnsweredRequest, Cache, CacheStats, EpochStats};
+use crate::error::Result;
+use crate::meta::{FsStat, Health, Status};
+use crate::observe::RequestStats;
+use crate::policy::prefetch::Prefetch;
+
+impl Client {
+    /// Counters of the cache; `None` without a cache.
+    #[must_use]
+    pub fn cache_stats(&self) -> Option<CacheStats> {
+        self.inner.cache.as_ref().map(Cache::stats)
+    }
+
+    /// The name of the eviction policy and the prefetch policy of the cache; `None` without a cache.
+    #[must_use]
+    pub fn policies(&self) -> Option<(&'static str, Prefetch)> {
+        self.inner.cache.as_ref().map(Cache::policies)
+    }
+
+    /// Cache statistics of the latest epochs, the latest last; `None` without a cache.
+    #[must_use]
+    pub fn epochs(&self) -> Option<Vec<EpochStats>> {
+        self.inner.cache.as_ref().map(Cache::epochs)
+    }
+
+    /// Records an answered request of this client. [`EpochStats::reader_time`] is computed from these records.
+    pub fn request_answered(&self, request: &AnsweredRequest) {
+        if let Some(cache) = &self.inner.cache {
+            cache.request_answered(request);
+        }
+    }
+
+    /// Counts and latencies of requests to the cluster.
+    #[must_use]
+    pub fn request_stats(&self) -> RequestStats {
+        self.inner.requests.stats()
+    }
+
+    /// Capacity and usage of the file system.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn fs_stat(&self) -> Result<FsStat> {
+        self.inner.meta.fs_stat().await
+    }
+
+    /// A summary of the cluster.
+    ///
+    /// # Errors
+    /// `Unavailable`.
+    pub async fn status(&self) -> Result<Status> {
+        self.inner.meta.status().await
+    }
+
+    /// The state of the cluster and the redundancy of its files.
+    ///
+    /// # Errors
+    /// If metadata does not answer, or runs a release without this request.
+    pub async fn health(&self) -> Result<Health> {
+        self.inner.meta.health().await
+    }
+}
