@@ -188,13 +188,18 @@ impl NodeTracker {
         Ok(allocations)
     }
 
-    /// Whether enough nodes are up for a stripe, but too few of them have room for its data and one parity shard.
+    /// Whether enough nodes accept writes for a stripe, but too few of them have room. A stripe fits on one node more
+    /// than it has data shards. With two parity shards that node is not needed, if the others take two shards.
     #[must_use]
     pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {
-        let (candidates, data) = (self.candidates(nodes, &[], usize::MAX), usize::from(request.profile.data));
-        let needed = (data + 1).min(request.profile.shards()).min(candidates.len());
-        let with_room = candidates.iter().filter(|node| node.free_bytes() >= u64::from(request.shard_bytes));
-        candidates.len() >= data && with_room.count() < needed
+        let candidates = self.candidates(nodes, &[], usize::MAX);
+        let (data, parity) = (usize::from(request.profile.data), request.profile.parity);
+        let with_room = |shards: u64| {
+            candidates.iter().filter(|node| node.free_bytes() >= shards * u64::from(request.shard_bytes)).count()
+        };
+        let fits = with_room(1) >= data + usize::from(parity > 0) || parity >= 2 && with_room(2) >= data;
+        let writable = candidates.iter().filter(|node| node.capacity_bytes > 0).count();
+        writable >= data + usize::from(parity == 1) && !fits
     }
 
     /// The nodes that can take new shards. Unreliable nodes, and nodes whose load is unknown because they sent no report in
@@ -338,6 +343,32 @@ mod tests {
         }
         let spread = chosen(&nodes, [2000, 10, 10, 2000]);
         assert!(spread.contains(&NodeId(4)) && !spread.contains(&NodeId(1)), "one shard on each host: {spread:?}");
+    }
+
+    #[test]
+    fn a_cluster_is_full_only_if_free_space_would_help_a_write() {
+        const FREE: (u64, u64) = (1000, 0);
+        const TIGHT: (u64, u64) = (1000, 850);
+        const FULL: (u64, u64) = (1000, 1000);
+        const FAILED: (u64, u64) = (0, 500);
+        for (loads, is_full) in [
+            ([TIGHT, TIGHT, TIGHT, TIGHT, TIGHT, FULL], false),
+            ([FREE, FREE, FREE, FREE, FULL, FAILED], false),
+            ([FREE, FREE, FREE, FAILED, FAILED, FAILED], false),
+            ([TIGHT, TIGHT, TIGHT, TIGHT, FULL, FULL], true),
+            ([FREE, FREE, FREE, FULL, FULL, FAILED], true),
+        ] {
+            let mut tracker = NodeTracker::new(1, Instant::now());
+            for (id, (capacity_bytes, used_bytes)) in (1..).zip(loads) {
+                tracker.report(
+                    NodeId(id),
+                    NodeLoad { capacity_bytes, used_bytes, ..NodeLoad::default() },
+                    Instant::now(),
+                );
+            }
+            let request = Allocate { profile: Profile::new(4, 2).expect("a profile"), ..request(100) };
+            assert_eq!(tracker.is_full(&nodes(&[NodeState::Up; 6]), &request), is_full, "{loads:?}");
+        }
     }
 
     #[test]

@@ -14,4 +14,6 @@ pub(crate) struct ReclaimProgress {
     pub(crate) last_step: Option<Instant>,
     /// When it last dropped inodes.
     pub(crate) last_drop: Option<Instant>,
+    /// When a storage node has last reported deleted shards.
+    pub(crate) last_deletion: Option<Instant>,
 }

@@ -439,6 +439,7 @@ impl MetaService for MetadataServer {
         self.node_tracker().for_term(term).report(beat.node, beat.load, Instant::now());
         self.update_node_record(&beat, record).await?;
         if !beat.deleted.is_empty() {
+            self.reclaim.lock().last_deletion = Some(Instant::now());
             self.proposer.propose_internal(InternalOp::Deleted(beat.deleted)).await?;
         }
         if !beat.damaged.is_empty() {

@@ -3,9 +3,9 @@
 //! A nearly full cluster drops earlier versions that ended before the grace period of garbage, those first whose
 //! retention ends next. If a write finds no space, the grace period ends too: only files that are reported as open stay.
 
-use crate::kv::KvRead;
 use crate::service::MetadataServer;
 use crate::state;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{
@@ -25,6 +25,10 @@ const STEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The usual time in which storage nodes delete garbage and report their new load.
 const DELETION_TIME: Duration = Duration::from_secs(2);
 
+/// Refused writes with shorter pauses belong to one shortage. Clients repeat them sooner. In this time from its start,
+/// only garbage is deleted, if there is some.
+const SHORTAGE_PAUSE: Duration = Duration::from_secs(5);
+
 /// How long after a step writes wait for free space.
 const STEP_EFFECT_MAX: Duration = Duration::from_secs(10);
 
@@ -41,8 +45,7 @@ impl MetadataServer {
     pub(crate) async fn reclaim_versions(&self, term: u64, knows_open_files: bool) -> Result<(), MetaFault> {
         let refused_at = {
             let mut progress = self.reclaim.lock();
-            if self.state.format_level() < FORMAT_LEVEL_VERSIONS
-                || is_within(progress.last_step, STEP_INTERVAL)
+            if is_within(progress.last_step, STEP_INTERVAL)
                 || is_within(progress.last_drop, UNLINKED_REPORT_DEADLINE + DELETION_TIME)
             {
                 return Ok(());
@@ -50,6 +53,9 @@ impl MetadataServer {
             progress.last_step = Some(Instant::now());
             progress.refused_at.take()
         };
+        if self.is_deletion_suspended()? {
+            return Ok(());
+        }
         let excess = if self.consensus.is_disk_short() { u64::MAX } else { self.excess_bytes(term)? };
         let inodes = match refused_at {
             // The write may have succeeded since, and what was deleted after it is not needed for it.
@@ -68,19 +74,34 @@ impl MetadataServer {
         Ok(())
     }
 
+    /// Whether no space can be freed here: the format level is too low, or a restore is not confirmed.
+    fn is_deletion_suspended(&self) -> Result<bool> {
+        Ok(self.state.format_level() < FORMAT_LEVEL_VERSIONS || state::restored_backup(&*self.state.view()?)?.is_some())
+    }
+
     /// The next inodes to drop for a write that found no space at `time`. These are inodes that cannot be restored
-    /// anyway, else old versions, else recent ones.
+    /// anyway, else old versions, else recent ones. In a long shortage versions come first, because the others were too
+    /// small.
     async fn droppable(&self, time: Timestamp, bytes: u64) -> Result<Vec<InodeId>> {
-        let (dropped_before, grace_start) = (self.proposer.cluster_time().minus(DROPPED_AGE / 2), self.grace_start());
-        let expired =
-            move |view: &dyn KvRead| state::orphans_with_data(view, dropped_before..time, VERSIONS_DROPPED_MAX);
-        let mut inodes = self.read(expired).await?;
-        inodes.retain(|ino| !self.open_files().may_be_open(*ino));
-        for before in [grace_start, time] {
-            if inodes.is_empty() {
-                inodes = self.read(move |view| state::next_versions(view, before, bytes)).await?;
+        let expired = self.closed_orphans(time.minus(DROPPED_AGE / 2)..time).await?;
+        let began = self.reclaim.lock().shortage.map(|(first, _)| first);
+        if !expired.is_empty() && is_within(began, STEP_EFFECT_MAX) {
+            return Ok(expired);
+        }
+        for before in [self.grace_start(), time] {
+            let versions = self.read(move |view| state::next_versions(view, before, bytes)).await?;
+            if !versions.is_empty() {
+                return Ok(versions);
             }
         }
+        Ok(expired)
+    }
+
+    /// Some inodes without a name that have content, are not open, and are due for collection in a range of time.
+    async fn closed_orphans(&self, due: Range<Timestamp>) -> Result<Vec<InodeId>> {
+        let mut inodes = self.read(move |view| state::orphans_with_data(view, due, VERSIONS_DROPPED_MAX)).await?;
+        let open_files = self.open_files();
+        inodes.retain(|ino| !open_files.may_be_open(*ino));
         Ok(inodes)
     }
 
@@ -89,7 +110,7 @@ impl MetadataServer {
         let view = self.state.view()?;
         let nodes = self.node_tracker().for_term(term).candidates(&state::nodes(&*view)?, &[], usize::MAX);
         let (mut used, mut capacity) = (0, 0);
-        for node in nodes {
+        for node in nodes.iter().filter(|node| node.capacity_bytes > 0) {
             used += u128::from(node.used_bytes);
             capacity += u128::from(node.capacity_bytes);
         }
@@ -99,26 +120,34 @@ impl MetadataServer {
 
     /// Notes that a write has found no space. Returns whether it should wait, because deleted data gives way.
     pub(crate) async fn note_refused_write(&self) -> Result<bool> {
-        if self.state.format_level() < FORMAT_LEVEL_VERSIONS {
+        if self.is_deletion_suspended()? {
             return Ok(false);
         }
         let (now, time) = (Instant::now(), self.proposer.cluster_time());
-        let (began, last_drop) = {
+        let (began, last_drop, last_deletion) = {
             let mut progress = self.reclaim.lock();
-            let shortage = progress.shortage.filter(|(_, last)| last.elapsed() < DELETION_TIME);
+            let shortage = progress.shortage.filter(|(_, last)| last.elapsed() < SHORTAGE_PAUSE);
             let began = shortage.map_or(now, |(first, _)| first);
-            (progress.refused_at, progress.shortage) = (Some(time), Some((began, now)));
-            (began, progress.last_drop)
+            progress.shortage = Some((began, now));
+            (began, progress.last_drop, progress.last_deletion)
         };
-        // Garbage that stays longer is on nodes that are down.
-        let frees_garbage = began.elapsed() < DELETION_TIME && state::garbage_bytes(&*self.state.view()?)? > 0;
-        Ok(frees_garbage || is_within(last_drop, STEP_EFFECT_MAX) || !self.droppable(time, 1).await?.is_empty())
+        // Garbage that stays is on nodes that are down.
+        let has_garbage = state::garbage_bytes(&*self.state.view()?)? > 0;
+        let is_deleting = is_within(last_deletion, DELETION_TIME);
+        let just_dropped = time.minus(DROPPED_AGE + STEP_EFFECT_MAX)..time.minus(DROPPED_AGE / 2);
+        if began.elapsed() < SHORTAGE_PAUSE && (has_garbage || is_deleting)
+            || !self.closed_orphans(just_dropped).await?.is_empty()
+        {
+            return Ok(true);
+        }
+        self.reclaim.lock().refused_at = Some(time);
+        Ok(is_deleting || is_within(last_drop, STEP_EFFECT_MAX) || !self.droppable(time, 1).await?.is_empty())
     }
 
     /// Storage nodes delete the garbage from before this time: all of it while writes find no space.
     pub(crate) fn garbage_before(&self) -> Timestamp {
         let last_refusal = self.reclaim.lock().shortage.map(|(_, last)| last);
-        match is_within(last_refusal, DELETION_TIME) {
+        match is_within(last_refusal, SHORTAGE_PAUSE) {
             true => self.proposer.cluster_time().plus(BACKUP_HOLD),
             false => self.grace_start(),
         }

@@ -179,6 +179,21 @@ async fn without_a_retention_deleted_and_overwritten_content_gives_way_too() {
     cluster.shutdown().await.expect("stops");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_waits_for_a_purged_file() {
+    let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(12 * MIB as u64);
+    let cluster = builder.start().await.expect("starts");
+    let client = cluster.client().await.expect("connects");
+    keep_versions(&client, Duration::from_secs(3600)).await;
+    let content = Bytes::from(Noise::new(1).bytes(16 * MIB));
+    for path in ["/one", "/two"] {
+        client.write_file(path, content.clone()).await.expect("fits");
+    }
+    client.purge("/one").await.expect("removes");
+    client.write_file("/three", content).await.expect("waits for space");
+    cluster.shutdown().await.expect("stops");
+}
+
 /// The cluster is younger than the grace period, and than the interval between reports of open files.
 #[test]
 fn rm_now_frees_the_space_except_that_of_open_files() {

@@ -295,13 +295,13 @@ pub fn write_deleted(out: &mut impl Write, deleted_bytes: u64, retained: Retaine
     if retained.versions == 0 {
         return match deleted_bytes {
             0 => Ok(()),
-            _ => writeln!(out, "deleted data still uses {deleted}, which returns within {minutes} min"),
+            _ => writeln!(out, "deleted data still uses {deleted}, which usually returns within {minutes} min"),
         };
     }
     let files = counted(retained.versions, "deleted or replaced file", "deleted or replaced files");
     writeln!(out, "deleted data still uses {deleted}, with redundancy:")?;
     writeln!(out, "  {files} with {} of content: kept for undelete until space is needed", size_text(retained.bytes))?;
-    writeln!(out, "  other deleted data, if there is any: freed within {minutes} min")
+    writeln!(out, "  other deleted data, if there is any: usually freed within {minutes} min")
 }
 
 /// The ratio of stored bytes to file sizes. Omitted for extreme values, which a few small files cause.
@@ -322,10 +322,10 @@ mod tests {
             String::from_utf8(out).expect("text")
         };
         assert_eq!(text(0, 0, 0), "");
-        assert_eq!(text(973 << 20, 0, 0), "deleted data still uses 973 MiB, which returns within 11 min\n");
+        assert_eq!(text(973 << 20, 0, 0), "deleted data still uses 973 MiB, which usually returns within 11 min\n");
         let both = "deleted data still uses 973 MiB, with redundancy:\n  \
                     17 deleted or replaced files with 251 MiB of content: kept for undelete until space is needed\n  \
-                    other deleted data, if there is any: freed within 11 min\n";
+                    other deleted data, if there is any: usually freed within 11 min\n";
         assert_eq!(text(973 << 20, 17, 251 << 20), both);
     }
 }

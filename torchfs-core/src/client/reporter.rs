@@ -2,7 +2,7 @@
 //! files when they lose their last name, nor the stripes.
 //!
 //! A client that opens files only briefly, like `torchfs put`, sends no reports. A file without a name may be dropped
-//! at any time, so it is reported at once.
+//! at any time, so it is reported twice a second.
 
 use super::copy::BORROWED_AGE_MAX;
 use super::{Client, Inner};
@@ -27,7 +27,7 @@ pub(super) struct OpenFileReporter {
     _unlinked_reports: AbortOnDropHandle<()>,
 }
 
-/// Open files that have lost a name and are not reported yet.
+/// Open files that have lost a name.
 #[derive(Debug, Default)]
 struct UnlinkedFiles {
     inodes: Mutex<BTreeSet<InodeId>>,
@@ -52,17 +52,25 @@ impl OpenFileReporter {
     }
 }
 
+/// Reports the files until they are closed: a report may be lost, and a metadata node that starts again knows none.
 async fn report_unlinked(client: Weak<Inner>, unlinked: Arc<UnlinkedFiles>) {
     loop {
-        unlinked.added.notified().await;
+        if unlinked.inodes.lock().is_empty() {
+            unlinked.added.notified().await;
+        }
         // Most files are closed meanwhile. A report would keep their space for minutes.
-        tokio::time::sleep(UNLINKED_REPORT_DEADLINE / 8).await;
+        tokio::time::sleep(UNLINKED_REPORT_DEADLINE / 4).await;
         let Some(client) = client.upgrade() else { return };
-        let noted = std::mem::take(&mut *unlinked.inodes.lock());
-        let open: Vec<InodeId> = noted.into_iter().filter(|ino| client.open.lock().get(*ino).is_some()).collect();
+        let open: Vec<InodeId> = {
+            let mut inodes = unlinked.inodes.lock();
+            inodes.retain(|ino| client.open.lock().get(*ino).is_some());
+            inodes.iter().copied().collect()
+        };
         let meta = client.meta.clone();
         drop(client);
-        send(&meta, OpenFilesReport::split(&open, None)).await;
+        // All nodes are asked at once. One that hangs must not delay the next report.
+        let _ =
+            tokio::time::timeout(UNLINKED_REPORT_DEADLINE / 4, send(&meta, OpenFilesReport::split(&open, None))).await;
     }
 }
 

@@ -151,14 +151,18 @@ pub fn orphans_key(time: Timestamp) -> Vec<u8> {
     keys::orphans_before(time)
 }
 
-/// Inodes without a name that have content and are due for collection within a range of time. Examines at most `limit`
-/// inodes.
+/// At most `limit` inodes without a name that have content, and are due for collection within a range of time. Examines a
+/// bounded number of inodes.
 ///
 /// # Errors
 /// If the store fails.
 pub fn orphans_with_data(view: &dyn KvRead, due: Range<Timestamp>, limit: usize) -> Result<Vec<InodeId>> {
+    const EXAMINED_MAX: usize = 16 * 1024;
     let (tx, mut found) = (Tx::new(view), Vec::new());
-    for (_, ino) in orphans(view, &keys::orphans_before(due.start), due.end, limit)? {
+    for (_, ino) in orphans(view, &orphans_key(due.start), due.end, EXAMINED_MAX)? {
+        if found.len() == limit {
+            break;
+        }
         found.extend((inode::get(&tx, ino)?.allocated > 0).then_some(ino));
     }
     Ok(found)
@@ -298,7 +302,9 @@ pub fn fs_stat(view: &dyn KvRead, loads: &BTreeMap<NodeId, NodeLoad>) -> Result<
     let (mut capacity_bytes, mut used_bytes) = (0u64, 0u64);
     for record in usable {
         let load = loads.get(&record.id);
-        capacity_bytes = capacity_bytes.saturating_add(load.map_or(record.capacity_bytes, |load| load.capacity_bytes));
+        // A node that accepts no writes has no capacity, but takes no space from the others.
+        let capacity = load.map_or(record.capacity_bytes, |load| load.capacity_bytes.max(load.used_bytes));
+        capacity_bytes = capacity_bytes.saturating_add(capacity);
         used_bytes = used_bytes.saturating_add(load.map_or(0, |load| load.used_bytes));
     }
     let profile = match inode::get_named(&tx, InodeId::ROOT)?.body {

@@ -402,7 +402,7 @@ impl ClusterMap {
 /// Space and load of a storage node, from its heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLoad {
-    /// Bytes that it may use in all.
+    /// Bytes that it may use in all; 0 if it accepts no writes.
     pub capacity_bytes: u64,
     /// Bytes that its shards take.
     pub used_bytes: u64,
@@ -529,7 +529,7 @@ pub struct Status {
     pub bad_shards: u64,
     /// The map's version.
     pub map: MapVersion,
-    /// Bytes of shards that contain only deleted or replaced content. The nodes delete them when no client can be
-    /// reading them any more, see [`GARBAGE_GRACE`](crate::settings::GARBAGE_GRACE).
+    /// Bytes of shards that contain only deleted or replaced content. The nodes delete them after
+    /// [`GARBAGE_GRACE`](crate::settings::GARBAGE_GRACE), or when their space is needed.
     pub deleted_bytes: u64,
 }

@@ -10,6 +10,9 @@ const NAMED_MAX: usize = 6;
 /// The error of a node without space for a shard.
 #[must_use]
 pub fn node_is_full(used_bytes: u64, capacity_bytes: u64) -> Error {
+    if capacity_bytes == 0 {
+        return Error::new(ErrorKind::NoSpace, "accepts no writes, see its log");
+    }
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let (used, capacity) = (mebibytes(used_bytes), mebibytes(capacity_bytes));
     Error::new(ErrorKind::NoSpace, format!("full, {used:.1} of {capacity:.1} MiB used"))

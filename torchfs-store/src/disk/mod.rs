@@ -292,7 +292,8 @@ impl StorageEngine for DiskStore {
     fn load(&self) -> Result<NodeLoad> {
         let usage = self.0.space.usage()?;
         let capacity_bytes = match self.poisoned() {
-            Some(_) => usage.used_bytes,
+            // It must not look full: the leader would delete earlier versions for it.
+            Some(_) => 0,
             None => usage.capacity_bytes,
         };
         Ok(NodeLoad {

@@ -330,7 +330,7 @@ async fn after_a_failed_fsync_nothing_is_acknowledged_and_reads_go_on() {
     assert!(store.poisoned().is_some());
     assert_eq!(get(&store, shard(1, 0)).await.expect("reads go on"), data);
     let load = store.load().expect("load");
-    assert_eq!(load.capacity_bytes, load.used_bytes, "no room is offered");
+    assert_eq!(load.capacity_bytes, 0, "no room is offered");
     assert_eq!(files_in(&root.path().join("tmp")), 0);
 
     let store = reopen(&root, store).await;
