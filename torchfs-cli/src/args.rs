@@ -380,8 +380,8 @@ pub struct MountArgs {
     /// share it copy files from each other; each has its own size limit
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
-    /// Maximum size of the cached files, like 200G or 25% of the disk. They occupy whole disk blocks, mostly 4 KiB
-    /// each. 5 % of the disk, but at most 1 GiB, always stays free
+    /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk. On the disk, each file takes up to
+    /// 4 KiB more. 5 % of the disk, but at most 1 GiB, always stays free
     #[arg(long, value_name = "SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
     /// Which files leave a full cache first; see the list below

@@ -200,7 +200,7 @@ pub struct RebalanceArgs {
     /// Stop moving shards
     #[arg(long)]
     pub cancel: bool,
-    /// Wait until all nodes are equally full
+    /// Wait until all shards have moved
     #[arg(long, conflicts_with = "cancel")]
     pub wait: bool,
 }

@@ -25,7 +25,13 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         if let Ok(Ok(status)) = status {
             // Metadata nodes of earlier releases keep no deleted files.
             let retained = retained.ok().and_then(Result::ok).unwrap_or_default();
+            writeln!(out, "files use {}, with parity", size_text(status.stored_bytes))?;
             write_deleted(&mut out, status.deleted_bytes, retained)?;
+            let other_bytes = space.used_bytes.saturating_sub(status.stored_bytes + status.deleted_bytes);
+            if other_bytes > space.used_bytes / 100 {
+                let other = size_text(other_bytes);
+                writeln!(out, "{other} are old copies of moved shards, unfinished writes and headers of shards")?;
+            }
         }
     }
     Ok(out.flush()?)

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use torchfs_core::Client;
 use torchfs_core::meta::MetaOp;
+use torchfs_core::settings::HEARTBEAT_INTERVAL;
 use torchfs_transfer::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,7 +27,7 @@ pub async fn run(global: &GlobalArgs, args: RebalanceArgs) -> CommandResult {
             match (args.cancel, args.wait) {
                 (true, _) => "no more shards are moved",
                 (_, true) =>
-                    "rebalancing is complete; the space of moved shards on their old nodes returns within an hour",
+                    "rebalancing is complete; the old nodes look fuller until they delete their copies, within an hour",
                 _ => "shards move to emptier storage nodes; `torchfs status` shows the progress",
             }
         );
@@ -42,6 +43,8 @@ async fn wait_until_balanced(global: &GlobalArgs, client: &Client) -> CommandRes
     loop {
         let status = client.meta().repair_status().await?;
         if !status.is_rebalancing {
+            // `torchfs node ls` shows the moved shards after the next heartbeats.
+            tokio::time::sleep(2 * HEARTBEAT_INTERVAL).await;
             return Ok(());
         }
         // Repair comes first, and the leader counts the bytes to move only after it.

@@ -171,7 +171,7 @@ fn write_cache(out: &mut impl Write, stats: &MountStats, cache: &CacheStats) -> 
         size_text(cache.cache_bytes),
         size_text(cache.storage_bytes),
     )?;
-    writeln!(out, "  (without reads that the kernel answers from its page cache)")?;
+    writeln!(out, "  (without reads that the kernel answers from memory; --epochs counts all opens)")?;
     if cache.sibling_bytes > 0 {
         writeln!(
             out,

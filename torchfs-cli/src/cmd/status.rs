@@ -22,6 +22,7 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use torchfs_core::meta::{self, Health, NodeState, RetainedTotals, StripeCondition};
+use torchfs_core::rpc::Endpoint;
 use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE, HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
 use torchfs_core::{Client, Error, Result};
 
@@ -95,13 +96,13 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
 
 async fn find(global: &GlobalArgs) -> CommandResult<(Client, Findings)> {
     let client = connect(global).await?;
-    let (status, health) = fetch_settled_health(&client).await.map_err(no_status)?;
+    let endpoint = endpoint(global).await?;
+    let (status, health, peers) = fetch_settled_health(&client, &endpoint).await.map_err(no_status)?;
     let profile = match &health {
         Some(health) => health.profile,
         None => client.profile("/").await.map_err(no_status)?,
     };
-    let endpoint = endpoint(global).await?;
-    let (reasons_down, peers) = tokio::join!(down::reasons(&status, &endpoint), Peers::find(&status, &endpoint));
+    let reasons_down = down::reasons(&status, &endpoint).await;
     let bad_shards = match status.bad_shards {
         0 => Vec::new(),
         // Earlier releases only know the total.
@@ -134,15 +135,19 @@ async fn find(global: &GlobalArgs) -> CommandResult<(Client, Findings)> {
     Ok((client, findings))
 }
 
-/// Waits until a new leader has heard of each storage node, or has marked it as down. Until then, a node that did not
-/// start counts as up.
-async fn fetch_settled_health(client: &Client) -> Result<(meta::Status, Option<Health>)> {
+/// Waits until each storage node has reported to the leader and is connected, or is marked as down. Until then, a node
+/// that has just ended, or did not start, counts as up.
+async fn fetch_settled_health(client: &Client, endpoint: &Endpoint) -> Result<(meta::Status, Option<Health>, Peers)> {
     let end = Instant::now() + NODE_DOWN_AFTER + HEARTBEAT_INTERVAL;
     loop {
         let (status, health) = fetch_health(client).await?;
-        let is_unheard = |store: &meta::StoreStatus| store.record.state == NodeState::Up && store.load.is_none();
-        if !status.stores.iter().any(is_unheard) || Instant::now() >= end {
-            return Ok((status, health));
+        let peers = Peers::find(&status, endpoint).await;
+        let is_doubtful = |store: &meta::StoreStatus| {
+            let is_disconnected = peers.clients().is_some() && peers.store_version(store.record.uuid).is_none();
+            store.record.state == NodeState::Up && (store.load.is_none() || is_disconnected)
+        };
+        if !status.stores.iter().any(is_doubtful) || Instant::now() >= end {
+            return Ok((status, health, peers));
         }
         sleep(HEARTBEAT_INTERVAL / 2).await;
     }
@@ -288,7 +293,7 @@ fn write_totals(out: &mut impl Write, status: &meta::Status, retained: RetainedT
     writeln!(out, "stripes {stripes}, {degraded} DEGRADED; shards damaged or gone: {bad}")
 }
 
-/// Says how much space deleted data still uses, which part of it is kept for `torchfs undelete`, and when the rest returns.
+/// Says how much space deleted data still uses, and what `torchfs undelete` can restore, or when the space returns.
 pub fn write_deleted(out: &mut impl Write, deleted_bytes: u64, retained: RetainedTotals) -> io::Result<()> {
     let minutes = (GARBAGE_GRACE + COLLECT_INTERVAL).as_secs() / 60;
     let deleted = size_text(deleted_bytes);
@@ -299,9 +304,8 @@ pub fn write_deleted(out: &mut impl Write, deleted_bytes: u64, retained: Retaine
         };
     }
     let files = counted(retained.versions, "deleted or replaced file", "deleted or replaced files");
-    writeln!(out, "deleted data still uses {deleted}, with redundancy:")?;
-    writeln!(out, "  {files} with {} of content: kept for undelete until space is needed", size_text(retained.bytes))?;
-    writeln!(out, "  other deleted data, if there is any: usually freed within {minutes} min")
+    writeln!(out, "deleted data still uses {deleted}, with parity")?;
+    writeln!(out, "  undelete can restore {files} with {} of content", size_text(retained.bytes))
 }
 
 /// The ratio of stored bytes to file sizes. Omitted for extreme values, which a few small files cause.
@@ -323,9 +327,8 @@ mod tests {
         };
         assert_eq!(text(0, 0, 0), "");
         assert_eq!(text(973 << 20, 0, 0), "deleted data still uses 973 MiB, which usually returns within 11 min\n");
-        let both = "deleted data still uses 973 MiB, with redundancy:\n  \
-                    17 deleted or replaced files with 251 MiB of content: kept for undelete until space is needed\n  \
-                    other deleted data, if there is any: usually freed within 11 min\n";
+        let both = "deleted data still uses 973 MiB, with parity\n  \
+                    undelete can restore 17 deleted or replaced files with 251 MiB of content\n";
         assert_eq!(text(973 << 20, 17, 251 << 20), both);
     }
 }

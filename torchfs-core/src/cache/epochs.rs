@@ -20,7 +20,7 @@ const EPOCHS_MAX: usize = 32;
 pub struct EpochStats {
     /// Its number. `None` counts files that no announced order contains.
     pub epoch: Option<u64>,
-    /// Its number among the epochs without an announced order, from 1. `None` if it has one.
+    /// Its number among the epochs without an announced order, from 0. `None` if it has one.
     #[serde(default)]
     pub unannounced: Option<u64>,
     /// Entries of its order, repeated files included. 0 without an order.
@@ -248,8 +248,8 @@ impl Epochs {
         if self.all.len() == EPOCHS_MAX {
             self.all.pop_front();
         }
-        self.unannounced += u64::from(epoch.is_none());
         let unannounced = epoch.is_none().then_some(self.unannounced);
+        self.unannounced += u64::from(epoch.is_none());
         let storage_bytes = std::mem::take(&mut self.early_bytes);
         self.begun += 1;
         self.all.push_back(EpochRecord {
@@ -285,11 +285,11 @@ mod tests {
             };
             epochs.stats().into_iter().map(of).collect::<Vec<_>>()
         };
-        assert_eq!(read(&[1, 2, 3, 4, 5]), [(1, 5)]);
-        assert_eq!(read(&[3, 4]), [(1, 7)], "not certain yet");
-        assert_eq!(read(&[5, 1, 2]), [(1, 5), (2, 5)]);
-        assert_eq!(read(&[2, 6, 7, 8, 9]), [(1, 5), (2, 10)], "mostly other files");
-        assert_eq!(read(&[1, 2, 3, 4, 5, 6, 7, 8, 9]), [(1, 5), (2, 10), (3, 9)]);
+        assert_eq!(read(&[1, 2, 3, 4, 5]), [(0, 5)]);
+        assert_eq!(read(&[3, 4]), [(0, 7)], "not certain yet");
+        assert_eq!(read(&[5, 1, 2]), [(0, 5), (1, 5)]);
+        assert_eq!(read(&[2, 6, 7, 8, 9]), [(0, 5), (1, 10)], "mostly other files");
+        assert_eq!(read(&[1, 2, 3, 4, 5, 6, 7, 8, 9]), [(0, 5), (1, 10), (2, 9)]);
     }
 
     #[test]

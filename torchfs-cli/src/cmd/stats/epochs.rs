@@ -12,10 +12,8 @@ const LONG_US: u64 = 500_000;
 
 /// Explains numbers that differ from what a training loop measures.
 const LEGEND: &str = "\
-(N) is an epoch without an announced order. Other reads during or after an epoch count for it too.
-Waits are sums over all readers. Training itself waits less, because workers read ahead.
-A file is missed if it is not in the cache directory. If it is still in memory, it needs no bytes from storage.
-A read-only mount does not see reads of files in memory: it has no line for an epoch that reads only such files.";
+(N) has no announced order. Times are sums over all readers, which work ahead of training. docs/stats.md has details.
+A read-only mount does not see reads of files in memory, so it shows later epochs in part or not at all.";
 
 /// Writes a line for each epoch, and a conclusion about the last complete one.
 pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
@@ -31,9 +29,9 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
         "missed",
         "wasted",
         "from storage",
-        "waited: storage",
-        "metadata",
-        "mount",
+        "storage wait",
+        "metadata wait",
+        "file access",
         "computed",
         "took",
     ];
@@ -116,9 +114,8 @@ fn verdict(epoch: &EpochStats) -> String {
             format!("{all}: mount-bound, and few files were cached; {}", storage_advice(epoch))
         }
         Bottleneck::Mount => format!(
-            "{all}: mount-bound; the files were cached, so faster storage would not help. Opening and reading them \
-             took the time. This matters only if training waits for its loader: then use more workers, larger files or \
-             a read-only mount"
+            "in {name}, the files were cached, so faster storage would not help. If training waits for its loader, use \
+             more workers or larger files"
         ),
     }
 }
@@ -195,7 +192,7 @@ mod tests {
             (EpochStats { stalls: 2, ..slow }, "must have been down"),
             (EpochStats { misses: 500, ..slow }, "opened in the announced order"),
             (EpochStats { epoch: None, ..slow }, "no announced order contains these files"),
-            (of(waiting), "mount-bound; the files were cached"),
+            (of(waiting), "the files were cached, so faster storage would not help"),
             (
                 EpochStats { epoch: None, opens: 200, hits: 0, misses: 200, late: 0, ..of(waiting) },
                 "mount-bound, and few files were cached; no announced order contains these files",
