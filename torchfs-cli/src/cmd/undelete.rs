@@ -78,18 +78,26 @@ async fn restore(
         let files = counted(left, "file or directory", "files and directories");
         note!("  {files} deleted earlier: `{torchfs} undelete -r {}` restores them too", quoted(&target));
     }
-    // A program that is killed twice while it saves leaves two short versions. Whole ones vary little in size.
-    let is_longer = |other: &&FileVersion| other.attr.size > version.attr.size + version.attr.size / 100;
-    let longest = others.iter().filter(is_longer).max_by_key(|other| other.attr.size);
-    if let Some(longest) = longest.filter(|_| version.attr.kind == FileKind::File) {
-        let (size, name) = (size_text(longest.attr.size), format!("{}@{}", quoted(&path), longest.id()));
-        note!("  warning: it may be incomplete, because an older version has {size}: `{torchfs} undelete {name}`");
+    if others.is_empty() {
+        return Ok(());
     }
-    if !others.is_empty() {
-        let others = counted(others.len() as u64, "other version", "other versions");
-        note!("  {others} of {path} can be restored: `{torchfs} versions {}` lists them", quoted(&path));
+    // The file that was replaced is one of them now.
+    let remaining = client.versions(path.bytes()).await?;
+    // A program that is killed twice while it saves leaves two short versions.
+    let is_short = version.attr.kind == FileKind::File && others.iter().any(|other| is_shorter(&version, other));
+    let whole = remaining.iter().filter(|whole| !remaining.iter().any(|other| is_shorter(whole, other)));
+    if let Some(latest) = whole.max_by_key(|whole| whole.attr.mtime).filter(|_| is_short) {
+        let (size, name) = (size_text(latest.attr.size), format!("{}@{}", quoted(&path), latest.id()));
+        note!("  warning: it may be incomplete. The latest long version has {size}: `{torchfs} undelete {name}`");
     }
+    let remaining = counted(remaining.len() as u64, "other version", "other versions");
+    note!("  {remaining} of {path} can be restored: `{torchfs} versions {}` lists them", quoted(&path));
     Ok(())
+}
+
+/// Whether a version is clearly shorter than another one. Whole checkpoints vary little in size.
+fn is_shorter(version: &FileVersion, other: &FileVersion) -> bool {
+    version.attr.size + version.attr.size / 100 < other.attr.size
 }
 
 fn quoted(path: &RemotePath) -> String {

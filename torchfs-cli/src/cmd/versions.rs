@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, FileVersion, VersionEnd};
+use torchfs_core::meta::{Attr, DirEntry, FileKind, FileVersion, Timestamp, VersionEnd};
 use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{Client, ErrorKind, InodeId, IoContext};
 
@@ -49,17 +49,18 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
         json::write(&mut out, &found.iter().map(entry).collect::<Vec<_>>())?;
     } else if !found.is_empty() {
         let names = NameStyle::for_stdout();
-        let mut rows = table(&["ended", "by", "size", "kept until", "version"], "<<><<");
+        let mut rows = table(&["written", "ended", "by", "size", "kept until", "version"], "<<<><<");
         for ListedVersion { path, version } in &found {
             let name = names.bytes(&[path.bytes(), format!("@{}", version.id()).as_bytes()].concat());
             let size = match version.attr.kind {
                 FileKind::File => size_text(version.attr.size),
                 kind => output::kind_text(kind).to_owned(),
             };
-            let ended = format!("{}:{:02}", short_time_text(version.ended), version.ended.seconds.rem_euclid(60));
+            let exact = |time: Timestamp| format!("{}:{:02}", short_time_text(time), time.seconds.rem_euclid(60));
+            let (written, ended) = (exact(version.attr.mtime), exact(version.ended));
             let until = short_time_text(version.kept_until);
             let end = end_word(version.end).to_owned();
-            rows.add_row([ended, end, size, until, String::from_utf8_lossy(&name).into_owned()]);
+            rows.add_row([written, ended, end, size, until, String::from_utf8_lossy(&name).into_owned()]);
         }
         output::write_table(&mut out, &rows)?;
     }

@@ -89,6 +89,20 @@ fn the_name_of_a_restored_version_never_gets_other_content() {
     fixture.fails(exit::NOT_FOUND, ["cat", name]);
 }
 
+/// Regression: it named the oldest checkpoint.
+#[test]
+fn a_second_undelete_names_the_version_that_it_has_replaced() {
+    let fixture = start();
+    for content in ["step one", "step two", "st"] {
+        write(&fixture, "/model", content);
+    }
+    fixture.run(["undelete", "/model"]).ok();
+    let warning = fixture.run(["undelete", "/model"]).stderr;
+    assert!(warning.contains("2 other versions"), "{warning}");
+    fixture.run(warning.split('`').nth(1).expect("a command").split(' ').skip(1)).ok();
+    assert_eq!(fixture.ok(["cat", "/model"]), "step two");
+}
+
 #[test]
 fn after_two_short_saves_undelete_names_the_longer_version() {
     let fixture = start();
