@@ -230,7 +230,7 @@ impl<W: Write> FileSystemCheck<'_, W> {
             let size = size_text(found.bytes);
             writeln!(
                 self.out,
-                "{node}: no file needs {shards} ({size}); the node deletes them by itself within a day"
+                "{node}: {shards} unused ({size}); it deletes moved shards within an hour, and others within a day"
             )?;
         }
         let affected = match self.affected {

@@ -21,6 +21,9 @@ const LINES_PER_HEAD: u64 = 20;
 /// Number of small files written one by one from which on a faster way is named.
 const SMALL_FILES_MIN: u64 = 200;
 
+const READ_ONLY_NOTE: &str =
+    "This read-only mount does not see reads of files in memory, so it shows later epochs in part or not at all.";
+
 /// A mount answers from memory; after this time it counts as hanging.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -28,7 +31,14 @@ pub async fn run(args: StatsArgs) -> CommandResult {
     let (mountpoint, stats) = find(args.path).await?;
     match args.watch {
         Some(seconds) => watch(&mountpoint, stats, Duration::from_secs(seconds), args.json).await,
-        None if args.epochs => show_epochs(&mut output::stdout(), &stats, args.json),
+        None if args.epochs => {
+            show_epochs(&mut output::stdout(), &stats, args.json)?;
+            // Only mounts that began as read-only have this link.
+            if !args.json && mountpoint.join(".torchfs").is_symlink() {
+                writeln!(output::stdout(), "{READ_ONLY_NOTE}")?;
+            }
+            Ok(())
+        }
         None => show(&mut output::stdout(), &stats, args.json),
     }
 }

@@ -160,7 +160,7 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     wait_until("the format level is reached", || fixture.run(keep_nothing).code == Some(0));
     put(&fixture, "/file");
     let replaced = fixture.ok(["fsck"]);
-    assert!(replaced.matches("no file needs 1 shard").count() == 3, "the old version of /file: {replaced}");
+    assert!(replaced.matches(": 1 shard unused").count() == 3, "the old version of /file: {replaced}");
 
     std::fs::remove_file(shard_file(&fixture, "/missing", 0)).expect("deletes");
     std::fs::write(shard_file(&fixture, "/damaged", 1), "rubbish").expect("damages");

@@ -10,11 +10,6 @@ const IDLE_PART: f64 = 0.01;
 /// Waits of this length mean that a node or the network was down.
 const LONG_US: u64 = 500_000;
 
-/// Explains numbers that differ from what a training loop measures.
-const LEGEND: &str = "\
-(N) has no announced order. Times are sums over all readers, which work ahead of training. docs/stats.md has details.
-A read-only mount does not see reads of files in memory, so it shows later epochs in part or not at all.";
-
 /// Writes a line for each epoch, and a conclusion about the last complete one.
 pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
     let Some(last) = last_whole(epochs) else {
@@ -55,7 +50,19 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
     output::write_table(out, &rows)?;
     writeln!(out)?;
     writeln!(out, "{}", verdict(last))?;
-    writeln!(out, "\n{LEGEND}")
+    writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
+    if epochs.iter().any(|epoch| epoch.epoch.is_none()) {
+        writeln!(out, "An epoch in brackets has no announced order.")?;
+    }
+    if epochs.iter().any(is_from_memory) {
+        writeln!(out, "Missed files need no bytes from storage while they are still in memory.")?;
+    }
+    Ok(())
+}
+
+/// Whether an epoch missed files in the cache and fetched nothing, because the kernel had them.
+fn is_from_memory(epoch: &EpochStats) -> bool {
+    epoch.misses > 0 && epoch.storage_bytes == 0
 }
 
 /// The number of an announced order, or in brackets that of an epoch without one.
@@ -110,11 +117,11 @@ fn verdict(epoch: &EpochStats) -> String {
              nodes that are down",
             micros_text(time.metadata_us)
         ),
-        Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens => {
-            format!("{all}: mount-bound, and few files were cached; {}", storage_advice(epoch))
+        Bottleneck::Mount if epoch.hits.saturating_mul(2) <= epoch.opens && !is_from_memory(epoch) => {
+            format!("{all}, mostly for file access, and few files were cached; {}", storage_advice(epoch))
         }
         Bottleneck::Mount => format!(
-            "in {name}, the files were cached, so faster storage would not help. If training waits for its loader, use \
+            "in {name}, the files were on this machine, so faster storage would not help. If training waits for its loader, use \
              more workers or larger files"
         ),
     }
@@ -192,15 +199,16 @@ mod tests {
             (EpochStats { stalls: 2, ..slow }, "must have been down"),
             (EpochStats { misses: 500, ..slow }, "opened in the announced order"),
             (EpochStats { epoch: None, ..slow }, "no announced order contains these files"),
-            (of(waiting), "the files were cached, so faster storage would not help"),
+            (of(waiting), "the files were on this machine, so faster storage would not help"),
             (
                 EpochStats { epoch: None, opens: 200, hits: 0, misses: 200, late: 0, ..of(waiting) },
-                "mount-bound, and few files were cached; no announced order contains these files",
+                "file access, and few files were cached; no announced order contains these files",
             ),
             (
                 of(ReaderTime { metadata_us: 13_600_000, ..waiting }),
                 "metadata-bound; requests for names and attributes took 13.6 s",
             ),
+            (EpochStats { hits: 0, misses: 2000, storage_bytes: 0, ..of(waiting) }, "would not help"),
             (of(ReaderTime::default()), "does not tell"),
         ] {
             assert!(verdict(&epoch).contains(what), "{}", verdict(&epoch));
