@@ -30,6 +30,8 @@ pub(super) struct CoalescedWakes<F> {
     future: Pin<Box<F>>,
     gate: Arc<WakeGate>,
     waker: Waker,
+    /// [`LONG`], except in tests, whose threads may be delayed at any time.
+    long: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +56,7 @@ impl Wake for WakeGate {
 impl<F> CoalescedWakes<F> {
     pub(super) fn new(future: F) -> Self {
         let gate = Arc::new(WakeGate::default());
-        CoalescedWakes { future: Box::pin(future), waker: Waker::from(Arc::clone(&gate)), gate }
+        CoalescedWakes { future: Box::pin(future), waker: Waker::from(Arc::clone(&gate)), gate, long: LONG }
     }
 }
 
@@ -72,7 +74,7 @@ impl<F: Future> Future for CoalescedWakes<F> {
             if polled.is_ready() {
                 return polled;
             }
-            if start.elapsed() >= LONG {
+            if start.elapsed() >= this.long {
                 break;
             }
             if !was_woken {
@@ -121,7 +123,7 @@ mod tests {
                 }
             }
         });
-        let mut future = std::pin::pin!(future);
+        let mut future = std::pin::pin!(CoalescedWakes { long: Duration::MAX, ..future });
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         let cx = &mut Context::from_waker(&waker);
@@ -147,6 +149,7 @@ mod tests {
         for _ in 0..2 {
             assert!(Pin::new(&mut worker).poll(&mut Context::from_waker(&waker)).is_pending());
             assert_eq!(count.0.load(Ordering::Relaxed), 1);
+            worker.long = Duration::MAX;
         }
     }
 
