@@ -181,7 +181,7 @@ fn write_cache(out: &mut impl Write, stats: &MountStats, cache: &CacheStats) -> 
         size_text(cache.cache_bytes),
         size_text(cache.storage_bytes),
     )?;
-    writeln!(out, "  (without reads that the kernel answers from memory; --epochs counts all opens)")?;
+    writeln!(out, "  (most repeated reads are answered from memory and are not counted; --epochs has the hit rates)")?;
     if cache.sibling_bytes > 0 {
         writeln!(
             out,

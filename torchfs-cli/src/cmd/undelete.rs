@@ -2,10 +2,10 @@
 
 use super::TargetPath;
 use super::paths::{PatternScope, RemotePaths, check_distinct_names, check_parent, expand_all};
-use super::versions::{end_word, no_versions};
+use super::versions::{end_word, exact_time_text, no_versions};
 use crate::args::{GlobalArgs, RemotePath, UndeleteArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
-use crate::output::{counted, shell_quoted, short_time_text, size_text};
+use crate::output::{counted, shell_quoted, size_text};
 use std::ffi::OsString;
 use torchfs_core::Client;
 use torchfs_core::ErrorKind::{Exists, IsDirectory, NotDirectory, NotEmpty};
@@ -73,7 +73,8 @@ async fn restore(
         FileKind::Directory => counted(restored, "file or directory", "files and directories"),
         _ => size_text(version.attr.size),
     };
-    note!("restored {target}: {content}, {} {}", end_word(version.end), short_time_text(version.ended));
+    let (written, ended) = (exact_time_text(version.attr.mtime), exact_time_text(version.ended));
+    note!("restored {target}: {content}, written {written}, {} {ended}", end_word(version.end));
     if left > 0 {
         let files = counted(left, "file or directory", "files and directories");
         note!("  {files} deleted earlier: `{torchfs} undelete -r {}` restores them too", quoted(&target));

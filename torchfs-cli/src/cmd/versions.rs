@@ -56,8 +56,7 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
                 FileKind::File => size_text(version.attr.size),
                 kind => output::kind_text(kind).to_owned(),
             };
-            let exact = |time: Timestamp| format!("{}:{:02}", short_time_text(time), time.seconds.rem_euclid(60));
-            let (written, ended) = (exact(version.attr.mtime), exact(version.ended));
+            let (written, ended) = (exact_time_text(version.attr.mtime), exact_time_text(version.ended));
             let until = short_time_text(version.kept_until);
             let end = end_word(version.end).to_owned();
             rows.add_row([written, ended, end, size, until, String::from_utf8_lossy(&name).into_owned()]);
@@ -66,6 +65,11 @@ pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
     }
     std::io::Write::flush(&mut out)?;
     results.finish()
+}
+
+/// A time with seconds. Several versions may end in one minute.
+pub fn exact_time_text(time: Timestamp) -> String {
+    format!("{}:{:02}", short_time_text(time), time.seconds.rem_euclid(60))
 }
 
 /// How a version ended.

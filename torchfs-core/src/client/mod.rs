@@ -307,6 +307,9 @@ impl ClientBuilder {
         };
         let meta = self.patience.repeat(WaitCause::Metadata, connect).await;
         let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
+        if logged.is_completed() {
+            tracing::warn!("the cluster answers now");
+        }
         let renewal = credentials.keep_current(CREDENTIALS_CHECK_INTERVAL).await;
         let meta = Arc::new(meta.with_patience(self.patience.clone()));
         let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));

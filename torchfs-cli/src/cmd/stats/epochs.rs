@@ -51,6 +51,7 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
     writeln!(out)?;
     writeln!(out, "{}", verdict(last))?;
     writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
+    writeln!(out, "File access is the time to open and read files that are on this machine.")?;
     if epochs.iter().any(|epoch| epoch.epoch.is_none()) {
         writeln!(out, "An epoch in brackets has no announced order.")?;
     }
@@ -60,9 +61,9 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether an epoch missed files in the cache and fetched nothing, because the kernel had them.
+/// Whether an epoch missed files in the cache and hardly waited for any, because the kernel had them.
 fn is_from_memory(epoch: &EpochStats) -> bool {
-    epoch.misses > 0 && epoch.storage_bytes == 0
+    epoch.stalls < epoch.misses / 10
 }
 
 /// The number of an announced order, or in brackets that of an epoch without one.
@@ -201,14 +202,14 @@ mod tests {
             (EpochStats { epoch: None, ..slow }, "no announced order contains these files"),
             (of(waiting), "the files were on this machine, so faster storage would not help"),
             (
-                EpochStats { epoch: None, opens: 200, hits: 0, misses: 200, late: 0, ..of(waiting) },
+                EpochStats { epoch: None, opens: 200, hits: 0, misses: 200, stalls: 200, late: 0, ..of(waiting) },
                 "file access, and few files were cached; no announced order contains these files",
             ),
             (
                 of(ReaderTime { metadata_us: 13_600_000, ..waiting }),
                 "metadata-bound; requests for names and attributes took 13.6 s",
             ),
-            (EpochStats { hits: 0, misses: 2000, storage_bytes: 0, ..of(waiting) }, "would not help"),
+            (EpochStats { hits: 0, misses: 2000, ..of(waiting) }, "would not help"),
             (of(ReaderTime::default()), "does not tell"),
         ] {
             assert!(verdict(&epoch).contains(what), "{}", verdict(&epoch));
