@@ -34,11 +34,22 @@ class Mount:
         Raises OSError with the mount's reason if it does not accept the order.
         """
         try:
-            self._write(header, lines)
+            # The mount reads the order at close, which reports errors.
+            os.close(self._write(header, lines))
         except OSError as error:
-            # The mount explains EINVAL in words. Other errno values have no explanation there.
-            reason = self.announced().get("error") if error.errno == errno.EINVAL else _REASONS.get(error.errno)
-            raise OSError(error.errno, reason or error.strerror, self._file("schedule")) from error
+            raise self._explained(error) from error
+
+    def _announce_open(self, header: Dict[str, Any], lines: Iterable[str]) -> int:
+        """Like `announce`, but returns the open descriptor, for orders that last until it is closed."""
+        descriptor = None
+        try:
+            descriptor = self._write(header, lines)
+            os.fsync(descriptor)
+        except OSError as error:
+            if descriptor is not None:
+                _close_quietly(descriptor)
+            raise self._explained(error) from error
+        return descriptor
 
     def announced(self) -> Dict[str, Any]:
         """The announced orders as reported by the mount. Empty if it does not answer."""
@@ -70,7 +81,12 @@ class Mount:
         # Without O_CREAT, so that no file is created outside of a mount or on an older one.
         return os.open(self._file("schedule"), os.O_WRONLY | os.O_TRUNC)
 
-    def _write(self, header: Dict[str, Any], lines: Iterable[str]) -> None:
+    def _explained(self, error: OSError) -> OSError:
+        # The mount explains EINVAL in words. Other errno values have no explanation there.
+        reason = self.announced().get("error") if error.errno == errno.EINVAL else _REASONS.get(error.errno)
+        return OSError(error.errno, reason or error.strerror, self._file("schedule"))
+
+    def _write(self, header: Dict[str, Any], lines: Iterable[str]) -> int:
         remaining = iter(lines)
         descriptor = self._open()
         try:
@@ -81,8 +97,7 @@ class Mount:
         except BaseException:
             _close_quietly(descriptor)
             raise
-        # The mount reads the order at close, which reports errors.
-        os.close(descriptor)
+        return descriptor
 
 
 def find_mount(path: PathLike) -> Optional[Mount]:

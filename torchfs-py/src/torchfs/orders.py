@@ -1,0 +1,190 @@
+"""`NamedOrder`: one reader's sequence of epochs on a mount, which ends with the object or its process (docs/schedule.md)."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain, count
+from typing import Any
+
+from torchfs.mount import Mount
+
+# A mount accepts names of 200 bytes. The rest is for the suffix that makes a name unique.
+_LABEL_BYTES_MAX = 150
+
+# Linux gives the first pid namespace this inode number.
+_HOST_PID_NAMESPACE = 0xEFFFFFFC
+
+
+def follows_names(mount: Mount) -> bool:
+    """Whether `mount` accepts named orders. Older mounts follow one sequence of epochs."""
+    return "names" in mount.announced()
+
+
+class NamedOrder:
+    """The orders of one reader, such as a data loader of one rank. The mount follows them independently of all others.
+
+    They are withdrawn when this object is collected or the process ends, also by a signal. A copy, and this object in a
+    forked child, start without orders and get another name. Methods raise OSError with the reason if the mount refuses.
+    """
+
+    def __init__(self, mount: Mount, label: str) -> None:
+        self.mount = mount
+        self.label = label
+        self._claim: _Claim | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return NamedOrder, (self.mount, self.label)
+
+    @property
+    def name(self) -> str:
+        """The name on the mount, such as `train rank 0 (pid 4711)`."""
+        return self._claimed().name
+
+    def announce(
+        self,
+        epoch: int,
+        lines: Iterable[str | None],
+        *,
+        begins: bool = False,
+        workers: int | None = None,
+        batch_size: int | None = None,
+    ) -> None:
+        """Announces the files of `epoch`, and withdraws later epochs. Lines that are None are left out.
+
+        With `begins`, the epoch is read now, so earlier epochs are withdrawn too. An epoch without files is not announced.
+        The error is ENOTSUP if the mount is too old for names.
+        """
+        files = (line for line in lines if line is not None)
+        first = next(files, None)
+        if first is None:
+            if begins:
+                self.withdraw()
+            return
+        optional = {"begins": begins, "workers": workers, "batch_size": batch_size}
+        with _lock:
+            claim = self._claimed()
+            if claim.until is None:
+                self._require_names()
+                claim.until = "exit"
+            header = {"name": claim.name, "epoch": epoch, **{key: value for key, value in optional.items() if value}}
+            claim.announce(header, chain([first], files))
+
+    def begin(self, epoch: int) -> None:
+        """Says that `epoch`, which was announced ahead, is read now. The error is EINVAL if the mount does not have it."""
+        with _lock:
+            self.mount.announce({"name": self.name, "epoch": epoch, "begins": True}, ())
+
+    def withdraw(self) -> None:
+        """Withdraws all epochs. Others can be announced afterwards."""
+        with _lock:
+            self._claimed().withdraw()
+
+    def epochs(self) -> list[dict[str, Any]]:
+        """The announced epochs as the mount reports them, with `epoch`, `entries`, `read` and `unknown`."""
+        name = self.name
+        return [each for each in self.mount.announced().get("epochs", []) if each.get("name") == name]
+
+    def _claimed(self) -> _Claim:
+        with _lock:
+            if self._claim is None or not self._claim.is_ours():
+                self._claim = _Claim(self.mount, _unused_name(self.label))
+                _claims[self._claim.name] = self._claim
+                # At exit there is nothing to do: the mount notices it.
+                weakref.finalize(self, self._claim.release).atexit = False
+            return self._claim
+
+    def _require_names(self) -> None:
+        if not follows_names(self.mount):
+            # An error of the mount itself, such as ENOTCONN, is the better explanation.
+            self.mount.stats()
+            reason = "the mount is too old to follow several orders: mount it again with a newer torchfs"
+            raise OSError(errno.ENOTSUP, reason, self.mount.point)
+
+
+@dataclass
+class _Claim:
+    """A name that this process uses. It outlives its `NamedOrder`, to withdraw the orders."""
+
+    mount: Mount
+    name: str
+    until: str | None = None
+    announced: bool = False
+    # The open file that keeps the orders alive, if `until` is "close".
+    descriptor: int | None = None
+
+    def is_ours(self) -> bool:
+        return _claims.get(self.name) is self
+
+    def announce(self, header: dict[str, Any], lines: Iterable[str]) -> None:
+        if self.until == "exit":
+            # Until one text was accepted, the lines may be needed a second time.
+            lines = lines if self.announced else list(lines)
+            try:
+                self.mount.announce({**header, "until": "exit"}, lines)
+            except OSError as error:
+                if error.errno != errno.ESRCH or self.announced:
+                    raise
+                # The mount is in another pid namespace and cannot see this process.
+                self.until = "close"
+        if self.until == "close":
+            descriptor = self.mount._announce_open({**header, "until": "close"}, lines)
+            self.close()
+            self.descriptor = descriptor
+        self.announced = True
+
+    def withdraw(self) -> None:
+        try:
+            if self.announced:
+                self.mount.announce({"name": self.name}, ())
+                self.announced = False
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        descriptor, self.descriptor = self.descriptor, None
+        if descriptor is not None:
+            with suppress(OSError):
+                os.close(descriptor)
+
+    def release(self) -> None:
+        with _lock:
+            if self.is_ours():
+                # The mount may be gone, and the garbage collector has nobody to report to.
+                with suppress(OSError):
+                    self.withdraw()
+                del _claims[self.name]
+
+
+_claims: dict[str, _Claim] = {}
+
+# Also held during a fork, because a child that closes a half-written text makes it count.
+_lock = threading.RLock()
+
+
+def _unused_name(label: str) -> str:
+    label = label.encode(errors="replace")[:_LABEL_BYTES_MAX].decode(errors="ignore")
+    process = f"pid {os.getpid()}"
+    # Containers that share a mount have the same pids.
+    with suppress(OSError):
+        namespace = os.stat("/proc/self/ns/pid").st_ino
+        if namespace != _HOST_PID_NAMESPACE:
+            process += f" in {namespace}"
+    names = chain([f"{label} ({process})"], (f"{label} #{number} ({process})" for number in count(2)))
+    return next(name for name in names if name not in _claims)
+
+
+def _leave_names_to_parent() -> None:
+    inherited = list(_claims.values())
+    _claims.clear()
+    for claim in inherited:
+        claim.close()
+    _lock.release()
+
+
+os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_leave_names_to_parent)
