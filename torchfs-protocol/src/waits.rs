@@ -1,9 +1,11 @@
-//! [`Waits`]: how long an operation of a mount waited for the cluster.
+//! [`Waits`]: how long an operation of a mount waited for the cluster. [`ReadPriority`]: whether a reader waits for a read.
 //!
 //! Time is recorded where the operation itself waits. The work of other tasks counts only while the operation waits for
 //! them, so no time is counted twice.
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -31,6 +33,46 @@ pub enum WaitCause {
 
 tokio::task_local! {
     static CURRENT: Cell<Waits>;
+    static PRIORITY: ReadPriority;
+}
+
+/// Whether a reader waits for some reads. Their requests then go before those of prefetches. Clones share the state.
+#[derive(Clone, Debug)]
+pub struct ReadPriority {
+    /// `None` if a reader has waited from the start.
+    is_raised: Option<Arc<AtomicBool>>,
+}
+
+impl ReadPriority {
+    /// The priority of reads that no reader waits for yet: readahead, prefetching and background work.
+    #[must_use]
+    pub fn prefetch() -> Self {
+        ReadPriority { is_raised: Some(Arc::default()) }
+    }
+
+    /// The priority of the enclosing [`ReadPriority::scope`]. Outside of one, a reader waits.
+    #[must_use]
+    pub fn current() -> Self {
+        PRIORITY.try_with(Clone::clone).unwrap_or(ReadPriority { is_raised: None })
+    }
+
+    /// Runs `work`, whose reads have this priority. Tasks that it spawns do not inherit it.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        PRIORITY.scope(self, work)
+    }
+
+    /// Records that a reader has begun to wait. It applies to requests that are queued already.
+    pub fn raise(&self) {
+        if let Some(is_raised) = &self.is_raised {
+            is_raised.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a reader waits.
+    #[must_use]
+    pub fn is_waited_for(&self) -> bool {
+        self.is_raised.as_ref().is_none_or(|is_raised| is_raised.load(Ordering::Relaxed))
+    }
 }
 
 /// Runs an operation and returns its result with its waiting times.

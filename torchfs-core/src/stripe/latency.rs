@@ -24,6 +24,14 @@ const LATE_IN_A_ROW_MAX: u32 = 3;
 /// Size classes: up to 64 KiB, up to 1 MiB, and above. Their usual response times differ.
 const CLASS_BYTES: [u32; 2] = [64 * 1024, 1024 * 1024];
 
+impl super::StripeIo {
+    /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.
+    #[must_use]
+    pub fn read_window_bytes(&self) -> u64 {
+        (self.shared.latencies.nodes.lock().len() as u64 * (8 << 20)).clamp(48 << 20, 256 << 20)
+    }
+}
+
 /// The recent response times of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Latencies {
