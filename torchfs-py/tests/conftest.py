@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from cluster import BINARY, MOUNTS, Cluster
 
 from torchfs import Mount, listing
 
@@ -52,6 +53,15 @@ def mount(tmp_path):
     point = tmp_path / "mount"
     point.mkdir()
     return RecordedMount(point)
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory):
+    if not BINARY or not MOUNTS:
+        pytest.skip("no real mount: TORCHFS names no binary, or there is no /dev/fuse")
+    started = Cluster(tmp_path_factory.mktemp("cluster"))
+    yield started
+    started.stop()
 
 
 @pytest.fixture

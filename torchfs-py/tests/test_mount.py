@@ -4,11 +4,8 @@ import json
 import os
 import random
 import shutil
-import signal
-import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -17,68 +14,20 @@ from torch.utils.data import DataLoader, RandomSampler
 from torch.utils.data.distributed import DistributedSampler
 from torchfs import ScheduledSampler, plan
 
-BINARY = os.environ.get("TORCHFS")
-# Where a mount is required, as in CI, its absence is a failure.
-MOUNTS = os.path.exists("/dev/fuse") or "TORCHFS_REQUIRE_FUSE" in os.environ
-pytestmark = pytest.mark.skipif(
-    not BINARY or not MOUNTS, reason="no real mount: TORCHFS names no binary, or there is no /dev/fuse"
-)
 NAMES = [f"class-{number % 4}/{number:03}.bin" for number in range(200)] + ["a.b", "a/c", "ü ü", "{x"]
 
 
 @pytest.fixture(scope="module")
-def point(tmp_path_factory):
-    """Where a cluster of nine nodes in one process is mounted; `train` on it has the files NAMES."""
-    folder = tmp_path_factory.mktemp("cluster")
-    (folder / "mount").mkdir()
+def point(cluster, tmp_path_factory):
+    """Where the cluster is mounted; `train` on it has the files NAMES."""
+    folder = tmp_path_factory.mktemp("files") / "train"
     for name in NAMES:
-        path = folder / "train" / name
+        path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(random.Random(name).randbytes(3000))
-    port = free_ports(9)
-    environment = {**os.environ, "TORCHFS_META": f"127.0.0.1:{port},127.0.0.1:{port + 1},127.0.0.1:{port + 2}"}
-    command = [BINARY, "up", "--data", folder / "data", "--port", str(port)]
-    with open(folder / "log", "wb") as log:
-        cluster = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
-    try:
-        torchfs_command("put", "-r", folder / "train", "/", env=environment, tries=60)
-        torchfs_command("mount", "--background", "--cache-dir", folder / "cache", folder / "mount", env=environment)
-        yield str(folder / "mount")
-        torchfs_command("umount", folder / "mount", env=environment)
-    finally:
-        subprocess.run(["umount", "-l", folder / "mount"], stderr=subprocess.DEVNULL)
-        cluster.send_signal(signal.SIGINT)
-        try:
-            cluster.wait(60)
-        except subprocess.TimeoutExpired:
-            cluster.kill()
-        shutil.rmtree(folder, ignore_errors=True)
-
-
-def torchfs_command(*arguments, env, tries=1):
-    """Runs the binary, again while the cluster is starting."""
-    for attempt in range(1, tries + 1):
-        done = subprocess.run([BINARY, *arguments], env=env, capture_output=True, text=True, timeout=120)
-        if done.returncode == 0:
-            return
-        assert attempt < tries, done.stderr
-        time.sleep(0.5)
-
-
-def free_ports(count):
-    """The first of some ports that follow each other and are free."""
-    for first in random.sample(range(20000, 30000, count), 100):
-        sockets = [socket.socket() for _ in range(count)]
-        try:
-            for number, each in enumerate(sockets):
-                each.bind(("127.0.0.1", first + number))
-            return first
-        except OSError:
-            continue
-        finally:
-            for each in sockets:
-                each.close()
-    raise AssertionError("no free ports")
+    cluster.put(folder)
+    with cluster.mount() as mounted:
+        yield mounted
 
 
 @pytest.fixture
