@@ -31,7 +31,7 @@ class FolderMount(Mount):
         descriptor = super()._write(header, lines)
         if self.blind and header.get("until") == "exit":
             os.close(descriptor)
-            raise OSError(errno.ESRCH, "No such process")
+            raise OSError(errno.EOPNOTSUPP, "Operation not supported")
         first, *rest = self.schedule.read_text().splitlines()
         self.texts.append((json.loads(first), rest))
         return descriptor

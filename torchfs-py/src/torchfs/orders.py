@@ -128,9 +128,9 @@ class _Claim:
             try:
                 self.mount.announce({**header, "until": "exit"}, lines)
             except OSError as error:
-                if error.errno != errno.ESRCH or self.announced:
+                if error.errno != errno.EOPNOTSUPP or self.announced:
                     raise
-                # The mount is in another pid namespace and cannot see this process.
+                # The mount cannot watch this process, for example from another pid namespace.
                 self.until = "close"
         if self.until == "close":
             descriptor = self.mount._announce_open({**header, "until": "close"}, lines)
