@@ -1,4 +1,4 @@
-//! Reed-Solomon over GF(2^8), the default code. It uses the matrix and the SIMD arithmetic of `reed-solomon-erasure`.
+//! Reed-Solomon over GF(2^8), the default code. It uses the matrix and the arithmetic of `reed-solomon-erasure`.
 //!
 //! The library's parity matrix is scaled by column and by row, so that its first row and first column are ones. Every
 //! square submatrix stays invertible. The first parity shard becomes the plain XOR of the data, so encoding and
@@ -8,12 +8,17 @@
 //! slices of one content buffer, the last ones short or empty, and a read restores one shard instead of all. So this
 //! file takes the library's matrix and multiplies slices itself, in pieces that fit into the first-level cache.
 
+#[cfg(target_arch = "x86_64")]
+mod x86;
+
 use super::ErasureCode;
 use super::check::{check_encode, check_reconstruct};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::Profile;
 use reed_solomon_erasure::galois_8::{self, ReedSolomon};
 use std::ops::Range;
+#[cfg(target_arch = "x86_64")]
+use x86::multiply_vectors;
 
 /// Bytes of each shard processed at a time. The outputs of a piece (m of them) and one input fit into 32 KiB of cache.
 const PIECE_BYTES: usize = 8 * 1024;
@@ -169,23 +174,37 @@ fn combine_piece(rows: &[Vec<u8>], inputs: &[&[u8]], piece: Range<usize>, output
     }
 }
 
-/// Avoids two properties of the library: it panics on empty slices, and uses tables for trivial factors.
 fn multiply(factor: u8, input: &[u8], output: &mut [u8]) {
     match factor {
         0 => output.fill(0),
         1 => output.copy_from_slice(input),
-        _ if input.is_empty() => {}
-        _ => galois_8::mul_slice(factor, input, output),
+        _ => {
+            let done = multiply_vectors::<false>(factor, input, output);
+            // The library panics on empty slices.
+            if done < input.len() {
+                galois_8::mul_slice(factor, &input[done..], &mut output[done..]);
+            }
+        }
     }
 }
 
 fn multiply_add(factor: u8, input: &[u8], output: &mut [u8]) {
+    if factor == 0 {
+        return;
+    }
+    let done = multiply_vectors::<true>(factor, input, output);
+    let (input, output) = (&input[done..], &mut output[done..]);
     match factor {
-        0 => {}
         1 => output.iter_mut().zip(input).for_each(|(sum, byte)| *sum ^= byte),
         _ if input.is_empty() => {}
         _ => galois_8::mul_slice_xor(factor, input, output),
     }
+}
+
+/// On other processors, the library has the vector instructions.
+#[cfg(not(target_arch = "x86_64"))]
+fn multiply_vectors<const ADD: bool>(_factor: u8, _input: &[u8], _output: &mut [u8]) -> usize {
+    0
 }
 
 /// `row` times `matrix`.
