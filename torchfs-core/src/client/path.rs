@@ -10,7 +10,7 @@ use crate::layout::Profile;
 use crate::meta::{
     Attr, AttrChange, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, RenameMode, Resolved,
 };
-use crate::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
+use crate::settings::{BATCH_OPS_MAX, DIRECTORY_DEPTH_MAX, LIST_ENTRIES_MAX};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 
@@ -108,7 +108,8 @@ impl Client {
     /// Creates a directory and its missing parents. Existing directories are accepted.
     ///
     /// # Errors
-    /// `NotDirectory` if a parent is not a directory, `Exists` if the path itself is something else.
+    /// `NotDirectory` if a parent is not a directory, `Exists` if the path itself is something else. `NameTooLong`,
+    /// before anything is created, if a name is too long or the path too deep.
     pub async fn mkdir_all(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
         let path = path.as_ref();
         match self.existing(path).await {
@@ -116,6 +117,7 @@ impl Client {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.context(shown(path))),
             _ => {}
         }
+        check_limits(path).context(|| shown(path))?;
         let mut attr = self.stat("/").await?;
         let mut above = Vec::new();
         for component in path.split(|&byte| byte == b'/').filter(|component| !component.is_empty()) {
@@ -430,4 +432,26 @@ pub(super) fn no_such_file() -> Error {
 pub(super) fn parent_and_name(resolved: Resolved) -> Result<(InodeId, Name)> {
     let root = || Error::new(ErrorKind::InvalidInput, "this is the root directory");
     Ok((resolved.parent, resolved.name.ok_or_else(root)?))
+}
+
+/// Checks the names and the depth of a new directory's path. Metadata checks the depth again, with links resolved.
+fn check_limits(path: &[u8]) -> Result<()> {
+    let (mut depth, mut deepest) = (0usize, 0);
+    for component in path.split(|&byte| byte == b'/') {
+        match component {
+            b"" | b"." => {}
+            b".." => depth = depth.saturating_sub(1),
+            name => {
+                Name::new(name)?;
+                depth += 1;
+            }
+        }
+        deepest = deepest.max(depth);
+    }
+    if deepest <= DIRECTORY_DEPTH_MAX {
+        return Ok(());
+    }
+    let message =
+        format!("a directory cannot be {deepest} levels below the root; at most {DIRECTORY_DEPTH_MAX} are possible");
+    Err(Error::new(ErrorKind::NameTooLong, message))
 }

@@ -98,3 +98,14 @@ async fn remove_all_takes_a_whole_tree_of_any_depth_and_width() {
     assert_eq!(left, ["keep"]);
     assert_eq!(client.remove_all("/keep").await.expect("a file"), 1);
 }
+
+#[tokio::test]
+async fn a_path_beyond_the_limits_is_refused_before_any_directory_is_created() {
+    let rig = ClientRig::new().await;
+    let client = rig.client().await;
+    for (path, limit) in [("/d".repeat(1001), "at most 1000"), (format!("/d/{}", "n".repeat(256)), "at most 255")] {
+        let error = client.mkdir_all(&path).await.expect_err("refused");
+        assert!(error.kind() == ErrorKind::NameTooLong && error.to_string().contains(limit), "{error}");
+        assert!(client.list("/").await.expect("lists").is_empty());
+    }
+}
