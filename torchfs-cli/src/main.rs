@@ -24,6 +24,9 @@ fn main() -> ExitCode {
     memory::return_freed_memory();
     let words: Vec<_> = std::env::args_os().collect();
     let cli = args::Cli::parse_from(args::translate_mount_helper(&words).unwrap_or(words));
+    if let Err(error) = torchfs_core::descriptors::raise_limit() {
+        note!("torchfs: warning: {error}");
+    }
     let command = cli.command.name();
     match cmd::run(cli) {
         Ok(()) => exit::Exit::Ok.into(),

@@ -3,6 +3,8 @@
 pub mod json;
 pub mod plot;
 
+pub use torchfs_core::text::{printable, shell_quoted_bytes as shell_quoted};
+
 use comfy_table::{CellAlignment, Table, presets};
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 use std::time::Duration;
@@ -35,53 +37,6 @@ impl NameStyle {
             NameStyle::Quoted => shell_quoted(name).into_bytes(),
         }
     }
-}
-
-/// Quotes a name for the shell if necessary. Control characters and invalid UTF-8 become `$'\n'` or `$'\377'`.
-pub fn shell_quoted(name: &[u8]) -> String {
-    let plain = |c: char| c.is_alphanumeric() || "+,-./:=@_%".contains(c);
-    if let Ok(text) = std::str::from_utf8(name)
-        && !text.is_empty()
-        && text.chars().all(plain)
-    {
-        return text.to_owned();
-    }
-    let mut quoted = String::from("'");
-    for chunk in name.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\'' => quoted.push_str("'\\''"),
-                '\n' => escaped(&mut quoted, "\\n"),
-                '\t' => escaped(&mut quoted, "\\t"),
-                c if c.is_control() => octal(&mut quoted, c.encode_utf8(&mut [0; 4]).as_bytes()),
-                c => quoted.push(c),
-            }
-        }
-        octal(&mut quoted, chunk.invalid());
-    }
-    quoted.push('\'');
-    quoted
-}
-
-fn octal(quoted: &mut String, bytes: &[u8]) {
-    bytes.iter().for_each(|byte| escaped(quoted, &format!("\\{byte:03o}")));
-}
-
-/// Ends the quotes for a `$'...'`, or continues the one before.
-fn escaped(quoted: &mut String, escape: &str) {
-    if quoted.ends_with("''") && !quoted.ends_with("\\''") {
-        quoted.truncate(quoted.len() - 2);
-    } else {
-        quoted.push_str("'$'");
-    }
-    quoted.push_str(escape);
-    quoted.push_str("''");
-}
-
-/// Converts bytes to text for messages: invalid UTF-8 is replaced, control characters are escaped.
-pub fn printable(bytes: &[u8]) -> String {
-    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
-    String::from_utf8_lossy(bytes).chars().map(escape).collect()
 }
 
 /// `drwxr-xr-x`, as ls(1) writes it.

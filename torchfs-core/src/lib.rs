@@ -147,8 +147,8 @@ pub use torchfs_protocol::{
 #[cfg(feature = "client")]
 pub use torchfs_protocol::{backoff, meta, observe, patience, rpc, security, shard};
 #[cfg(feature = "cache")]
-pub use torchfs_protocol::{blocking, disk_monitor, latency, lock_file, metrics, private_dir, waits};
-pub use torchfs_protocol::{checksum, integrity, layout, placement, settings};
+pub use torchfs_protocol::{blocking, descriptors, disk_monitor, latency, lock_file, metrics, private_dir, waits};
+pub use torchfs_protocol::{checksum, integrity, layout, placement, settings, text};
 
 // Modules whose items are at the top of this crate, or are not part of its interface.
 #[cfg(feature = "client")]

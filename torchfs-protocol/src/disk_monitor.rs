@@ -113,7 +113,11 @@ impl DiskMonitor {
             };
             // The runtime is shutting down.
             let Ok(probed) = probed else { return };
-            self.failure.send_replace(probed.err());
+            match probed {
+                // The probe has not reached the disk.
+                Err(error) if error.is_out_of_descriptors() => tracing::warn!("cannot check the disk now: {error}"),
+                probed => drop(self.failure.send_replace(probed.err())),
+            }
             sleep(RETRY_INTERVAL).await;
             if self.failure().is_none() {
                 timeout(PROBE_INTERVAL, self.suspicion.notified()).await.ok();

@@ -196,6 +196,13 @@ impl Error {
         self.0.source.as_ref()?.downcast_ref::<io::Error>()?.raw_os_error()
     }
 
+    /// Whether this process or this machine has too many open files (EMFILE, ENFILE). That says nothing about the file or
+    /// its disk, and the operation may succeed later.
+    #[must_use]
+    pub fn is_out_of_descriptors(&self) -> bool {
+        matches!(self.os_error().map(Errno::from_raw_os_error), Some(Errno::MFILE | Errno::NFILE))
+    }
+
     /// Puts `context` in front of the message.
     #[must_use]
     pub fn context(mut self, context: impl fmt::Display) -> Self {

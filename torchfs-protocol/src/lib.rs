@@ -13,11 +13,15 @@
 //! | `test-util` | stores in memory, injected faults, and a conformance suite for each trait |
 
 #[cfg(feature = "network")]
+mod address;
+#[cfg(feature = "network")]
 pub mod backoff;
 #[cfg(feature = "runtime")]
 pub mod blocking;
 pub mod checksum;
 pub mod credentials;
+#[cfg(feature = "runtime")]
+pub mod descriptors;
 #[cfg(feature = "runtime")]
 pub mod disk_monitor;
 pub mod error;
@@ -48,6 +52,7 @@ pub mod security;
 pub mod settings;
 #[cfg(feature = "network")]
 pub mod shard;
+pub mod text;
 #[cfg(feature = "runtime")]
 pub mod waits;
 

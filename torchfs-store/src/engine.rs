@@ -99,7 +99,7 @@ pub trait StorageEngine: ShardStore {
 /// stops no pass over all shards.
 pub(crate) async fn usable_hash(store: &dyn StorageEngine, shard: ShardId) -> Result<Option<ShardHash>> {
     match store.read_hash(shard).await {
-        Err(error) if !error.kind().is_transient() => {
+        Err(error) if !error.kind().is_transient() && !error.is_out_of_descriptors() => {
             let disk = store.disk().clone();
             blocking(move || disk.probe()).await?;
             tracing::warn!(%shard, %error, "cannot read a shard");

@@ -12,12 +12,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
-use torchfs_protocol::{Error, ErrorKind, Result};
+use torchfs_protocol::{Error, ErrorKind, Result, descriptors};
 
 /// Maximum size of journals that wait for tables to be written. fjall rotates its journal every 64 MB.
 const JOURNAL_BYTES_MAX: u64 = 256 << 20;
 
-/// Maximum number of open table files per store.
+/// Number of open table files per store: an eighth of the process's descriptors, within these bounds. fjall needs 10.
+const TABLE_FILES_MIN: usize = 10;
 const TABLE_FILES_MAX: usize = 256;
 
 /// How synchronous writes reach the disk. `fdatasync` writes everything needed to read the journal back, but not the
@@ -157,7 +158,7 @@ fn open_files(path: &Path, options: &StoreOptions) -> Result<OpenDatabase> {
     let open = || {
         let builder = Database::builder(path)
             .cache_size(options.cache_bytes)
-            .max_cached_files(Some(TABLE_FILES_MAX))
+            .max_cached_files(Some((descriptors::limit() / 8).clamp(TABLE_FILES_MIN, TABLE_FILES_MAX)))
             .max_journaling_size(JOURNAL_BYTES_MAX)
             .worker_threads(1);
         let database = builder.open()?;

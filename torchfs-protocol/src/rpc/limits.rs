@@ -3,12 +3,17 @@
 //! Requests and responses take at most the sum of the bytes below, about 1.2 GiB, and what the allocator keeps. In
 //! addition, a connection takes about 50 KiB. `docs/operations.md` has the table for operators.
 
+use crate::descriptors;
 use crate::settings::FRAME_BYTES_MAX;
 
 const MIB: usize = 1024 * 1024;
 
 /// Maximum number of connections.
-const CONNECTIONS_MAX: usize = 4096;
+pub(super) const CONNECTIONS_MAX: usize = 4096;
+
+/// Descriptors that a server leaves for the node's files and its own connections, or half of a lower limit. So clients
+/// cannot take those that the node needs for its disk.
+const SPARE_DESCRIPTORS: usize = 1024;
 
 /// Maximum bytes of partly received large frames. One frame is exempt from the limit and comes on top.
 const ARRIVING_BYTES_MAX: usize = 256 * MIB;
@@ -48,8 +53,9 @@ pub(super) struct ServerLimits {
 
 impl Default for ServerLimits {
     fn default() -> Self {
+        let descriptors = descriptors::limit();
         ServerLimits {
-            connections: CONNECTIONS_MAX,
+            connections: CONNECTIONS_MAX.min(descriptors - SPARE_DESCRIPTORS.min(descriptors / 2)),
             arriving_bytes: ARRIVING_BYTES_MAX,
             requests: REQUESTS_MAX,
             request_bytes: REQUEST_BYTES_MAX,

@@ -11,7 +11,7 @@ use super::authorization::{Authorizer, Peer};
 use super::coalesced_wakes::CoalescedWakes;
 use super::connection_limiter::{ActivityReporter, ConnectionLimiter, ConnectionSlot};
 use super::expected_cluster::{ClusterRequest, ExpectedCluster};
-use super::limits::{ServerLimits, URGENT_REQUEST_BYTES_MAX};
+use super::limits::{CONNECTIONS_MAX, ServerLimits, URGENT_REQUEST_BYTES_MAX};
 use super::peers::ConnectedPeers;
 use super::plain_peers::PlainPeers;
 use super::request_handler::RequestHandler;
@@ -154,6 +154,12 @@ impl Server {
     /// Serves until `stop` fires. Then none of its tasks is left and the port is free. Requests in progress are aborted
     /// as in a crash.
     pub async fn run(self, listener: impl Listener, stop: CancellationToken) {
+        if self.limits.connections < CONNECTIONS_MAX {
+            tracing::info!(
+                "the limit on open files permits {} connections instead of {CONNECTIONS_MAX}: `ulimit -Hn` shows it",
+                self.limits.connections
+            );
+        }
         let tasks = Tasks {
             tracker: TaskTracker::new(),
             stop: stop.child_token(),

@@ -31,11 +31,13 @@ struct FsyncRounds {
     finished: u64,
     running: bool,
     dirs: BTreeSet<PathBuf>,
+    /// The latest round that had no descriptor for a directory, and its error.
+    skipped: Option<(u64, Error)>,
 }
 
 impl Default for FsyncCoordinator {
     fn default() -> Self {
-        let rounds = FsyncRounds { collecting: 1, finished: 0, running: false, dirs: BTreeSet::new() };
+        let rounds = FsyncRounds { collecting: 1, finished: 0, running: false, dirs: BTreeSet::new(), skipped: None };
         FsyncCoordinator {
             rounds: Mutex::new(rounds),
             finished: Condvar::new(),
@@ -94,7 +96,8 @@ impl FsyncCoordinator {
     /// Makes the names in a directory durable. Concurrent callers share one fsync.
     ///
     /// # Errors
-    /// `Io` if this fsync or an earlier one failed.
+    /// `Io` if this fsync or an earlier one failed. Also if the process had no descriptor for it, which does not poison the
+    /// store.
     pub fn sync_names(&self, dir: PathBuf) -> Result<()> {
         let mut rounds = self.rounds();
         let mine = rounds.collecting;
@@ -106,8 +109,10 @@ impl FsyncCoordinator {
                 rounds = self.run_round(rounds);
             }
         }
+        let skipped = rounds.skipped.clone().filter(|(round, _)| *round >= mine);
         drop(rounds);
-        self.check()
+        self.check()?;
+        skipped.map_or(Ok(()), |(_, error)| Err(error))
     }
 
     fn run_round<'a>(&'a self, mut rounds: MutexGuard<'a, FsyncRounds>) -> MutexGuard<'a, FsyncRounds> {
@@ -121,6 +126,7 @@ impl FsyncCoordinator {
             match result.and_then(|()| private_dir::sync(&dir)) {
                 // A group's directory is removed only when it is empty, so no name is left to make durable.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) if error.is_out_of_descriptors() => self.rounds().skipped = Some((this, error)),
                 Err(error) => drop(self.poison_with(error)),
                 Ok(()) => {}
             }

@@ -47,12 +47,17 @@ fn run(journal: &Journal, store: &Weak<Inner>) {
         let Some(inner) = store.upgrade() else { return };
         let root = inner.data_dir.root().display();
         match work {
-            JournalTask::Make => {
-                if let Err(error) = make(&inner) {
+            JournalTask::Make => match make(&inner) {
+                Ok(()) => {}
+                Err(error) if error.is_out_of_descriptors() => {
+                    drop(inner);
+                    journal.pause();
+                }
+                Err(error) => {
                     warn!(%error, "no journal for small shards in {root} until the next start");
                     return journal.stop();
                 }
-            }
+            },
             JournalTask::Checkpoint => match checkpoint_sealed(&inner) {
                 Ok(()) => {}
                 // The failure was logged when it happened. The next start replays the journal.
