@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use torchfs_core::blocking::blocking;
 use torchfs_core::meta::{MetaSession, MetaStore};
 use torchfs_core::rpc::{
-    Endpoint, Introduction, Listener, MetaClient, PeerInfo, PeerKind, Server, StorePool, is_loopback,
+    Endpoint, Introduction, Listener, MetaClient, PeerInfo, PeerKind, Server, StorePool, is_loopback, resolve,
 };
 use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
@@ -318,23 +318,40 @@ async fn find_address(config: &StoreConfig, listener: &impl Listener) -> Result<
         };
     }
     let local = listener.local_addr().io(|| "address of the listening socket")?;
-    if local.ip().is_unspecified() {
-        for meta in &config.metas {
-            if let Ok(ip) = local_ip_towards(meta).await {
-                return Ok(SocketAddr::new(ip, local.port()).to_string());
-            }
-        }
-        let message =
-            format!("other machines cannot reach this node at {local}: set its address with --advertise HOST:PORT");
-        return Err(Error::new(ErrorKind::InvalidInput, message));
+    if !local.ip().is_unspecified() {
+        return Ok(local.to_string());
     }
-    Ok(local.to_string())
+    let mut reason = String::new();
+    for meta in &config.metas {
+        match local_ip_towards(meta, local).await {
+            Ok(ip) => return Ok(SocketAddr::new(ip, local.port()).to_string()),
+            Err(error) => reason = format!(" ({error})"),
+        }
+    }
+    let message =
+        format!("other machines cannot reach this node at {local}{reason}: set its address with --advertise HOST:PORT");
+    Err(Error::new(ErrorKind::InvalidInput, message))
 }
 
-/// The address of this machine from which it reaches another one. Nothing is sent.
-async fn local_ip_towards(addr: &str) -> std::io::Result<IpAddr> {
-    let any: IpAddr = if addr.starts_with('[') { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(addr).await?;
-    socket.local_addr().map(|local| local.ip())
+/// The address of this machine from which it reaches another one, of a family that `listener` accepts. Nothing is sent.
+async fn local_ip_towards(addr: &str, listener: SocketAddr) -> Result<IpAddr> {
+    let mut candidates = resolve(addr).await?;
+    // `[::]` accepts both families. IPv4 comes first, so that a node keeps its address when a name gains an IPv6 one.
+    candidates.retain(|candidate| candidate.is_ipv4() || listener.is_ipv6());
+    candidates.sort_by_key(SocketAddr::is_ipv6);
+    let mut found =
+        Err(Error::new(ErrorKind::InvalidInput, format!("{addr} has no IPv4 address; [::] listens on IPv6")));
+    for candidate in candidates {
+        let any: IpAddr = if candidate.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        let local = async {
+            let socket = UdpSocket::bind((any, 0)).await?;
+            socket.connect(candidate).await?;
+            socket.local_addr().map(|local| local.ip())
+        };
+        found = local.await.io(|| format!("find the route to {addr}"));
+        if found.is_ok() {
+            break;
+        }
+    }
+    found
 }

@@ -32,6 +32,7 @@ mod plain_peers;
 mod pool;
 mod raft;
 mod request_handler;
+mod resolver;
 mod response_budget;
 mod secure_stream;
 mod security_settings;
@@ -59,6 +60,7 @@ pub use peers::{CLIENTS_LISTED_MAX, ConnectedClient, Introduction, PeerInfo, Pee
 pub use plain_peers::PlainPeers;
 pub use pool::StorePool;
 pub use raft::{RaftClient, RaftService};
+pub use resolver::resolve;
 pub use security_settings::Security;
 pub use server::Server;
 pub use socket::is_loopback;

@@ -1,5 +1,6 @@
 //! [`StorePool`]: connections to the storage nodes of a cluster, one per node. It follows the cluster map.
 
+use super::resolver::is_first_lookup_recent;
 use super::{Endpoint, StoreClient};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -9,6 +10,7 @@ use crate::shard::{ShardStore, ShardStores};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -111,9 +113,16 @@ impl ShardStores for StorePool {
                 Err(error) => Err(unreachable(node, error)),
             }
         };
-        timeout(CONNECT_DEADLINE, connected).await.unwrap_or_else(|_| {
-            let message = format!("storage node {node} cannot be reached within {} s", CONNECT_DEADLINE.as_secs());
-            Err(Error::new(ErrorKind::Unavailable, message))
-        })
+        let mut connected = pin!(connected);
+        loop {
+            if let Ok(connected) = timeout(CONNECT_DEADLINE, &mut connected).await {
+                return connected;
+            }
+            // The lookup of a name has its own deadline.
+            if !self.member(node).is_some_and(|(_, client)| is_first_lookup_recent(client.addr())) {
+                let message = format!("storage node {node} cannot be reached within {} s", CONNECT_DEADLINE.as_secs());
+                return Err(Error::new(ErrorKind::Unavailable, message));
+            }
+        }
     }
 }

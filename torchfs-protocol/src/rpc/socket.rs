@@ -1,29 +1,25 @@
 //! Connects to addresses of the form `HOST:PORT`.
 
 use super::network::{Socket, dialer};
+use super::resolver::resolve;
+use crate::address::split_addr;
 use crate::error::{Error, ErrorKind, Result};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::lookup_host;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
+
+/// How long an address of a host may be silent before the next one is tried too.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(100);
 
 /// Checks that an address has the form `HOST:PORT`.
 ///
 /// # Errors
 /// `InvalidInput` that describes the form.
 pub(super) fn check_addr(addr: &str) -> Result<()> {
-    let parts = addr.rsplit_once(':').filter(|(host, port)| {
-        let bare_host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        let host_is_whole = bare_host.is_some() || !host.contains(':');
-        let clean = !host.contains(|c: char| c.is_whitespace() || c == '/' || c == '@');
-        !host.is_empty() && host_is_whole && clean && port.parse::<u16>().is_ok_and(|port| port > 0)
-    });
-    if parts.is_none() {
-        let message = format!("'{}' is not an address; write HOST:PORT", addr.escape_debug());
-        return Err(Error::new(ErrorKind::InvalidInput, message));
-    }
-    Ok(())
+    split_addr(addr).map(drop)
 }
 
 /// Whether only processes on the same machine reach an address, `HOST:PORT`.
@@ -33,28 +29,44 @@ pub fn is_loopback(addr: &str) -> bool {
     is_local_name || addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().to_canonical().is_loopback())
 }
 
-/// Connects to the first address of the host name that answers.
+/// Connects to the first address of the host name that answers. `deadline` begins when the addresses are known.
 ///
 /// # Errors
 /// `InvalidInput` for an invalid address, `Unavailable` if no address answers. Both name the address.
 pub(super) async fn connect(addr: &str, deadline: Duration) -> Result<Box<dyn Socket>> {
-    check_addr(addr)?;
-    let end = Instant::now() + deadline;
-    let late =
-        |_| Error::new(ErrorKind::Unavailable, format!("{addr} did not answer within {:.1} s", deadline.as_secs_f64()));
-    let unknown = |error| Error::caused(ErrorKind::Unavailable, format!("cannot find the host of {addr}"), error);
-    let resolved = timeout_at(end, lookup_host(addr)).await.map_err(late)?.map_err(unknown)?;
-    let mut failure = Error::new(ErrorKind::Unavailable, format!("the host of {addr} has no address"));
-    for candidate in resolved {
-        match timeout_at(end, connect_one(candidate)).await.map_err(late)? {
-            Ok(stream) => return Ok(stream),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                failure = Error::new(ErrorKind::Unavailable, format!("{addr} refused the connection"));
-            }
-            Err(error) => failure = Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error),
+    let candidates = resolve(addr).await?;
+    // All attempts begin in the first half of the deadline.
+    let delay = NEXT_ADDRESS_DELAY.min(deadline / 2 / candidates.len().max(1) as u32);
+    let failure = match timeout(deadline, first_success(candidates.into_iter().map(connect_one).collect(), delay)).await
+    {
+        Ok(Ok(stream)) => return Ok(stream),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => format!("{addr} refused the connection"),
+        Ok(Err(error)) => {
+            return Err(Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error));
+        }
+        Err(_) => format!("{addr} did not answer within {:.1} s", deadline.as_secs_f64()),
+    };
+    Err(Error::new(ErrorKind::Unavailable, failure))
+}
+
+/// Begins the next attempt when one has failed, or after `delay`. Earlier attempts go on. Returns the first success, or
+/// the last error.
+async fn first_success<T>(attempts: Vec<impl Future<Output = io::Result<T>>>, delay: Duration) -> io::Result<T> {
+    let (mut attempts, mut running) = (attempts.into_iter(), FuturesUnordered::new());
+    let mut failure = io::Error::other("its host has no address");
+    loop {
+        running.extend(attempts.next());
+        let ended = match attempts.len() {
+            0 => Ok(running.next().await),
+            _ => timeout(delay, running.next()).await,
+        };
+        match ended {
+            Ok(Some(Ok(success))) => return Ok(success),
+            Ok(Some(Err(error))) => failure = error,
+            Ok(None) => return Err(failure),
+            Err(_) => {}
         }
     }
-    Err(failure)
 }
 
 async fn connect_one(addr: SocketAddr) -> io::Result<Box<dyn Socket>> {
@@ -86,5 +98,22 @@ mod tests {
         let error = connect(&addr, Duration::from_secs(5)).await.expect_err("nobody listens");
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert_eq!(error.to_string(), format!("{addr} refused the connection"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_delays_the_next_one_briefly_and_may_still_win() {
+        let race = async |attempts: &[(u64, bool)]| {
+            let attempt = |(at, &(ms, succeeds)): (usize, &(u64, bool))| async move {
+                tokio::time::sleep(Duration::from_millis(ms)).await;
+                if succeeds { Ok(at) } else { Err(io::Error::other("refused")) }
+            };
+            let began = tokio::time::Instant::now();
+            let winner = first_success(attempts.iter().enumerate().map(attempt).collect(), NEXT_ADDRESS_DELAY).await;
+            (winner.ok(), began.elapsed().as_millis())
+        };
+        assert_eq!(race(&[(60_000, true), (60_000, true), (5, true)]).await, (Some(2), 205));
+        assert_eq!(race(&[(5, false), (5, true)]).await, (Some(1), 10));
+        assert_eq!(race(&[(300, true), (5, false)]).await, (Some(0), 300));
+        assert_eq!(race(&[(5, false), (5, false)]).await, (None, 10));
     }
 }
