@@ -112,6 +112,9 @@ pub struct ShardId {
 /// Added to the index of a shard, it names the block hashes of that shard. Stripes have at most 64 shards.
 const BLOCK_HASHES_INDEX: u8 = 128;
 
+/// Added to the index of a shard, it names the proven chunks of that shard. Nodes of earlier releases find no such shard.
+const PROVEN_CHUNKS_INDEX: u8 = 192;
+
 impl ShardId {
     /// Names the [block hashes](crate::integrity) of this shard. Storage nodes serve them like a shard.
     #[must_use]
@@ -119,7 +122,21 @@ impl ShardId {
         ShardId { index: self.index | BLOCK_HASHES_INDEX, ..self }
     }
 
-    /// Returns the shard whose block hashes this id names. `None` for an ordinary shard.
+    /// Names this shard in a read that returns chunks with their [proof](crate::integrity).
+    #[must_use]
+    pub fn proven_chunks(self) -> ShardId {
+        ShardId { index: self.index | PROVEN_CHUNKS_INDEX, ..self }
+    }
+
+    /// Returns the shard whose [proven chunks](ShardId::proven_chunks) this id names. `None` for any other id.
+    #[must_use]
+    pub fn proven_shard(self) -> Option<ShardId> {
+        let index = self.index.checked_sub(PROVEN_CHUNKS_INDEX)?;
+        Some(ShardId { index, ..self })
+    }
+
+    /// Returns the shard whose block hashes this id names. `None` for an ordinary shard. Ask
+    /// [`ShardId::proven_shard`] first: here, its ids name the block hashes of shards that no stripe has.
     #[must_use]
     pub fn hashed_shard(self) -> Option<ShardId> {
         let index = self.index.checked_sub(BLOCK_HASHES_INDEX)?;

@@ -3,6 +3,14 @@
 //! The [`ShardHash`] of a shard is the BLAKE3 hash of its bytes, as `b3sum` prints it. BLAKE3 is a tree, and the
 //! *block hashes* are the chaining values of its 64 KiB subtrees. The hash of a shard follows from them. So a reader
 //! that has them can verify each block by itself. A shard of one block has no block hashes.
+//!
+//! The leaves of the tree are *chunks* of 1 KiB. A node computes the *proof* of any range of chunks from the blocks around
+//! it and the block hashes. So a reader verifies a small range without receiving the rest of its blocks.
+
+mod proof;
+
+#[cfg(feature = "network")]
+pub(crate) use proof::prove;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::BLOCK_BYTES;
@@ -98,10 +106,15 @@ pub fn block_hashes_len(shard_bytes: usize) -> usize {
 
 /// The chaining values of blocks that begin at `offset` of their shard.
 fn chaining_values(offset: usize, blocks: &[u8]) -> impl Iterator<Item = ChainingValue> + '_ {
-    blocks.chunks(BLOCK_BYTES).enumerate().map(move |(number, block)| {
-        let offset = offset + number * BLOCK_BYTES;
-        blake3::Hasher::new().set_input_offset(offset as u64).update(block).finalize_non_root()
-    })
+    blocks
+        .chunks(BLOCK_BYTES)
+        .enumerate()
+        .map(move |(number, block)| chaining_value(offset + number * BLOCK_BYTES, block))
+}
+
+/// The chaining value of the subtree with these bytes, which begin at `offset` of their shard.
+fn chaining_value(offset: usize, bytes: &[u8]) -> ChainingValue {
+    blake3::Hasher::new().set_input_offset(offset as u64).update(bytes).finalize_non_root()
 }
 
 /// Computes the hash of a shard from its block hashes, at least two.
@@ -131,7 +144,7 @@ mod tests {
     use crate::settings::SHARD_BYTES_MAX;
     use proptest::prelude::*;
 
-    fn bytes(len: usize) -> Vec<u8> {
+    pub(super) fn bytes(len: usize) -> Vec<u8> {
         (0..len as u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 23) as u8).collect()
     }
 

@@ -13,7 +13,7 @@ pub use stripe::Stripe;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
-use crate::settings::{BLOCK_BYTES, SHARD_BYTES_MAX, SHARDS_MAX};
+use crate::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES, SHARD_BYTES_MAX, SHARDS_MAX};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::Range;
@@ -212,8 +212,17 @@ pub struct ShardRange {
 /// Widens `range` to whole blocks, but not past `len`. Checksums can be verified only on whole blocks.
 #[must_use]
 pub fn widen_to_blocks(range: &Range<u32>, len: u32) -> Range<u32> {
-    let block = BLOCK_BYTES as u32;
-    range.start / block * block..range.end.min(len).next_multiple_of(block).min(len)
+    widen(range, BLOCK_BYTES as u32, len)
+}
+
+/// Widens `range` to whole chunks, but not past `len`. [Proofs](crate::integrity) exist only for whole chunks.
+#[must_use]
+pub fn widen_to_chunks(range: &Range<u32>, len: u32) -> Range<u32> {
+    widen(range, HASH_CHUNK_BYTES as u32, len)
+}
+
+fn widen(range: &Range<u32>, unit: u32, len: u32) -> Range<u32> {
+    range.start / unit * unit..range.end.min(len).next_multiple_of(unit).min(len)
 }
 
 /// A contiguous byte range of a file in one stripe.

@@ -60,6 +60,9 @@ table! {
     CLIENT_WRITTEN_BYTES: Counter = "torchfs_client_written_bytes_total", "bytes stored on storage nodes, with parity";
     CLIENT_CHECKSUM_FAILURES: Counter = "torchfs_client_checksum_failures_total",
         "answers of storage nodes with a wrong checksum";
+    CLIENT_SPARE_REQUESTS: Counter = "torchfs_client_spare_requests_total",
+        "requests for other shards, sent because a shard was late, missing or damaged";
+    CLIENT_SPARES_WON: Counter = "torchfs_client_spares_won_total", "spare requests whose answer a read used";
     CLIENT_METADATA_HITS: Counter = "torchfs_client_metadata_hits_total", "metadata requests answered from memory";
 
     // The disk cache of a client.

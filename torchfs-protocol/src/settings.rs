@@ -5,6 +5,9 @@ use std::time::Duration;
 /// Bytes covered by one checksum. Part of the on-disk format.
 pub const BLOCK_BYTES: usize = 64 * 1024;
 
+/// The least that a reader can verify by itself: a leaf of the BLAKE3 tree.
+pub const HASH_CHUNK_BYTES: usize = blake3::CHUNK_LEN;
+
 /// Maximum data bytes in one shard. Part of the on-disk format.
 pub const SHARD_BYTES_MAX: usize = 4 * 1024 * 1024;
 

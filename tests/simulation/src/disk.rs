@@ -100,7 +100,7 @@ impl SimulatedDisk {
 
     fn note<T>(&self, shard: ShardId, result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corrupt) {
-            self.content.lock().damaged.entry(shard).or_insert(false);
+            self.content.lock().damaged.entry(shard.proven_shard().unwrap_or(shard)).or_insert(false);
         }
         result
     }

@@ -1,14 +1,15 @@
-//! [`BlockRead`]: reads whole blocks of one shard and verifies them.
+//! [`BlockRead`]: reads a range of one shard and verifies it.
 //!
-//! The checksums in an answer come from the node and show damage. The hash of the shard comes from metadata and shows
-//! that a node has altered data. To verify a part of a shard, the reader also requests the shard's block hashes.
+//! The hash of the shard comes from metadata, and shows damage as well as a node that has altered data. A part of a shard
+//! comes as whole chunks with their [proof](crate::integrity). Without a hash, it comes as whole blocks, whose checksums
+//! show only damage.
 
 use super::{no_answer, offload};
 use crate::checksum::verify_blocks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::ShardHash;
-use crate::layout::{Stripe, widen_to_blocks};
+use crate::layout::{Stripe, widen_to_blocks, widen_to_chunks};
 use crate::metrics::CLIENT_CHECKSUM_FAILURES;
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::{ShardBlocks, ShardRead, ShardStores};
@@ -17,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::timeout;
 
-/// A read of whole blocks of one shard.
+/// A read of a range of one shard that can be verified.
 #[derive(Clone, Debug)]
 pub(super) struct BlockRead {
     pub(super) shard: ShardId,
@@ -27,23 +28,22 @@ pub(super) struct BlockRead {
     hash: Option<ShardHash>,
 }
 
-/// A node's answer: the blocks, and the block hashes if they were requested.
-pub(super) type BlockAnswer = (ShardBlocks, Option<Result<ShardBlocks>>);
-
 impl BlockRead {
-    /// A read of the blocks that cover `range` of a shard.
+    /// The smallest read that covers `range` of a shard.
     pub(super) fn new(stripe: &Stripe, index: usize, range: &Range<u32>) -> Self {
-        let shard_bytes = stripe.shape.shard_len(index) as u32;
-        let range = widen_to_blocks(range, shard_bytes);
-        BlockRead { shard: stripe.shard(index), range, shard_bytes, hash: stripe.hash(index) }
+        let (shard_bytes, hash) = (stripe.shape.shard_len(index) as u32, stripe.hash(index));
+        let widen = if hash.is_some() { widen_to_chunks } else { widen_to_blocks };
+        BlockRead { shard: stripe.shard(index), range: widen(range, shard_bytes), shard_bytes, hash }
     }
 
-    /// The requests to the node: one for the blocks, and one for the block hashes if they are needed.
-    pub(super) fn requests(&self) -> (ShardRead, Option<ShardRead>) {
-        let is_part = self.range.len() < self.shard_bytes as usize;
-        let hashes = ShardRead { shard: self.shard.block_hashes(), range: 0..1 };
-        let blocks = ShardRead { shard: self.shard, range: self.range.clone() };
-        (blocks, (is_part && self.hash.is_some()).then_some(hashes))
+    /// The request to the node.
+    pub(super) fn request(&self) -> ShardRead {
+        let shard = if self.needs_proof() { self.shard.proven_chunks() } else { self.shard };
+        ShardRead { shard, range: self.range.clone() }
+    }
+
+    fn needs_proof(&self) -> bool {
+        self.hash.is_some() && self.range.len() < self.shard_bytes as usize
     }
 
     /// Adds the range of another read of the same shard, if the two overlap or touch.
@@ -56,45 +56,32 @@ impl BlockRead {
         touches
     }
 
-    /// Reads the blocks from a node.
+    /// Reads the range from a node.
     ///
     /// # Errors
     /// `Corrupt` if the answer does not match its checksums or the hash, or the error of the node.
     pub(super) async fn run(self, stores: &Arc<dyn ShardStores>, node: NodeId) -> Result<Bytes> {
-        let (blocks, hashes) = self.requests();
-        let request = async {
-            let store = stores.store(node).await?;
-            let Some(hashes) = hashes else { return Ok((store.get(blocks).await?, None)) };
-            match <[_; 2]>::try_from(store.get_many(vec![blocks, hashes]).await?) {
-                Ok([blocks, hashes]) => Ok((blocks?, Some(hashes))),
-                Err(answers) => Err(Error::new(ErrorKind::Protocol, format!("{} answers to 2 reads", answers.len()))),
-            }
-        };
-        let answer: BlockAnswer = timeout(SHARD_DEADLINE, request).await.map_err(no_answer)??;
-        if matches!(&answer.1, Some(Err(error)) if error.kind() == ErrorKind::NotFound) {
-            // A node of an earlier release has no block hashes. The whole shard is verified without them.
-            let (start, end) = (self.range.start as usize, self.range.end as usize);
-            let whole = Box::pin(BlockRead { range: 0..self.shard_bytes, ..self }.run(stores, node)).await?;
-            return Ok(whole.slice(start..end));
-        }
+        let request = async { stores.store(node).await?.get(self.request()).await };
+        let answer = timeout(SHARD_DEADLINE, request).await.map_err(no_answer)??;
         offload(self.range.len(), move || self.verify(answer)).await?
     }
 
-    /// Checks that an answer consists of exactly the requested blocks, undamaged and as they were written.
-    pub(super) fn verify(&self, (blocks, hashes): BlockAnswer) -> Result<Bytes> {
-        let (offset, len) = (blocks.offset, blocks.data.len());
-        if offset != self.range.start || len != self.range.len() {
-            let message = format!("received {len} bytes at {offset} instead of bytes {:?}", self.range);
+    /// Checks that an answer has exactly the requested bytes, undamaged and as they were written.
+    pub(super) fn verify(&self, answer: ShardBlocks) -> Result<Bytes> {
+        let (offset, received, len) = (answer.offset, answer.data.len(), self.range.len());
+        if offset != self.range.start || received < len || (received > len && !self.needs_proof()) {
+            let message = format!("received {received} bytes at {offset} instead of bytes {:?}", self.range);
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
-        let hashes = hashes.transpose()?;
+        let (bytes, proof) = answer.data.split_at(len);
         let verify = || {
-            verify_blocks(&blocks.data, &blocks.checksums)?;
+            if !self.needs_proof() {
+                verify_blocks(bytes, &answer.checksums)?;
+            }
             let Some(hash) = self.hash else { return Ok(()) };
-            let hashes = hashes.as_ref().map_or(&[][..], |hashes| &hashes.data);
-            hash.verify(self.shard_bytes as usize, offset as usize, &blocks.data, hashes)
+            hash.verify_chunks(self.shard_bytes as usize, offset as usize, bytes, proof)
         };
         verify().inspect_err(|_| CLIENT_CHECKSUM_FAILURES.increment(1))?;
-        Ok(blocks.data.0)
+        Ok(answer.data.slice(..len))
     }
 }

@@ -24,7 +24,7 @@ use super::{INLINE_BYTES_MAX, STRIPE_DEADLINE, StripeIo, StripeIoState, offload}
 use crate::erasure;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
-use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_blocks};
+use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
 use crate::meta::StripeCondition;
 use crate::settings::BLOCK_BYTES;
 use bytes::{Bytes, BytesMut};
@@ -208,6 +208,8 @@ struct ShardProgress {
     held: Vec<VerifiedRange>,
     asked: Vec<PendingRequest>,
     failure: Option<Error>,
+    /// Whether it was requested to replace another shard.
+    is_spare: bool,
 }
 
 struct ShardAnswer {
@@ -311,7 +313,7 @@ impl<'a> StripeRangeRead<'a> {
     /// The blocks that k shards have to provide to restore these pieces.
     fn blocks_around<'p>(&self, pieces: impl Iterator<Item = &'p ShardRange>) -> Option<Range<u32>> {
         let hull = pieces.map(|piece| piece.range.clone()).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))?;
-        Some(widen_to_blocks(&hull, self.shape.shard_bytes))
+        Some(widen_to_chunks(&hull, self.shape.shard_bytes))
     }
 
     /// Requests as many further shards as are needed to restore failed and late ones.
@@ -334,6 +336,8 @@ impl<'a> StripeRangeRead<'a> {
             }
             self.request(index, &range);
             if self.shards[index].failure.is_none() {
+                self.shards[index].is_spare = true;
+                self.shared.spare_requests.add(1);
                 needed -= 1;
             }
         }
@@ -367,6 +371,8 @@ impl<'a> StripeRangeRead<'a> {
     async fn finish(mut self) -> Result<Bytes> {
         self.note_overtaken();
         if let Some(range) = self.range_to_restore() {
+            let has_won = |index: &usize| self.shards[*index].is_spare && self.has(*index, &range);
+            self.shared.spares_won.add((0..self.shards.len()).filter(has_won).count() as u64);
             self.restore(range).await?;
         }
         let pieces: Vec<Bytes> =

@@ -43,8 +43,6 @@ type ArrivedRanges = BTreeMap<ShardLocation, Vec<(u32, Bytes)>>;
 #[derive(Debug, Default)]
 struct NodeRequest {
     reads: Vec<BlockRead>,
-    /// Number of shard reads, with those of block hashes.
-    shard_reads: usize,
     bytes: u32,
 }
 
@@ -74,20 +72,16 @@ impl StripeIo {
     /// Returns the undamaged ranges of a request. [`StripeIo::read`] reads the others again and reports the reason.
     async fn get_many(&self, node: NodeId, request: NodeRequest) -> Vec<ArrivedRange> {
         let began = Instant::now();
-        let reads = request.reads.iter().flat_map(|read| {
-            let (blocks, hashes) = read.requests();
-            [Some(blocks), hashes].into_iter().flatten()
-        });
-        let reads: Vec<ShardRead> = reads.collect();
+        let reads: Vec<ShardRead> = request.reads.iter().map(BlockRead::request).collect();
         let patience = match self.shared.latencies.patience(node, request.bytes) {
             Duration::ZERO => PATIENCE_WITH_THE_LATE,
             usual => (usual * PATIENCE_FACTOR).max(PATIENCE_MIN),
         };
         let answers = async { self.shared.stores.store(node).await?.get_many(reads).await };
         let answers = match tokio::time::timeout(patience, answers).await {
-            Ok(Ok(answers)) if answers.len() == request.shard_reads => answers,
+            Ok(Ok(answers)) if answers.len() == request.reads.len() => answers,
             Ok(Ok(answers)) => {
-                tracing::warn!(%node, asked = request.shard_reads, answered = answers.len(), "answers are missing");
+                tracing::warn!(%node, asked = request.reads.len(), answered = answers.len(), "answers are missing");
                 return Vec::new();
             }
             Ok(Err(error)) => {
@@ -216,11 +210,8 @@ fn awaited(asked: &RequestIndex, read: &StripeRead) -> BTreeSet<usize> {
 }
 
 fn keep_good(node: NodeId, reads: Vec<BlockRead>, answers: Vec<Result<ShardBlocks>>) -> Vec<ArrivedRange> {
-    let mut answers = answers.into_iter();
-    let good = reads.into_iter().filter_map(|read| {
-        let blocks = answers.next()?;
-        let hashes = read.requests().1.and_then(|_| answers.next());
-        let bytes = read.verify((blocks.ok()?, hashes)).ok()?;
+    let good = reads.into_iter().zip(answers).filter_map(|(read, answer)| {
+        let bytes = read.verify(answer.ok()?).ok()?;
         Some(((node, read.shard), read.range.start, bytes))
     });
     good.collect()
@@ -243,7 +234,7 @@ fn find(arrived: &ArrivedRanges, place: ShardLocation, range: &Range<u32>) -> Op
     (to <= bytes.len()).then(|| bytes.slice(from..to))
 }
 
-/// Plans the requests: whole blocks, with adjacent and overlapping ranges of a shard merged. No request is too large,
+/// Plans the requests: whole chunks, with adjacent and overlapping ranges of a shard merged. No request is too large,
 /// and the nodes take turns.
 fn plan(reads: &[StripeRead]) -> Vec<(NodeId, NodeRequest)> {
     let mut blocks: BTreeMap<ShardLocation, Vec<BlockRead>> = BTreeMap::new();
@@ -273,17 +264,15 @@ fn merged(mut reads: Vec<BlockRead>) -> Vec<BlockRead> {
 }
 
 fn add(requests: &mut Vec<NodeRequest>, read: BlockRead) {
-    let (bytes, shard_reads) = (read.range.len() as u32, if read.requests().1.is_some() { 2 } else { 1 });
-    let has_room = |request: &&mut NodeRequest| {
-        request.shard_reads + shard_reads <= GET_MANY_MAX && request.bytes + bytes <= REQUEST_BYTES_MAX
-    };
+    let bytes = read.range.len() as u32;
+    let has_room =
+        |request: &&mut NodeRequest| request.reads.len() < GET_MANY_MAX && request.bytes + bytes <= REQUEST_BYTES_MAX;
     match requests.last_mut().filter(has_room) {
         Some(request) => {
             request.reads.push(read);
-            request.shard_reads += shard_reads;
             request.bytes += bytes;
         }
-        None => requests.push(NodeRequest { reads: vec![read], shard_reads, bytes }),
+        None => requests.push(NodeRequest { reads: vec![read], bytes }),
     }
 }
 

@@ -6,13 +6,13 @@
 //! - `fetch` reads one range: data shards first, others for missing, damaged or slow ones.
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests.
-//! - `block_read` verifies what nodes send.
+//! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no proofs.
 //! - `packer` assigns small files to positions in shared stripes.
 //! - `spread` decides which nodes may hold which shards. `latency` decides when a node is slow.
 //! - `report` tells metadata about damage, and finds shards that have moved. `relocated` remembers their nodes.
 //!
-//! Every byte that this module returns was checked against the writer's checksum and the hash in metadata, or restored
-//! from such bytes.
+//! Every byte that this module returns was checked against the hash in metadata or, without one, the writer's checksum, or
+//! restored from such bytes.
 
 mod allocation_pool;
 mod block_read;
@@ -21,6 +21,7 @@ mod fetch;
 mod latency;
 mod many;
 mod packer;
+mod proof_fallback;
 mod relocated;
 mod report;
 mod shard_read;
@@ -33,6 +34,8 @@ mod fetch_test;
 #[cfg(test)]
 mod many_test;
 #[cfg(test)]
+mod proof_test;
+#[cfg(test)]
 mod rig_test;
 #[cfg(test)]
 mod store_test;
@@ -43,9 +46,11 @@ use crate::blocking::spawn_blocking;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::Stripe;
 use crate::meta::MetaSession;
+use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, InstanceCounter};
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::ShardStores;
 use latency::Latencies;
+use proof_fallback::ProofFallback;
 use relocated::RelocatedStripes;
 use report::DamageReporter;
 use std::ops::Range;
@@ -73,6 +78,10 @@ struct StripeIoState {
     relocated: Arc<RelocatedStripes>,
     reporter: DamageReporter,
     writes: write::Writes,
+    /// Requests that were sent because another was late or had failed.
+    spare_requests: InstanceCounter,
+    /// Those whose answer a read used.
+    spares_won: InstanceCounter,
 }
 
 /// One read of [`StripeIo::read_many`].
@@ -91,7 +100,10 @@ impl StripeIo {
         let relocated = Arc::<RelocatedStripes>::default();
         let reporter = DamageReporter::new(meta.clone(), relocated.clone());
         let (latencies, writes) = (Latencies::default(), write::Writes::default());
-        let shared = StripeIoState { meta, stores, latencies, relocated, reporter, writes };
+        let stores = ProofFallback::around(stores);
+        let spare_requests = InstanceCounter::new(&CLIENT_SPARE_REQUESTS);
+        let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
+        let shared = StripeIoState { meta, stores, latencies, relocated, reporter, writes, spare_requests, spares_won };
         StripeIo { shared: Arc::new(shared) }
     }
 }

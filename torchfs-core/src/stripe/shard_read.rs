@@ -32,7 +32,7 @@ impl StripeIo {
         }
     }
 
-    /// Checks that the node of a shard has it: reads the block at the byte `at`, and verifies it.
+    /// Checks that the node of a shard has it: reads the byte `at`, and verifies it. The node checks its whole block.
     ///
     /// # Errors
     /// `NotFound` if the node does not have the shard, or none should; `Corrupt` if it has other bytes; `Unavailable` if

@@ -7,8 +7,8 @@ use super::{ShardRead, ShardStat, ShardStore};
 use crate::checksum::{block_checksums, verify_blocks};
 use crate::error::ErrorKind;
 use crate::ids::{ShardId, StripeId};
-use crate::integrity::block_hashes;
-use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, SHARD_BYTES_MAX};
+use crate::integrity::{ShardHash, block_hashes};
+use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ pub async fn suite(store: Arc<dyn ShardStore>) {
     what_was_put_is_read(store).await;
     ranges_are_widened_and_clipped(store).await;
     block_hashes_are_served_like_a_shard(store).await;
+    chunks_come_with_their_proof(store).await;
     a_missing_shard_is_not_found(store).await;
     shards_are_immutable(store).await;
     bad_checksums_are_refused(store).await;
@@ -108,6 +109,33 @@ async fn block_hashes_are_served_like_a_shard(store: &dyn ShardStore) {
     verify_blocks(&hashes.data, &hashes.checksums).expect("checksums in the answer");
     let error = store.put(small.block_hashes(), data.clone().into(), block_checksums(&data)).await.expect_err("put");
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
+}
+
+/// A store may know no proofs. Then it finds none.
+async fn chunks_come_with_their_proof(store: &dyn ShardStore) {
+    let missing = kind_of_get(store, shard(3, 0).proven_chunks(), 0..1).await;
+    for (index, len) in [100, 5000, BLOCK_BYTES, 5 * BLOCK_BYTES + 77].into_iter().enumerate() {
+        let (id, data) = (shard(2, 1 + index as u8), bytes(len, 11));
+        put(store, id, &data).await;
+        if missing == ErrorKind::NotFound {
+            assert_eq!(kind_of_get(store, id.proven_chunks(), 0..1).await, ErrorKind::NotFound);
+            continue;
+        }
+        assert_eq!(missing, ErrorKind::Stale);
+        let end = len as u32;
+        for range in [0..1, end / 3..end / 2, end / 20..end - 90, end - 1..end, 10..end + 5000] {
+            let read = ShardRead { shard: id.proven_chunks(), range: range.clone() };
+            let answer = store.get(read.clone()).await.expect("get");
+            assert!(store.get_many(vec![read]).await.expect("get_many").remove(0).expect("held") == answer);
+            let start = range.start as usize / HASH_CHUNK_BYTES * HASH_CHUNK_BYTES;
+            let chunks = &data[start..(range.end as usize).next_multiple_of(HASH_CHUNK_BYTES).min(len)];
+            assert_eq!(answer.offset as usize, start, "offset of {range:?}");
+            let proof = answer.data.strip_prefix(chunks).expect("the chunks come first");
+            ShardHash::of(&data).verify_chunks(len, start, chunks, proof).expect("the proof follows");
+        }
+        assert_eq!(kind_of_get(store, id.proven_chunks(), end..end + 1).await, ErrorKind::InvalidInput);
+        assert_eq!(kind_of_get(store, id.proven_chunks(), 5..5).await, ErrorKind::InvalidInput);
+    }
 }
 
 async fn a_missing_shard_is_not_found(store: &dyn ShardStore) {

@@ -29,7 +29,7 @@ pub enum Fault {
     LoseReply,
     /// The bytes in the answer do not match their checksums.
     CorruptReply,
-    /// The node has altered every byte of the shard. Its bytes, checksums and block hashes match each other.
+    /// The node has altered every byte of the shard. Its bytes, checksums, block hashes and proofs match each other.
     AlterReply,
     /// The bytes in the answer are from another range of the shard, with matching checksums.
     MisplaceReply,
@@ -96,7 +96,9 @@ impl FaultyStore {
 
     /// Reads from an altered copy of the shard.
     async fn get_altered(&self, read: ShardRead) -> Result<ShardBlocks> {
-        let shard = read.shard.hashed_shard().unwrap_or(read.shard);
+        // It fails where the inner store does.
+        self.inner.get(read.clone()).await?;
+        let shard = read.shard.proven_shard().or(read.shard.hashed_shard()).unwrap_or(read.shard);
         let whole = self.inner.get(ShardRead { shard, range: 0..u32::MAX }).await?;
         let data: Vec<u8> = whole.data.iter().map(|byte| byte ^ 1).collect();
         let (copy, checksums) = (MemoryStore::default(), block_checksums(&data));

@@ -4,7 +4,7 @@
 //! Bytes and checksums are stored separately and checked on every read, as on disk. So deliberate damage
 //! ([`MemoryStore::flip_byte`] and others) is detected in the same way.
 
-use super::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
+use super::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores, error_of_proven_read};
 use crate::checksum::{block_checksums, verify_blocks};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
@@ -18,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// One node's shards in memory.
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 pub struct MemoryStore {
     capacity_bytes: u64,
     shards: Mutex<BTreeMap<ShardId, StoredShard>>,
+    sends_proofs: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -45,7 +47,7 @@ impl MemoryStore {
     /// Creates a store with a capacity of `capacity_bytes`.
     #[must_use]
     pub fn with_capacity(capacity_bytes: u64) -> Self {
-        MemoryStore { capacity_bytes, shards: Mutex::default() }
+        MemoryStore { capacity_bytes, shards: Mutex::default(), sends_proofs: AtomicBool::new(true) }
     }
 
     /// Size of all shards.
@@ -85,8 +87,14 @@ impl MemoryStore {
         self.shards().remove(&shard).is_some()
     }
 
-    /// Removes all block hashes, as if the node were of an earlier release.
+    /// Sets whether the store knows proofs. Nodes of earlier releases do not.
+    pub fn set_sends_proofs(&self, sends_proofs: bool) {
+        self.sends_proofs.store(sends_proofs, Ordering::Relaxed);
+    }
+
+    /// Removes all block hashes and ends proofs, as if the node were of the first release.
     pub fn remove_block_hashes(&self) {
+        self.set_sends_proofs(false);
         self.shards().values_mut().for_each(|held| held.block_hashes = Bytes::new());
     }
 
@@ -104,6 +112,11 @@ impl MemoryStore {
     }
 
     fn read(&self, read: &ShardRead) -> Result<ShardBlocks> {
+        if let Some(shard) = read.shard.proven_shard().filter(|_| self.sends_proofs.load(Ordering::Relaxed)) {
+            let blocks = self.read(&ShardRead { shard, range: read.range.clone() }).map_err(error_of_proven_read)?;
+            let hashes = self.shards().get(&shard).map(|held| held.block_hashes.clone());
+            return blocks.into_proven_chunks(&read.range, &hashes.unwrap_or_default());
+        }
         if let Some(shard) = read.shard.hashed_shard() {
             return self.block_hashes(shard);
         }

@@ -10,9 +10,11 @@ pub mod fault;
 mod full;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
+mod proven;
 mod scrub;
 
 pub use full::{no_space, node_is_full};
+pub use proven::error_of_proven_read;
 pub use scrub::{ScrubControl, ScrubRequest, ScrubStatus};
 
 use crate::error::Result;
@@ -29,11 +31,14 @@ use std::sync::Arc;
 pub struct ShardRead {
     /// The shard.
     pub shard: ShardId,
-    /// The requested bytes. The answer is widened to whole 64 KiB blocks.
+    /// The requested bytes. The answer is widened to whole 64 KiB blocks, or to proven chunks of 1 KiB.
     pub range: Range<u32>,
 }
 
 /// Whole blocks of a shard with their checksums, which the receiver checks. The last block of a shard may be short.
+///
+/// The answer to a read of [proven chunks](ShardId::proven_chunks) has chunks instead of blocks. Their proof follows them
+/// in `data`, and there are no checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardBlocks {
     /// Offset of the first byte in the shard: a multiple of 64 KiB.
@@ -67,6 +72,9 @@ pub struct ShardStat {
 ///   `NotFound`. More than [`GET_MANY_MAX`](crate::settings::GET_MANY_MAX) reads at once are `InvalidInput`.
 /// - `get` of the [block hashes](ShardId::block_hashes) of a shard returns all of them as one block, whatever the range.
 ///   They are `NotFound` for a shard of one block, and on nodes of earlier releases.
+/// - `get` of the [proven chunks](ShardId::proven_chunks) of a shard returns [`ShardBlocks::into_proven_chunks`] of the
+///   blocks that cover the range, and errors as [`error_of_proven_read`]. A store without proofs, such as a node of an
+///   earlier release, returns `NotFound`. Clients then read blocks.
 /// - `delete` of a missing shard is `Ok`.
 /// - No call blocks its caller longer than [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE).
 ///

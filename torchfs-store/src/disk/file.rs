@@ -73,6 +73,8 @@ pub fn read_header(path: &Path, expected: ShardIdentity) -> Result<ShardHeader> 
 pub enum ShardPart {
     /// The blocks that cover this range.
     Data(Range<u32>),
+    /// The chunks that cover this range, with their proof.
+    ProvenChunks(Range<u32>),
     /// The block hashes, as if they were one block.
     BlockHashes,
 }
@@ -140,6 +142,7 @@ fn read_part(path: &Path, expected: ShardIdentity, part: &ShardPart, wait: Wait)
     let file = ShardFile::open(path, expected, wait)?;
     match part {
         ShardPart::Data(range) => file.blocks(range),
+        ShardPart::ProvenChunks(range) => file.proven_chunks(range),
         ShardPart::BlockHashes => file.block_hashes(),
     }
 }
@@ -195,18 +198,28 @@ impl ShardFile {
         Ok(Some(hashes))
     }
 
-    /// Returns the block hashes. For a file of format 1, they are computed from the data.
-    fn block_hashes(&self) -> Result<ShardBlocks, ReadError> {
-        let hashes = match self.stored_hashes()? {
-            Some(hashes) => hashes,
-            None if self.header.checksums.len() == 1 => {
-                let message = format!("shard {} has one block and no block hashes", self.header.shard);
-                return Err(Error::new(ErrorKind::NotFound, message).into());
-            }
+    /// Returns the block hashes: none for a shard of one block. For a file of format 1, they are computed from the data.
+    fn hashes(&self) -> Result<Vec<u8>, ReadError> {
+        match self.stored_hashes()? {
+            Some(hashes) => Ok(hashes),
+            None if self.header.checksums.len() == 1 => Ok(Vec::new()),
             // This takes too long for a thread that must not wait.
-            None if self.wait == Wait::Never => return Err(Errno::AGAIN.into()),
-            None => block_hashes(&self.blocks(&(0..u32::MAX))?.data),
-        };
+            None if self.wait == Wait::Never => Err(Errno::AGAIN.into()),
+            None => Ok(block_hashes(&self.blocks(&(0..u32::MAX))?.data)),
+        }
+    }
+
+    fn proven_chunks(&self, range: &Range<u32>) -> Result<ShardBlocks, ReadError> {
+        let hashes = self.hashes()?;
+        Ok(self.blocks(range)?.into_proven_chunks(range, &hashes)?)
+    }
+
+    fn block_hashes(&self) -> Result<ShardBlocks, ReadError> {
+        let hashes = self.hashes()?;
+        if hashes.is_empty() {
+            let message = format!("shard {} has one block and no block hashes", self.header.shard);
+            return Err(Error::new(ErrorKind::NotFound, message).into());
+        }
         Ok(ShardBlocks { offset: 0, checksums: block_checksums(&hashes), data: hashes.into() })
     }
 }

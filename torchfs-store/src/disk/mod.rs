@@ -47,7 +47,7 @@ use torchfs_core::integrity::ShardHash;
 use torchfs_core::meta::NodeLoad;
 use torchfs_core::rpc::Payload;
 use torchfs_core::settings::{FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
-use torchfs_core::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
+use torchfs_core::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, error_of_proven_read};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
 use tracing::warn;
 
@@ -186,16 +186,24 @@ impl DiskStore {
     }
 
     async fn read_one(&self, read: ShardRead) -> Result<ShardBlocks> {
+        let ShardRead { shard, range } = read;
+        let bytes = range.end.saturating_sub(range.start);
+        if let Some(shard) = shard.proven_shard() {
+            return self.read_part(shard, ShardPart::ProvenChunks(range), bytes).await.map_err(error_of_proven_read);
+        }
+        match shard.hashed_shard() {
+            Some(shard) => self.read_part(shard, ShardPart::BlockHashes, bytes).await,
+            None => self.read_part(shard, ShardPart::Data(range), bytes).await,
+        }
+    }
+
+    async fn read_part(&self, shard: ShardId, part: ShardPart, bytes: u32) -> Result<ShardBlocks> {
         if self.0.reads.is_closed() {
             return Err(closed());
         }
-        let (shard, part) = match read.shard.hashed_shard() {
-            Some(shard) => (shard, ShardPart::BlockHashes),
-            None => (read.shard, ShardPart::Data(read.range.clone())),
-        };
         let expected = self.0.expected(shard)?;
         let path = self.0.data_dir.shard(shard);
-        if read.range.end.saturating_sub(read.range.start) <= CACHED_READ_BYTES_MAX
+        if bytes <= CACHED_READ_BYTES_MAX
             && let Some(result) = file::read_cached(&path, expected, &part)
         {
             return self.0.record_damage(shard, result);

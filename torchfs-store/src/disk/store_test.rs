@@ -97,6 +97,7 @@ async fn a_flipped_bit_anywhere_never_gives_wrong_bytes() {
         bad[at] ^= 0x40;
         fs::write(&path, &bad).expect("writes");
         assert_eq!(get_kind(&store, id.block_hashes()).await, ErrorKind::Corrupt, "byte {at}");
+        assert_eq!(get_kind(&store, id.proven_chunks()).await, ErrorKind::Corrupt, "byte {at}");
         assert_eq!(store.read_hash(id).await.expect("reads"), None);
     }
     let in_header = 0..format::HEADER_BYTES;
@@ -196,6 +197,9 @@ async fn block_hashes_of_a_file_of_format_1_are_computed() {
     fs::write(&path, file).expect("writes");
     assert_eq!(get(&store, id).await.expect("held"), data);
     assert_eq!(get(&store, id.block_hashes()).await.expect("computed"), block_hashes(&data));
+    let proven = store.get(ShardRead { shard: id.proven_chunks(), range: 1024..2048 }).await.expect("computed");
+    let (chunk, proof) = proven.data.split_at(1024);
+    ShardHash::of(&data).verify_chunks(data.len(), 1024, chunk, proof).expect("proven");
 }
 
 #[tokio::test]
