@@ -83,25 +83,44 @@ def first_path(dataset: Any) -> Optional[str]:
         return dataset.root
     if _is_subset(dataset):
         return first_path(dataset.dataset)
-    return next(iter(paths_of(dataset)), None)
+    return next((path for path in paths_of(dataset) if path != os.devnull), None)
 
 
 def paths_of(dataset: Any) -> Iterable[str]:
     """The path of each sample.
 
-    Supports lists of paths, datasets with `paths`, torchvision datasets (`samples` or `imgs`), and Subset and ConcatDataset of
-    these. Raises TypeError for other datasets.
+    Supports lists of paths, datasets with `paths`, torchvision datasets (`samples` or `imgs`), folders of media files from
+    the library `datasets`, and Subset and ConcatDataset of these. Raises TypeError for other datasets.
     """
     if _is_subset(dataset):
         whole = list(paths_of(dataset.dataset))
         return (whole[index] for index in dataset.indices)
     if _is_concatenated(dataset):
         return chain.from_iterable(map(paths_of, dataset.datasets))
+    if any(kind.__module__ == "datasets.arrow_dataset" for kind in type(dataset).__mro__):
+        return _media_paths(dataset)
     attributes = (getattr(dataset, name, None) for name in ("paths", "samples", "imgs"))
     found: Any = next((each for each in (dataset, *attributes) if isinstance(each, (list, tuple))), None)
     if found is None:
         raise TypeError(f"{type(dataset).__name__} does not tell the paths of its samples: pass them as paths=")
     return map(_path, found)
+
+
+def _media_paths(dataset: Any) -> List[str]:
+    """The paths in the first column of images, audio or other media of a `datasets.Dataset`. Nothing is decoded."""
+    shown = dataset.format
+    for name, feature in dataset.features.items():
+        is_media = hasattr(feature, "decode_example") and hasattr(feature, "embed_storage")
+        if not is_media or not (name in shown["columns"] or shown["output_all_columns"]):
+            continue
+        content, path = dataset.data.column(name).flatten()
+        # A row with content, or without a value, opens no file. /dev/null is outside of every mount.
+        paths = [each if each and absent else os.devnull for each, absent in zip(path.to_pylist(), content.is_null().to_pylist())]
+        if not paths or any(each != os.devnull for each in paths):
+            # shuffle, select and filter keep the table, and note its rows here.
+            rows = dataset._indices
+            return paths if rows is None else [paths[row] for row in rows.column(0).to_pylist()]
+    raise TypeError("the dataset has no column of media files: pass the paths as paths=, or read shards with streaming=True")
 
 
 def _path(sample: Any) -> str:
