@@ -1,0 +1,167 @@
+"""`ResumableSampler`: a DistributedSampler that resumes within an epoch, also with another number of ranks."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from types import FrameType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.utils.data.distributed import DistributedSampler
+
+
+class ResumableSampler(DistributedSampler):
+    """Yields what DistributedSampler yields, and has a state that is the same on all ranks: `seed`, `epoch` and `consumed`.
+
+    All ranks take their samples in turn from one permutation, so the consumed samples are its beginning. After
+    `load_state_dict`, the ranks share the rest. The length stays that of a whole epoch, because frameworks ask for it once.
+
+    The arguments are those of DistributedSampler. Without a process group, there is one rank.
+    pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
+        surplus instead. With neither, each sample is seen exactly once, and some ranks get one sample less.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        num_replicas: int | None = None,
+        rank: int | None = None,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+        *,
+        pad: bool = True,
+    ) -> None:
+        if num_replicas is None and rank is None and not (dist.is_available() and dist.is_initialized()):
+            if int(os.environ.get("WORLD_SIZE", "1")) > 1:
+                raise ValueError("there are several ranks, but no process group yet: pass num_replicas= and rank=")
+            num_replicas, rank = 1, 0
+        super().__init__(dataset, num_replicas, rank, shuffle, seed, drop_last)
+        self.seed: int = seed
+        self.epoch: int = 0
+        self.pad = pad
+        if not pad and not drop_last:
+            self.total_size = len(dataset)
+            self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
+        # The samples that all ranks had consumed before this pass, and whether the next pass starts there.
+        self._start = 0
+        self._resumes = False
+        # The samples of this pass and rank that the loader has drawn, and those that `track` has handed out.
+        self._drawn = 0
+        self._received: int | None = None
+        self._drawn_for_workers = False
+        # The argument of `set_epoch` since the last pass began.
+        self._requested_epoch: int | None = None
+
+    def __iter__(self) -> Iterator[int]:
+        return _SamplerPass(self)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Selects the epoch. A loaded position stays if it is in this epoch."""
+        if epoch != self.epoch:
+            self._move(epoch, 0)
+        self._requested_epoch = epoch
+
+    def track(self, loader: Any) -> Iterator[Any]:
+        """Yields the batches of `loader`, and counts them for `state_dict`. Workers draw samples long before they are used."""
+        batches = loader.batch_sampler
+        batch_size = 1 if batches is None else getattr(batches, "batch_size", None)
+        if (loader.sampler if batches is None else getattr(batches, "sampler", None)) is not self or not batch_size:
+            raise ValueError("the loader must take its samples from this sampler, in batches of one size")
+        for count, batch in enumerate(loader, 1):
+            self._received = count * batch_size
+            yield batch
+
+    def state_dict(self) -> dict[str, int]:
+        """The position after the last batch. All ranks must have received equally many batches.
+
+        Raises RuntimeError if that is unknown, because a DataLoader with workers is used without `track`.
+        """
+        if self._received is None and self._drawn_for_workers:
+            raise RuntimeError(
+                "the workers of the DataLoader draw samples before they are used: "
+                "iterate over sampler.track(loader), or use a StatefulDataLoader and save its state"
+            )
+        return self._state(self._drawn if self._received is None else self._received)
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        """Makes the next pass continue at `state`, which any rank of a job of any size may have saved."""
+        for key in ("seed", "epoch", "consumed"):
+            if not isinstance(state.get(key), int):
+                raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
+        if not 0 <= state["consumed"] <= len(self.dataset):
+            raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
+        self.seed = state["seed"]
+        self._move(state["epoch"], state["consumed"])
+
+    def _move(self, epoch: int, consumed: int) -> None:
+        self.epoch, self._start, self._resumes = epoch, consumed, consumed > 0
+        self._drawn, self._received, self._drawn_for_workers = 0, None, False
+
+    def _state(self, own_samples: int) -> dict[str, int]:
+        consumed = min(self._start + own_samples * self.num_replicas, len(self.dataset))
+        return {"seed": self.seed, "epoch": self.epoch, "consumed": consumed}
+
+    def _begin(self) -> Iterator[int]:
+        """Begins a pass, and returns the samples of this rank."""
+        self._move(self.epoch, self._start if self._resumes else 0)
+        self._resumes, self._requested_epoch = False, None
+        self._drawn_for_workers = _called_for_workers()
+        if self.shuffle:
+            order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.seed + self.epoch))
+        else:
+            order = torch.arange(len(self.dataset))
+        end = len(order)
+        surplus = (end - self._start) % self.num_replicas
+        if self.drop_last:
+            end -= surplus
+        elif self.pad and surplus:
+            end += self.num_replicas - surplus
+        places = torch.arange(min(self._start + self.rank, end), end, self.num_replicas)
+        return iter(order[places % max(len(order), 1)].tolist())
+
+
+class _SamplerPass:
+    """One iteration. A StatefulDataLoader saves its state with each batch that it draws, and so needs no `track`."""
+
+    def __init__(self, sampler: ResumableSampler) -> None:
+        self._sampler = sampler
+        # Loaders create iterators that they never use, so a pass begins with its first sample.
+        self._samples: Iterator[int] | None = None
+
+    def __iter__(self) -> _SamplerPass:
+        return self
+
+    def __next__(self) -> int:
+        if self._samples is None:
+            self._samples = self._sampler._begin()
+        sample = next(self._samples)
+        self._sampler._drawn += 1
+        return sample
+
+    def state_dict(self) -> dict[str, int]:
+        sampler = self._sampler
+        state = sampler._state(sampler._drawn)
+        return state if self._samples is not None or sampler._resumes else {**state, "consumed": 0}
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        sampler = self._sampler
+        requested = sampler._requested_epoch
+        sampler.load_state_dict(state)
+        # The loader applies its state only now. The program may have gone on to a later epoch since it loaded it.
+        if requested is not None and requested > sampler.epoch:
+            sampler.set_epoch(requested)
+        self._samples = sampler._begin()
+
+
+def _called_for_workers() -> bool:
+    """Whether a plain DataLoader with workers is drawing. A sampler has no other way to learn about its loader."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_name == "_try_put_index":
+            return frame.f_globals.get("__name__") == "torch.utils.data.dataloader"
+        frame = frame.f_back
+    return False
