@@ -26,6 +26,15 @@ def follows_names(mount: Mount) -> bool:
     return "names" in mount.announced()
 
 
+def require_names(mount: Mount) -> None:
+    """Raises OSError (ENOTSUP) unless `mount` accepts named orders."""
+    if not follows_names(mount):
+        # An error of the mount itself, such as ENOTCONN, is the better explanation.
+        mount.stats()
+        reason = "the mount is too old to follow several orders: mount it again with a newer torchfs"
+        raise OSError(errno.ENOTSUP, reason, mount.point)
+
+
 class NamedOrder:
     """The orders of one reader, such as a data loader of one rank. The mount follows them independently of all others.
 
@@ -70,7 +79,7 @@ class NamedOrder:
         with _lock:
             claim = self._claimed()
             if claim.until is None:
-                self._require_names()
+                require_names(self.mount)
                 claim.until = "exit"
             header = {"name": claim.name, "epoch": epoch, **{key: value for key, value in optional.items() if value}}
             claim.announce(header, chain([first], files))
@@ -98,13 +107,6 @@ class NamedOrder:
                 # At exit there is nothing to do: the mount notices it.
                 weakref.finalize(self, self._claim.release).atexit = False
             return self._claim
-
-    def _require_names(self) -> None:
-        if not follows_names(self.mount):
-            # An error of the mount itself, such as ENOTCONN, is the better explanation.
-            self.mount.stats()
-            reason = "the mount is too old to follow several orders: mount it again with a newer torchfs"
-            raise OSError(errno.ENOTSUP, reason, self.mount.point)
 
 
 @dataclass

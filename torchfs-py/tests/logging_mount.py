@@ -1,0 +1,61 @@
+"""A stand-in for a mount that shows whether shards are opened in the announced order."""
+
+import json
+import os
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+from torchfs import Mount
+
+
+class LoggingMount(Mount):
+    """A folder that logs, from all processes, the announced orders and the opened shards."""
+
+    def __init__(self, point):
+        super().__init__(point)
+        Path(point, ".torchfs").mkdir()
+        Path(point, ".torchfs", "version").touch()
+        self.log = Path(point, "log")
+        self.log.touch()
+
+    def announced(self):
+        return {"names": 0}
+
+    def announce(self, header, lines):
+        self.note({**header, "lines": list(lines)})
+
+    def note(self, event):
+        with self.log.open("a") as log:
+            log.write(json.dumps({"pid": os.getpid(), **event}) + "\n")
+
+    def log_opens(self):
+        """For a forked process only: the hook cannot be removed."""
+
+        def hook(event, arguments):
+            if event == "open" and str(arguments[0]).startswith(f"{self.point}/shards/"):
+                self.note({"opened": os.path.relpath(arguments[0], self.point)})
+
+        sys.addaudithook(hook)
+
+    def events(self):
+        return [json.loads(line) for line in self.log.read_text().splitlines()]
+
+    def orders(self):
+        return [event for event in self.events() if event.get("lines")]
+
+    def surprises(self):
+        """The opened shards that were not the next of an order of the same process."""
+        ahead, last, surprises = defaultdict(dict), {}, []
+        for event in self.events():
+            orders = ahead[event["pid"]]
+            if "name" in event:
+                orders[event["name"]] = event["lines"]
+                continue
+            name = next((name for name, lines in orders.items() if lines[:1] == [event["opened"]]), None)
+            if name is not None:
+                last[event["pid"], name] = orders[name].pop(0)
+            # Some readers open a file twice.
+            elif all(last.get((event["pid"], name)) != event["opened"] for name in orders):
+                surprises.append(event["opened"])
+        return surprises
