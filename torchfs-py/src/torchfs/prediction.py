@@ -11,7 +11,7 @@ _RANDOM = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 def next_time(sampler: Any, epochs: int) -> Optional[Any]:
-    """A sampler that yields the next order of `sampler` now, or None if the order is unpredictable.
+    """A sampler that yields the next order of `sampler` now, or None if the order is unpredictable. Deprecated.
 
     The order is predictable if it depends on a seed and an epoch number, which grows by `epochs`, or on a generator that only
     the sampler uses. It is unpredictable with PyTorch's global generator, which the model uses, too, and for subclasses,
@@ -44,7 +44,7 @@ def innermost(sampler: Any) -> Any:
 
 
 def epoch_of(sampler: Any) -> Optional[int]:
-    """The epoch number set by `set_epoch`."""
+    """The epoch number set by `set_epoch`. Deprecated."""
     epoch = getattr(innermost(sampler), "epoch", None)
     return epoch if isinstance(epoch, int) else None
 

@@ -1,36 +1,28 @@
 """`ScheduledSampler`: wraps a sampler and announces its order to a TorchFS mount."""
 
-import os
+import copy
 import sys
-import warnings
 from array import array
-from itertools import chain
-from operator import index
+from functools import lru_cache
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
 
-import torch
-from torch.utils.data import DataLoader, Sampler
+from torch.utils.data import BatchSampler, DataLoader, Sampler
 
-from torchfs.files import first_path, name_files
-from torchfs.mount import Mount, PathLike, find_mount
-from torchfs.plan import Order, plan_of
-from torchfs.prediction import draws_from, epoch_of, innermost, next_time, of_ranks_after
-
-# The part of an epoch after which the next one is predicted. The first batches must not wait for that.
-_AHEAD_AFTER = 1 / 8
-
-# After this many wrong predictions in a row, no more are made.
-_WRONG_MAX = 2
-
-# Warnings skip these directories and point at the code of the caller.
-_NOT_THE_CALLER = tuple(os.path.join(os.path.dirname(file), "") for file in (__file__, torch.__file__))
+from torchfs.announcer import Announcer, Reading
+from torchfs.mount import Mount, PathLike
+from torchfs.notices import FRAMEWORKS, package_of, warn
+from torchfs.plan import EpochPlan
+from torchfs.prediction import draws_from
+from torchfs.ranks import ranks_clash, read_here, side_by_side  # noqa: F401  (programs import them from here)
+from torchfs.samples import SampleFiles, whole
+from torchfs.standin import StandIn, own_attributes, unwrapped
 
 
-class ScheduledSampler(Sampler):
+class ScheduledSampler(StandIn, Sampler):
     """Yields exactly what `sampler` yields, and announces the order to the mount of `dataset`.
 
-    Each iteration draws the complete order from `sampler` and announces it. If the next order is predictable, it is
-    announced during the epoch. Attributes of `sampler`, such as `set_epoch`, are available here, too.
+    Each iteration announces its order first. If the next order is predictable, it is announced during the epoch. The
+    wrapper has the class, the attributes and the state of `sampler`, so frameworks treat both alike.
 
     sampler: any sampler with a length, for samples or batches.
     dataset: a `file_dataset`, torchvision's ImageFolder or DatasetFolder, a Subset or ConcatDataset of these, or
@@ -45,8 +37,11 @@ class ScheduledSampler(Sampler):
         for a DistributedSampler under torchrun: the first rank of each machine computes the orders of the others.
 
     Raises TypeError or ValueError for invalid arguments. If an order cannot be announced, there is a warning, and training
-    continues.
+    continues. Iteration raises RuntimeError if announcing would change the samples.
     """
+
+    _announcer: Any = None
+    _reading: Any = None
 
     def __init__(
         self,
@@ -63,190 +58,125 @@ class ScheduledSampler(Sampler):
         if isinstance(sampler, DataLoader):
             raise TypeError("a DataLoader is no sampler: wrap the sampler of the DataLoader")
         # Sampler.__init__ is not called: its only argument differs between versions of PyTorch.
-        self.sampler = sampler
-        self._epoch = _whole("epoch", epoch, 0)
-        self._num_workers = _whole("num_workers", num_workers, 0)
-        self._gather = gather
-        self._batch_size = _whole("batch_size", batch_size, 1) or getattr(sampler, "batch_size", None)
-        samples = _samples(dataset, paths)
-        self.mount = _mount(mount, samples)
-        self._files = self._name_files(samples)
-        self._plan = plan_of(self.mount) if self.mount else None
-        self._predicted: Optional[Order] = None
-        self._wrong_predictions = 0
-        self._last_epoch: Optional[int] = None
-        # The difference between successive values of set_epoch.
-        self._step = 1
+        self._announcer = Announcer(whole("epoch", epoch, 0), gather)
+        workers = whole("num_workers", num_workers, 0)
+        batch_size = whole("batch_size", batch_size, 1)
+        files = SampleFiles(dataset, paths, mount)
+        if files.lines:
+            _check(sampler, files, gather)
+        self._reading = Reading(files, workers, batch_size or getattr(sampler, "batch_size", None))
+        self._wrap(sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        # Some samplers draw random numbers when the iterator is created, others at the first sample. This keeps both.
-        drawn = iter(self.sampler)
-        return self._announced(drawn) if self._files is not None else drawn
+        return self._announcer.iterate(self._stands_for, self._reading)
 
     def __len__(self) -> int:
-        return len(self.sampler)
+        return len(self._stands_for)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        announcer = Announcer(self._announcer.epoch, self._announcer.gather)
+        return _rewrapped, (self._public_class(), {**own_attributes(self), "_announcer": announcer})
+
+    def __copy__(self) -> "ScheduledSampler":
+        _, (kind, attributes) = self.__reduce_ex__(4)
+        return _rewrapped(kind, {**attributes, "_stands_for": copy.copy(self._stands_for)})
+
+    @property
+    def sampler(self) -> Any:
+        """The wrapped sampler. Frameworks look for the sampler inside of a batch sampler under this name, and get that."""
+        wrapped = self._stands_for
+        if _called_by_framework():
+            return wrapped.sampler
+        return _InnerSampler(wrapped) if hasattr(wrapped, "sampler") else wrapped
+
+    @sampler.setter
+    def sampler(self, sampler: Any) -> None:
+        if _called_by_framework() or (hasattr(self._stands_for, "sampler") and not isinstance(sampler, BatchSampler)):
+            self._stands_for.sampler = sampler
+        else:
+            self._wrap(sampler)
+
+    @property
+    def mount(self) -> Optional[Mount]:
+        return self._reading.files.mount
+
+    @mount.setter
+    def mount(self, mount: Mount) -> None:
+        self._reading.files.mount = mount
+
+    @property
+    def _plan(self) -> Optional[EpochPlan]:
+        return self.mount and self._reading.files.plan
+
+    def _wrap(self, sampler: Any) -> None:
+        self._stands_for = sampler
+        # `type` cannot be intercepted, so the wrapper gets a class for this kind of sampler.
+        vars(object)["__class__"].__set__(self, _class_for(self._public_class(), sampler.__class__))
+
+    def _public_class(self) -> type:
+        return vars(type(self)).get("_derived_from", type(self))
+
+
+class _InnerSampler(StandIn):
+    """`wrapper.sampler` for a batch sampler: the sampler inside, with the attributes of the batch sampler that it lacks."""
+
+    _batches: Any = None
+
+    def __init__(self, batches: Any) -> None:
+        self._batches, self._stands_for = batches, batches.sampler
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._stands_for)
+
+    def __len__(self) -> int:
+        return len(self._stands_for)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "sampler" or name.startswith("__"):
-            raise AttributeError(name)
-        return getattr(self.sampler, name)
+        return getattr(self._stands_for if hasattr(self._stands_for, name) else self._batches, name)
 
-    def _announced(self, drawn: Iterator[Any]) -> Iterator[Any]:
-        drawn_order = list(drawn)
-        announced = _quietly(self._begin, drawn_order)
-        unknown = self._plan.take_unknown() if self._plan else None
-        if unknown:
-            _warn(unknown)
-        ahead_after = int(len(drawn_order) * _AHEAD_AFTER) if announced else None
-        for position, sample in enumerate(drawn_order):
-            if position == ahead_after:
-                _quietly(self._look_ahead)
-            yield sample
-
-    def _begin(self, drawn_order: List[Any]) -> None:
-        epoch = epoch_of(self.sampler)
-        if epoch is not None and self._last_epoch is not None:
-            self._step = epoch - self._last_epoch
-        self._last_epoch = epoch
-        own = _flat(drawn_order)
-        order = self._order(self._gather(own) if self._gather else read_here(self.sampler, own))
-        if order is None:
-            return
-        if self._predicted is not None:
-            self._wrong_predictions = 0 if order.same_as(self._predicted) else self._wrong_predictions + 1
-            self._predicted = None
-        first, self._epoch = self._epoch, None
-        self._plan.begin(self, order, epoch=first, at_least=epoch or 0)
-
-    def _look_ahead(self) -> None:
-        if self._gather or self._wrong_predictions >= _WRONG_MAX:
-            return
-        ahead = next_time(self.sampler, self._step)
-        order = self._order(read_here(ahead, _flat(list(ahead)))) if ahead is not None else None
-        if order is not None:
-            self._predicted = order
-            self._plan.expect(self, order)
-
-    def _order(self, orders: Optional[List[array]]) -> Optional[Order]:
-        """The order to announce, or None if another process announces it or it is empty."""
-        indices = side_by_side(orders, self._batch_size or 1) if orders else None
-        if not indices:
-            return None
-        if max(indices) >= len(self._files):
-            raise ValueError(f"the sampler yields {max(indices)}, and the dataset has {len(self._files)} samples")
-        hints: Dict[str, int] = {}
-        if self._num_workers is not None:
-            hints["workers"] = max(self._num_workers, 1) * len(orders)
-        if self._batch_size is not None:
-            hints["batch_size"] = self._batch_size
-        return Order(self._files, indices, hints)
-
-    def _name_files(self, dataset: Any) -> Optional[List[Optional[str]]]:
-        """The line of each sample in an order. None if no order can be announced."""
-        if self.mount is None:
-            return None
-        if not hasattr(type(self.sampler), "__len__"):
-            _warn(f"{type(self.sampler).__name__} has no length, so its order is not announced")
-            return None
-        named = name_files(dataset, self.mount)
-        among = draws_from(self.sampler)
-        if not named:
-            _warn("the dataset is empty, so no order is announced")
-            return None
-        if among not in (None, len(named)):
-            _warn(f"the sampler chooses among {among} samples, and the dataset has {len(named)}, so no order is announced: "
-                  "pass the dataset of the data loader")
-            return None
-        if not any(line is not None for line in named):
-            _warn(f"no sample is below {self.mount.point}, so no order is announced")
-            return None
-        if not self._gather and ranks_clash(self.sampler):
-            _warn("if other ranks on this machine read through the same mount, they replace each other's orders: pass gather=, "
-                  "for example with torch.distributed's gather_object, or set LOCAL_WORLD_SIZE=1 if there are none")
-        return named
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not hasattr(type(self), name) and not hasattr(self._stands_for, name) and hasattr(self._batches, name):
+            setattr(self._batches, name, value)
+        else:
+            super().__setattr__(name, value)
 
 
-def read_here(sampler: Any, own: array) -> Optional[List[array]]:
-    """The concurrent orders of all processes on this machine, or None if another process announces them."""
-    size, rank = int(os.environ.get("LOCAL_WORLD_SIZE", "1")), int(os.environ.get("LOCAL_RANK", "0"))
-    others = of_ranks_after(sampler, size - 1) if size > 1 else None
-    if others is None:
-        return [own]
-    return None if rank else [own, *(_flat(list(other)) for other in others)]
+@lru_cache(maxsize=256)
+def _class_for(wrapper: type, wrapped: type) -> type:
+    """A subclass of `wrapper` whose constructor makes a plain `wrapped`: frameworks rebuild a sampler with `type(sampler)(...)`."""
+
+    def rebuild(_: type, *arguments: Any, **keywords: Any) -> Any:
+        caller = sys._getframe(1)
+        if wrapped is BatchSampler and "lightning" in package_of(caller.f_globals.get("__name__")):
+            # Lightning asks `type(batch_sampler) is BatchSampler`, and then discards it, except for predictions.
+            if not any(frame.f_locals.get("is_predicting") for frame in (caller, caller.f_back)):
+                raise RuntimeError(
+                    "torchfs: Lightning would make other batches with ScheduledSampler(BatchSampler(...)) than without: "
+                    "wrap the sampler inside of the BatchSampler, or pass use_distributed_sampler=False"
+                )
+        return wrapped(*arguments, **keywords)
+
+    members = {"__new__": rebuild, "_derived_from": wrapper, "__module__": wrapper.__module__, "__doc__": wrapper.__doc__}
+    return type(wrapper)(wrapper.__name__, (wrapper,), members)
 
 
-def ranks_clash(sampler: Any) -> bool:
-    """Whether other ranks may read on this machine and their orders are unknown."""
-    size = os.environ.get("LOCAL_WORLD_SIZE")
-    if size is None:
-        return getattr(innermost(sampler), "num_replicas", 1) > 1
-    return int(size) > 1 and of_ranks_after(sampler, 1) is None
+def _rewrapped(kind: Any, attributes: Dict[str, Any]) -> ScheduledSampler:
+    wrapper = object.__new__(kind)
+    own_attributes(wrapper).update(attributes)
+    wrapper._wrap(wrapper._stands_for)
+    return wrapper
 
 
-def side_by_side(orders: List[array], batch_size: int) -> array:
-    """Merges orders that are read concurrently, by taking a batch of each in turn."""
-    if len(orders) == 1:
-        return orders[0]
-    together = array("q")
-    for start in range(0, max(map(len, orders), default=0), batch_size):
-        for order in orders:
-            together.extend(order[start : start + batch_size])
-    return together
+def _called_by_framework() -> bool:
+    return package_of(sys._getframe(2).f_globals.get("__name__")) in FRAMEWORKS
 
 
-def _flat(order: List[Any]) -> array:
-    """Flattens an order of samples or batches."""
-    if order and isinstance(order[0], (list, tuple)):
-        order = list(chain.from_iterable(order))
-    return array("q", map(index, order))
-
-
-def _samples(dataset: Any, paths: Optional[Iterable[PathLike]]) -> Any:
-    """The source for the paths of the samples."""
-    if isinstance(paths, (str, bytes)):
-        raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
-    if dataset is None and paths is None:
-        raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
-    return dataset if paths is None else list(paths)
-
-
-def _whole(name: str, number: Any, least: int) -> Optional[int]:
-    """Checks an optional integer argument."""
-    if number is None:
-        return None
-    try:
-        number = index(number)
-    except TypeError:
-        raise TypeError(f"{name} is a whole number, not {number!r}") from None
-    if number < least:
-        raise ValueError(f"{name} is at least {least}, not {number}")
-    return number
-
-
-def _mount(given: Optional[PathLike], samples: Any) -> Optional[Mount]:
-    path = first_path(samples) if given is None else given
-    if path is None:
-        _warn("the dataset is empty, so no order is announced")
-        return None
-    found = find_mount(path)
-    if found is None:
-        _warn(f"{os.fspath(path)} is {'no' if given is not None else 'not on a'} TorchFS mount, so no order is announced")
-    return given if found and isinstance(given, Mount) else found
-
-
-def _quietly(work: Callable[..., None], *arguments: Any) -> bool:
-    """Runs `work` and returns whether it succeeded. Announcing is optional: its errors must not stop the training."""
-    try:
-        work(*arguments)
-    except Exception as error:
-        _warn(f"an order is not announced, but training goes on: {error}")
-        return False
-    return True
-
-
-def _warn(message: str) -> None:
-    """Warns about the calling line outside of this package and PyTorch."""
-    level, frame = 1, sys._getframe()
-    while frame.f_back and frame.f_code.co_filename.startswith(_NOT_THE_CALLER):
-        level, frame = level + 1, frame.f_back
-    warnings.warn(f"torchfs: {message}", RuntimeWarning, stacklevel=level)
+def _check(sampler: Any, files: SampleFiles, gather: Any) -> None:
+    if not hasattr(type(unwrapped(sampler)), "__len__"):
+        files.refuse(f"{type(sampler).__name__} has no length, so its order is not announced")
+    elif (among := draws_from(sampler)) not in (None, len(files.lines)):
+        files.refuse(f"the sampler chooses among {among} samples, and the dataset has {len(files.lines)}, so no order is "
+                     "announced: pass the dataset of the data loader")
+    elif not gather and ranks_clash(sampler):
+        warn("if other ranks on this machine read through the same mount, they replace each other's orders: pass gather=, "
+             "for example with torch.distributed's gather_object, or set LOCAL_WORLD_SIZE=1 if there are none")

@@ -1,0 +1,66 @@
+"""`SampleFiles`: the file of each sample of a dataset, and the mount that holds them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from operator import index
+from typing import Any
+
+from torchfs.files import first_path, name_files
+from torchfs.mount import Mount, PathLike, find_mount
+from torchfs.notices import warn
+from torchfs.plan import EpochPlan, plan_of
+
+
+class SampleFiles:
+    """`lines` has the line of each sample in an order. It is empty, after a warning, if no order can be announced.
+
+    Raises TypeError if the dataset does not tell its paths.
+    """
+
+    def __init__(self, dataset: Any, paths: Iterable[PathLike] | None = None, mount: PathLike | None = None) -> None:
+        if isinstance(paths, (str, bytes)):
+            raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
+        if dataset is None and paths is None:
+            raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
+        samples = dataset if paths is None else list(paths)
+        self.mount = _mount(mount, samples)
+        self.lines = name_files(samples, self.mount) if self.mount else []
+        if self.mount and not self.lines:
+            warn("the dataset is empty, so no order is announced")
+        elif self.mount and not any(self.lines):
+            self.refuse(f"no sample is below {self.mount.point}, so no order is announced")
+
+    @property
+    def plan(self) -> EpochPlan:
+        assert self.mount is not None
+        return plan_of(self.mount)
+
+    def refuse(self, warning: str) -> None:
+        self.lines = []
+        warn(warning)
+
+
+def whole(name: str, number: Any, least: int) -> int | None:
+    """Checks an optional integer argument."""
+    if number is None:
+        return None
+    try:
+        checked = index(number)
+    except TypeError:
+        raise TypeError(f"{name} is a whole number, not {number!r}") from None
+    if checked < least:
+        raise ValueError(f"{name} is at least {least}, not {checked}")
+    return checked
+
+
+def _mount(given: PathLike | None, samples: Any) -> Mount | None:
+    path = first_path(samples) if given is None else given
+    if path is None:
+        warn("the dataset is empty, so no order is announced")
+        return None
+    found = find_mount(path)
+    if found is None:
+        warn(f"{os.fspath(path)} is {'no' if given is not None else 'not on a'} TorchFS mount, so no order is announced")
+    return given if found and isinstance(given, Mount) else found
