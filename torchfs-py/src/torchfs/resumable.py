@@ -114,14 +114,18 @@ class ResumableSampler(DistributedSampler):
             order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.seed + self.epoch))
         else:
             order = torch.arange(len(self.dataset))
-        end = len(order)
+        places = self._places()
+        return iter(order[torch.arange(places.start, places.stop, places.step) % len(order)].tolist() if places else [])
+
+    def _places(self) -> range:
+        """The places in the permutation that this rank reads in this pass. Padding lies beyond its end."""
+        end = len(self.dataset)
         surplus = (end - self._start) % self.num_replicas
         if self.drop_last:
             end -= surplus
         elif self.pad and surplus:
             end += self.num_replicas - surplus
-        places = torch.arange(min(self._start + self.rank, end), end, self.num_replicas)
-        return iter(order[places % max(len(order), 1)].tolist())
+        return range(self._start + self.rank, end, self.num_replicas)
 
 
 class _SamplerPass:
@@ -155,6 +159,32 @@ class _SamplerPass:
         if requested is not None and requested > sampler.epoch:
             sampler.set_epoch(requested)
         self._samples = sampler._begin()
+
+
+def resume_lightning(trainer: Any) -> None:
+    """Makes a resumed Lightning Trainer read exactly the rest of the epoch. Call it in `on_train_start`.
+
+    Lightning restores its count of batches, which ends the epoch too early or too late with another number of ranks.
+    Raises TypeError unless the training loader is a StatefulDataLoader with a ResumableSampler.
+    """
+    loader, loop = trainer.train_dataloader, trainer.fit_loop
+    sampler = getattr(loader, "sampler", None)
+    if not isinstance(sampler, ResumableSampler) or not hasattr(loader, "load_state_dict"):
+        raise TypeError("the training loader must be a StatefulDataLoader with sampler=ResumableSampler(...)")
+    if trainer.ckpt_path is None:
+        return
+    batches, partial = divmod(len(sampler._places()), loader.batch_size or 1)
+    done = len(loader) - batches - (partial > 0 and not loader.drop_last)
+    progress = loop.epoch_loop.batch_progress.current
+    # A checkpoint is saved before its batch counts as completed.
+    incomplete = progress.processed - progress.completed
+    progress.ready = progress.started = progress.processed = done
+    progress.completed = done - incomplete
+    epoch = loop.epoch_progress.current.processed
+    if sampler.epoch != epoch:
+        # The checkpoint is from the end of an epoch, and Lightning has started the loader before it sets the next one.
+        sampler.set_epoch(epoch)
+        iter(loop._data_fetcher)
 
 
 def _called_for_workers() -> bool:
