@@ -7,12 +7,13 @@
 use super::entry::{CacheEntry, EntryHold, runs_of};
 use super::fetched_part::FetchedPart;
 use super::{
-    AnsweredRequest, Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochStats, Index, Shared,
+    AnsweredRequest, Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
+    Shared,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
-use crate::policy::{AffectedFiles, EpochProgress, Fetch, InsertCause, PreparedSchedule};
+use crate::policy::{AffectedFiles, EpochProgress, Fetch, InsertCause, OrderName, PreparedSchedule, Timeline};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -161,24 +162,48 @@ impl Cache {
     /// As [`Timeline::announce`](crate::policy::Timeline::announce).
     pub fn announce(&self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         let prepared: PreparedSchedule = schedule.into();
-        {
-            let mut index = self.shared.index();
-            index.residency.announce(prepared)?;
-            index.pace.restart();
-        }
+        self.change_orders(|index| index.residency.announce(prepared))
+    }
+
+    /// As [`Cache::announce`], for one of several readers.
+    ///
+    /// # Errors
+    /// As [`ResidencyEngine::announce_named`](crate::policy::ResidencyEngine::announce_named).
+    pub fn announce_named(&self, name: &OrderName, schedule: impl Into<PreparedSchedule>) -> Result<()> {
+        let prepared: PreparedSchedule = schedule.into();
+        self.change_orders(|index| index.residency.announce_named(name, prepared))
+    }
+
+    fn change_orders<T>(&self, change: impl FnOnce(&mut Index) -> T) -> T {
+        let result = change(&mut self.shared.index());
         self.shared.update_next_uses(AffectedFiles::All);
+        self.shared.index().pace.restart();
         self.shared.work.notify_one();
-        Ok(())
+        result
     }
 
     /// Removes the announced orders of some epochs.
     pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
-        {
-            let mut index = self.shared.index();
+        self.change_orders(|index| {
             index.residency.forget_epochs(&is_forgotten);
-            index.epochs.forgotten(&is_forgotten);
+            index.epochs.forgotten(None, &is_forgotten);
+        });
+    }
+
+    /// Removes all epochs of a name.
+    pub fn forget_named(&self, name: &OrderName) {
+        self.change_orders(|index| {
+            index.residency.forget_named(name, |_| true);
+            index.epochs.forgotten(Some(name), |_| true);
+        });
+    }
+
+    /// Records that the reader of a name begins an epoch. What it has left of earlier epochs is removed.
+    pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        let is_left = |earlier: &EpochProgress| earlier.epoch < epoch && earlier.read < earlier.entries;
+        if self.named_progress().iter().any(|(other, earlier)| other == name && is_left(earlier)) {
+            self.change_orders(|index| index.residency.forget_named(name, |earlier| earlier < epoch));
         }
-        self.shared.update_next_uses(AffectedFiles::All);
     }
 
     /// Learns files of a directory in the order of their names. `first` files of the directory come before them.
@@ -200,14 +225,14 @@ impl Cache {
         let (changed, may_have_work, announced) = {
             let mut index = self.shared.index();
             index.pace.opened(file.bytes, Instant::now());
-            let file = index.residency.timeline().as_announced(file.key).unwrap_or(file);
-            let announced = index.residency.timeline().announced_open(file.key);
-            let announced = announced.filter(|announced| announced.epoch < PREDICTED_EPOCHS);
             let Index { epochs, residency, .. } = &mut *index;
-            let of = |number| residency.timeline().progress().find(|epoch| epoch.epoch == number);
+            let (order, file) = residency.orders().reader_of(file);
+            let (name, timeline) = residency.orders().get(order);
+            let announced = timeline.announced_open(file.key).filter(|announced| announced.epoch < PREDICTED_EPOCHS);
+            let of = |number| timeline.progress().find(|epoch| epoch.epoch == number);
             let epoch = announced.map(|announced| announced.epoch);
-            epochs.opened(epoch, file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
-            let changed = index.residency.opened(file);
+            epochs.opened((name, epoch), file.key.ino, |number| of(number).map_or(0, |epoch| epoch.entries), found);
+            let changed = residency.opened_in((order, file));
             (changed, index.may_have_work(), announced)
         };
         self.shared.update_next_uses(changed);
@@ -230,16 +255,30 @@ impl Cache {
         CachedFile::new(self.shared.clone(), entry).with_content(use_content)
     }
 
-    /// How far each announced epoch is read, by number.
+    /// How far each epoch that was announced without a name is read, by number.
     #[must_use]
     pub fn progress(&self) -> Vec<EpochProgress> {
         let index = self.shared.index();
         index.residency.timeline().progress().filter(|epoch| epoch.epoch < PREDICTED_EPOCHS).collect()
     }
 
+    /// How far each epoch of each name is read.
+    #[must_use]
+    pub fn named_progress(&self) -> Vec<(OrderName, EpochProgress)> {
+        let index = self.shared.index();
+        let named = index.residency.timelines().filter_map(|(name, timeline)| Some((name?, timeline)));
+        named.flat_map(|(name, timeline)| timeline.progress().map(|epoch| (name.clone(), epoch))).collect()
+    }
+
     /// Statistics of each epoch, the latest last.
     #[must_use]
     pub fn epochs(&self) -> Vec<EpochStats> {
+        self.epoch_rows().into_iter().map(|row| row.stats).collect()
+    }
+
+    /// As [`Cache::epochs`], with the names of their orders.
+    #[must_use]
+    pub fn epoch_rows(&self) -> Vec<EpochRow> {
         self.shared.index().epochs.stats()
     }
 
@@ -264,7 +303,8 @@ impl Cache {
         let limits = BatchLimits { ahead_bytes: limits.ahead_bytes.min(shared.limit_bytes / AHEAD_PART), ..limits };
         let (first, limits) = {
             let mut index = shared.index();
-            let mean_bytes = index.residency.timeline().mean_bytes();
+            let timelines = index.residency.timelines().map(|(_, timeline)| timeline);
+            let mean_bytes = timelines.map(Timeline::mean_bytes).max().unwrap_or(0);
             let limits = index.pace.limit(limits, mean_bytes, Instant::now());
             if !index.is_due() {
                 return Vec::new();
@@ -362,7 +402,12 @@ pub(super) struct ReservedFetch {
 impl Index {
     fn is_due(&self) -> bool {
         let usage = self.residency.usage();
-        self.pace.is_due(usage.unread_files as usize, usage.unread_bytes)
+        // Of several orders, one has at least half of an equal share, and must not use it up before the next batch.
+        let parts = match self.residency.orders().count() as u64 {
+            0 | 1 => 1,
+            orders => 4 * orders,
+        };
+        self.pace.is_due((usage.unread_files / parts) as usize, usage.unread_bytes / parts)
     }
 
     /// Whether the prefetcher may find something to fetch.

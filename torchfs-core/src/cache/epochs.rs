@@ -1,19 +1,38 @@
 //! [`Epochs`]: what each epoch found in the cache, fetched and waited for.
 //!
-//! An epoch is the order that was announced with its number. Of files that no announced order contains, an epoch begins
-//! when they are opened again.
+//! An epoch is the order that was announced with its name and number. Of files that no announced order contains, an epoch
+//! begins when they are opened again.
 
 use super::epoch_detector::{EpochDetector, EpochSign};
 use super::readers::{AnsweredRequest, Bottleneck, ReaderTime, Readers};
 use crate::ids::InodeId;
 use crate::latency::Latency;
 use crate::metrics::CACHE_PREFETCHES_LATE;
+use crate::policy::OrderName;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Most epochs that have statistics: the latest.
+/// Most epochs of one name, or without a name, that have statistics: the latest.
 const EPOCHS_MAX: usize = 32;
+
+/// Most epochs of all names together.
+const ROWS_MAX: usize = 2048;
+
+/// The statistics of an epoch, and the order that it belongs to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct EpochRow {
+    /// The name of its order, if that has one.
+    #[serde(default)]
+    pub name: Option<OrderName>,
+    /// Its statistics.
+    #[serde(flatten)]
+    pub stats: EpochStats,
+}
+
+/// The name of an epoch's order, and its number. Files outside of announced orders have neither.
+pub(super) type EpochId<'a> = (Option<&'a OrderName>, Option<u64>);
 
 /// What one epoch found in the cache, fetched and waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +102,7 @@ pub(super) struct Epochs {
 struct EpochRecord {
     /// How many epochs started before it.
     sequence: u64,
+    name: Option<OrderName>,
     stats: EpochStats,
     /// Its order was withdrawn. A new order with the same number is another epoch.
     is_forgotten: bool,
@@ -94,7 +114,7 @@ struct EpochRecord {
 
 impl EpochRecord {
     /// Statistics of this epoch and a later part of it.
-    fn stats(&self, later: Option<&EpochRecord>) -> EpochStats {
+    fn stats(&self, later: Option<&EpochRecord>) -> EpochRow {
         let (mut stats, stalls) = (self.stats, Latency::default());
         stalls.merge(&self.stalls);
         if let Some(later) = later {
@@ -102,13 +122,14 @@ impl EpochRecord {
             stalls.merge(&later.stalls);
         }
         let stalls = stalls.stats();
-        EpochStats {
+        let stats = EpochStats {
             stalls: stalls.requests,
             stall_p50_us: stalls.p50_us,
             stall_p99_us: stalls.p99_us,
             bottleneck: stats.reader_time.bottleneck(),
             ..stats
-        }
+        };
+        EpochRow { name: self.name.clone(), stats }
     }
 }
 
@@ -131,12 +152,12 @@ impl Epochs {
     /// A file is opened as part of an epoch. `entries` returns the length of its order.
     pub fn opened(
         &mut self,
-        epoch: Option<u64>,
+        epoch: EpochId<'_>,
         file: InodeId,
         entries: impl FnOnce(u64) -> u64,
         availability: Availability,
     ) {
-        if epoch.is_none() {
+        if epoch.1.is_none() {
             self.detect(file);
         }
         let current = self.of(epoch, entries);
@@ -157,7 +178,7 @@ impl Epochs {
     fn detect(&mut self, file: InodeId) {
         match self.detector.opened(file) {
             EpochSign::None => {}
-            EpochSign::Possible => self.begin(None, 0).is_doubtful = true,
+            EpochSign::Possible => self.begin((None, None), 0).is_doubtful = true,
             EpochSign::Confirmed => {
                 if let Some(latest) = self.all.iter_mut().rfind(|known| known.stats.epoch.is_none()) {
                     latest.is_doubtful = false;
@@ -188,16 +209,25 @@ impl Epochs {
 
     /// The mount answered a request of a program.
     pub fn request_answered(&mut self, request: &AnsweredRequest) {
-        let time = self.readers.answered(request, self.read);
         let read = self.all.iter_mut().rfind(|epoch| epoch.sequence == self.read);
+        // Readers of named orders alternate all the time. They are between two epochs only when one begins.
+        let is_named = read.as_ref().is_some_and(|epoch| epoch.name.is_some());
+        let time = self.readers.answered(request, if is_named { self.begun } else { self.read });
         if let (Some(time), Some(epoch)) = (time, read) {
             epoch.stats.reader_time += time;
         }
     }
 
+    /// The latest epoch of the order from which a file was last opened.
+    fn latest(&mut self) -> Option<&mut EpochRecord> {
+        let read = self.all.iter().rfind(|epoch| epoch.sequence == self.read).or(self.all.back())?;
+        let at = self.all.iter().rposition(|epoch| epoch.name == read.name)?;
+        self.all.get_mut(at)
+    }
+
     /// Bytes were fetched. They count for the latest epoch.
     pub fn fetched(&mut self, bytes: u64) {
-        match self.all.back_mut() {
+        match self.latest() {
             Some(epoch) => epoch.stats.storage_bytes += bytes,
             None => self.early_bytes += bytes,
         }
@@ -205,7 +235,7 @@ impl Epochs {
 
     /// A reader waited.
     pub fn stalled(&mut self, time: Duration) {
-        if let Some(epoch) = self.all.back_mut() {
+        if let Some(epoch) = self.latest() {
             epoch.stats.stall_us += time.as_micros() as u64;
             epoch.stalls.add(time, false);
         }
@@ -213,20 +243,21 @@ impl Epochs {
 
     /// A prefetched file was evicted before it was opened.
     pub fn wasted(&mut self) {
-        if let Some(epoch) = self.all.back_mut() {
+        if let Some(epoch) = self.latest() {
             epoch.stats.wasted += 1;
         }
     }
 
     /// The orders of some epochs were withdrawn. Epochs announced later are new ones, even if they have the same
     /// numbers.
-    pub fn forgotten(&mut self, is_forgotten: impl Fn(u64) -> bool) {
-        let forgotten = |epoch: &&mut EpochRecord| epoch.stats.epoch.is_some_and(&is_forgotten);
+    pub fn forgotten(&mut self, name: Option<&OrderName>, is_forgotten: impl Fn(u64) -> bool) {
+        let forgotten =
+            |epoch: &&mut EpochRecord| epoch.name.as_ref() == name && epoch.stats.epoch.is_some_and(&is_forgotten);
         self.all.iter_mut().filter(forgotten).for_each(|epoch| epoch.is_forgotten = true);
     }
 
     /// All recorded epochs, the latest last.
-    pub fn stats(&self) -> Vec<EpochStats> {
+    pub fn stats(&self) -> Vec<EpochRow> {
         let doubtful = self.all.iter().rposition(|known| known.is_doubtful);
         let continued = doubtful.and_then(|at| Some((self.before(at)?, at)));
         let all = self.all.iter().enumerate();
@@ -237,15 +268,22 @@ impl Epochs {
 
     /// The epoch with this number. A new one becomes the latest. The last files of one epoch may be opened after the
     /// first files of the next.
-    fn of(&mut self, epoch: Option<u64>, entries: impl FnOnce(u64) -> u64) -> &mut EpochRecord {
-        match self.all.iter().rposition(|known| known.stats.epoch == epoch && !known.is_forgotten) {
+    fn of(&mut self, epoch: EpochId<'_>, entries: impl FnOnce(u64) -> u64) -> &mut EpochRecord {
+        match self
+            .all
+            .iter()
+            .rposition(|known| (known.name.as_ref(), known.stats.epoch) == epoch && !known.is_forgotten)
+        {
             Some(at) => &mut self.all[at],
-            None => self.begin(epoch, epoch.map_or(0, entries)),
+            None => self.begin(epoch, epoch.1.map_or(0, entries)),
         }
     }
 
-    fn begin(&mut self, epoch: Option<u64>, entries: u64) -> &mut EpochRecord {
-        if self.all.len() == EPOCHS_MAX {
+    fn begin(&mut self, (name, epoch): EpochId<'_>, entries: u64) -> &mut EpochRecord {
+        let mut own = (0..self.all.len()).rev().filter(|&at| self.all[at].name.as_ref() == name);
+        if let Some(oldest) = own.nth(EPOCHS_MAX - 1) {
+            self.all.remove(oldest);
+        } else if self.all.len() == ROWS_MAX {
             self.all.pop_front();
         }
         let unannounced = epoch.is_none().then_some(self.unannounced);
@@ -254,6 +292,7 @@ impl Epochs {
         self.begun += 1;
         self.all.push_back(EpochRecord {
             sequence: self.begun - 1,
+            name: name.cloned(),
             stats: EpochStats { epoch, unannounced, entries, storage_bytes, ..EpochStats::default() },
             is_forgotten: false,
             is_doubtful: false,
@@ -270,12 +309,30 @@ mod tests {
 
     const FILE: InodeId = InodeId(2);
 
+    fn stats(epochs: &Epochs) -> Vec<EpochStats> {
+        epochs.stats().into_iter().map(|row| row.stats).collect()
+    }
+
+    #[test]
+    fn each_name_has_its_own_epochs() {
+        let (mut epochs, names) = (Epochs::default(), ["a", "b"].map(|name| OrderName::new(name).expect("a name")));
+        for name in [&names[0], &names[1], &names[0]] {
+            epochs.opened((Some(name), Some(0)), FILE, |_| 7, Availability::Missing);
+            epochs.fetched(10);
+        }
+        epochs.forgotten(Some(&names[1]), |_| true);
+        (0..40).for_each(|number| epochs.opened((Some(&names[1]), Some(number)), FILE, |_| 7, Availability::Missing));
+        let rows = epochs.stats();
+        assert_eq!((rows[0].name.as_ref(), rows[0].stats.opens, rows[0].stats.storage_bytes), (Some(&names[0]), 2, 20));
+        assert_eq!((rows.len(), rows[1].stats.epoch), (33, Some(8)));
+    }
+
     #[test]
     fn epochs_without_an_announced_order_begin_when_files_are_opened_again() {
         let mut epochs = Epochs::default();
         let mut read = |files: &[u64]| {
             for &file in files {
-                epochs.opened(None, InodeId(file), |_| 0, Availability::Complete);
+                epochs.opened((None, None), InodeId(file), |_| 0, Availability::Complete);
                 epochs.stalled(Duration::from_millis(1));
                 epochs.fetched(1);
             }
@@ -283,7 +340,7 @@ mod tests {
                 assert_eq!((epoch.hits, epoch.stalls, epoch.storage_bytes), (epoch.opens, epoch.opens, epoch.opens));
                 (epoch.unannounced.expect("no order"), epoch.opens)
             };
-            epochs.stats().into_iter().map(of).collect::<Vec<_>>()
+            stats(&epochs).into_iter().map(of).collect::<Vec<_>>()
         };
         assert_eq!(read(&[1, 2, 3, 4, 5]), [(0, 5)]);
         assert_eq!(read(&[3, 4]), [(0, 7)], "not certain yet");
@@ -297,24 +354,24 @@ mod tests {
         let mut epochs = Epochs::default();
         epochs.stalled(Duration::from_secs(1));
         epochs.fetched(4);
-        epochs.opened(Some(0), FILE, |_| 7, Availability::Missing);
+        epochs.opened((None, Some(0)), FILE, |_| 7, Availability::Missing);
         epochs.fetched(6);
         epochs.stalled(Duration::from_millis(3));
-        epochs.opened(Some(1), FILE, |_| 7, Availability::Complete);
-        epochs.opened(Some(0), FILE, |_| 7, Availability::InFlight);
+        epochs.opened((None, Some(1)), FILE, |_| 7, Availability::Complete);
+        epochs.opened((None, Some(0)), FILE, |_| 7, Availability::InFlight);
         epochs.fetched(5);
-        let [first, second] = epochs.stats()[..] else { panic!("{:?}", epochs.stats()) };
+        let [first, second] = stats(&epochs)[..] else { panic!("{:?}", stats(&epochs)) };
         assert_eq!((first.opens, first.misses, first.late, first.storage_bytes), (2, 1, 1, 10));
         assert_eq!((first.entries, second.entries), (7, 7));
         assert_eq!((first.stalls, first.stall_us), (1, 3000));
         assert!((3000..4000).contains(&first.stall_p99_us), "{first:?}");
         assert_eq!((second.opens, second.hits, second.storage_bytes), (1, 1, 5));
-        epochs.forgotten(|_| true);
-        epochs.opened(Some(1), FILE, |_| 7, Availability::Missing);
-        let of_one: Vec<u64> = epochs.stats().iter().filter(|one| one.epoch == Some(1)).map(|one| one.opens).collect();
+        epochs.forgotten(None, |_| true);
+        epochs.opened((None, Some(1)), FILE, |_| 7, Availability::Missing);
+        let of_one: Vec<u64> = stats(&epochs).iter().filter(|one| one.epoch == Some(1)).map(|one| one.opens).collect();
         assert_eq!(of_one, [1, 1], "another one of the same number");
-        (2..100).for_each(|number| epochs.opened(Some(number), FILE, |_| 7, Availability::Complete));
-        let kept: Vec<Option<u64>> = epochs.stats().iter().map(|epoch| epoch.epoch).collect();
+        (2..100).for_each(|number| epochs.opened((None, Some(number)), FILE, |_| 7, Availability::Complete));
+        let kept: Vec<Option<u64>> = stats(&epochs).iter().map(|epoch| epoch.epoch).collect();
         assert_eq!((kept.len(), kept[0], kept[31]), (32, Some(68), Some(99)));
     }
 }

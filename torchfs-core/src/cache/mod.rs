@@ -69,7 +69,7 @@ mod writers;
 pub use ahead::{BatchLimits, PendingFetch};
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
-pub use epochs::EpochStats;
+pub use epochs::{EpochRow, EpochStats};
 pub use instance_dir::check_entries;
 pub(crate) use instance_dir::instance_dirs;
 pub(crate) use pins::PinnedPath;

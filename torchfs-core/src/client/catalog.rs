@@ -21,8 +21,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Catalogs that are kept. Training and validation data alternate.
-const CATALOGS_MAX: usize = 4;
+/// Catalogs that are kept: for the training and validation data of several jobs.
+const CATALOGS_MAX: usize = 16;
 
 /// Concurrent metadata requests per catalog.
 const QUESTIONS_AT_A_TIME: usize = 16;

@@ -10,7 +10,7 @@ use crate::cache::Cache;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::prefetch::PREDICTED_EPOCHS;
-use crate::policy::{DataFile, ENTRIES_MAX, EpochProgress, Schedule};
+use crate::policy::{DataFile, ENTRIES_MAX, EpochProgress, OrderName, Schedule};
 use crate::waits::note_announced;
 use rustc_hash::FxHashSet;
 use std::borrow::Cow;
@@ -29,6 +29,7 @@ use std::borrow::Cow;
 /// ```
 #[derive(Clone, Debug)]
 pub struct EpochOrder {
+    name: Option<OrderName>,
     epoch: u64,
     entries: OrderEntries,
     rank: u32,
@@ -136,7 +137,25 @@ impl EpochOrder {
     }
 
     fn of(epoch: u64, entries: OrderEntries) -> EpochOrder {
-        EpochOrder { epoch, entries, rank: 0, world_size: 1, workers: 1, batch_size: 1, reader: UserCredentials::ROOT }
+        EpochOrder {
+            name: None,
+            epoch,
+            entries,
+            rank: 0,
+            world_size: 1,
+            workers: 1,
+            batch_size: 1,
+            reader: UserCredentials::ROOT,
+        }
+    }
+
+    /// Makes this an epoch of one of several readers of the client, such as one data loader of one rank. Each name has
+    /// its own epoch numbers and advances at its own pace. Its epochs stay until they are read or
+    /// [forgotten](Client::forget_named).
+    #[must_use]
+    pub fn with_name(mut self, name: OrderName) -> EpochOrder {
+        self.name = Some(name);
+        self
     }
 
     /// Declares that several clients share the order. This client reads the entries `rank`, `rank + world_size` and so
@@ -278,7 +297,7 @@ impl EpochOrder {
             return Err(Error::new(ErrorKind::NotFound, message));
         }
         let schedule = Schedule::new(self.epoch, catalog.dataset().clone(), order)?;
-        let schedule = if self.workers > 1 { schedule.with_workers(self.workers, self.batch_size) } else { schedule };
+        let schedule = schedule.with_workers(self.workers, self.batch_size);
         (announced.entries, announced.bytes) = (schedule.order().len() as u64, schedule.bytes());
         Ok((announced, schedule))
     }
@@ -293,7 +312,8 @@ impl From<Vec<String>> for PathList {
 impl Client {
     /// Announces the order in which this client will read files in an epoch. The cache then fetches the next files
     /// ahead of their reads, and evicts the files that are needed last. An epoch can be announced before the previous
-    /// one ends. It replaces announced epochs with the same or a higher number.
+    /// one ends. It replaces announced epochs with the same or a higher number, and the same
+    /// [name](EpochOrder::with_name) or none.
     ///
     /// Entries without a file are skipped and counted in the result. Directories are listed once, and again after
     /// changes in them. Files that change after the listing are still read in their current version.
@@ -318,16 +338,41 @@ impl Client {
         let catalog = self.inner.catalogs.get(self.meta(), scope, &order.reader).await?;
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;
-            cache.announce(schedule)?;
+            match &order.name {
+                Some(name) => cache.announce_named(name, schedule)?,
+                None => cache.announce(schedule)?,
+            }
             Ok(announced)
         })
         .await
     }
 
-    /// Progress of each announced epoch, by number. A finished epoch is removed when the next one begins.
+    /// Progress of each epoch that was announced without a name, by number. A finished epoch is removed when the next
+    /// one begins.
     #[must_use]
     pub fn announced(&self) -> Vec<EpochProgress> {
         self.inner.cache.as_ref().map(Cache::progress).unwrap_or_default()
+    }
+
+    /// Progress of each epoch of each [name](EpochOrder::with_name).
+    #[must_use]
+    pub fn announced_named(&self) -> Vec<(OrderName, EpochProgress)> {
+        self.inner.cache.as_ref().map(Cache::named_progress).unwrap_or_default()
+    }
+
+    /// Tells the cache that the reader of a name begins an epoch. What it has left of earlier epochs is not prefetched
+    /// any more.
+    pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        if let Some(cache) = &self.inner.cache {
+            cache.begin_epoch(name, epoch);
+        }
+    }
+
+    /// Removes all epochs of a name. Cached files stay in the cache.
+    pub fn forget_named(&self, name: &OrderName) {
+        if let Some(cache) = &self.inner.cache {
+            cache.forget_named(name);
+        }
     }
 
     /// Like [`File::with_content`](super::File::with_content), for a file that is about to be opened, such as the [next
@@ -340,9 +385,11 @@ impl Client {
     /// Removes all announced orders. Cached files stay in the cache.
     pub fn forget_announced(&self) {
         self.forget_epochs(|_| true);
+        let names: FxHashSet<OrderName> = self.announced_named().into_iter().map(|(name, _)| name).collect();
+        names.iter().for_each(|name| self.forget_named(name));
     }
 
-    /// Like [`Client::forget_announced`], for epochs whose numbers match.
+    /// Like [`Client::forget_announced`], for epochs without a name whose numbers match.
     pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
         if let Some(cache) = &self.inner.cache {
             cache.forget_epochs(is_forgotten);

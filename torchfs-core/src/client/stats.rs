@@ -1,7 +1,7 @@
 //! Statistics of a client, its cache and its cluster.
 
 use super::Client;
-use crate::cache::{AnsweredRequest, Cache, CacheStats, EpochStats};
+use crate::cache::{AnsweredRequest, Cache, CacheStats, EpochRow, EpochStats};
 use crate::error::Result;
 use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
@@ -24,6 +24,12 @@ impl Client {
     #[must_use]
     pub fn epochs(&self) -> Option<Vec<EpochStats>> {
         self.inner.cache.as_ref().map(Cache::epochs)
+    }
+
+    /// As [`Client::epochs`], with the names of their orders.
+    #[must_use]
+    pub fn epoch_rows(&self) -> Option<Vec<EpochRow>> {
+        self.inner.cache.as_ref().map(Cache::epoch_rows)
     }
 
     /// Records an answered request of this client. [`EpochStats::reader_time`] is computed from these records.

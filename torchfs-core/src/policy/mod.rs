@@ -3,7 +3,7 @@
 //! Everything here is pure: no clock, no disk, no network. [`ResidencyEngine`] makes all decisions. It asks two
 //! policies: an [`EvictionPolicy`](eviction::EvictionPolicy) orders the files that may leave, and a
 //! [`PrefetchPolicy`](prefetch::PrefetchPolicy) names the file to fetch next. A [`Timeline`] knows the announced
-//! orders, and when each file is read next.
+//! orders of one reader, and when each file is read next. Several readers announce theirs under an [`OrderName`] each.
 //!
 //! A cache of two files, whose reader has announced that it will read three:
 //!
@@ -34,12 +34,15 @@
 //! ```
 
 pub mod eviction;
+mod order_name;
+mod orders;
 mod pin_set;
 mod planner;
 pub mod prefetch;
 mod residency;
 mod timeline;
 
+pub use order_name::OrderName;
 pub use pin_set::PinSet;
 pub use planner::AffectedFiles;
 pub use residency::{Fetch, InsertCause, ResidencyEngine, Resident, Usage};

@@ -1,4 +1,4 @@
-//! [`PrefetchPlanner`]: timeline and prefetch policy together, for the [`ResidencyEngine`](super::ResidencyEngine).
+//! [`PrefetchPlanner`]: the timeline of one order and its prefetch policy.
 
 use super::prefetch::{CacheView, FetchCandidate, Prefetch, PrefetchEvent, PrefetchPolicy, Urgency};
 use super::timeline::{DataFile, PreparedSchedule, Timeline};
@@ -44,7 +44,13 @@ impl PrefetchPlanner {
     /// A planner without orders.
     #[must_use]
     pub fn new(prefetch: Prefetch) -> PrefetchPlanner {
-        PrefetchPlanner { timeline: Timeline::default(), policy: prefetch.policy() }
+        PrefetchPlanner::with_timeline(prefetch, Timeline::default())
+    }
+
+    /// A planner for the orders of a timeline.
+    #[must_use]
+    pub fn with_timeline(prefetch: Prefetch, timeline: Timeline) -> PrefetchPlanner {
+        PrefetchPlanner { timeline, policy: prefetch.policy() }
     }
 
     /// Adds the order of an epoch. The next use of any file may change.
@@ -96,7 +102,7 @@ impl PrefetchPlanner {
     }
 
     /// When a file is read next.
-    #[must_use]
+    #[cfg(test)]
     pub fn next_use(&self, key: FileKey) -> NextUse {
         self.timeline.next_use(key)
     }
@@ -107,12 +113,13 @@ impl PrefetchPlanner {
         &self.timeline
     }
 
-    #[cfg(test)]
-    pub(super) fn policy_expects(&self, key: FileKey) -> bool {
+    /// As [`PrefetchPolicy::expects`].
+    pub fn policy_expects(&self, key: FileKey) -> bool {
         self.policy.expects(key)
     }
 
-    fn is_used_later(&self, wanted: &FetchCandidate, next_use: NextUse) -> bool {
+    /// Whether a file with this next use may be evicted for the wanted one.
+    pub fn is_used_later(&self, wanted: &FetchCandidate, next_use: NextUse) -> bool {
         match (next_use, wanted.place) {
             (NextUse::At(needed), Some(place)) if needed > place => {
                 let in_epoch = self.timeline.epoch_places(place).is_some_and(|places| places.contains(&needed));

@@ -1,13 +1,18 @@
 //! [`ResidencyEngine`]: which files a cache holds, which it fetches next, and which it evicts.
 
 use super::eviction::{CacheEvent, EvictionPolicy, NextUse, select_victims};
-use super::planner::{AffectedFiles, CANDIDATES_MAX, PrefetchPlanner};
+use super::orders::{OrderIndex, OrderSet};
+use super::planner::{AffectedFiles, CANDIDATES_MAX};
 use super::prefetch::{CacheView, FetchCandidate, Prefetch, Urgency};
 use super::timeline::{PreparedSchedule, Timeline};
-use super::{DataFile, PinSet};
+use super::{DataFile, OrderName, PinSet};
 use crate::error::Result;
 use crate::ids::{FileKey, InodeId, Version};
 use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// With several orders, next uses are estimates. Each open renews those of this many files, in turn.
+const RENEWED_PER_OPEN: usize = 4;
 
 /// Why a file is in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +71,9 @@ pub struct Fetch<C> {
 pub struct ResidencyEngine<C> {
     files: BTreeMap<FileKey, Resident<C>>,
     eviction: Box<dyn EvictionPolicy>,
-    planner: PrefetchPlanner,
+    orders: OrderSet,
+    /// The file whose next use was renewed last.
+    renewed: Option<FileKey>,
     pins: PinSet,
     usage: Usage,
     limit_bytes: u64,
@@ -122,8 +129,8 @@ impl<C> ResidencyEngine<C> {
     /// An empty cache that may hold `limit_bytes`.
     #[must_use]
     pub fn new(limit_bytes: u64, eviction: Box<dyn EvictionPolicy>, prefetch: Prefetch, pins: PinSet) -> Self {
-        let (planner, files, usage) = (PrefetchPlanner::new(prefetch), BTreeMap::new(), Usage::default());
-        ResidencyEngine { files, eviction, planner, pins, usage, limit_bytes }
+        let (orders, files, usage) = (OrderSet::new(prefetch, limit_bytes), BTreeMap::new(), Usage::default());
+        ResidencyEngine { files, eviction, orders, renewed: None, pins, usage, limit_bytes }
     }
 
     /// A file in the cache.
@@ -143,10 +150,19 @@ impl<C> ResidencyEngine<C> {
         self.usage
     }
 
-    /// The announced orders.
+    /// The orders that were announced without a name.
     #[must_use]
     pub fn timeline(&self) -> &Timeline {
-        self.planner.timeline()
+        self.orders.get(OrderIndex::UNNAMED).1
+    }
+
+    /// The announced orders by name. The first has none.
+    pub fn timelines(&self) -> impl Iterator<Item = (Option<&OrderName>, &Timeline)> {
+        self.orders.timelines()
+    }
+
+    pub(crate) fn orders(&self) -> &OrderSet {
+        &self.orders
     }
 
     /// Whether a later version of the file is in the cache.
@@ -164,7 +180,7 @@ impl<C> ResidencyEngine<C> {
         self.usage = self.usage.combine(resident.usage(), |sum, part| sum + part);
         self.files.insert(file.key, resident);
         self.eviction.note(CacheEvent::Added(file.key));
-        let next_use = self.planner.next_use(file.key);
+        let next_use = self.orders.next_use(file.key);
         if next_use != NextUse::Unknown {
             self.eviction.note(CacheEvent::NextUse(file.key, next_use));
         }
@@ -173,7 +189,7 @@ impl<C> ResidencyEngine<C> {
     /// Removes a file.
     pub fn remove(&mut self, key: FileKey) -> Option<Resident<C>> {
         self.eviction.note(CacheEvent::Removed(key));
-        self.planner.removed(key);
+        self.orders.removed(key);
         let resident = self.files.remove(&key)?;
         self.usage = self.usage.combine(resident.usage(), |sum, part| sum - part);
         Some(resident)
@@ -278,7 +294,21 @@ impl<C> ResidencyEngine<C> {
 
     /// A reader opened a file, in the cache or not. Pass the result to [`ResidencyEngine::replan`].
     pub fn opened(&mut self, file: DataFile) -> AffectedFiles {
-        self.planner.opened(file)
+        self.opened_in(self.orders.reader_of(file))
+    }
+
+    /// As [`ResidencyEngine::opened`], with the result of [`OrderSet::reader_of`].
+    pub(crate) fn opened_in(&mut self, (order, file): (OrderIndex, DataFile)) -> AffectedFiles {
+        let mut affected = self.orders.opened(order, file);
+        if let AffectedFiles::Keys(keys) = &mut affected
+            && self.orders.count() > 1
+        {
+            let later = self.files.range((self.renewed.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+            let known = keys.len();
+            keys.extend(later.take(RENEWED_PER_OPEN).map(|(&key, _)| key));
+            self.renewed = keys.get(known + RENEWED_PER_OPEN - 1).copied();
+        }
+        affected
     }
 
     /// Adds the order of an epoch. Then call [`ResidencyEngine::replan`] for all files.
@@ -286,23 +316,36 @@ impl<C> ResidencyEngine<C> {
     /// # Errors
     /// As [`Timeline::announce`].
     pub fn announce(&mut self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
-        self.planner.announce(schedule)
+        self.orders.announce(None, schedule.into())
+    }
+
+    /// As [`ResidencyEngine::announce`], for one of several readers.
+    ///
+    /// # Errors
+    /// `TooLarge` for more than 1,024 names, or more than [`ENTRIES_MAX`](super::ENTRIES_MAX) entries in all orders.
+    pub fn announce_named(&mut self, name: &OrderName, schedule: impl Into<PreparedSchedule>) -> Result<()> {
+        self.orders.announce(Some(name), schedule.into())
     }
 
     /// Removes the orders of epochs. Then call [`ResidencyEngine::replan`] for all files.
     pub fn forget_epochs(&mut self, is_forgotten: impl Fn(u64) -> bool) {
-        self.planner.forget(is_forgotten);
+        self.orders.forget(None, is_forgotten);
+    }
+
+    /// As [`ResidencyEngine::forget_epochs`], for the epochs of a name.
+    pub fn forget_named(&mut self, name: &OrderName, is_forgotten: impl Fn(u64) -> bool) {
+        self.orders.forget(Some(name), is_forgotten);
     }
 
     /// Learns files of a directory, in the order of their names. `first` files of it come before them.
     pub fn listed(&mut self, first: u64, files: &[DataFile]) {
-        self.planner.listed(first, files);
+        self.orders.listed(first, files);
     }
 
     /// Tells the eviction policy when these files are read next.
     pub fn replan(&mut self, keys: impl IntoIterator<Item = FileKey>) {
         for key in keys {
-            self.eviction.note(CacheEvent::NextUse(key, self.planner.next_use(key)));
+            self.eviction.note(CacheEvent::NextUse(key, self.orders.next_use(key)));
         }
     }
 
@@ -315,20 +358,21 @@ impl<C> ResidencyEngine<C> {
     /// 2. A file that is read later in the same epoch is evicted only for an [urgent](Urgency) one. Few files are
     ///    urgent, so an epoch fetches hardly more than the part of it that the cache did not hold.
     /// 3. All others are evicted freely: one of the two files must be fetched for their epoch anyway.
+    ///
+    /// Of several orders, the one whose file is needed soonest and has room comes first.
     pub fn next_fetch(&mut self, ahead_bytes_max: u64, content: impl FnOnce(DataFile) -> C) -> Option<Fetch<C>> {
-        let ResidencyEngine { files, planner, limit_bytes, .. } = self;
+        let ResidencyEngine { files, orders, limit_bytes, .. } = self;
         let is_held = |key: FileKey| files.contains_key(&key);
-        let wanted = planner.next(&CacheView { is_held: &is_held, limit_bytes: *limit_bytes, ahead_bytes_max })?;
-        let victims = match self.missing_bytes(wanted.bytes) {
-            0 => Vec::new(),
-            missing => self.victims(&wanted, missing, |_| false)?,
-        };
+        let wanted = orders.candidates(&CacheView { is_held: &is_held, limit_bytes: *limit_bytes, ahead_bytes_max });
+        let (order, wanted, victims) = wanted.into_iter().find_map(|(order, wanted)| {
+            Some((order, wanted, self.victims((order, &wanted), self.missing_bytes(wanted.bytes), |_| false)?))
+        })?;
         let leaving: Vec<FileKey> = victims.into_iter().chain(self.older_versions(wanted.key)).collect();
         let evicted = leaving.into_iter().filter_map(|key| self.remove(key)).collect();
         let file = DataFile { key: wanted.key, bytes: wanted.bytes };
         self.insert(file, InsertCause::Prefetched, content(file));
         self.add_bytes(file.key, file.bytes);
-        self.planner.started(&wanted);
+        self.orders.started(order, &wanted);
         Some(Fetch { file, evicted })
     }
 
@@ -336,7 +380,7 @@ impl<C> ResidencyEngine<C> {
     /// and only the failed fetch holds it.
     pub fn fetch_failed(&mut self, key: FileKey, bytes: u64) {
         self.remove_bytes(key, bytes);
-        self.planner.failed(key);
+        self.orders.failed(key);
         let is_empty = |resident: &Resident<C>| resident.reserved_bytes == 0 && resident.users == 1;
         if self.files.get(&key).is_some_and(is_empty) {
             self.remove(key);
@@ -361,7 +405,7 @@ impl<C> ResidencyEngine<C> {
             select_victims(candidates, missing, |key| self.reserved_bytes(key))
         } else {
             let wanted = FetchCandidate { key: file.key, bytes, place: None, urgency: Urgency::Ahead };
-            self.victims(&wanted, missing, stays)
+            self.victims((OrderIndex::UNNAMED, &wanted), missing, stays)
         };
         let evicted = older.iter().copied().chain(victims?).collect::<Vec<_>>();
         Some(evicted.into_iter().filter_map(|key| self.remove(key)).collect())
@@ -369,12 +413,12 @@ impl<C> ResidencyEngine<C> {
 
     fn victims(
         &self,
-        wanted: &FetchCandidate,
+        wanted: (OrderIndex, &FetchCandidate),
         bytes: u64,
         is_protected: impl Fn(FileKey) -> bool,
     ) -> Option<Vec<FileKey>> {
         let stays = |key| self.is_unevictable(key) || is_protected(key);
-        self.planner.victims(&*self.eviction, wanted, bytes, &|key| self.reserved_bytes(key), &stays)
+        self.orders.victims(&*self.eviction, wanted, bytes, &|key| self.reserved_bytes(key), &stays)
     }
 
     fn is_unevictable(&self, key: FileKey) -> bool {

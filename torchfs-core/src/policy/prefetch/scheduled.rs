@@ -38,6 +38,8 @@ pub struct Scheduled {
     failed: BTreeSet<u64>,
     /// The revision of the timeline that the places belong to.
     revision: u64,
+    /// Whether places have changed since the last search.
+    has_moved: bool,
 }
 
 impl PrefetchPolicy for Scheduled {
@@ -67,6 +69,9 @@ impl PrefetchPolicy for Scheduled {
     fn next(&mut self, timeline: &Timeline, view: &CacheView<'_>) -> Option<FetchCandidate> {
         self.follow(timeline);
         self.drop_skipped(timeline.low());
+        if std::mem::take(&mut self.has_moved) {
+            self.drop_distant(timeline, view.ahead_bytes_max / timeline.mean_bytes().max(1));
+        }
         let (place, file) = self.search(timeline, view)?;
         let fits = self.ahead.is_empty() || self.ahead_bytes + file.bytes <= view.ahead_bytes_max;
         let urgency = self.urgency(timeline, place, file.bytes, view.limit_bytes);
@@ -124,7 +129,7 @@ impl Scheduled {
         if self.revision == timeline.revision() {
             return;
         }
-        self.revision = timeline.revision();
+        (self.revision, self.has_moved) = (timeline.revision(), true);
         self.scanned.clear();
         self.failed.clear();
         self.places.clear();
@@ -146,6 +151,15 @@ impl Scheduled {
     fn forget(&mut self, key: FileKey) {
         if let Some(file) = self.places.remove(&key).and_then(|place| self.ahead.remove(&place)) {
             self.ahead_bytes -= file.bytes;
+        }
+    }
+
+    /// Removes files that were prefetched for a withdrawn epoch, and are now far beyond the window. They would fill it.
+    fn drop_distant(&mut self, timeline: &Timeline, window_places: u64) {
+        while let Some((&place, &file)) = self.ahead.last_key_value()
+            && timeline.entries_before(place) > window_places.max(1).saturating_mul(2)
+        {
+            self.forget(file.key);
         }
     }
 

@@ -13,16 +13,19 @@
 //! - If opens do not fit the expected epoch, but follow a later one, the reader has switched to that one.
 
 mod epoch_switch;
+mod prepared;
 mod reader_cursors;
 mod schedule;
 
+pub(super) use prepared::FileLookup;
+pub use prepared::PreparedSchedule;
 pub use schedule::{DataFile, Dataset, ENTRIES_MAX, REORDER_DEFAULT, Schedule, interleave};
 
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use epoch_switch::EpochSwitchDetector;
-use reader_cursors::{CURSOR_OPENS, ReaderCursors};
+use reader_cursors::{CURSOR_OPENS, CURSOR_PLACES, ReaderCursors};
 use schedule::check_entries;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -51,9 +54,11 @@ const NEXT_WITHIN: u64 = 8;
 /// If the low end moves further than this at once, the next use of all files counts as changed.
 const PASSED_MAX: u64 = 4096;
 
-/// Marks of files that have no unread entry: in no order, or read.
-const NEVER: u32 = u32::MAX;
-const READ: u32 = u32::MAX - 1;
+/// A data loader is assumed to open at least this many files at once.
+const LOADER_ENTRIES_MIN: u32 = 32;
+
+/// Most files in the datasets of all epochs together. Each takes 4 bytes per epoch.
+const EPOCH_FILES_MAX: usize = 16 * ENTRIES_MAX;
 
 /// The announced epochs and how far they have been read. Besides the datasets, it needs at most 12 bytes per entry, of
 /// which there are at most [`ENTRIES_MAX`], and 4 bytes per file and epoch.
@@ -73,6 +78,8 @@ pub struct Timeline {
     /// How many more recent opens left the order than followed it, at most twice [`DISORDER_MAX`].
     disorder: u32,
     revision: u64,
+    /// Whether its orders stay although no reader follows them.
+    is_lasting: bool,
 }
 
 /// The places from one cursor to the next: see [`Timeline::reader_spans`].
@@ -104,36 +111,20 @@ pub struct EpochProgress {
     pub read: u64,
 }
 
-/// A [`Schedule`] with everything that a [`Timeline`] computes from it. So a timeline behind a lock can be updated
-/// without computing under the lock.
-#[derive(Debug)]
-pub struct PreparedSchedule {
-    schedule: Schedule,
-    /// The place of its first entry.
-    first: u64,
-    /// The first unread entry of each file in the dataset, or a mark.
-    unread: Vec<u32>,
-    /// For each entry, the next one of the same file, or [`READ`]. Empty if no file occurs twice.
-    again: Vec<u32>,
-    /// Whether the order contains all files of the dataset.
-    names_all: bool,
-    /// Entries that are read.
-    read: u64,
-}
-
 impl Timeline {
+    /// A timeline whose orders stay until they are read or removed.
+    pub(super) fn lasting() -> Timeline {
+        Timeline { is_lasting: true, ..Timeline::default() }
+    }
+
     /// Adds an epoch. It replaces earlier epochs with the same or a higher number: the reader starts over.
     ///
     /// # Errors
     /// `TooLarge` if there would be more than [`ENTRIES_MAX`] entries. Nothing changes then.
     pub fn announce(&mut self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
-        let prepared: PreparedSchedule = schedule.into();
-        let schedule = &prepared.schedule;
-        let stays = |epoch: &PreparedSchedule| epoch.end() > self.low && epoch.schedule.epoch() < schedule.epoch();
-        let staying = self.epochs.iter().filter(|epoch| stays(epoch));
-        let entries = staying.map(|epoch| epoch.schedule.order().len()).sum();
-        check_entries(&format!("epoch {}", schedule.epoch()), schedule.order().len(), entries)?;
-        let low = self.low;
+        let mut prepared: PreparedSchedule = schedule.into();
+        prepared.check_beside(std::iter::once((&*self, true)))?;
+        let (schedule, low) = (&prepared.schedule, self.low);
         let unused = self.epochs.back().map_or(self.reached, |last| last.end().max(self.reached));
         self.epochs.retain(|epoch| epoch.end() > low && epoch.schedule.epoch() < schedule.epoch());
         match self.epochs.back() {
@@ -141,7 +132,8 @@ impl Timeline {
             None => (self.low, self.reached) = (unused, unused),
         }
         let first = self.epochs.back().map_or(unused, PreparedSchedule::end);
-        self.epochs.push_back(PreparedSchedule { first, ..prepared });
+        prepared.first = first;
+        self.epochs.push_back(prepared);
         self.restart();
         Ok(())
     }
@@ -204,15 +196,49 @@ impl Timeline {
     /// When a file is read next.
     #[must_use]
     pub fn next_use(&self, key: FileKey) -> NextUse {
+        self.next_use_of(&mut FileLookup::new(key))
+    }
+
+    pub(super) fn next_use_of<'a>(&'a self, lookup: &mut FileLookup<'a>) -> NextUse {
         let mut next_use = NextUse::Unknown;
         for epoch in &self.epochs {
-            match epoch.mark(key) {
-                NEVER => {}
-                READ => next_use = NextUse::Read,
-                at => return NextUse::At(epoch.first + u64::from(at)),
+            match epoch.next_use(lookup) {
+                NextUse::Unknown => {}
+                NextUse::Read => next_use = NextUse::Read,
+                at @ NextUse::At(_) => return at,
             }
         }
         next_use
+    }
+
+    /// How far the next entry of a file is from the nearest reader. A file that was opened a moment ago is just beyond
+    /// the places where a reader may be. `None` if no epoch contains the file.
+    pub(super) fn distance_from_readers<'a>(&'a self, lookup: &mut FileLookup<'a>) -> Option<u64> {
+        let distance = match self.next_use_of(lookup) {
+            NextUse::Unknown => return None,
+            NextUse::Read => u64::MAX,
+            NextUse::At(place) => {
+                let cursors = self.cursors.iter().filter(|cursor| cursor.run > 1).map(|cursor| cursor.next);
+                cursors.chain([self.low, self.reached]).map(|next| next.abs_diff(place)).min()?
+            }
+        };
+        let is_in_order = self.epochs.back().is_some_and(|epoch| epoch.schedule.loader_entries() <= 2);
+        Some(match self.recent.iter().position(|&key| key == lookup.key) {
+            Some(0) if is_in_order => distance.min(1),
+            Some(_) => distance.min(CURSOR_PLACES + 1),
+            None => distance,
+        })
+    }
+
+    /// How many entries lie between the furthest reader and a place.
+    pub(super) fn entries_before(&self, place: u64) -> u64 {
+        place.saturating_sub(self.reached.max(self.low))
+    }
+
+    /// How many files the reader may open at once.
+    pub(super) fn loader_entries(&self) -> u64 {
+        let announced = self.epochs.back().map_or(0, |epoch| epoch.schedule.loader_entries());
+        announced.max(LOADER_ENTRIES_MIN).into()
     }
 
     /// What the announced orders say about a file that is opened now. `None` if they do not contain it.
@@ -328,9 +354,11 @@ impl Timeline {
         self.epochs.iter().enumerate().find_map(|(at, epoch)| Some((at, epoch.next(key)?)))
     }
 
-    /// Whether a file was opened a moment ago, and its next entry is far away.
+    /// Whether a file was opened a moment ago and its next entry is far away. In a lasting order, which may
+    /// be a few shards, it suffices that the file was opened last and is not next.
     fn is_opened_twice(&self, key: FileKey, next: u64) -> bool {
-        next > self.reached + CURSOR_OPENS && self.recent.contains(&key)
+        let is_last = self.is_lasting && next > self.reached.max(self.low) && self.recent.front() == Some(&key);
+        is_last || next > self.reached + CURSOR_OPENS && self.recent.contains(&key)
     }
 
     /// A file was opened that is not expected at its place in this epoch. Returns whether the reader has switched to a
@@ -399,74 +427,33 @@ impl Timeline {
     fn note_unexpected(&mut self) {
         self.unexpected_opens += 1;
         let entries = self.epochs.front().map_or(0, PreparedSchedule::entries);
-        if entries > 0 && self.unexpected_opens > UNEXPECTED_OPENS_MIN.max(entries) {
+        if !self.is_lasting && entries > 0 && self.unexpected_opens > UNEXPECTED_OPENS_MIN.max(entries) {
             self.forget(|_| true);
         }
     }
 }
 
-impl From<Schedule> for PreparedSchedule {
-    /// Takes some tenths of a second for ten million entries.
-    fn from(schedule: Schedule) -> PreparedSchedule {
-        let mut unread = vec![NEVER; schedule.dataset().files().len()];
-        let (mut again, mut named) = (Vec::new(), 0);
-        for (entry, &file) in schedule.order().iter().enumerate().rev() {
-            let unread = &mut unread[file as usize];
-            if *unread == NEVER {
-                named += 1;
-            } else {
-                if again.is_empty() {
-                    again = vec![READ; schedule.order().len()];
-                }
-                again[entry] = *unread;
-            }
-            *unread = entry as u32;
-        }
-        let names_all = named == unread.len();
-        PreparedSchedule { schedule, first: 0, unread, again, names_all, read: 0 }
-    }
-}
-
 impl PreparedSchedule {
-    fn entries(&self) -> u64 {
-        self.schedule.order().len() as u64
-    }
-
-    fn end(&self) -> u64 {
-        self.first + self.entries()
-    }
-
-    fn file(&self, entry: u32) -> DataFile {
-        self.schedule.dataset().files()[self.schedule.order()[entry as usize] as usize]
-    }
-
-    fn mark(&self, key: FileKey) -> u32 {
-        self.schedule.dataset().index_of(key).map_or(NEVER, |file| self.unread[file as usize])
-    }
-
-    fn next(&self, key: FileKey) -> Option<u64> {
-        let mark = self.mark(key);
-        (mark < READ).then(|| self.first + u64::from(mark))
-    }
-
-    fn is_unread(&self, entry: u32) -> bool {
-        // The marks are greater than any entry.
-        self.unread[self.schedule.order()[entry as usize] as usize] <= entry
-    }
-
-    /// Marks the first unread entry of its file as read.
-    fn pass(&mut self, place: u64) {
-        self.read += 1;
-        let entry = (place - self.first) as usize;
-        let file = self.schedule.order()[entry] as usize;
-        self.unread[file] = self.again.get(entry).copied().unwrap_or(READ);
-    }
-
-    fn unread_of(&self, places: Range<u64>) -> impl Iterator<Item = (u64, DataFile)> + '_ {
-        let (start, end) = (places.start.max(self.first), places.end.min(self.end()));
-        let entries = start.saturating_sub(self.first) as u32..end.saturating_sub(self.first) as u32;
-        let unread = entries.filter(|&entry| self.is_unread(entry));
-        unread.map(|entry| (self.first + u64::from(entry), self.file(entry)))
+    /// Refuses an epoch that does not fit into memory beside those of the timelines. It replaces epochs of the timeline
+    /// that is paired with `true`.
+    pub(super) fn check_beside<'a>(&self, timelines: impl Iterator<Item = (&'a Timeline, bool)>) -> Result<()> {
+        let (number, files_of) = (self.schedule.epoch(), |epoch: &Self| epoch.schedule.dataset().files().len());
+        let (mut entries, mut files) = (0, files_of(self));
+        for (timeline, is_own) in timelines {
+            let stays = |epoch: &&Self| !is_own || epoch.end() > timeline.low && epoch.schedule.epoch() < number;
+            for epoch in timeline.epochs.iter().filter(stays) {
+                (entries, files) = (entries + epoch.schedule.order().len(), files + files_of(epoch));
+            }
+        }
+        check_entries(&format!("epoch {number}"), self.schedule.order().len(), entries)?;
+        if files <= EPOCH_FILES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "the directories of all announced epochs would have {files} files, counted for each epoch, and the maximum is \
+             {EPOCH_FILES_MAX}: announce fewer epochs at a time"
+        );
+        Err(Error::new(ErrorKind::TooLarge, message))
     }
 }
 

@@ -2,7 +2,7 @@
 //! it.
 
 /// An open at most this far from a cursor is of the same reader. Most batches are longer.
-const CURSOR_PLACES: u64 = 4;
+pub(super) const CURSOR_PLACES: u64 = 4;
 
 /// Most cursors at the same time.
 const CURSORS_MAX: usize = 16;

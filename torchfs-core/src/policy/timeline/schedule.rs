@@ -86,6 +86,8 @@ pub struct Schedule {
     dataset: Arc<Dataset>,
     order: Vec<u32>,
     reorder: u32,
+    /// Entries that its data loader opens at once: two batches of each worker. 0 if that is unknown.
+    loader_entries: u32,
     bytes: u64,
 }
 
@@ -110,7 +112,7 @@ impl Schedule {
                 format!("epoch {epoch} names no file: announce what is read"),
             ));
         }
-        Ok(Schedule { epoch, dataset, order, reorder: REORDER_DEFAULT, bytes })
+        Ok(Schedule { epoch, dataset, order, reorder: REORDER_DEFAULT, loader_entries: 0, bytes })
     }
 
     /// Sets how far opens may be out of order: workers × batches that each holds × files per batch. An entry counts as
@@ -127,7 +129,7 @@ impl Schedule {
     pub fn with_workers(mut self, workers: usize, batch: usize) -> Schedule {
         let held = workers.saturating_mul(batch).saturating_mul(2).try_into().unwrap_or(u32::MAX);
         self.order = interleave(&self.order, workers, batch);
-        self.reorder = self.reorder.max(held);
+        (self.reorder, self.loader_entries) = (self.reorder.max(held), held);
         self
     }
 
@@ -153,6 +155,10 @@ impl Schedule {
     #[must_use]
     pub fn reorder(&self) -> u32 {
         self.reorder
+    }
+
+    pub(super) fn loader_entries(&self) -> u32 {
+        self.loader_entries
     }
 
     /// The total length of all entries.
