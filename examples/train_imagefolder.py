@@ -45,10 +45,10 @@ def main():
                                                                    transforms.CenterCrop(SIDE), transforms.ToTensor()]))
     # A separate generator makes the next epoch predictable, so that it is announced during this one.
     sampler = RandomSampler(images, generator=torch.Generator().manual_seed(options.seed))
-    if not options.plain:
-        sampler = torchfs.ScheduledSampler(sampler, images, num_workers=options.workers, batch_size=options.batch)
     loader = DataLoader(images, options.batch, sampler=sampler, num_workers=options.workers,
                         persistent_workers=options.workers > 0)
+    if not options.plain:
+        torchfs.announce(loader)
     model = network(len(images.classes))
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
 

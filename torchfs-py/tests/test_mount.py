@@ -13,6 +13,7 @@ import torchfs
 from torch.utils.data import DataLoader, RandomSampler
 from torch.utils.data.distributed import DistributedSampler
 from torchfs import ScheduledSampler, plan
+from torchfs.orders import follows_names
 
 NAMES = [f"class-{number % 4}/{number:03}.bin" for number in range(200)] + ["a.b", "a/c", "ü ü", "{x"]
 
@@ -186,10 +187,11 @@ def test_a_training_that_ends_leaves_what_others_announced(mount):
     other.write_text("of another program")
     mount.announce({"epoch": 4}, ["other"])
     run(TRAINING, os.path.join(mount.point, "train"))
-    assert [each["epoch"] for each in mount.announced()["epochs"]] == [4, 5, 6, 7], "announced before"
+    named = follows_names(mount)
+    assert [each["epoch"] for each in mount.announced()["epochs"]] == ([4] if named else [4, 5, 6, 7]), "announced before"
     mount.forget()
     run(TRAINING + "torchfs.find_mount(data.root).announce({}, ['other'])", os.path.join(mount.point, "train"))
-    assert told(mount, 3)["entries"] == 1, "announced meanwhile"
+    assert told(mount, 0 if named else 3)["entries"] == 1, "announced meanwhile"
     other.unlink()
 
 

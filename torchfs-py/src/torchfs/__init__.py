@@ -1,9 +1,10 @@
 """Announces the order in which PyTorch reads files to a TorchFS mount, so that training does not wait for storage.
 
-Without a mount, datasets and samplers still work as plain ones, with a warning. PyTorch is imported when `ScheduledSampler`
-is first used.
+Without a mount, datasets and samplers still work as plain ones, with a warning. PyTorch is imported when `announce` or a
+sampler is first used. The callbacks are in `torchfs.lightning`, `torchfs.pytorch_lightning` and `torchfs.transformers`.
 """
 
+from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, List
 
@@ -11,13 +12,18 @@ from torchfs.files import FileDataset, file_dataset, listing
 from torchfs.mount import Mount, find_mount, stats
 
 if TYPE_CHECKING:
+    from torchfs.loaders import announce
+    from torchfs.resumable import ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
 __version__ = "0.1.0"
 
+# Names that need PyTorch, and their modules.
+_LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "loaders"}
+
 __all__ = ["FileDataset", "Mount", "file_dataset", "find_mount", "listing", "stats"]
 if find_spec("torch"):
-    __all__.append("ScheduledSampler")
+    __all__.extend(_LAZY)
 
 
 def __dir__() -> List[str]:
@@ -25,8 +31,6 @@ def __dir__() -> List[str]:
 
 
 def __getattr__(name: str) -> Any:
-    if name == "ScheduledSampler":
-        from torchfs.sampler import ScheduledSampler
-
-        return ScheduledSampler
+    if name in _LAZY:
+        return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

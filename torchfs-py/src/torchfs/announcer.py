@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Callable, Optional
 
+from torchfs.named_plan import NamedPlan
 from torchfs.notices import quietly, warn
 from torchfs.plan import Order
 from torchfs.ranks import read_here, side_by_side
@@ -38,6 +40,8 @@ class Reading:
     batch_size: int | None = None
     # The epoch of the training, if a framework tells it.
     epoch: int | None = None
+    # The number of the first pass, if neither the framework nor the sampler tells it.
+    first_epoch: int = 0
     # How many items this pass and the next one draw, if they end early.
     items: int | None = None
     items_ahead: int | None = None
@@ -45,31 +49,40 @@ class Reading:
     skipped: int = 0
     # Starts the next pass as the loader will.
     restart: Callable[[Any], Iterator[Any]] = iter
+    by_loader: bool = False
 
 
 class Announcer:
     """What is remembered from one pass over a sampler to the next. `epoch` is the number of the first pass."""
 
-    def __init__(self, epoch: int | None = None, gather: Gather | None = None) -> None:
+    def __init__(self, label: str, epoch: int | None = None, gather: Gather | None = None) -> None:
+        self.label = label
         self.epoch = epoch
         self.gather = gather
         self.rehearses = True
+        self.is_new = True
+        self._named: NamedPlan | None = None
         self._predicted: Order | None = None
         self._wrong_predictions = 0
         self._last_epoch: int | None = None
         # The difference between successive values of set_epoch.
         self._step = 1
+        # Whether the program calls set_epoch, and what `epoch` adds to its values.
+        self._counts_epochs = False
+        self._offset = 0
 
     def iterate(self, sampler: Any, reading: Reading) -> Iterator[Any]:
         """`iter(sampler)`, which announces its order just before it yields the first item."""
         if getattr(_thread, "announcing", False) or not reading.files.lines:
             return iter(sampler)
+        self.is_new = False
         return _AnnouncingIterator(_Pass(self, sampler, reading))
 
     def predictor(self, sampler: Any, reading: Reading, epoch: int | None) -> Callable[[], Order | None] | None:
         """Notes the `epoch` of the sampler. Returns the function that computes the next order at the end of a rehearsal."""
         if epoch is not None and self._last_epoch is not None:
             self._step = epoch - self._last_epoch
+            self._counts_epochs |= self._step != 0
         self._last_epoch = epoch
         if self.gather or self._wrong_predictions >= _WRONG_MAX:
             return None
@@ -83,20 +96,53 @@ class Announcer:
             return False
         predicted, self._predicted = self._predicted, None
         if predicted is not None:
-            self._wrong_predictions = 0 if order.same_as(predicted) else self._wrong_predictions + 1
+            self._wrong_predictions = 0 if order == predicted else self._wrong_predictions + 1
         first, self.epoch = self.epoch, None
-        reading.files.plan.begin(self, order, epoch=first, at_least=self._last_epoch or 0)
+        if reading.files.named:
+            number = self._number(reading, first)
+            self._named_plan(reading).begin(number, order)
+        else:
+            reading.files.plan.begin(self, order, epoch=first, at_least=self._last_epoch or 0)
         return True
 
     def expect(self, reading: Reading, order: Order) -> None:
         """Announces the next order, unless the prediction that was just compared was one too many."""
-        if self._wrong_predictions < _WRONG_MAX:
-            self._predicted = order
+        if self._wrong_predictions >= _WRONG_MAX:
+            return
+        self._predicted = order
+        if reading.files.named:
+            plan = self._named_plan(reading)
+            plan.expect((plan.begun or 0) + (max(self._step, 1) if reading.epoch is None else 1), order)
+        else:
             reading.files.plan.expect(self, order)
+
+    def withdraw(self) -> None:
+        if self._named:
+            self._named.withdraw()
 
     def take_unknown(self, reading: Reading) -> str | None:
         """The warning about samples without a file, once."""
-        return reading.files.plan.take_unknown()
+        return (self._named or reading.files.plan).take_unknown()
+
+    def _named_plan(self, reading: Reading) -> NamedPlan:
+        if self._named is None:
+            self._named = NamedPlan.take(reading.files.plan, self.label)
+            weakref.finalize(self, self._named.retire).atexit = False
+        self._named.outlasts_reader = not reading.by_loader
+        return self._named
+
+    def _number(self, reading: Reading, first: int | None) -> int:
+        """The number of the epoch that begins, as the training counts."""
+        is_first = self._named is None
+        if first is not None:
+            self._offset = first - (self._last_epoch or 0)
+            return first
+        if reading.epoch is not None:
+            return reading.epoch
+        if self._last_epoch is not None and (is_first or self._counts_epochs):
+            return max(self._last_epoch + self._offset, 0)
+        begun = self._named_plan(reading).begun
+        return reading.first_epoch if begun is None or (is_first and reading.first_epoch) else begun + 1
 
     def _predict(self, sampler: Any, reading: Reading, epoch: int) -> Order | None:
         try:
@@ -112,7 +158,7 @@ class Announcer:
         """The order to announce, or None if another process announces it or it is empty."""
         own, lines = drawn.indices_from(skipped), reading.files.lines
         batch_size = reading.batch_size or drawn.batch_size
-        orders = self.gather(own) if self.gather else read_here(sampler, own)
+        orders = self.gather(own) if self.gather else [own] if reading.files.named else read_here(sampler, own)
         indices = side_by_side(orders, batch_size or 1) if orders else None
         if not orders or not indices:
             return None

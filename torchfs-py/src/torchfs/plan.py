@@ -1,6 +1,6 @@
 """`EpochPlan`: assigns the orders of all samplers of a process to the epochs of a mount.
 
-A mount has one sequence of epochs. Several samplers share it, for example one for training and one for validation, and each
+An older mount has one sequence of epochs. Several samplers share it, for example one for training and one for validation, and each
 knows at most its own next order. An order that begins gets the next number. Expected orders follow in the sequence of their
 last use, so steadily alternating samplers announce every order only once. At the end of the program, unread orders are
 withdrawn, because they would occupy the cache of the mount.
@@ -51,6 +51,8 @@ class EpochPlan:
     def __init__(self, mount: Mount) -> None:
         self.mount = mount
         self.begun: Optional[int] = None
+        # Named plans without a reader, by process and label.
+        self.spare: Dict[Tuple[int, str], List[Any]] = {}
         self._expected: List[_Expected] = []
         self._sent: Dict[int, Order] = {}
         # The announcing process, the lowest number it announced, and the last epoch of the mount after that, if known.

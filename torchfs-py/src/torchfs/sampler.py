@@ -9,11 +9,13 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
 from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from torchfs.announcer import Announcer, Reading
+from torchfs.loaders import Request, install, register
 from torchfs.mount import Mount, PathLike
 from torchfs.notices import FRAMEWORKS, package_of, warn
 from torchfs.plan import EpochPlan
 from torchfs.prediction import draws_from
 from torchfs.ranks import ranks_clash, read_here, side_by_side  # noqa: F401  (programs import them from here)
+from torchfs.rehearsal import layers_of
 from torchfs.samples import SampleFiles, whole
 from torchfs.standin import StandIn, own_attributes, unwrapped
 
@@ -29,12 +31,12 @@ class ScheduledSampler(StandIn, Sampler):
         anything with `paths`.
     paths: the path of each sample, for other datasets.
     mount: a path on the mount. By default, it is found from the dataset.
-    epoch: the number of the first order, as shown by `torchfs stats`. By default, it follows the last announced one.
-    num_workers, batch_size: the same values as for the data loader. They tell the mount which worker opens which file. For
-        a batch sampler, its batch size is the default.
-    gather: a function for several processes that read through one mount. It receives the indices of this process. In the
-        announcing process it returns the indices of all processes, in the others None, like gather of MPI. It is not needed
-        for a DistributedSampler under torchrun: the first rank of each machine computes the orders of the others.
+    epoch: the number of the first order, as shown by `torchfs stats`. By default, that of `set_epoch`, or the next.
+    num_workers, batch_size: the same values as for the data loader. They tell the mount which worker opens which file. A
+        DataLoader tells them itself, except with `gather` or an older mount.
+    gather: makes one process announce for all that read through one mount. It receives the indices of this process. In the
+        announcing process it returns the indices of all processes, in the others None, like gather of MPI. Only an older
+        mount needs it, and not for a DistributedSampler under torchrun.
 
     Raises TypeError or ValueError for invalid arguments. If an order cannot be announced, there is a warning, and training
     continues. Iteration raises RuntimeError if announcing would change the samples.
@@ -58,14 +60,19 @@ class ScheduledSampler(StandIn, Sampler):
         if isinstance(sampler, DataLoader):
             raise TypeError("a DataLoader is no sampler: wrap the sampler of the DataLoader")
         # Sampler.__init__ is not called: its only argument differs between versions of PyTorch.
-        self._announcer = Announcer(whole("epoch", epoch, 0), gather)
+        epoch = whole("epoch", epoch, 0)
         workers = whole("num_workers", num_workers, 0)
         batch_size = whole("batch_size", batch_size, 1)
         files = SampleFiles(dataset, paths, mount)
         if files.lines:
             _check(sampler, files, gather)
+        self._announcer = Announcer(files.label, epoch, gather)
         self._reading = Reading(files, workers, batch_size or getattr(sampler, "batch_size", None))
         self._wrap(sampler)
+        # Frameworks replace a RandomSampler by one of their own, and this wrapper with it.
+        source = getattr(layers_of(sampler)[-1], "data_source", None) if dataset is None else dataset
+        if files.lines and files.named and not gather and hasattr(source, "__weakref__"):
+            register(source, Request(files, self._announcer.label, epoch))
 
     def __iter__(self) -> Iterator[Any]:
         return self._announcer.iterate(self._stands_for, self._reading)
@@ -74,7 +81,7 @@ class ScheduledSampler(StandIn, Sampler):
         return len(self._stands_for)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        announcer = Announcer(self._announcer.epoch, self._announcer.gather)
+        announcer = Announcer(self._announcer.label, self._announcer.epoch, self._announcer.gather)
         return _rewrapped, (self._public_class(), {**own_attributes(self), "_announcer": announcer})
 
     def __copy__(self) -> "ScheduledSampler":
@@ -110,6 +117,9 @@ class ScheduledSampler(StandIn, Sampler):
 
     def _wrap(self, sampler: Any) -> None:
         self._stands_for = sampler
+        if self._reading.files.named:
+            # The loader knows better than the sampler which of its samples this process reads.
+            install()
         # `type` cannot be intercepted, so the wrapper gets a class for this kind of sampler.
         vars(object)["__class__"].__set__(self, _class_for(self._public_class(), sampler.__class__))
 
@@ -177,6 +187,6 @@ def _check(sampler: Any, files: SampleFiles, gather: Any) -> None:
     elif (among := draws_from(sampler)) not in (None, len(files.lines)):
         files.refuse(f"the sampler chooses among {among} samples, and the dataset has {len(files.lines)}, so no order is "
                      "announced: pass the dataset of the data loader")
-    elif not gather and ranks_clash(sampler):
+    elif not gather and not files.named and ranks_clash(sampler):
         warn("if other ranks on this machine read through the same mount, they replace each other's orders: pass gather=, "
              "for example with torch.distributed's gather_object, or set LOCAL_WORLD_SIZE=1 if there are none")

@@ -10,6 +10,7 @@ from typing import Any
 from torchfs.files import first_path, name_files
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
+from torchfs.orders import follows_names
 from torchfs.plan import EpochPlan, plan_of
 
 
@@ -27,10 +28,25 @@ class SampleFiles:
         samples = dataset if paths is None else list(paths)
         self.mount = _mount(mount, samples)
         self.lines = name_files(samples, self.mount) if self.mount else []
+        # Whether the mount follows an order for each loader.
+        self.named = self.mount is not None and follows_names(self.mount)
         if self.mount and not self.lines:
             warn("the dataset is empty, so no order is announced")
         elif self.mount and not any(self.lines):
             self.refuse(f"no sample is below {self.mount.point}, so no order is announced")
+
+    @classmethod
+    def none(cls, warning: str) -> SampleFiles:
+        files = cls.__new__(cls)
+        files.mount, files.named = None, False
+        files.refuse(warning)
+        return files
+
+    @property
+    def label(self) -> str:
+        """The directory that holds the files, as a name for their orders."""
+        plain = [line for line in self.lines if line and line[0] != '"'] or [""]
+        return os.path.dirname(os.path.commonprefix(plain)) or "loader"
 
     @property
     def plan(self) -> EpochPlan:

@@ -1,0 +1,11 @@
+"""The callback for `lightning.pytorch`."""
+
+from lightning.pytorch import Callback
+
+from torchfs.lightning_hooks import LightningHooks
+
+__all__ = ["AnnounceCallback"]
+
+
+class AnnounceCallback(LightningHooks, Callback):
+    """Announces the orders of all loaders of a trainer to their mounts: `Trainer(callbacks=[AnnounceCallback()])`."""

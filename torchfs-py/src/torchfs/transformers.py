@@ -1,0 +1,81 @@
+"""The callback for `transformers.Trainer`."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from types import FrameType
+from typing import Any
+
+from transformers import TrainerCallback
+
+from torchfs.loaders import Role, Training, torch_loader
+
+__all__ = ["AnnounceCallback"]
+
+
+class AnnounceCallback(TrainerCallback):
+    """Announces the orders of all loaders of a trainer to their mounts: `Trainer(..., callbacks=[AnnounceCallback()])`."""
+
+    _progress: _Progress | None = None
+    _training: Training | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_progress": None, "_training": None}
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._attach()
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._attach().trains = True
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._attach().epoch = int(state.epoch or 0)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._attach().trains = False
+        self._withdraw()
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._withdraw()
+
+    def on_predict(self, args: Any, state: Any, control: Any, metrics: Any, **_: Any) -> None:
+        self._withdraw()
+
+    def _attach(self) -> _Progress:
+        """Finds the CallbackHandler that calls. Only it knows the loader of an evaluation before the first batch is read."""
+        frame: FrameType | None = sys._getframe()
+        while frame and frame.f_code.co_name != "call_event":
+            frame = frame.f_back
+        if frame is None:
+            raise RuntimeError("torchfs: AnnounceCallback works only when transformers.Trainer calls it")
+        handler = frame.f_locals["self"]
+        if self._progress is None or self._progress.handler() is not handler:
+            self._progress = _Progress(handler)
+            self._training = Training(self._progress.role_of)
+        return self._progress
+
+    def _withdraw(self) -> None:
+        if not self._attach().trains and self._training:
+            self._training.withdraw()
+
+
+class _Progress:
+    """Where a trainer is."""
+
+    def __init__(self, handler: Any) -> None:
+        self.handler = weakref.ref(handler)
+        self.epoch = 0
+        self.trains = False
+
+    def role_of(self, loader: Any) -> Role | None:
+        handler = self.handler()
+        if handler is None:
+            return None
+        if torch_loader(handler.eval_dataloader) is loader:
+            return Role("eval", self.epoch)
+        # A resumed epoch has another loader, which skips batches.
+        train = torch_loader(handler.train_dataloader)
+        if self.trains and train is not None and train.dataset is loader.dataset and train.collate_fn is loader.collate_fn:
+            return Role("train", self.epoch)
+        return None
