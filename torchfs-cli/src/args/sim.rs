@@ -14,6 +14,7 @@ Examples:
   torchfs sim --order sequential --policy fifo,lru --prefetch none,history
   torchfs sim --files 1281167 --size 110KB --cache 100G,200G --epochs 3
   torchfs sim --cache 25% --workers 4 --fetch-opens 8        epoch by epoch
+  torchfs sim --jobs 2 --ranks 4            eight orders on one mount
   torchfs sim --policy fifo,lru,schedule --prefetch none --plot hits.svg
   torchfs sim train.trace --cache 10%,50%   replays a recorded order
 
@@ -33,7 +34,7 @@ TRACE is a recording of `torchfs trace record` or a text file with one path per 
 follow the path; --size is the default. An empty line ends an epoch. Directory order is the order of the paths.")]
 pub struct SimArgs {
     /// Recorded order of opens; - for stdin [default: a generated dataset]
-    #[arg(value_name = "TRACE", conflicts_with_all = ["files", "epochs", "order", "seed"])]
+    #[arg(value_name = "TRACE", conflicts_with_all = ["files", "epochs", "order", "seed", "jobs"])]
     pub trace: Option<PathBuf>,
     /// Number of files
     #[arg(long, value_name = "N", default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=16 << 20))]
@@ -50,7 +51,13 @@ pub struct SimArgs {
     /// Random seed
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-    /// Number of data loader workers, which read whole batches in turn
+    /// Number of trainings that read the files at the same time, each with its own seed
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
+    pub jobs: u32,
+    /// Number of ranks of each training; each reads and announces its share of an epoch
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub ranks: u32,
+    /// Number of data loader workers of each rank, which read whole batches in turn
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub workers: u32,
     /// Files per batch

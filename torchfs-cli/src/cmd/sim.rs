@@ -7,7 +7,7 @@ use crate::args::{CacheSize, GlobalArgs, ReadOrder, SimArgs};
 use crate::exit::CommandResult;
 use crate::output::json::{SimulatedJson, SimulatedRunJson};
 use crate::output::plot::{Axis, Chart, Marks, Series};
-use crate::output::{self, count_text, json, size_text, table};
+use crate::output::{self, count_text, counted, json, size_text, table};
 use crate::progress::ProgressDisplay;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -47,7 +47,19 @@ fn show(args: &SimArgs, simulated: &SimulatedJson) -> CommandResult {
 }
 
 fn workload(args: &SimArgs) -> CommandResult<Workload> {
-    let workload = match &args.trace {
+    let (mut readers, ranks) = (Vec::new(), args.ranks as usize);
+    for job in 0..args.jobs {
+        let job = job_workload(args, args.seed.wrapping_add(job.into()))?;
+        for rank in 0..ranks {
+            let share = job.of_rank(rank, ranks).map_err(|error| error.context(format!("rank {rank}")))?;
+            readers.push(if args.workers > 1 { with_workers(&share, args)? } else { share });
+        }
+    }
+    Ok(if readers.len() == 1 { readers.remove(0) } else { Workload::together(&readers)? })
+}
+
+fn job_workload(args: &SimArgs, seed: u64) -> CommandResult<Workload> {
+    Ok(match &args.trace {
         Some(path) => {
             let bytes = read(path)?;
             opened(&bytes, args.size.0).map_err(|failure| failure.context(path.display()))?
@@ -56,11 +68,10 @@ fn workload(args: &SimArgs) -> CommandResult<Workload> {
             let sizes = vec![args.size.0; args.files as usize];
             match args.order {
                 ReadOrder::Sequential => Workload::sequential(&sizes, args.epochs as usize)?,
-                ReadOrder::Shuffled => Workload::shuffled(&sizes, args.epochs as usize, args.seed)?,
+                ReadOrder::Shuffled => Workload::shuffled(&sizes, args.epochs as usize, seed)?,
             }
         }
-    };
-    Ok(if args.workers > 1 { with_workers(&workload, args)? } else { workload })
+    })
 }
 
 /// Reads the opened files from a recording or a text file.
@@ -91,6 +102,12 @@ fn order_text(args: &SimArgs) -> String {
         (Some(path), _) => format!("in the order of {}", path.display()),
         (None, ReadOrder::Sequential) => "read in the order of their listing".to_owned(),
         (None, ReadOrder::Shuffled) => format!("shuffled anew each epoch (seed {})", args.seed),
+    };
+    let order = match (args.jobs, args.ranks) {
+        (1, 1) => order,
+        (jobs, ranks) => {
+            format!("{order}, in {} of {}", counted(jobs.into(), "job", "jobs"), counted(ranks.into(), "rank", "ranks"))
+        }
     };
     match args.workers {
         1 => order,

@@ -27,7 +27,7 @@ use serde::Serialize;
 use std::collections::VecDeque;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::{AHEAD_PART, Prefetch};
-use torchfs_core::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident, Schedule};
+use torchfs_core::policy::{DataFile, InsertCause, OrderName, PinSet, ResidencyEngine, Resident, Schedule};
 use torchfs_core::{FileKey, Result};
 
 /// When orders are announced.
@@ -198,9 +198,15 @@ impl<'a> Simulation<'a> {
     }
 
     fn announce(&mut self, epoch: usize) -> Result<()> {
-        if let Some(order) = self.workload.epochs().get(epoch) {
-            let schedule = Schedule::new(epoch as u64, self.workload.dataset().clone(), order.announced.clone())?;
-            self.cache.announce(schedule)?;
+        let workload = self.workload;
+        if let Some(order) = workload.epochs().get(epoch) {
+            let schedule = |order: &[u32]| Schedule::new(epoch as u64, workload.dataset().clone(), order.to_vec());
+            if workload.readers().is_empty() {
+                self.cache.announce(schedule(&order.announced)?)?;
+            }
+            for (reader, orders) in workload.readers().iter().enumerate() {
+                self.cache.announce_named(&OrderName::new(&reader.to_string())?, schedule(&orders[epoch])?)?;
+            }
             let keys: Vec<FileKey> = self.cache.keys().collect();
             self.cache.replan(keys);
         }

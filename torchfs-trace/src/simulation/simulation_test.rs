@@ -282,3 +282,20 @@ fn odd_workloads_are_counted_right() {
     assert!(Workload::of_orders(one.dataset().clone(), vec![vec![1]]).is_err(), "a file that is not there");
     assert!(Workload::sequential(&[], 1).is_err() && Workload::sequential(&[1], 0).is_err(), "no file, no epoch");
 }
+
+#[test]
+fn ranks_and_jobs_with_their_own_orders_share_a_cache() {
+    let job = |seed| Workload::shuffled(&equal(), 3, seed).expect("a workload");
+    let ranks = |seed, ranks| (0..ranks).map(move |rank| job(seed).of_rank(rank, ranks).expect("a share"));
+    let slow = job(3).of_rank(0, 10).expect("a share");
+    for readers in [ranks(1, 4).collect(), ranks(1, 2).chain(ranks(2, 2)).collect(), vec![job(1), job(1), slow]] {
+        let workload = Workload::together(&readers).expect("alike");
+        for announce in [AnnouncementPolicy::AtStart, AnnouncementPolicy::OneAhead] {
+            let settings = SimulationSettings { cache_bytes: cache_bytes(&workload, 25), announce, ..FETCHING };
+            let total = run(&workload, settings).total_from(1);
+            assert!(total.hit_rate() > 0.99, "{announce:?}: {total:?}");
+            assert!(total.storage_bytes < total.optimum_bytes * 115 / 100, "{announce:?}: {total:?}");
+        }
+    }
+    assert!(Workload::together(&[job(1), Workload::shuffled(&equal(), 2, 1).expect("a workload")]).is_err());
+}

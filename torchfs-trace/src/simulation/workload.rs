@@ -12,6 +12,8 @@ use torchfs_core::{Error, ErrorKind, FileKey, InodeId, Result, Version};
 pub struct Workload {
     dataset: Arc<Dataset>,
     epochs: Vec<WorkloadEpoch>,
+    /// For each of several readers, what it announces in each epoch. Empty if there is one reader.
+    readers: Vec<Vec<Vec<u32>>>,
 }
 
 /// One epoch, as indices into the dataset.
@@ -52,7 +54,7 @@ impl Workload {
             let message = "the total size of the files is 16 EiB or more, which cannot be simulated";
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        Ok(Workload { dataset, epochs })
+        Ok(Workload { dataset, epochs, readers: Vec::new() })
     }
 
     /// Files of these sizes, read once per epoch in the order of the listing.
@@ -89,6 +91,46 @@ impl Workload {
         self
     }
 
+    /// The share of one of several ranks: every `ranks`-th file of each epoch, as in torch's `DistributedSampler`.
+    ///
+    /// # Errors
+    /// `InvalidInput` if an epoch has no file for this rank.
+    pub fn of_rank(&self, rank: usize, ranks: usize) -> Result<Workload> {
+        let share = |order: &[u32]| order.iter().skip(rank).step_by(ranks.max(1)).copied().collect();
+        let epochs = self.epochs.iter();
+        let epochs =
+            epochs.map(|epoch| WorkloadEpoch { announced: share(&epoch.announced), opened: share(&epoch.opened) });
+        Workload::new(self.dataset.clone(), epochs.collect())
+    }
+
+    /// Several readers of one cache, such as ranks or jobs. Each announces its own order under a name. They begin and
+    /// end each epoch together, so a reader with fewer files is slower.
+    ///
+    /// # Errors
+    /// `InvalidInput` without readers, or if they differ in their files or the number of epochs.
+    pub fn together(readers: &[Workload]) -> Result<Workload> {
+        let is_like = |first: &&Workload| {
+            readers
+                .iter()
+                .all(|other| other.dataset.files() == first.dataset.files() && other.epochs.len() == first.epochs.len())
+        };
+        let Some(first) = readers.first().filter(is_like) else {
+            return Err(Error::new(ErrorKind::InvalidInput, "readers need the same files and number of epochs"));
+        };
+        let epochs = (0..first.epochs.len()).map(|epoch| {
+            let opened = merge(readers.iter().map(|reader| &reader.epochs[epoch].opened[..]));
+            WorkloadEpoch { announced: Vec::new(), opened }
+        });
+        let announced = |reader: &Workload| reader.epochs.iter().map(|epoch| epoch.announced.clone()).collect();
+        let readers = readers.iter().map(announced).collect();
+        Ok(Workload { dataset: first.dataset.clone(), epochs: epochs.collect(), readers })
+    }
+
+    /// For each of several readers, what it announces in each epoch.
+    pub(super) fn readers(&self) -> &[Vec<Vec<u32>>] {
+        &self.readers
+    }
+
     /// The files.
     #[must_use]
     pub fn dataset(&self) -> &Arc<Dataset> {
@@ -100,6 +142,14 @@ impl Workload {
     pub fn epochs(&self) -> &[WorkloadEpoch] {
         &self.epochs
     }
+}
+
+/// Merges orders that begin and end at the same time.
+fn merge<'a>(orders: impl Iterator<Item = &'a [u32]>) -> Vec<u32> {
+    let timed = |order: &'a [u32]| (0u64..).zip(order).map(move |(at, &file)| ((at << 32) / order.len() as u64, file));
+    let mut opens: Vec<(u64, u32)> = orders.flat_map(timed).collect();
+    opens.sort_by_key(|&(time, _)| time);
+    opens.into_iter().map(|(_, file)| file).collect()
 }
 
 fn dataset(sizes: &[u64]) -> Result<Arc<Dataset>> {
