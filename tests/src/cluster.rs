@@ -49,6 +49,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
+        // Every test that sends signals asks for the binary first.
+        crate::signals::stop_passing_on_ignored();
         let tests = std::env::current_exe().expect("a test knows its own path");
         let dir = tests.parent().and_then(Path::parent).expect("target/<profile>/deps/<test>").to_owned();
         let (binary, workspace) = (dir.join("torchfs"), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));

@@ -8,6 +8,7 @@ mod cluster;
 mod content;
 mod mount;
 mod network;
+mod signals;
 mod small_disk;
 
 pub use cluster::{
