@@ -62,9 +62,18 @@ impl Mount {
     /// If the mount is not usable in time.
     #[must_use]
     pub fn start_with(cluster: &Cluster, name: &str, args: &[&str]) -> Self {
+        Mount::start_under(cluster, name, &[], args)
+    }
+
+    /// Like [`Mount::start_with`], started by a command such as env(1) or unshare(1).
+    ///
+    /// # Panics
+    /// If the mount is not usable in time.
+    #[must_use]
+    pub fn start_under(cluster: &Cluster, name: &str, wrapper: &[&str], args: &[&str]) -> Self {
         let point = cluster.dir().join(name);
         std::fs::create_dir_all(&point).expect("a mountpoint");
-        Mount::start_on(cluster, point, name, args)
+        Mount::start_on(cluster, point, name, wrapper, args)
     }
 
     /// Mounts the cluster on `point`, with a separate cache.
@@ -73,14 +82,24 @@ impl Mount {
     /// If the mount is not usable in time.
     #[must_use]
     pub fn start_on_path(cluster: &Cluster, point: &Path, name: &str) -> Self {
-        Mount::start_on(cluster, point.to_owned(), name, &[])
+        Mount::start_on(cluster, point.to_owned(), name, &[], &[])
     }
 
-    fn start_on(cluster: &Cluster, point: PathBuf, name: &str, args: &[&str]) -> Self {
+    fn start_on(cluster: &Cluster, point: PathBuf, name: &str, wrapper: &[&str], args: &[&str]) -> Self {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(cluster.dir().join(format!("{name}.log")));
         let cache = cluster.dir().join(format!("{name}-cache"));
         let mut command = cluster.command(["mount"]);
         command.arg(&point).arg("--cache-dir").arg(cache).args(args);
+        if let Some((program, words)) = wrapper.split_first() {
+            let inner = std::mem::replace(&mut command, Command::new(program));
+            command.args(words).arg(inner.get_program()).args(inner.get_args());
+            for (variable, value) in inner.get_envs() {
+                match value {
+                    Some(value) => command.env(variable, value),
+                    None => command.env_remove(variable),
+                };
+            }
+        }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.expect("a log file"));
         let before = mounts_on(&point);
         let process = Some(command.spawn().expect("torchfs mount starts"));

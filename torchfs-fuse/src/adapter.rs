@@ -8,10 +8,13 @@ mod locks;
 mod notifier;
 mod reply;
 
-use crate::fs::caller::Caller;
+pub use notifier::FuseNotifier;
+
+use crate::fs::caller::{Caller, Writer};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
+use crate::fs::kernel_release::KernelRelease;
 use crate::fs::signals::ExitingThreads;
-use crate::fs::special::ControlInode;
+use crate::fs::special::{COMMIT_ATTRIBUTE, ControlInode};
 use crate::fs::volume::{ListedEntry, SeekTarget, Volume};
 use bytes::Bytes;
 use convert::{call, caller, new_inode, open_request};
@@ -28,13 +31,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tokio::runtime;
 use tokio_util::task::TaskTracker;
 use torchfs_core::meta::{AttrChange, LockAction, NewKind, RenameMode, XattrMode};
 use torchfs_core::settings::CLUSTER_ATTRIBUTE;
 use torchfs_core::{InodeId, Result};
-use torchfs_trace::{OperationRecord, TracedOp};
+use torchfs_trace::TracedOp;
 
 /// Maximum size of a write request.
 const WRITE_BYTES_MAX: u32 = 1024 * 1024;
@@ -80,10 +84,10 @@ impl Adapter {
         self.mode == AdapterMode::FilesWithoutOpen
     }
 
-    /// The open directory for a listing that continues at `offset`.
-    fn listed_dir(&self, ino: INodeNo, handle: FileHandle, offset: u64) -> Result<Arc<OpenDir>> {
+    /// The directory that a request lists.
+    fn listed_dir(&self, ino: INodeNo, handle: FileHandle) -> Result<Arc<OpenDir>> {
         let handles = &self.volume.handles;
-        if self.skips_open() { Ok(handles.resume_dir(self.ino(ino), offset)) } else { handles.dir(handle.0) }
+        if self.skips_open() { Ok(Arc::new(OpenDir::without_handle(self.ino(ino)))) } else { handles.dir(handle.0) }
     }
 }
 
@@ -108,6 +112,9 @@ impl Filesystem for Adapter {
                 tracing::debug!("the kernel does not offer {flag:?}");
             }
         }
+        let maps_direct_handles = self.volume.kernel_release >= KernelRelease::DIRECT_MAPPINGS
+            && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
+        self.volume.maps_direct_handles.store(maps_direct_handles, Ordering::Relaxed);
         // If a value is out of range, the setter returns the nearest valid one.
         if let Err(nearest) = config.set_max_write(WRITE_BYTES_MAX) {
             let _ = config.set_max_write(nearest);
@@ -327,11 +334,11 @@ impl Filesystem for Adapter {
         reply: ReplyData,
     ) {
         let skips_open = self.skips_open();
-        let call = OperationRecord { handle: handle.0, offset, len: size.into(), ..call(TracedOp::Read, request, ino) };
+        let call = call(TracedOp::Read, request, ino).through(handle).at(offset, size.into());
         self.answer(call, reply, move |volume, ino| async move {
             if skips_open {
                 let (bytes, locked) = (offset..offset + u64::from(size), convert::locked_bytes(offset, size, flags));
-                volume.read_inode(ino, bytes, locked, Caller(call.thread)).await
+                volume.read_inode(ino, bytes, locked, Caller(call.record.thread)).await
             } else {
                 volume.read(handle.0, offset, size as usize).await
             }
@@ -347,13 +354,17 @@ impl Filesystem for Adapter {
         data: &[u8],
         write_flags: WriteFlags,
         flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let (len, data) = (data.len() as u64, Bytes::copy_from_slice(data));
-        let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then(|| caller(request));
-        let call = OperationRecord { handle: handle.0, offset, len, ..call(TracedOp::Write, request, ino) };
+        let writer = Writer { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
+        let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(writer);
+        let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len);
         self.answer(call, reply, |volume, _| async move {
+            if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
+                volume.remove_set_id(handle.0).await?;
+            }
             volume.write(handle.0, convert::write_at(offset, flags), data, caller).await.map(|()| len)
         });
     }
@@ -362,24 +373,22 @@ impl Filesystem for Adapter {
         if self.skips_open() {
             return reply.error(Errno::ENOSYS);
         }
-        let caller = caller(request);
-        self.answer(
-            OperationRecord { handle: handle.0, ..call(TracedOp::Flush, request, ino) },
-            reply,
-            |volume, ino| async move {
-                let flushed = volume.flush(handle.0, caller).await;
-                volume.client.locks().release_owner(ino, owner.0).await;
-                flushed
-            },
-        );
+        let caller = Writer { thread: caller(request), descriptors: Some(owner.0) };
+        self.answer(call(TracedOp::Flush, request, ino).through(handle), reply, |volume, ino| async move {
+            let flushed = volume.flush(handle.0, caller).await;
+            volume.client.locks().release_owner(ino, owner.0).await;
+            flushed
+        });
     }
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.answer(
-            OperationRecord { handle: handle.0, ..call(TracedOp::Fsync, request, ino) },
-            reply,
-            |volume, _| async move { volume.sync(handle.0).await },
-        );
+        if self.skips_open() {
+            // Nothing was written. The kernel sends no further FSYNC, and lets fsync(2) succeed.
+            return reply.error(Errno::ENOSYS);
+        }
+        self.answer(call(TracedOp::Fsync, request, ino).through(handle), reply, |volume, _| async move {
+            volume.sync(handle.0).await
+        });
     }
 
     fn release(
@@ -392,11 +401,9 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.answer(
-            OperationRecord { handle: handle.0, ..call(TracedOp::Release, request, ino) },
-            reply,
-            |volume, ino| async move { volume.release_with_locks(ino, handle.0).await },
-        );
+        self.answer(call(TracedOp::Release, request, ino).through(handle), reply, |volume, ino| async move {
+            volume.release_with_locks(ino, handle.0).await
+        });
     }
 
     fn setlk(
@@ -443,7 +450,7 @@ impl Filesystem for Adapter {
     ) {
         let Some(mode) = convert::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
         let Some(end) = offset.checked_add(length) else { return reply.error(Errno::EFBIG) };
-        let call = OperationRecord { handle: handle.0, offset, len: length, ..call(TracedOp::Fallocate, request, ino) };
+        let call = call(TracedOp::Fallocate, request, ino).through(handle).at(offset, length);
         self.answer(call, reply, |volume, _| async move { volume.allocate(handle.0, offset..end, mode).await });
     }
 
@@ -463,7 +470,7 @@ impl Filesystem for Adapter {
         // The reply holds 32 bits. The program copies the rest with its next call.
         let bytes = bytes.min(u32::MAX.into());
         let (call, caller) = (call(TracedOp::CopyFileRange, request, ino), caller(request));
-        let call = OperationRecord { handle: to.0, offset: to_offset, len: bytes, ..call };
+        let call = call.through(to).at(to_offset, bytes);
         self.answer(call, reply, |volume, _| async move {
             volume.copy_range((from.0, from_offset), (to.0, to_offset), bytes, caller).await
         });
@@ -478,8 +485,16 @@ impl Filesystem for Adapter {
             _ => return reply.error(Errno::EINVAL),
         };
         let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-        let call = OperationRecord { handle: handle.0, offset, ..call(TracedOp::Lseek, request, ino) };
-        self.answer(call, reply, |volume, _| async move { volume.seek(handle.0, offset, what) });
+        let call = call(TracedOp::Lseek, request, ino).through(handle).at(offset, 0);
+        let skips_open = self.skips_open();
+        self.answer(call, reply, |volume, ino| async move {
+            let file = if skips_open {
+                volume.open_uncounted(ino).await?
+            } else {
+                volume.handles.file(handle.0)?.file.clone()
+            };
+            Ok(volume.seek(&file, offset, what))
+        });
     }
 
     fn opendir(&self, request: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
@@ -487,14 +502,14 @@ impl Filesystem for Adapter {
             return reply.error(Errno::ENOSYS);
         }
         let handle = self.volume.handles.insert(Handle::Directory(Arc::new(OpenDir::new(self.ino(ino)))));
-        self.note(OperationRecord { handle, ..call(TracedOp::Opendir, request, ino) });
+        self.note(call(TracedOp::Opendir, request, ino).through(FileHandle(handle)));
         reply.opened(FileHandle(handle), FopenFlags::empty());
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectory) {
         let (reply, entries) = ListingReply::new(reply);
-        let dir = self.listed_dir(ino, handle, offset);
-        let call = OperationRecord { handle: handle.0, offset, ..call(TracedOp::Readdir, request, ino) };
+        let dir = self.listed_dir(ino, handle);
+        let call = call(TracedOp::Readdir, request, ino).through(handle).at(offset, 0);
         self.answer(call, reply, |volume, _| async move {
             let add = |entry: ListedEntry<'_>| {
                 let (kind, name) = (convert::file_type(entry.kind), OsStr::from_bytes(entry.name));
@@ -506,8 +521,8 @@ impl Filesystem for Adapter {
 
     fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
         let (reply, entries) = ListingReply::new(reply);
-        let dir = self.listed_dir(ino, handle, offset);
-        let call = OperationRecord { handle: handle.0, offset, ..call(TracedOp::Readdir, request, ino) };
+        let dir = self.listed_dir(ino, handle);
+        let call = call(TracedOp::Readdir, request, ino).through(handle).at(offset, 0);
         self.answer(call, reply, |volume, _| async move {
             let add = |entry: ListedEntry<'_>| {
                 let (ttl, attr) = match &entry.attr {
@@ -527,14 +542,14 @@ impl Filesystem for Adapter {
     }
 
     fn releasedir(&self, request: &Request, ino: INodeNo, handle: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
-        self.note(OperationRecord { handle: handle.0, ..call(TracedOp::Releasedir, request, ino) });
+        self.note(call(TracedOp::Releasedir, request, ino).through(handle));
         self.volume.handles.remove(handle.0);
         reply.ok();
     }
 
     /// Does nothing: names are durable when the call that creates them returns.
     fn fsyncdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.note(OperationRecord { handle: handle.0, ..call(TracedOp::Fsyncdir, request, ino) });
+        self.note(call(TracedOp::Fsyncdir, request, ino).through(handle));
         reply.ok();
     }
 
@@ -573,6 +588,9 @@ impl Filesystem for Adapter {
             && let Some(value) = self.volume.private_attribute(&name)
         {
             return reply.send(value, &self.volume);
+        }
+        if name == COMMIT_ATTRIBUTE {
+            return self.commit_all(call(TracedOp::Fsyncdir, request, ino), reply);
         }
         self.answer(call(TracedOp::Getxattr, request, ino), reply, |volume, ino| async move {
             if name == CLUSTER_ATTRIBUTE {

@@ -29,8 +29,9 @@ pub use attach::{RemountOptions, remount};
 pub use mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
 pub use unmount::{BusyPolicy, Unmounted, cache_dirs, clear_mountpoint, unmount};
 
-use adapter::{Adapter, AdapterMode};
+use adapter::{Adapter, AdapterMode, FuseNotifier};
 use control_mount::ControlMount;
+use fs::kernel_release::KernelRelease;
 use fs::volume::{Volume, VolumeSettings};
 use fs::{read_only_watcher, watcher};
 use rustix::io::Errno;
@@ -153,6 +154,7 @@ pub fn mount_ahead(
         control_dir: options.read_only.then(|| unmount::control_dir(&mountpoint_path)),
         mountpoint: mountpoint_path,
         kernel_ttl: options.kernel_ttl,
+        kernel_release: KernelRelease::current()?,
         has_local_locks: options.local_locks,
     }));
     let control = volume.control_dir.as_deref();
@@ -163,7 +165,10 @@ pub fn mount_ahead(
     let session = session.map_err(|error| mount_error(mountpoint, error))?;
     let device = unmount::device(mountpoint);
     let (end_sender, ended) = watch::channel(None);
-    let _ = volume.kernel.notifier.set(Box::new(session.notifier()));
+    let _ = volume
+        .kernel
+        .notifier
+        .set(Box::new(FuseNotifier { notifier: session.notifier(), release: volume.kernel_release }));
     // The thread ends when the file system is unmounted. `MountSession` unmounts it when dropped.
     std::thread::Builder::new()
         .name("torchfs-mount".to_owned())

@@ -2,7 +2,7 @@
 //! files.
 
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -155,6 +155,51 @@ os.close(os.dup(file))\"";
     let took = time_to_end(start("exec mkdir new", &mount), Signal::INT);
     assert!(took < SIGNAL_DEADLINE, "{took:?}");
     cluster.start_all();
+    mount.unmount();
+}
+
+/// A job that is preempted handles the signal, and saves its state.
+#[test]
+fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
+    use rustix::process::{Pid, Signal, kill_process};
+    let Some((mut cluster, mount)) = mounted_or_skip() else { return };
+    let calls = ["file.close()", "os.replace('old', 'new')", "os.mkdir('made')", "os.mkdir('no')"];
+    let mut jobs = Vec::new();
+    for (number, call) in calls.iter().enumerate() {
+        write_file(&mount.join(format!("{number}/old")), b"old");
+        let setup = if number == 0 { "file = open('state', 'wb'); file.write(b'saved')" } else { "" };
+        let script = format!(
+            "import os, signal\nfor number in (1, 3, 15): signal.signal(number, lambda *_: None)\n\
+             os.chdir('{number}')\n{setup}\nprint(flush=True)\ninput()\n{call}"
+        );
+        let mut job = Command::new("python3");
+        job.args(["-c", &script]).current_dir(mount.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut job = job.stderr(Stdio::piped()).spawn().expect("starts");
+        job.stdout.as_mut().expect("is piped").read_exact(&mut [0]).expect("is ready");
+        jobs.push(job);
+    }
+    kill_metas(&mut cluster);
+    wait_for_outage(&mount, "metadata");
+    let in_flight = || mount.stats()["operations_in_flight"].as_u64().expect("a number");
+    let idle = in_flight();
+    for job in &mut jobs {
+        job.stdin.take().expect("is piped").write_all(b"\n").expect("goes on");
+    }
+    wait_until("all wait", || in_flight() >= idle + calls.len() as u64);
+    for job in &jobs {
+        for signal in [Signal::TERM, Signal::HUP, Signal::QUIT] {
+            kill_process(Pid::from_child(job), signal).expect("it runs");
+        }
+    }
+    // Python handles SIGINT too. By the end of this job, the mount has seen the signals of the others.
+    let took = time_to_end(jobs.pop().expect("the last"), Signal::INT);
+    assert!(took < SIGNAL_DEADLINE, "{took:?}");
+    cluster.start_all();
+    for (job, call) in jobs.into_iter().zip(calls) {
+        let ended = job.wait_with_output().expect("ends");
+        assert!(ended.status.success(), "{call}: {}", String::from_utf8_lossy(&ended.stderr));
+    }
+    assert_eq!(cluster.torchfs(["cat", "/0/state"]).stdout, b"saved");
     mount.unmount();
 }
 

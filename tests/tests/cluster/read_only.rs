@@ -23,10 +23,14 @@ struct MountPair {
 
 impl MountPair {
     fn start_or_skip() -> Option<MountPair> {
+        MountPair::start_under(&[])
+    }
+
+    fn start_under(wrapper: &[&str]) -> Option<MountPair> {
         fuse_or_skip().then(|| {
             let cluster = Cluster::start();
             let writer = Mount::start(&cluster, "writer");
-            let reader = Mount::start_with(&cluster, "reader", &["-o", "ro"]);
+            let reader = Mount::start_under(&cluster, "reader", wrapper, &["-o", "ro"]);
             MountPair { cluster, writer, reader }
         })
     }
@@ -193,7 +197,34 @@ fn mappings_and_tail_follow_a_file_that_another_machine_writes() {
 
 #[test]
 fn after_an_outage_it_shows_what_changed_meanwhile() {
-    let Some(mut pair) = MountPair::start_or_skip() else { return };
+    MountPair::start_or_skip().into_iter().for_each(change_during_an_outage);
+}
+
+/// Such a kernel cannot drop all names at once, so they must expire.
+#[test]
+fn before_linux_6_16_names_are_requested_again_and_follow_changes() {
+    let Some(pair) = MountPair::start_under(&["env", "TORCHFS_ASSUME_LINUX=5.15"]) else { return };
+    let (here, there) = pair.file("cached", b"content");
+    // Not through the link, whose own lookup would count.
+    let stats = fs::canonicalize(pair.reader.join(".torchfs/stats")).expect("is there");
+    let lookups = || {
+        let stats: Value = serde_json::from_slice(&fs::read(&stats).expect("reads")).expect("JSON");
+        let count = |value: &Value| value.as_u64().expect("a number");
+        count(&stats["metadata_remembered"]) + count(&stats["requests"]["metadata_reads"]["requests"])
+    };
+    // Without the short time, the kernel would ask for the attributes once more and then never again.
+    let (before, opens) = (lookups(), pair.reader.stats()["opens"].clone());
+    wait_until("the name is requested again and again", || {
+        assert_eq!(fs::read(&there).expect("reads"), b"content");
+        lookups() >= before + 6
+    });
+    assert_eq!(pair.reader.stats()["opens"], opens, "the content stays in memory");
+    fs::remove_file(here).expect("removes");
+    wait_until("it is gone", || names(pair.reader.path()).is_empty());
+    change_during_an_outage(pair);
+}
+
+fn change_during_an_outage(mut pair: MountPair) {
     let (here, there) = pair.file("file", b"before");
     let (gone, gone_there) = pair.file("gone", b"before");
     assert_eq!(names(pair.reader.path()), ["file", "gone"]);
@@ -352,6 +383,30 @@ fn files_that_change_while_an_order_is_read_show_their_new_content() {
         let change = change.load(Ordering::Relaxed);
         wait_until("the last change is there", || fs::read(reader.join(name(file))).expect("reads") == content(change));
     }
+    pair.unmount();
+}
+
+#[test]
+fn holes_are_found_and_fsync_succeeds() {
+    use rustix::fs::{SeekFrom, seek};
+    const MIB: u64 = 1 << 20;
+    let Some(pair) = MountPair::start_or_skip() else { return };
+    let file = File::create(pair.writer.join("sparse")).expect("makes");
+    file.write_all_at(&[1; MIB as usize], MIB).expect("writes");
+    file.set_len(3 * MIB).expect("extends");
+    drop(file);
+    let there = pair.reader.join("sparse");
+    wait_until("it is there", || there.metadata().is_ok_and(|found| found.len() == 3 * MIB));
+    let file = File::open(&there).expect("opens");
+    let places = [SeekFrom::Data(0), SeekFrom::Hole(0), SeekFrom::Hole(MIB), SeekFrom::Data(2 * MIB)];
+    assert_eq!(places.map(|place| seek(&file, place)), [Ok(MIB), Ok(0), Ok(2 * MIB), Err(rustix::io::Errno::NXIO)]);
+    assert_eq!(pair.reader.stats()["opens"], 0, "a seek is no read");
+    for file in [file, File::open(pair.reader.path()).expect("opens")] {
+        file.sync_all().and_then(|()| file.sync_data()).expect("syncs");
+    }
+    let copy = pair.writer.join("copy");
+    run(Command::new("cp").arg(&there).arg(&copy)).ok();
+    assert!(fs::read(copy).expect("reads") == fs::read(there).expect("reads"));
     pair.unmount();
 }
 

@@ -1,10 +1,12 @@
 //! Runs requests of the kernel as tasks and sends their replies.
 
 use super::Adapter;
+use super::convert::KernelRequest;
 use super::errno::logged_errno;
-use super::reply::Reply;
+use super::reply::{ErrorReply, Reply, SizedXattrReply};
 use crate::fs::caller::Caller;
-use crate::fs::signals::SignalSet;
+use crate::fs::kernel_cache::PermissionCheck;
+use crate::fs::signals::ending_signal;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::Volume;
 use fuser::{Errno, INodeNo};
@@ -19,7 +21,7 @@ use torchfs_core::cache::AnsweredRequest;
 use torchfs_core::metrics::{Histogram, MOUNT_OPERATION_SECONDS};
 use torchfs_core::waits::{WaitCause, measured, waiting_for};
 use torchfs_core::{InodeId, Result};
-use torchfs_trace::{OperationOutcome, OperationRecord, PendingRecord, TracedOp};
+use torchfs_trace::{OperationOutcome, PendingRecord, TracedOp};
 
 /// The latency of each kind of operation.
 static OPERATION_SECONDS: LazyLock<BTreeMap<TracedOp, Histogram>> =
@@ -28,18 +30,18 @@ static OPERATION_SECONDS: LazyLock<BTreeMap<TracedOp, Histogram>> =
 /// Whether an operation stores written data, which would be lost otherwise. It continues after its caller is
 /// interrupted. Other operations are cancelled. None is left half done, but a change of names may still take effect.
 fn stores_data(op: TracedOp) -> bool {
-    matches!(op, TracedOp::Setattr | TracedOp::Flush | TracedOp::Fsync | TracedOp::Release)
+    matches!(op, TracedOp::Setattr | TracedOp::Flush | TracedOp::Fsync | TracedOp::Fsyncdir | TracedOp::Release)
 }
 
 impl Adapter {
     /// Runs `work` as a task and sends its result. If a signal ends the caller first, the reply is EINTR.
-    pub fn answer<T, R, W>(&self, call: OperationRecord, reply: R, work: impl FnOnce(Arc<Volume>, InodeId) -> W)
+    pub fn answer<T, R, W>(&self, request: KernelRequest, reply: R, work: impl FnOnce(Arc<Volume>, InodeId) -> W)
     where
         T: Send + 'static,
         R: Reply<T>,
         W: Future<Output = Result<T>> + Send + 'static,
     {
-        let pending = self.begin_record(call);
+        let (call, pending) = (request.record, self.begin_record(request));
         let (volume, work) = (self.volume.clone(), work(self.volume.clone(), self.ino(INodeNo(call.ino.0))));
         let (caller, exits) = (Caller(call.thread), self.exits.clone());
         let began = Instant::now();
@@ -57,7 +59,7 @@ impl Adapter {
                 }
                 // Polled before the signals, because a killed thread may still show its signal while it exits.
                 () = exits.overdue(caller, || volume.outage().is_some()) => None,
-                () = SignalSet::ENDING.wait_for_signal(caller, || volume.outage().is_some()) => None,
+                () = ending_signal(caller, || volume.outage().is_some()) => None,
             };
             let (is_answered, result) = (result.is_some(), result.unwrap_or(Err(Errno::EINTR)));
             OPERATION_SECONDS[&call.op].record(began.elapsed());
@@ -87,15 +89,32 @@ impl Adapter {
         }
     }
 
+    /// Commits all writes for `torchfs umount`. Other users must not publish files that are half written.
+    pub fn commit_all(&self, request: KernelRequest, reply: SizedXattrReply) {
+        if request.uid != 0 && request.uid != rustix::process::geteuid().as_raw() {
+            return reply.error(Errno::EPERM);
+        }
+        self.answer(request, reply, |volume, _| async move { volume.commit_all().await.map(|()| Vec::new()) });
+    }
+
     /// Records an operation that is answered immediately.
-    pub fn note(&self, call: OperationRecord) {
-        if let Some(pending) = self.begin_record(call) {
+    pub fn note(&self, request: KernelRequest) {
+        if let Some(pending) = self.begin_record(request) {
             pending.answered(OperationOutcome::default());
         }
     }
 
-    /// Begins the record of an operation. Operations on files of `.torchfs` are not recorded.
-    fn begin_record(&self, call: OperationRecord) -> Option<PendingRecord> {
+    /// Notes what a request shows of its user's groups, and begins its record. Operations on files of `.torchfs` are
+    /// not recorded.
+    fn begin_record(&self, KernelRequest { record: call, uid }: KernelRequest) -> Option<PendingRecord> {
+        let check = match call.op {
+            TracedOp::Lookup | TracedOp::Open | TracedOp::OpenWrite | TracedOp::Opendir => Some(PermissionCheck::Now),
+            TracedOp::Read | TracedOp::Readdir if self.skips_open() => Some(PermissionCheck::AtOpen),
+            _ => None,
+        };
+        if let Some(check) = check {
+            self.volume.kernel.access_granted(uid, self.ino(INodeNo(call.ino.0)), check);
+        }
         self.volume.recorder.begin(call).filter(|_| ControlInode::of(call.ino).is_none())
     }
 }

@@ -4,7 +4,7 @@ use crate::fs::caller::Caller;
 use crate::fs::handles::AccessMode;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::{FallocateMode, OpenRequest, WritePosition};
-use fuser::{FileAttr, FileType, INodeNo, OpenAccMode, OpenFlags, Owner, Request, TimeOrNow};
+use fuser::{FileAttr, FileHandle, FileType, INodeNo, OpenAccMode, OpenFlags, Owner, Request, TimeOrNow};
 use rustix::fs::{FallocateFlags, OFlags};
 use std::ffi::OsStr;
 use std::ops::Range;
@@ -24,16 +24,36 @@ pub fn ids(request: &Request) -> (u32, u32) {
     (request.uid().unwrap_or(NOBODY), request.gid().unwrap_or(NOBODY))
 }
 
-/// The trace record of a request.
-pub fn call(op: TracedOp, request: &Request, number: INodeNo) -> OperationRecord {
-    OperationRecord { thread: request.pid(), ino: InodeId(number.0), ..OperationRecord::of(op) }
+/// What [`Adapter::answer`](super::Adapter::answer) needs of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct KernelRequest {
+    pub record: OperationRecord,
+    pub uid: u32,
+}
+
+impl KernelRequest {
+    /// Adds the handle that the request names.
+    pub fn through(self, handle: FileHandle) -> Self {
+        KernelRequest { record: OperationRecord { handle: handle.0, ..self.record }, ..self }
+    }
+
+    /// Adds the range that the request names.
+    pub fn at(self, offset: u64, len: u64) -> Self {
+        KernelRequest { record: OperationRecord { offset, len, ..self.record }, ..self }
+    }
+}
+
+pub fn call(op: TracedOp, request: &Request, number: INodeNo) -> KernelRequest {
+    let record = OperationRecord { thread: request.pid(), ino: InodeId(number.0), ..OperationRecord::of(op) };
+    KernelRequest { record, uid: ids(request).0 }
 }
 
 pub fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {
     let truncate = flags.0 & OFlags::TRUNC.bits() as i32 != 0;
     let writes = truncate || flags.acc_mode() != OpenAccMode::O_RDONLY;
     let access = if writes { AccessMode::Write } else { AccessMode::Read };
-    OpenRequest { truncate, access, caller: caller(request), ids: ids(request) }
+    let is_readable = flags.acc_mode() != OpenAccMode::O_WRONLY;
+    OpenRequest { truncate, access, is_readable, caller: caller(request), ids: ids(request) }
 }
 
 /// The byte range whose pages the kernel locks until the read is answered. With O_DIRECT, the kernel caches no pages.

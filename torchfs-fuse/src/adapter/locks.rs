@@ -6,7 +6,7 @@
 use super::Adapter;
 use super::errno::logged_errno;
 use crate::fs::caller::Caller;
-use crate::fs::signals::SignalSet;
+use crate::fs::signals::ending_signal;
 use fuser::{Errno, LockOwner, ReplyEmpty, ReplyLock};
 use std::pin::pin;
 use torchfs_core::meta::{FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner as Owner};
@@ -52,7 +52,7 @@ impl Adapter {
                     let unlocked = tokio::select! {
                         biased;
                         unlocked = &mut unlock => unlocked,
-                        () = SignalSet::ENDING.wait_for_signal(caller, || volume.outage().is_some()) => {
+                        () = ending_signal(caller, || volume.outage().is_some()) => {
                             reply.error(Errno::EINTR);
                             // Failures are logged.
                             return drop(unlock.await);
@@ -80,7 +80,7 @@ impl Adapter {
                 Ok(Some(mode)) => tokio::select! {
                     biased;
                     found = volume.conflicting_lock(handle, FileLock { mode, ..range }) => found,
-                    () = SignalSet::ENDING.wait_for_signal(caller, || volume.outage().is_some()) => {
+                    () = ending_signal(caller, || volume.outage().is_some()) => {
                         return reply.error(Errno::EINTR);
                     }
                 },

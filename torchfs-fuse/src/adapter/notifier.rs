@@ -1,6 +1,7 @@
 //! Invalidates and fills the kernel's caches by FUSE notifications.
 
 use crate::fs::kernel_cache::KernelNotifier;
+use crate::fs::kernel_release::KernelRelease;
 use fuser::{INodeNo, Notifier};
 use std::ffi::OsStr;
 use std::io::{ErrorKind, Result};
@@ -8,18 +9,25 @@ use std::os::unix::ffi::OsStrExt;
 use torchfs_core::InodeId;
 use torchfs_core::meta::Name;
 
-impl KernelNotifier for Notifier {
+/// The notifications of one connection to the kernel.
+#[derive(Debug)]
+pub struct FuseNotifier {
+    pub notifier: Notifier,
+    pub release: KernelRelease,
+}
+
+impl KernelNotifier for FuseNotifier {
     fn invalidate_inode(&self, ino: InodeId, offset: i64, len: i64) -> Result<()> {
-        self.inval_inode(INodeNo(ino.0), offset, len)
+        self.notifier.inval_inode(INodeNo(ino.0), offset, len)
     }
 
     fn invalidate_name(&self, parent: InodeId, name: &Name) -> Result<()> {
-        self.inval_entry(INodeNo(parent.0), OsStr::from_bytes(name.as_bytes()))
+        self.notifier.inval_entry(INodeNo(parent.0), OsStr::from_bytes(name.as_bytes()))
     }
 
     /// Linux before 6.2 does not support this. There, the name is dropped, which also unmounts file systems below it.
     fn expire_name(&self, parent: InodeId, name: &Name) -> Result<()> {
-        let expired = self.expire_entry(INodeNo(parent.0), OsStr::from_bytes(name.as_bytes()));
+        let expired = self.notifier.expire_entry(INodeNo(parent.0), OsStr::from_bytes(name.as_bytes()));
         expired.or_else(|error| match error.kind() {
             ErrorKind::Unsupported => self.invalidate_name(parent, name),
             _ => Err(error),
@@ -27,10 +35,14 @@ impl KernelNotifier for Notifier {
     }
 
     fn expire_all_names(&self) -> Result<()> {
-        self.inc_epoch()
+        if self.release < KernelRelease::NAME_EPOCHS {
+            Err(ErrorKind::Unsupported.into())
+        } else {
+            self.notifier.inc_epoch()
+        }
     }
 
     fn store_pages(&self, ino: InodeId, pages: &[u8]) -> Result<()> {
-        self.store(INodeNo(ino.0), 0, pages)
+        self.notifier.store(INodeNo(ino.0), 0, pages)
     }
 }

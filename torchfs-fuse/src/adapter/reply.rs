@@ -128,6 +128,7 @@ impl Reply<(Attr, OpenReply)> for ReplyCreate {
 fn open_flags(opened: &OpenReply) -> FopenFlags {
     let mut flags = FopenFlags::empty();
     flags.set(FopenFlags::FOPEN_KEEP_CACHE, opened.keep_pages);
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.is_direct);
     // The kernel sends no FLUSH for a file that was not changed.
     flags.set(FopenFlags::FOPEN_NOFLUSH, !opened.may_change);
     flags

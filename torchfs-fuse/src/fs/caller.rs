@@ -4,7 +4,15 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fs;
-use torchfs_core::UserCredentials;
+use std::sync::LazyLock;
+
+/// Whether /proc numbers threads as requests do. A process in a new pid namespace may still have the /proc of the outer
+/// one. It then has several numbers there.
+static IS_OWN_PROC: LazyLock<bool> = LazyLock::new(|| {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+    numbers.is_none_or(|numbers| numbers.split_whitespace().count() == 1)
+});
 
 /// The thread that made a request. It is 0 if the kernel does not know it: for pages that are written back later, and
 /// for callers in another pid namespace.
@@ -22,12 +30,9 @@ impl Caller {
         self.field("Tgid:")?.parse().ok()
     }
 
-    /// Credentials of the thread, with the user and group of the request. An unknown thread has no supplementary
-    /// groups.
-    pub fn credentials(self, uid: u32, gid: u32) -> UserCredentials {
-        let groups = self.field("Groups:").unwrap_or_default();
-        let groups = groups.split_whitespace().filter_map(|group| group.parse().ok()).collect();
-        UserCredentials { uid, gid, groups }
+    /// The supplementary groups of the thread. `None` if /proc does not show it.
+    pub fn groups(self) -> Option<Vec<u32>> {
+        Some(self.field("Groups:")?.split_whitespace().filter_map(|group| group.parse().ok()).collect())
     }
 
     /// Whether the thread has ended. This also works for threads of other users, even if /proc hides them.
@@ -39,8 +44,7 @@ impl Caller {
     /// For an exiting thread: the signal that ended its process, or 0 if none did. `None` for a running thread.
     pub fn exit_signal(self) -> Option<u32> {
         const PF_EXITING: u32 = 4;
-        let stat =
-            if self.is_known() { fs::read_to_string(format!("/proc/{}/stat", self.0)).ok()? } else { return None };
+        let stat = self.proc_file("stat")?;
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split_whitespace().collect();
         // proc_pid_stat(5) numbers fields from 1. `fields` begins with the third.
         let field = |number: usize| fields.get(number - 3)?.parse::<u32>().ok();
@@ -53,7 +57,30 @@ impl Caller {
 
     /// Content of the thread's /proc/PID/status, if it can be read.
     pub fn status(self) -> Option<String> {
-        if self.is_known() { fs::read_to_string(format!("/proc/{}/status", self.0)).ok() } else { None }
+        self.proc_file("status")
+    }
+
+    fn proc_file(self, name: &str) -> Option<String> {
+        if !self.is_known() || !*IS_OWN_PROC {
+            return None;
+        }
+        // The name of a thread need not be UTF-8.
+        Some(String::from_utf8_lossy(&fs::read(format!("/proc/{}/{name}", self.0)).ok()?).into_owned())
+    }
+}
+
+/// The origin of a request that changes or closes a file.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Writer {
+    pub thread: Caller,
+    /// The kernel's number for the descriptor table of the process, which FUSE calls the lock owner. Threads share it,
+    /// and a child process has another one. Only close(2) and direct writes have it.
+    pub descriptors: Option<u64>,
+}
+
+impl From<Caller> for Writer {
+    fn from(thread: Caller) -> Self {
+        Writer { thread, descriptors: None }
     }
 }
 
@@ -66,10 +93,21 @@ pub struct WriterProcesses(Mutex<WriterList>);
 
 #[derive(Debug, Default)]
 struct WriterList {
-    latest: Option<Caller>,
+    /// The thread of the last request, and its process.
+    latest: Option<(Caller, Option<u32>)>,
     processes: Vec<u32>,
     /// Whether a writer's process was unknown.
     has_unknown: bool,
+    /// The descriptor tables of unknown processes that have written since their last close(2).
+    tables: Vec<u64>,
+}
+
+impl WriterList {
+    /// Consecutive requests of one thread cost a single look at /proc.
+    fn process(&mut self, thread: Caller) -> Option<u32> {
+        let latest = self.latest.filter(|(latest, _)| *latest == thread);
+        self.latest.insert(latest.unwrap_or_else(|| (thread, thread.process()))).1
+    }
 }
 
 impl WriterProcesses {
@@ -77,26 +115,39 @@ impl WriterProcesses {
         self.0.lock()
     }
 
-    /// Adds the process of a caller. Consecutive requests of one thread cost a single look at /proc.
-    pub fn add(&self, caller: Caller) {
+    /// Adds the process of a writer.
+    pub fn add(&self, writer: Writer) {
         let mut list = self.list();
-        if list.latest == Some(caller) {
-            return;
-        }
-        list.latest = Some(caller);
-        match caller.process() {
+        match list.process(writer.thread) {
             Some(process) if !list.processes.contains(&process) => list.processes.push(process),
             Some(_) => {}
-            None => list.has_unknown = true,
+            None => {
+                list.has_unknown = true;
+                if let Some(table) = writer.descriptors.filter(|table| !list.tables.contains(table)) {
+                    list.tables.push(table);
+                }
+            }
         }
     }
 
-    /// Whether the caller's process is, or may be, one of the writers.
-    pub fn may_include(&self, caller: Caller) -> bool {
-        let list = self.list();
-        list.has_unknown
-            || list.latest == Some(caller)
-            || caller.process().is_none_or(|process| list.processes.contains(&process))
+    /// Whether /proc did not show one of the writers.
+    pub fn has_unknown(&self) -> bool {
+        self.list().has_unknown
+    }
+
+    /// Call this for a close(2). Returns whether it must commit: its process is a writer, or it may be one and no other
+    /// is known whose close is still to come.
+    pub fn close(&self, closer: Writer) -> bool {
+        let mut list = self.list();
+        if let Some(at) = list.tables.iter().position(|&table| Some(table) == closer.descriptors) {
+            list.tables.swap_remove(at);
+            return true;
+        }
+        match list.process(closer.thread) {
+            Some(process) if list.processes.contains(&process) => true,
+            Some(_) => list.has_unknown && list.tables.is_empty(),
+            None => list.tables.is_empty(),
+        }
     }
 
     /// Removes all processes.
@@ -109,30 +160,41 @@ impl WriterProcesses {
 mod tests {
     use super::*;
 
-    fn this_thread() -> Caller {
+    fn this_thread() -> Writer {
         let link = fs::read_link("/proc/thread-self").expect("proc");
-        Caller(link.file_name().and_then(|name| name.to_str()).expect("a number").parse().expect("a number"))
+        Caller(link.file_name().and_then(|name| name.to_str()).expect("a number").parse().expect("a number")).into()
     }
 
     #[test]
     fn threads_of_one_process_count_as_one_writer() {
         let writers = WriterProcesses::default();
         writers.add(this_thread());
-        assert!(writers.may_include(this_thread()));
+        assert!(writers.close(this_thread()));
         std::thread::scope(|scope| {
-            scope.spawn(|| assert!(writers.may_include(this_thread())));
+            scope.spawn(|| assert!(writers.close(this_thread())));
         });
         // Process 1 has not written here.
-        assert!(!writers.may_include(Caller(1)));
+        assert!(!writers.close(Caller(1).into()));
     }
 
     #[test]
     fn an_unknown_caller_may_be_any_process() {
         let writers = WriterProcesses::default();
         writers.add(this_thread());
-        assert!(writers.may_include(Caller(0)));
-        assert!(!writers.may_include(Caller(1)));
-        writers.add(Caller(0));
-        assert!(writers.may_include(Caller(1)));
+        assert!(writers.close(Caller(0).into()));
+        assert!(!writers.close(Caller(1).into()));
+        writers.add(Caller(0).into());
+        assert!(writers.close(Caller(1).into()));
+    }
+
+    #[test]
+    fn unknown_writers_are_told_apart_by_their_descriptor_tables() {
+        let [parent, child, other] = [1, 2, 3].map(|table| Writer { thread: Caller(0), descriptors: Some(table) });
+        let writers = WriterProcesses::default();
+        writers.add(Caller(0).into());
+        assert!(writers.close(child), "it may have opened the file");
+        [parent, parent, other].into_iter().for_each(|writer| writers.add(writer));
+        assert_eq!([child, other, other, parent].map(|closer| writers.close(closer)), [false, true, false, true]);
+        assert!(writers.close(child), "no other close is to come");
     }
 }

@@ -1,22 +1,19 @@
 //! [`Handles`]: the open files and directories of a mount, by handle number.
 
 mod directory;
+mod recent_listings;
 
-pub use directory::{DOTS_END, ListingPage, OpenDir, offset_after};
+pub use directory::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after};
+pub use recent_listings::RecentListings;
 
 use crate::control::{ControlSession, OrderInput};
 use crate::fs::caller::WriterProcesses;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_core::meta::Name;
-use torchfs_core::{Error, ErrorKind, File, InodeId, Result};
-
-/// Maximum number of closed directories whose last page is remembered. An NFS server opens the directory again for each
-/// part of a listing.
-const CLOSED_DIRS_MAX: usize = 16;
+use torchfs_core::{Error, ErrorKind, File, Result};
 
 /// The open file or directory behind a handle.
 #[derive(Clone, Debug)]
@@ -40,6 +37,10 @@ pub struct OpenFile {
     pub file: File,
     pub access: AccessMode,
     pub writers: WriterProcesses,
+    /// Whether the kernel sends reads and writes past its pages. Only then does it name the descriptors of a writer.
+    pub is_direct: bool,
+    /// Whether the handle is open for reading, so that it can be mapped.
+    pub is_readable: bool,
     /// Serializes commits. Processes that share the handle close it one after the other, and each gets the result for
     /// its own writes.
     pub commit_turn: tokio::sync::Mutex<()>,
@@ -69,6 +70,8 @@ impl OpenFile {
             file,
             access,
             writers: WriterProcesses::default(),
+            is_direct: false,
+            is_readable: true,
             commit_turn: tokio::sync::Mutex::default(),
             has_changed: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
@@ -119,17 +122,6 @@ pub struct Handles {
 struct HandleTables {
     last: u64,
     open: HashMap<u64, Handle>,
-    /// Directories that were closed before the end of their listing, the latest last.
-    closed_dirs: VecDeque<Arc<OpenDir>>,
-}
-
-impl HandleTables {
-    fn remember_dir(&mut self, dir: Arc<OpenDir>) {
-        self.closed_dirs.push_back(dir);
-        if self.closed_dirs.len() > CLOSED_DIRS_MAX {
-            self.closed_dirs.pop_front();
-        }
-    }
 }
 
 /// The error for a request that a handle does not support.
@@ -171,48 +163,17 @@ impl Handles {
         }
     }
 
+    /// All files that are open for writing.
+    pub fn writable_files(&self) -> Vec<Arc<OpenFile>> {
+        let writable = |handle: &Handle| match handle {
+            Handle::File(open) if open.access == AccessMode::Write => Some(open.clone()),
+            _ => None,
+        };
+        self.tables().open.values().filter_map(writable).collect()
+    }
+
     pub fn remove(&self, number: u64) {
-        let removed = self.tables().open.remove(&number);
-        if let Some(Handle::Directory(dir)) = removed
-            && dir.page.try_lock().is_ok_and(|page| !page.sent.is_empty())
-        {
-            self.tables().remember_dir(dir);
-        }
-    }
-
-    /// For a kernel that lists directories without opening them: the listing that continues at `offset`, or a new one.
-    pub fn resume_dir(&self, ino: InodeId, offset: u64) -> Arc<OpenDir> {
-        let mut tables = self.tables();
-        let is_there = |dir: &&Arc<OpenDir>| {
-            dir.ino == ino && dir.page.try_lock().is_ok_and(|page| page.position(offset).is_some())
-        };
-        if let Some(dir) = tables.closed_dirs.iter().rev().find(is_there) {
-            return dir.clone();
-        }
-        let dir = Arc::new(OpenDir::new(ino));
-        tables.remember_dir(dir.clone());
-        dir
-    }
-
-    /// Call this when a directory has changed. [Resumed](Handles::resume_dir) listings then request new entries from
-    /// metadata, since the kernel caches them.
-    pub fn forget_listings(&self, ino: InodeId) {
-        self.tables().closed_dirs.retain(|dir| dir.ino != ino);
-    }
-
-    /// The name of the entry before an offset, if a recent reply for another descriptor of the directory has it.
-    pub fn name_before(&self, ino: InodeId, offset: u64) -> Option<Name> {
-        let dirs: Vec<Arc<OpenDir>> = {
-            let tables = self.tables();
-            let open = tables.open.values().filter_map(|handle| match handle {
-                Handle::Directory(dir) => Some(dir),
-                _ => None,
-            });
-            tables.closed_dirs.iter().rev().chain(open).filter(|dir| dir.ino == ino).cloned().collect()
-        };
-        dirs.iter().find_map(|dir| {
-            let page = dir.page.try_lock().ok()?;
-            page.before(page.position(offset)?).cloned()
-        })
+        // Dropped after the lock.
+        let _removed = self.tables().open.remove(&number);
     }
 }

@@ -2,12 +2,16 @@
 //!
 //! Also tracks open files, whose attributes are those of the version that is open.
 
+mod groups;
 mod pages;
 
+pub use groups::PermissionCheck;
+
 use crate::fs::handles::{AccessMode, OpenFile};
+use groups::AccessRule;
 use pages::{PagePolicy, PagePreload};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::{Debug, Display};
 use std::io;
 use std::pin::pin;
@@ -17,13 +21,6 @@ use tokio::sync::Notify;
 use torchfs_core::meta::{Attr, ChangedObject, Name, Timestamp};
 use torchfs_core::{File, InodeId, Version};
 use torchfs_trace::TraceRecorder;
-
-/// How long the kernel caches names and attributes on a read-only mount: until the unmount.
-const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-
-/// The first Linux that can invalidate all names at once (FUSE_NOTIFY_INC_EPOCH). This is necessary when too many names
-/// changed to list them.
-const NAME_EPOCHS_SINCE: (u32, u32) = (6, 16);
 
 /// Invalidates and fills the kernel's caches of one mount.
 pub trait KernelNotifier: Debug + Send + Sync {
@@ -68,6 +65,8 @@ struct CacheTables {
     storing: HashSet<InodeId>,
     /// Files whose pages a thread invalidates, and whether it must do so once more.
     dropping: HashMap<InodeId, bool>,
+    /// Users, with the groups that they have shown to be in.
+    memberships: BTreeSet<(u32, u32)>,
 }
 
 /// State shared by all handles of an inode.
@@ -110,6 +109,8 @@ struct CachedInode {
     current_since: Option<Revision>,
     /// How the mount prepared the pages for the next open.
     preload: Option<PagePreload>,
+    /// The permissions that were sent last.
+    access: Option<AccessRule>,
 }
 
 /// Identifies the content and attributes of an inode at one moment.
@@ -130,6 +131,7 @@ impl CachedInode {
             pages: None,
             current_since: None,
             preload: None,
+            access: None,
         }
     }
 }
@@ -144,6 +146,7 @@ impl CacheTables {
         let cached = self.cached(attr.ino, attr.version);
         cached.attributes_until = Instant::now().checked_add(ttl);
         cached.attributes = cached.attributes.filter(|known| *known == attr.version);
+        cached.access = Some(AccessRule::after(cached.access, attr));
         cached
     }
 }
@@ -311,6 +314,24 @@ impl KernelCache {
         }
     }
 
+    /// Call this for a write of a [direct](OpenFile::is_direct) handle, which changes no pages. Drops those that
+    /// programs could see.
+    pub async fn bypass_pages(self: &Arc<Self>, open: &OpenFile, offset: u64, len: usize) {
+        let ino = open.file.ino();
+        let are_visible = {
+            let mut tables = self.tables();
+            if let Some(cached) = tables.cached.get_mut(&ino) {
+                (cached.pages, cached.preload) = (None, None);
+            }
+            open.is_readable || tables.open.get(&ino).is_some_and(|inode| inode.handles > 1)
+        };
+        if are_visible {
+            let cache = self.clone();
+            // A blocking thread, because the kernel waits for reads of these pages. It panics only if the mount has a bug.
+            let _ = tokio::task::spawn_blocking(move || cache.invalidate(ino, offset as i64, len as i64)).await;
+        }
+    }
+
     /// Invalidates the attributes of an inode that is opened with `attr`. The kernel gets these or later ones with its
     /// next request. The open itself drops the pages, unless its reply keeps them.
     pub fn replace_attributes(&self, attr: &Attr) {
@@ -413,12 +434,4 @@ impl KernelCache {
             tracing::debug!("the kernel caches {what} until it expires: {error}");
         }
     }
-}
-
-/// How long this kernel may cache names and attributes on a read-only mount. `default_ttl` applies to older kernels.
-pub fn read_only_ttl(default_ttl: Duration) -> Duration {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.split(|character: char| !character.is_ascii_digit()).map_while(|text| text.parse().ok());
-    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if version >= NAME_EPOCHS_SINCE { FOREVER } else { default_ttl }
 }

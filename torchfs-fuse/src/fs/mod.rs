@@ -6,6 +6,7 @@
 pub mod caller;
 pub mod handles;
 pub mod kernel_cache;
+pub mod kernel_release;
 mod late_client;
 mod page_prefetcher;
 pub mod read_only_watcher;

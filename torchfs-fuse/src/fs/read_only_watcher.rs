@@ -87,7 +87,7 @@ fn invalidate_changed(volume: &Volume, changes: WatchAnswer) {
 /// Invalidates attributes, pages and listings. Leaves out pages that are being read: the kernel would wait for them,
 /// and storage may not answer for long. Their reads are repeated.
 fn invalidate_inode(volume: &Volume, ino: InodeId) {
-    volume.handles.forget_listings(ino);
+    volume.listings.lock().changed(ino);
     let locked = volume.files.changed(ino);
     volume.kernel.end_stores(ino);
     volume.kernel.invalidate_attributes(ino);

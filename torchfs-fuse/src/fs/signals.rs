@@ -3,14 +3,11 @@
 
 use crate::fs::caller::Caller;
 use parking_lot::{Mutex, MutexGuard};
+use rustix::process::Signal;
 use std::collections::HashSet;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Signals as a bit mask, as in /proc/PID/status: signal 1 is bit 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SignalSet(u64);
 
 /// Time before the first look at /proc. Faster requests cost none.
 const GRACE: Duration = Duration::from_secs(1);
@@ -22,33 +19,49 @@ const OUTAGE_GRACE: Duration = Duration::from_millis(20);
 /// Time between two looks at /proc.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-impl SignalSet {
-    /// Signals with which users and service managers end a program: HUP, INT, QUIT, KILL and TERM.
-    pub const ENDING: SignalSet = SignalSet(1 << 0 | 1 << 1 | 1 << 2 | 1 << 8 | 1 << 14);
-    /// All signals.
-    pub const ALL: SignalSet = SignalSet(u64::MAX);
+/// The signals that end no program, unless a handler does.
+const HARMLESS: [Signal; 8] =
+    [Signal::CHILD, Signal::CONT, Signal::STOP, Signal::TSTP, Signal::TTIN, Signal::TTOU, Signal::URG, Signal::WINCH];
 
-    /// The signals in `self` that are pending for the thread and neither blocked nor ignored. Empty if the thread is
-    /// unknown or has ended.
-    fn pending(self, thread: Caller) -> SignalSet {
-        let Some(status) = thread.status() else { return SignalSet(0) };
-        let mask = |field: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(field));
-            line.and_then(|value| u64::from_str_radix(value.trim(), 16).ok()).unwrap_or(0)
-        };
-        SignalSet((mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !mask("SigIgn:") & self.0)
+/// A signal in the masks of /proc/PID/status.
+fn bit(signal: Signal) -> u64 {
+    1 << (signal.as_raw() - 1)
+}
+
+/// The signals that are pending for a thread and neither blocked nor ignored, and those of them without a handler.
+fn pending_signals(status: &str) -> (u64, u64) {
+    let mask = |field: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(field));
+        line.and_then(|value| u64::from_str_radix(value.trim(), 16).ok()).unwrap_or(0)
+    };
+    let pending = (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !mask("SigIgn:");
+    (pending, pending & !mask("SigCgt:"))
+}
+
+/// Whether Ctrl-C is pending for the thread, or a signal that ends its process. `None` if /proc does not show it.
+fn has_ending_signal(thread: Caller) -> Option<bool> {
+    let (pending, unhandled) = pending_signals(&thread.status()?);
+    let fatal = HARMLESS.into_iter().fold(unhandled, |fatal, signal| fatal & !bit(signal));
+    Some(fatal != 0 || pending & bit(Signal::INT) != 0)
+}
+
+/// Returns when the request of a thread should fail with EINTR: after Ctrl-C or a signal that ends its process, or when
+/// the thread has ended. A thread can end during a request if the kernel reads ahead for it.
+///
+/// Other signals wait for the reply, as on a local disk. Programs handle SIGTERM in order to save their state, and few
+/// of them repeat a close(2) or rename(2).
+pub async fn ending_signal(thread: Caller, is_outage: impl Fn() -> bool) {
+    tokio::time::sleep(if is_outage() { OUTAGE_GRACE } else { GRACE }).await;
+    while !has_ending_signal(thread).unwrap_or_else(|| thread.has_ended()) {
+        tokio::time::sleep(INTERVAL).await;
     }
+}
 
-    /// Returns when one of these signals is pending for the thread, or the thread has ended. A thread can end during a
-    /// request if the kernel reads ahead for it. The reply to its request should then be EINTR.
-    pub async fn wait_for_signal(self, thread: Caller, is_outage: impl Fn() -> bool) {
-        if !thread.is_known() {
-            return pending().await;
-        }
-        tokio::time::sleep(if is_outage() { OUTAGE_GRACE } else { GRACE }).await;
-        while self.pending(thread) == SignalSet(0) && !thread.has_ended() {
-            tokio::time::sleep(INTERVAL).await;
-        }
+/// Returns when any signal is pending for the thread.
+pub async fn any_signal(thread: Caller) {
+    tokio::time::sleep(GRACE).await;
+    while thread.status().is_none_or(|status| pending_signals(&status).0 == 0) && !thread.has_ended() {
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 
@@ -106,25 +119,29 @@ mod tests {
         while !thread.status().expect("is there").contains("T (stopped)") {
             std::thread::yield_now();
         }
-        send("-TERM", &child);
         (child, thread)
     }
 
     #[test]
-    fn blocked_and_ignored_signals_do_not_interrupt() {
-        let term = SignalSet(1 << 14);
-        for (setup, expected) in [
-            ("pass", term),
-            ("signal.signal(15, lambda *_: None)", term),
-            ("signal.signal(15, signal.SIG_IGN)", SignalSet(0)),
-            ("signal.pthread_sigmask(signal.SIG_BLOCK, [15])", SignalSet(0)),
+    fn only_ctrl_c_and_signals_that_end_the_program_end_its_wait() {
+        let handle_all = "[signal.signal(number, lambda *_: None) for number in (1, 2, 3, 10, 15)]";
+        for (setup, signals, ends) in [
+            ("pass", "-TERM", true),
+            ("pass", "-USR1", true),
+            ("pass", "-WINCH", false),
+            (handle_all, "-TERM -HUP -QUIT -USR1", false),
+            (handle_all, "-INT", true),
+            (handle_all, "-TERM -USR2", true),
+            ("signal.signal(15, signal.SIG_IGN)", "-TERM", false),
+            ("signal.pthread_sigmask(signal.SIG_BLOCK, [15])", "-TERM", false),
         ] {
             let (mut child, thread) =
                 stopped(&format!("import signal, time; {setup}; print(flush=True); time.sleep(60)"));
-            assert_eq!(SignalSet::ENDING.pending(thread), expected, "{setup}");
+            signals.split(' ').for_each(|signal| send(signal, &child));
+            assert_eq!(has_ending_signal(thread), Some(ends), "{setup} {signals}");
             child.kill().expect("is killed");
             child.wait().expect("ends");
-            assert_eq!(SignalSet::ALL.pending(thread), SignalSet(0), "the process has ended");
+            assert_eq!(has_ending_signal(thread), None, "the process has ended");
         }
     }
 }

@@ -8,6 +8,13 @@ use torchfs_core::{Error, ErrorKind, InodeId, Result, Version};
 /// Extended attribute of a mount's root directory: the id of the process that serves the mount.
 pub const PID_ATTRIBUTE: &str = "system.torchfs.pid";
 
+/// Extended attribute of the root directory: the pid namespace in which that id holds, as /proc names it.
+pub const PID_NAMESPACE_ATTRIBUTE: &str = "system.torchfs.pid_namespace";
+
+/// Extended attribute of every file. Reading it commits all writes of the mount. Only root and the user who mounted may
+/// read it. The value is empty.
+pub const COMMIT_ATTRIBUTE: &str = "system.torchfs.commit";
+
 /// Extended attribute of the root directory: the cache directory, or empty if the mount has none.
 pub const CACHE_ATTRIBUTE: &str = "system.torchfs.cache";
 

@@ -16,16 +16,20 @@ pub use request::{FallocateMode, OpenRequest, SeekTarget, WritePosition};
 
 use crate::control::{self, ControlFile, MountStats, OutageStats, ScheduleFile};
 use crate::fs::caller::WriterProcesses;
-use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule};
-use crate::fs::kernel_cache::{KernelCache, read_only_ttl};
+use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule, RecentListings};
+use crate::fs::kernel_cache::KernelCache;
+use crate::fs::kernel_release::KernelRelease;
 use crate::fs::late_client::LateClient;
-use crate::fs::special::{CACHE_ATTRIBUTE, ControlInode, PID_ATTRIBUTE, RECORDED_ATTRIBUTE, not_permitted};
+use crate::fs::special::{
+    CACHE_ATTRIBUTE, ControlInode, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, RECORDED_ATTRIBUTE, not_permitted,
+};
 use inode_files::InodeFiles;
 use parking_lot::Mutex;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::time::timeout;
 use torchfs_core::client::Outage;
@@ -33,11 +37,14 @@ use torchfs_core::latency::Latency;
 use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, RenameMode};
 use torchfs_core::metrics::{InstanceCounter, MOUNT_OPENS};
 use torchfs_core::policy::DataFile;
-use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result};
+use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result, UserCredentials};
 use torchfs_trace::TraceRecorder;
 
 /// How long to wait for the root's attributes, before the last known ones are used.
 const ROOT_PATIENCE: Duration = Duration::from_secs(1);
+
+/// How long the kernel caches names and attributes on a read-only mount: until the unmount.
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The result of an open.
 #[derive(Debug)]
@@ -49,6 +56,8 @@ pub struct OpenReply {
     pub bytes: u64,
     /// Whether the handle is for writing, so that its close may commit changes.
     pub may_change: bool,
+    /// See [`OpenFile::is_direct`].
+    pub is_direct: bool,
     /// The next file whose pages to store in the kernel.
     pub next: Option<DataFile>,
 }
@@ -61,6 +70,7 @@ pub struct VolumeSettings {
     pub control_dir: Option<PathBuf>,
     /// How long the kernel may cache names and attributes.
     pub kernel_ttl: Duration,
+    pub kernel_release: KernelRelease,
     /// Whether locks apply to this machine only.
     pub has_local_locks: bool,
 }
@@ -69,7 +79,13 @@ pub struct VolumeSettings {
 impl VolumeSettings {
     fn for_tests() -> Self {
         let mountpoint = "/mnt".into();
-        VolumeSettings { mountpoint, control_dir: None, kernel_ttl: Duration::from_secs(1), has_local_locks: false }
+        VolumeSettings {
+            mountpoint,
+            control_dir: None,
+            kernel_ttl: Duration::from_secs(1),
+            kernel_release: KernelRelease::NAME_EPOCHS,
+            has_local_locks: false,
+        }
     }
 }
 
@@ -78,7 +94,11 @@ impl VolumeSettings {
 pub struct Volume {
     pub client: LateClient,
     pub handles: Handles,
+    pub listings: Mutex<RecentListings>,
     pub kernel: Arc<KernelCache>,
+    pub kernel_release: KernelRelease,
+    /// Whether the kernel has agreed to map [direct](OpenFile::is_direct) handles.
+    pub maps_direct_handles: AtomicBool,
     /// Whether locks apply to this machine only.
     pub has_local_locks: bool,
     pub recorder: Arc<TraceRecorder>,
@@ -100,12 +120,15 @@ impl Volume {
     pub fn new(settings: VolumeSettings) -> Self {
         let (schedule, control) = control::files(&settings.mountpoint);
         let recorder = Arc::<TraceRecorder>::default();
-        let ttl = settings.kernel_ttl;
-        let ttl = if settings.control_dir.is_some() { read_only_ttl(ttl) } else { ttl };
+        let caches_forever = settings.control_dir.is_some() && settings.kernel_release >= KernelRelease::NAME_EPOCHS;
+        let ttl = if caches_forever { FOREVER } else { settings.kernel_ttl };
         Volume {
             client: LateClient::default(),
             handles: Handles::default(),
+            listings: Mutex::default(),
             kernel: Arc::new(KernelCache::new(ttl, recorder.clone())),
+            kernel_release: settings.kernel_release,
+            maps_direct_handles: AtomicBool::new(false),
             has_local_locks: settings.has_local_locks,
             recorder,
             root: Mutex::default(),
@@ -138,7 +161,9 @@ impl Volume {
 
     /// Opens a file in `.torchfs`.
     pub fn open_control(&self, inode: ControlInode, request: OpenRequest, operations_in_flight: u64) -> Result<u64> {
-        let user = || request.caller.credentials(request.ids.0, request.ids.1);
+        let (uid, gid) = request.ids;
+        let groups = || request.caller.groups().unwrap_or_else(|| self.kernel.shown_groups(uid));
+        let user = || UserCredentials { uid, gid, groups: groups() };
         let text = match inode {
             ControlInode::Control => {
                 return Ok(self.handles.insert(Handle::Control(Arc::new(self.control.open(user())))));
@@ -176,6 +201,9 @@ impl Volume {
     pub fn private_attribute(&self, name: &OsStr) -> Option<Vec<u8>> {
         match name.to_str()? {
             PID_ATTRIBUTE => Some(std::process::id().to_string().into_bytes()),
+            PID_NAMESPACE_ATTRIBUTE => {
+                Some(std::fs::read_link("/proc/self/ns/pid").ok()?.as_os_str().as_bytes().to_vec())
+            }
             CACHE_ATTRIBUTE => {
                 let cache_dir = self.client.connected().and_then(Client::cache_dir);
                 Some(cache_dir.map_or_else(Vec::new, |dir| dir.as_os_str().as_bytes().to_vec()))
@@ -249,6 +277,7 @@ impl Volume {
     pub fn forget(&self, ino: InodeId, lookups: u64) {
         if self.kernel.forgotten(ino, lookups) && self.control_dir.is_some() {
             self.files.forget(ino);
+            self.listings.lock().forget(ino);
         }
     }
 
@@ -350,18 +379,21 @@ impl Volume {
     }
 
     async fn opened(&self, file: File, request: OpenRequest) -> Result<OpenReply> {
-        let open = OpenFile::new(file, request.access);
+        let mut open = OpenFile::new(file, request.access);
+        let may_change = request.access == AccessMode::Write;
+        if may_change {
+            open.writers.add(request.caller.into());
+            open.is_readable = request.is_readable;
+            let breaks_mappings = request.is_readable && !self.maps_direct_handles.load(Ordering::Relaxed);
+            open.is_direct = open.writers.has_unknown() && !breaks_mappings;
+        }
         let (has_attributes, attr) = (self.kernel.open(&open), open.file.attr());
         let unfinished = UnfinishedOpen { kernel: &self.kernel, open: &open };
-        let may_change = request.access == AccessMode::Write;
         // A file that is open for writing shows no holes.
         if !has_attributes || (may_change && has_holes(&attr)) {
             self.kernel.replace_attributes(&attr);
         }
         self.opens.add(1);
-        if may_change {
-            open.writers.add(request.caller);
-        }
         if request.truncate {
             open.change().truncate(0).await?;
         }
@@ -373,8 +405,9 @@ impl Volume {
             AccessMode::Write => (self.kernel.pages_are_of(attr.ino, attr.version) && !request.truncate, None),
         };
         let bytes = if request.truncate { 0 } else { attr.size };
+        let is_direct = open.is_direct;
         let handle = self.handles.insert(Handle::File(Arc::new(open)));
-        Ok(OpenReply { handle, keep_pages, bytes, may_change, next })
+        Ok(OpenReply { handle, keep_pages, bytes, may_change, is_direct, next })
     }
 
     pub async fn unlink(&self, parent: InodeId, name: Name) -> Result<()> {

@@ -2,9 +2,10 @@
 //!
 //! An offset is a hash of the entry's name. So it stays the same while other entries are added and removed, for every
 //! descriptor, and after a remount. Metadata lists by name, so an offset must be converted back to a name: see
-//! [`ListingPage::position`].
+//! [`ListingCursor::position`].
 
 use std::ops::Range;
+use std::sync::Arc;
 use torchfs_core::InodeId;
 use torchfs_core::meta::{DirEntry, Name};
 use xxhash_rust::xxh3::xxh3_64;
@@ -17,16 +18,23 @@ pub fn offset_after(name: &Name) -> u64 {
     DOTS_END + 1 + (xxh3_64(name.as_bytes()) >> 2)
 }
 
-/// An open directory.
+/// A directory that is being listed.
 #[derive(Debug)]
 pub struct OpenDir {
     pub ino: InodeId,
-    pub page: tokio::sync::Mutex<ListingPage>,
+    pub cursor: tokio::sync::Mutex<ListingCursor>,
+    /// Whether the listing uses the pages of others. That needs a mount which hears of every change of the directory.
+    pub shares_pages: bool,
 }
 
 impl OpenDir {
     pub fn new(ino: InodeId) -> Self {
-        OpenDir { ino, page: tokio::sync::Mutex::default() }
+        OpenDir { ino, cursor: tokio::sync::Mutex::default(), shares_pages: false }
+    }
+
+    /// For one request of a kernel that lists directories without opening them.
+    pub fn without_handle(ino: InodeId) -> Self {
+        OpenDir { shares_pages: true, ..OpenDir::new(ino) }
     }
 }
 
@@ -38,8 +46,6 @@ pub struct ListingPage {
     pub entries: Vec<DirEntry>,
     /// Whether the directory has entries after the page.
     pub has_more: bool,
-    /// The entries in the latest reply.
-    pub sent: Range<usize>,
 }
 
 impl ListingPage {
@@ -51,11 +57,33 @@ impl ListingPage {
         }
     }
 
+    /// The position after a name, if this page has what follows it: an entry, or the end of the directory.
+    pub fn position_after(&self, name: &Name) -> Option<usize> {
+        let position = self.entries.partition_point(|entry| entry.name <= *name);
+        let is_inside = self.after.as_ref().is_none_or(|after| after <= name);
+        (is_inside && (position < self.entries.len() || !self.has_more)).then_some(position)
+    }
+}
+
+/// How far a listing has come.
+#[derive(Debug, Default)]
+pub struct ListingCursor {
+    pub page: Arc<ListingPage>,
+    /// The entries of the page in the latest reply.
+    pub sent: Range<usize>,
+}
+
+impl ListingCursor {
+    /// The next reply begins at this position.
+    pub fn at(page: Arc<ListingPage>, position: usize) -> Self {
+        ListingCursor { page, sent: position..position }
+    }
+
     /// The position of an offset, up to the end of the latest reply. Entries of that reply have priority: a program
     /// continues after one of them, so an earlier entry with the same hash must not send it back.
     pub fn position(&self, offset: u64) -> Option<usize> {
         let Range { start, end } = self.sent;
-        let is_there = |&position: &usize| self.before(position).is_some_and(|name| offset_after(name) == offset);
+        let is_there = |&position: &usize| self.page.before(position).is_some_and(|name| offset_after(name) == offset);
         (start + 1..=end).chain(0..=start).find(is_there)
     }
 }

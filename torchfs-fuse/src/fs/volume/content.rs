@@ -1,15 +1,22 @@
 //! Reads, writes and commits the content of open files.
 
 use super::{FallocateMode, SeekTarget, Volume, WritePosition, has_holes};
-use crate::fs::caller::Caller;
+use crate::fs::caller::{Caller, Writer};
 use crate::fs::handles::{AccessMode, Handle, OpenFile, OpenSchedule, bad_handle};
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use torchfs_core::meta::AttrChange;
 use torchfs_core::{ErrorKind, File, InodeId, PeriodicCommits, Result};
 
 /// Below this size, waiting for the cluster takes longer than sending the content.
 const SMALL_FILE_BYTES: u64 = 256 * 1024;
+
+/// Maximum number of files that [`Volume::commit_all`] commits at a time.
+const COMMITS_MAX: usize = 16;
 
 impl Volume {
     pub async fn read(&self, handle: u64, offset: u64, len: usize) -> Result<Bytes> {
@@ -35,7 +42,7 @@ impl Volume {
 
     /// write(2), or the write-back of a memory mapping, which has no caller. Pages of a mapping add no writer: a
     /// program that maps a file for writing has opened it for writing.
-    pub async fn write(&self, handle: u64, at: WritePosition, data: Bytes, caller: Option<Caller>) -> Result<()> {
+    pub async fn write(&self, handle: u64, at: WritePosition, data: Bytes, caller: Option<Writer>) -> Result<()> {
         let open = match self.handles.get(handle)? {
             Handle::Schedule(open) => {
                 open.writers.add(caller.unwrap_or_default());
@@ -51,22 +58,45 @@ impl Volume {
             open.writers.add(caller);
         }
         let file = open.change();
-        let written = file.write_at(at.offset(file.attr().size), data).await;
+        let (is_direct, len) = (open.is_direct && !is_mapped, data.len());
+        if is_direct && !self.maps_direct_handles.load(Ordering::Relaxed) {
+            // Such a kernel has not written back what mappings have changed there, which would overwrite this data.
+            self.kernel.bypass_pages(&open, at.offset(file.attr().size), len).await;
+        }
+        let offset = at.offset(file.attr().size);
+        let written = file.write_at(offset, data).await;
+        if is_direct {
+            self.kernel.bypass_pages(&open, offset, len).await;
+        }
         if let (true, Err(error)) = (is_mapped, &written) {
             file.write_lost(error.clone());
         }
         written
     }
 
+    /// Removes the setuid and setgid bits before a write of an ordinary user. For direct writes, the kernel leaves that
+    /// to the mount.
+    pub async fn remove_set_id(&self, handle: u64) -> Result<()> {
+        let Handle::File(open) = self.handles.get(handle)? else { return Ok(()) };
+        let attr = open.file.attr();
+        // Without the group's permission to execute, the setgid bit gives no rights.
+        let mode = attr.mode & !if attr.mode & 0o010 == 0 { 0o4000 } else { 0o6000 };
+        if mode != attr.mode {
+            self.client.set_attr_inode(attr.ino, AttrChange { mode: Some(mode), ..AttrChange::default() }).await?;
+            self.kernel.invalidate_attributes(attr.ino);
+        }
+        Ok(())
+    }
+
     /// close(2) of any descriptor of the handle: commits the changes made through it. Does nothing for a process that
     /// only inherited the descriptor, because its parent may still be writing.
-    pub async fn flush(&self, handle: u64, caller: Caller) -> Result<()> {
+    pub async fn flush(&self, handle: u64, caller: Writer) -> Result<()> {
         match self.handles.get(handle)? {
-            Handle::File(open) if open.writers.may_include(caller) => {
+            Handle::File(open) if open.writers.close(caller) => {
                 let _turn = open.commit_turn.lock().await;
                 if open.take_uncommitted() { self.commit_changed(&open).await } else { Ok(()) }
             }
-            Handle::Schedule(open) if open.writers.may_include(caller) => self.announce(&open).await,
+            Handle::Schedule(open) if open.writers.close(caller) => self.announce(&open).await,
             _ => Ok(()),
         }
     }
@@ -82,6 +112,16 @@ impl Volume {
         let _turn = open.commit_turn.lock().await;
         open.take_uncommitted();
         self.commit_changed(&open).await
+    }
+
+    /// Commits the changes of all handles, and waits for commits in progress. Returns the first failure.
+    pub async fn commit_all(&self) -> Result<()> {
+        let commit = |open: Arc<OpenFile>| async move {
+            let _turn = open.commit_turn.lock().await;
+            if open.take_changed() { self.commit_changed(&open).await } else { Ok(()) }
+        };
+        let commits = stream::iter(self.handles.writable_files()).map(commit).buffer_unordered(COMMITS_MAX);
+        commits.collect::<Vec<_>>().await.into_iter().collect()
     }
 
     async fn announce(&self, open: &OpenSchedule) -> Result<()> {
@@ -124,7 +164,9 @@ impl Volume {
             self.kernel.reused_pages_checked(false);
         }
         // The handle stays open until the commit is done, so that attributes include the data being committed.
+        let turn = open.commit_turn.lock().await;
         let committed = if open.take_changed() { self.commit(&open.file).await } else { Ok(()) };
+        drop(turn);
         self.kernel.close(open);
         let ino = open.file.ino();
         if open.access == AccessMode::Write && !self.kernel.has_writer(ino) && has_holes(&open.file.attr()) {
@@ -153,7 +195,7 @@ impl Volume {
     /// copy_file_range(2), from a handle and offset to another. Includes uncommitted writes to the source.
     pub async fn copy_range(&self, from: (u64, u64), to: (u64, u64), bytes: u64, caller: Caller) -> Result<u64> {
         let (source, target) = (self.handles.file(from.0)?, self.handles.file(to.0)?);
-        target.writers.add(caller);
+        target.writers.add(caller.into());
         // The copy names the stripes of the source, and a notification about their compaction may have been dropped.
         self.refresh(source.file.ino()).await;
         source.file.copy_range(from.1, target.change(), to.1, bytes)
@@ -161,21 +203,19 @@ impl Volume {
 
     /// lseek(2) with SEEK_DATA and SEEK_HOLE. `None` if there is no data or hole after `offset`. A file with a writer
     /// is all data, which matches its attributes.
-    pub fn seek(&self, handle: u64, offset: u64, what: SeekTarget) -> Result<Option<u64>> {
-        let open = self.handles.file(handle)?;
-        let file = &open.file;
+    pub fn seek(&self, file: &File, offset: u64, what: SeekTarget) -> Option<u64> {
         if self.kernel.has_writer(file.ino()) {
             let size = file.attr().size;
             let found = match what {
                 SeekTarget::Data => offset,
                 SeekTarget::Hole => size,
             };
-            return Ok((offset < size).then_some(found));
+            return (offset < size).then_some(found);
         }
-        Ok(match what {
+        match what {
             SeekTarget::Data => file.next_data(offset),
             SeekTarget::Hole => file.next_hole(offset),
-        })
+        }
     }
 
     /// Truncates a file. ftruncate(2) is committed with the other changes of its handle, truncate(2) at once.

@@ -209,13 +209,18 @@ impl Volume {
 
     /// Opens a file for its first read. This counts as an open(2), for the prefetcher too.
     pub async fn open_reader(&self, ino: InodeId) -> Result<File> {
-        let file = match self.files.unlinked(ino) {
-            Some(file) => file,
-            None => self.client.open_inode(ino).await?,
-        };
+        let file = self.open_uncounted(ino).await?;
         file.begin_reading();
         self.opens.add(1);
         Ok(file)
+    }
+
+    /// Opens a file for a request that reads none of its content.
+    pub async fn open_uncounted(&self, ino: InodeId) -> Result<File> {
+        match self.files.unlinked(ino) {
+            Some(file) => Ok(file),
+            None => self.client.open_inode(ino).await,
+        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! Lists directories. The kernel requests the entries after an offset, metadata returns those after a name.
 
 use super::Volume;
-use crate::fs::handles::{DOTS_END, ListingPage, OpenDir, offset_after};
+use crate::fs::handles::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after};
 use crate::fs::special::ControlInode;
+use std::sync::Arc;
 use std::time::SystemTime;
 use torchfs_core::meta::{Attr, FileKind, Name};
 use torchfs_core::{InodeId, Result};
@@ -54,15 +55,33 @@ impl Volume {
                 }
             }
         }
-        let mut page = dir.page.lock().await;
-        let known = if offset <= DOTS_END { None } else { page.position(offset) };
-        let mut is_new = known.is_none();
-        match known {
-            Some(position) => page.sent = position..position,
-            None => *page = self.page_at(dir.ino, offset).await?,
+        let changes = self.listings.lock().changes();
+        let mut cursor = dir.cursor.lock().await;
+        self.send_entries(dir, &mut cursor, offset, take).await?;
+        let mut listings = self.listings.lock();
+        listings.entries_sent(dir.ino, &cursor);
+        if dir.shares_pages {
+            listings.share(dir.ino, &cursor.page, changes);
         }
+        Ok(())
+    }
+
+    /// [`Volume::read_dir`] after `..`. Leaves the cursor at the entries that were sent.
+    async fn send_entries(
+        &self,
+        dir: &OpenDir,
+        cursor: &mut ListingCursor,
+        offset: u64,
+        mut take: impl FnMut(ListedEntry<'_>) -> bool,
+    ) -> Result<()> {
+        let known = if offset <= DOTS_END { None } else { self.known_cursor(dir, cursor, offset) };
+        let mut is_new = known.is_none();
+        *cursor = match known {
+            Some(known) => known,
+            None => self.fetch_at(dir, offset).await?,
+        };
         loop {
-            while let Some(entry) = page.entries.get(page.sent.end) {
+            while let Some(entry) = cursor.page.entries.get(cursor.sent.end) {
                 let attr = match is_new {
                     true => Some(entry.attr.clone()),
                     false => self.client.meta().remembered_entry(dir.ino, &entry.name),
@@ -76,49 +95,58 @@ impl Volume {
                 if take(ListedEntry { dir: dir.ino, ino: attr.ino, kind: attr.kind, name, next, attr: Some(attr) }) {
                     return Ok(());
                 }
-                page.sent.end += 1;
+                cursor.sent.end += 1;
             }
-            let is_at_end = page.sent.end == page.entries.len();
-            if !page.sent.is_empty() || (is_at_end && !page.has_more) {
+            let is_at_end = cursor.sent.end == cursor.page.entries.len();
+            if !cursor.sent.is_empty() || (is_at_end && !cursor.page.has_more) {
                 return Ok(());
             }
-            let after = page.before(page.sent.end).cloned();
-            *page = self.fetch_page(dir.ino, after, if is_at_end { PAGE_ENTRIES } else { REPLY_ENTRIES }).await?;
+            let after = cursor.page.before(cursor.sent.end).cloned();
+            *cursor = self.fetch_page(dir.ino, after, if is_at_end { PAGE_ENTRIES } else { REPLY_ENTRIES }).await?;
             is_new = true;
         }
     }
 
-    /// The page at an offset that is not in a recent reply for this descriptor.
-    async fn page_at(&self, dir: InodeId, offset: u64) -> Result<ListingPage> {
-        if offset <= DOTS_END {
-            return self.fetch_page(dir, None, PAGE_ENTRIES).await;
+    /// The place of an offset in a page that was fetched for an earlier reply.
+    fn known_cursor(&self, dir: &OpenDir, own: &ListingCursor, offset: u64) -> Option<ListingCursor> {
+        if dir.shares_pages {
+            let listings = self.listings.lock();
+            return listings.cursor_after(dir.ino, &listings.name_before(dir.ino, offset)?);
         }
-        if let Some(name) = self.handles.name_before(dir, offset) {
-            return self.fetch_page(dir, Some(name), REPLY_ENTRIES).await;
+        Some(ListingCursor::at(own.page.clone(), own.position(offset)?))
+    }
+
+    /// Fetches the page at an offset.
+    async fn fetch_at(&self, dir: &OpenDir, offset: u64) -> Result<ListingCursor> {
+        if offset <= DOTS_END {
+            return self.fetch_page(dir.ino, None, PAGE_ENTRIES).await;
+        }
+        let name = self.listings.lock().name_before(dir.ino, offset);
+        if name.is_some() {
+            return self.fetch_page(dir.ino, name, if dir.shares_pages { PAGE_ENTRIES } else { REPLY_ENTRIES }).await;
         }
         let mut after = None;
         loop {
-            let mut page = self.fetch_page(dir, after, PAGE_ENTRIES).await?;
+            let page = self.fetch_page(dir.ino, after, PAGE_ENTRIES).await?.page;
             if let Some(at) = page.entries.iter().position(|entry| offset_after(&entry.name) == offset) {
-                page.sent = at + 1..at + 1;
-                return Ok(page);
+                return Ok(ListingCursor::at(page, at + 1));
             }
             if !page.has_more {
                 // The entry was removed. The listing starts again, because repeated entries are better than missing
                 // ones.
-                return self.fetch_page(dir, None, PAGE_ENTRIES).await;
+                return self.fetch_page(dir.ino, None, PAGE_ENTRIES).await;
             }
             after = page.before(page.entries.len()).cloned();
         }
     }
 
-    async fn fetch_page(&self, dir: InodeId, after: Option<Name>, entries: u32) -> Result<ListingPage> {
+    async fn fetch_page(&self, dir: InodeId, after: Option<Name>, entries: u32) -> Result<ListingCursor> {
         let listing = self.client.meta().list(dir, after.clone(), entries).await?;
         // The argument says only whether the page is the first of the directory.
         self.client.listed(u64::from(after.is_some()), &listing.entries);
         // An empty page that claims more entries would cause an endless loop.
         let has_more = listing.more && !listing.entries.is_empty();
-        Ok(ListingPage { after, entries: listing.entries, has_more, sent: 0..0 })
+        Ok(ListingCursor::at(Arc::new(ListingPage { after, entries: listing.entries, has_more }), 0))
     }
 
     /// Call this after an entry was sent. The kernel uses it like the answer to a lookup.

@@ -237,3 +237,68 @@ fn names_with_the_same_hash_are_all_listed() {
         }
     });
 }
+
+/// The names in a reply with room for two entries, as a read-only mount requests it, and the next offset.
+async fn reply_without_handle(volume: &Volume, dir: InodeId, mut offset: u64) -> (Vec<Name>, u64) {
+    let mut names = Vec::new();
+    let (first, listed) = (offset, OpenDir::without_handle(dir));
+    let take = |entry: ListedEntry<'_>| {
+        let is_full = names.len() == 2;
+        if !is_full {
+            names.extend(Name::new(entry.name));
+            offset = entry.next;
+        }
+        is_full
+    };
+    volume.read_dir(&listed, first, take).await.expect("lists");
+    (names, offset)
+}
+
+/// More listers than shared pages, each at another place.
+#[test]
+fn many_listers_without_handles_need_no_more_than_a_request_per_reply() {
+    const LISTERS: usize = 100;
+    let runtime = Runtime::new().expect("a runtime");
+    let volume = volume(&runtime, true);
+    runtime.block_on(async {
+        let mut listed = DirectoryModel::new(&volume, "large").await;
+        for number in 0..300 {
+            listed.create(name(format!("f{number:03}"))).await;
+        }
+        let queries = || volume.client.request_stats().metadata_reads.requests + volume.client.meta().remembered();
+        let (before, mut replies) = (queries(), 0);
+        let mut listers = vec![(Vec::new(), 0); LISTERS];
+        for round in 0..LISTERS + 300 {
+            for (found, offset) in listers.iter_mut().take(round + 1).filter(|(found, _)| found.len() < 300) {
+                let (names, next) = reply_without_handle(&volume, listed.dir, *offset).await;
+                found.extend(names);
+                (*offset, replies) = (next, replies + 1);
+            }
+            // As if files were added all the time.
+            if round % 10 == 0 {
+                volume.listings.lock().changed(listed.dir);
+            }
+        }
+        assert!(listers.iter().all(|(found, _)| found.iter().eq(&listed.names)));
+        // The first reply also asks for the parent.
+        assert!(queries() - before <= replies + LISTERS as u64, "{} for {replies} replies", queries() - before);
+    });
+}
+
+#[test]
+fn a_listing_without_a_handle_continues_after_a_change_with_the_new_entries() {
+    let runtime = Runtime::new().expect("a runtime");
+    let volume = volume(&runtime, true);
+    runtime.block_on(async {
+        let mut listed = DirectoryModel::new(&volume, "changed").await;
+        for number in [1, 2, 4] {
+            listed.run(DirectoryStep::Create(number)).await;
+        }
+        let (first, offset) = reply_without_handle(&volume, listed.dir, 0).await;
+        assert_eq!(first, ["f01", "f02"].map(name));
+        listed.run(DirectoryStep::Remove(2)).await;
+        listed.run(DirectoryStep::Create(3)).await;
+        volume.listings.lock().changed(listed.dir);
+        assert_eq!(reply_without_handle(&volume, listed.dir, offset).await.0, ["f03", "f04"].map(name));
+    });
+}

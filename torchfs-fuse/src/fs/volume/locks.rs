@@ -4,7 +4,7 @@
 
 use super::Volume;
 use crate::fs::caller::Caller;
-use crate::fs::signals::SignalSet;
+use crate::fs::signals::{any_signal, ending_signal};
 use std::sync::Arc;
 use torchfs_core::meta::{Attr, FileLock, LockAction, LockMode};
 use torchfs_core::{InodeId, Result};
@@ -22,10 +22,11 @@ impl Volume {
         let ino = self.handles.file(handle)?.file.ino();
         let volume = self.clone();
         let show_latest = move |attr| async move { volume.show_latest(&attr).await };
-        self.client
-            .locks()
-            .lock((ino, handle), lock, action, show_latest, SignalSet::ALL.wait_for_signal(caller, || false))
-            .await
+        let signal = async {
+            // On a local disk too, every signal interrupts a call that waits for a lock.
+            if action == LockAction::Queue { any_signal(caller).await } else { ending_signal(caller, || false).await }
+        };
+        self.client.locks().lock((ino, handle), lock, action, show_latest, signal).await
     }
 
     /// F_GETLK: returns a lock that conflicts with this one.

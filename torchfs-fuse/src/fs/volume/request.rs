@@ -8,6 +8,8 @@ use crate::fs::handles::AccessMode;
 pub struct OpenRequest {
     pub truncate: bool,
     pub access: AccessMode,
+    /// False for O_WRONLY.
+    pub is_readable: bool,
     pub caller: Caller,
     /// User and group of the caller.
     pub ids: (u32, u32),

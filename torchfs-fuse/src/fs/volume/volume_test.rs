@@ -54,7 +54,7 @@ async fn mount() -> (Volume, RecordingNotifier, Client) {
 }
 
 fn open_request(access: AccessMode) -> OpenRequest {
-    OpenRequest { truncate: false, access, caller: Caller::default(), ids: (0, 0) }
+    OpenRequest { truncate: false, access, is_readable: true, caller: Caller::default(), ids: (0, 0) }
 }
 
 fn name(text: &str) -> Name {
@@ -70,7 +70,7 @@ async fn a_written_file_is_visible_to_others_after_close_and_stays_readable_with
     let (volume, _, other) = mount().await;
     let created = volume.create(InodeId::ROOT, name("new"), new_file(), open_request(AccessMode::Write)).await;
     let (attr, opened) = created.expect("created");
-    let caller = Caller::default();
+    let caller = Caller::default().into();
     volume.write(opened.handle, WritePosition::Offset(0), "content".into(), Some(caller)).await.expect("written");
     assert_eq!(volume.attr(attr.ino).await.expect("attributes").0.size, 7, "visible on this mount at once");
     assert_eq!(other.read_file("/new").await.expect("read"), "", "visible to other clients only after close(2)");
