@@ -11,9 +11,11 @@ use crate::MountOptions;
 use crate::adapter::{Adapter, AdapterMode};
 use crate::attach::attach;
 use crate::fs::volume::Volume;
-use crate::unmount::detach_control;
+use crate::unmount::{detach_control, device};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use tokio_util::task::TaskTracker;
 use torchfs_core::private_dir::make_private;
 use torchfs_core::{IoContext, Result};
@@ -23,7 +25,12 @@ const SUBTYPE: &str = "torchfs-control";
 
 /// A mounted `.torchfs`. Dropping it unmounts.
 #[derive(Debug)]
-pub struct ControlMount(PathBuf);
+pub struct ControlMount {
+    dir: PathBuf,
+    device: Option<String>,
+    /// Ends at the unmount.
+    thread: JoinHandle<io::Result<()>>,
+}
 
 impl ControlMount {
     /// Mounts `.torchfs` of a volume on the directory `dir`, which it creates.
@@ -36,16 +43,22 @@ impl ControlMount {
         let options = MountOptions { read_only: false, no_exec: true, threads: 1, ..options.clone() };
         let session = attach(Adapter::new(volume, AdapterMode::ControlFiles, tasks), dir, &options, SUBTYPE);
         let session = session.io(|| format!("mount {}", dir.display()))?;
-        let mounted = ControlMount(dir.to_owned());
-        // The thread ends at the unmount.
         let thread = std::thread::Builder::new().name("torchfs-control".to_owned());
-        thread.spawn(move || session.join()).io(|| "cannot start the mount of .torchfs")?;
-        Ok(mounted)
+        let thread = thread.spawn(move || session.join()).inspect_err(|_| detach_control(dir));
+        Ok(ControlMount {
+            dir: dir.to_owned(),
+            device: device(dir),
+            thread: thread.io(|| "cannot start the mount of .torchfs")?,
+        })
     }
 }
 
 impl Drop for ControlMount {
     fn drop(&mut self) {
-        detach_control(&self.0);
+        // This process may have outlived its mountpoint, and a later mount there has taken over the directory.
+        let is_own = |found| !self.thread.is_finished() && Some(found) == self.device;
+        if device(&self.dir).is_none_or(is_own) {
+            detach_control(&self.dir);
+        }
     }
 }

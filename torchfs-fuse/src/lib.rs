@@ -22,12 +22,14 @@ mod attach;
 pub mod control;
 mod control_mount;
 mod fs;
+mod mount_process;
 mod mount_table;
 mod unmount;
 
 pub use attach::{RemountOptions, remount};
+pub use mount_process::MountHolder;
 pub use mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
-pub use unmount::{BusyPolicy, Unmounted, cache_dirs, clear_mountpoint, unmount};
+pub use unmount::{BusyPolicy, UnmountReport, Unmounted, cache_dirs, clear_mountpoint, unmount, unmount_with_report};
 
 use adapter::{Adapter, AdapterMode, FuseNotifier};
 use control_mount::ControlMount;
@@ -171,7 +173,7 @@ pub fn mount_ahead(
         .set(Box::new(FuseNotifier { notifier: session.notifier(), release: volume.kernel_release }));
     // The thread ends when the file system is unmounted. `MountSession` unmounts it when dropped.
     std::thread::Builder::new()
-        .name("torchfs-mount".to_owned())
+        .name(mount_process::SESSION_THREAD.to_owned())
         .spawn({
             let volume = volume.clone();
             move || {

@@ -14,6 +14,8 @@ const OLD_TYPE_AND_SOURCE: (&str, &[u8]) = ("fuse", b"torchfs");
 /// A line of proc_pid_mountinfo(5).
 #[derive(Debug, PartialEq, Eq)]
 pub struct MountInfo {
+    /// Unique among the mounts of all namespaces.
+    pub id: u64,
     pub device: String,
     /// The mounted directory, from the root of the file system. Another one than `/` for bind mounts.
     root: Vec<u8>,
@@ -26,17 +28,23 @@ pub struct MountInfo {
 impl MountInfo {
     fn parse(line: &[u8]) -> Option<MountInfo> {
         let mut words = line.split(|&byte| byte == b' ');
-        let device = String::from_utf8_lossy(words.nth(2)?).into_owned();
+        let id = String::from_utf8_lossy(words.next()?).parse().ok()?;
+        let device = String::from_utf8_lossy(words.nth(1)?).into_owned();
         let root = unescaped(words.next()?);
         let point = PathBuf::from(OsString::from_vec(unescaped(words.next()?)));
         let options = String::from_utf8_lossy(words.next()?).into_owned();
         let mut words = words.skip_while(|word| *word != b"-").skip(1);
         let kind = String::from_utf8_lossy(words.next()?).into_owned();
-        Some(MountInfo { device, root, point, options, kind, source: unescaped(words.next()?) })
+        Some(MountInfo { id, device, root, point, options, kind, source: unescaped(words.next()?) })
     }
 
     pub fn is_torchfs(&self) -> bool {
         self.kind == TYPE || (self.kind.as_str(), self.source.as_slice()) == OLD_TYPE_AND_SOURCE
+    }
+
+    /// Whether both are mounts of one file system. Device numbers alone are used again after an unmount.
+    pub fn is_same_file_system(&self, other: &MountInfo) -> bool {
+        (&self.device, &self.kind, &self.source) == (&other.device, &other.kind, &other.source)
     }
 
     /// Whether the mount has an option, such as `ro`.
@@ -131,7 +139,13 @@ fn serving(mounts: Vec<MountInfo>, path: &Path) -> Option<MountInfo> {
 }
 
 fn mounts() -> Result<Vec<MountInfo>> {
-    let mounts = std::fs::read("/proc/self/mountinfo").io(|| "read /proc/self/mountinfo")?;
+    mounts_of(Path::new("/proc/self"))
+}
+
+/// The mounts that the process with this directory in /proc sees.
+pub fn mounts_of(process: &Path) -> Result<Vec<MountInfo>> {
+    let path = process.join("mountinfo");
+    let mounts = std::fs::read(&path).io(|| format!("read {}", path.display()))?;
     Ok(mounts.split(|&byte| byte == b'\n').filter_map(MountInfo::parse).collect())
 }
 

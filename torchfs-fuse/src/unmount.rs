@@ -3,9 +3,12 @@
 //! The mount names its own process, in extended attributes of its root directory that listxattr(2) does not return.
 
 use crate::UNMOUNT_PATIENCE;
-use crate::fs::special::{CACHE_ATTRIBUTE, PID_ATTRIBUTE, RECORDED_ATTRIBUTE};
+use crate::fs::special::{
+    CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, RECORDED_ATTRIBUTE,
+};
+use crate::mount_process::{MountHolder, Process, holders_of};
 use crate::mount_table::{MountInfo, mountpoints, topmost_mount};
-use rustix::fs::getxattr;
+use rustix::fs::{getxattr, syncfs};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::geteuid;
@@ -33,6 +36,9 @@ const RECORDER_DEADLINE: Duration = Duration::from_secs(2);
 /// recover`.
 const END_DEADLINE: Duration = UNMOUNT_PATIENCE.saturating_add(Duration::from_secs(30));
 
+/// How long the process of a mount usually takes to notice the unmount. Only later are other mounts of it searched.
+const DISCONNECT_QUIET: Duration = Duration::from_millis(200);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum length of an attribute value: that of a path.
@@ -53,49 +59,134 @@ pub enum BusyPolicy {
 /// The former process of a mount that was unmounted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unmounted {
-    /// Id of the process, which has ended. `None` if unknown.
+    /// Id of the process, in its own pid namespace. `None` if unknown. It has ended, unless the file system is
+    /// [mounted elsewhere](UnmountReport::holders).
     pub pid: Option<u32>,
     /// Its cache directory, which holds writes that could not be committed.
     pub cache_dir: Option<PathBuf>,
+}
+
+/// The result of [`unmount_with_report`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnmountReport {
+    /// The process of the mount.
+    pub unmounted: Unmounted,
+    /// Set if the file system is still mounted elsewhere, so that its process continues. Lacks the places that /proc
+    /// does not show.
+    pub holders: Option<Vec<MountHolder>>,
+    /// Whether files that are open there may have uncommitted writes, because this process could not reach the mount.
+    pub may_have_open_writes: bool,
 }
 
 /// Unmounts the TorchFS on a directory. Waits until all writes are committed or have failed, and the `torchfs` process
 /// that served the mount has ended. Also removes mounts whose process was killed. Recording the trace of the mount does
 /// not keep it in use: the recording ends.
 ///
+/// If a bind mount or another mount namespace still has the file system, the process continues to serve it there.
+///
 /// # Errors
 /// `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS, `Conflict` if it is in use,
 /// `Unavailable` if its process hangs, `Timeout` if its process does not end, `NotPermitted` if it belongs to another
 /// user.
 pub async fn unmount(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<Unmounted> {
-    // A blocking thread: the kernel writes pages back through the mount's process before a call returns.
-    let started = tokio::task::spawn_blocking(move || start_unmount(&mountpoint, in_use)).await;
-    let server = started.unwrap_or_else(|_| Err(Error::new(ErrorKind::Io, "the unmount failed")))?;
-    let Some(process) = server.process else { return Ok(Unmounted::default()) };
-    let pid = Some(process.pid);
-    wait_for_end(process).await?;
-    Ok(Unmounted { pid, cache_dir: server.cache_dir })
+    Ok(unmount_with_report(mountpoint, in_use).await?.unmounted)
 }
 
-/// Unmounts, and returns the process that must end now.
-fn start_unmount(mountpoint: &Path, in_use: BusyPolicy) -> Result<MountServer> {
-    let point = torchfs_mount_on(mountpoint)?.point;
-    let at = mountpoint.display();
-    match (mount_status(&point), in_use) {
+/// [`unmount`], which also says where the file system is still mounted.
+///
+/// # Errors
+/// As [`unmount`].
+pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<UnmountReport> {
+    // A blocking thread: the kernel writes pages back through the mount's process before a call returns.
+    let (mount, server) = blocking(move || start_unmount(&mountpoint, in_use)).await?;
+    let Some(pid) = server.pid else { return Ok(UnmountReport::default()) };
+    let unmounted = Unmounted { pid: Some(pid), cache_dir: server.cache_dir };
+    let (began, process) = (Instant::now(), server.process.as_ref());
+    let is_served = || process.is_some_and(Process::is_serving);
+    wait_while(is_served, began + DISCONNECT_QUIET).await;
+    if process.is_none() || is_served() {
+        let holders = blocking(move || Ok(holders_of(&mount))).await?;
+        if holders.is_empty() {
+            wait_while(is_served, began + ANSWER_DEADLINE).await;
+        }
+        if is_served() || (process.is_none() && !holders.is_empty()) {
+            let paths = holders.iter().map(MountHolder::path).collect();
+            let may_have_open_writes = !blocking(move || commit_through(paths, pid)).await?;
+            // The last holder may have gone meanwhile.
+            if process.is_none() || is_served() {
+                return Ok(UnmountReport { unmounted, holders: Some(holders), may_have_open_writes });
+            }
+        }
+    }
+    let Some(process) = process else { return Ok(UnmountReport::default()) };
+    wait_while(|| process.is_running(), began + END_DEADLINE).await;
+    if process.is_running() {
+        let (pid, seconds) = (process.pid, END_DEADLINE.as_secs());
+        let message = format!("unmounted, but its process {pid} is still running after {seconds} s");
+        return Err(Error::new(ErrorKind::Timeout, message));
+    }
+    Ok(UnmountReport { unmounted, ..UnmountReport::default() })
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Io, "the unmount failed")))
+}
+
+async fn wait_while(condition: impl Fn() -> bool, end: Instant) {
+    while condition() && Instant::now() < end {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Makes the process `pid` commit all writes, through the first of these paths that leads to its mount. Returns false
+/// if none does, or if the process is of a release that cannot.
+fn commit_through(paths: Vec<PathBuf>, pid: u32) -> Result<bool> {
+    let (answer, answered) = mpsc::channel();
+    // A separate thread, because the mount waits for a cluster that does not answer.
+    std::thread::spawn(move || {
+        let is_its_mount = |path: &&PathBuf| read_attribute(path, PID_ATTRIBUTE) == Ok(pid.to_string().into_bytes());
+        let committed = paths.iter().find(is_its_mount).map(|path| {
+            // Passes on what shared mappings have written. A page that is refused makes the commit fail.
+            let _ = std::fs::File::open(path).map(syncfs);
+            read_attribute(path, COMMIT_ATTRIBUTE)
+        });
+        drop(answer.send(committed));
+    });
+    match answered.recv_timeout(END_DEADLINE) {
+        Ok(Some(Ok(_))) => Ok(true),
+        Ok(Some(Err(error @ (Errno::IO | Errno::NOSPC | Errno::STALE)))) => {
+            Err(error).io(|| "unmounted, but files that are open elsewhere were not stored: see `torchfs recover`")
+        }
+        Ok(None | Some(Err(_))) => Ok(false),
+        Err(_) => {
+            let seconds = END_DEADLINE.as_secs();
+            let message = format!("unmounted, but its process {pid} is still storing written data after {seconds} s");
+            Err(Error::new(ErrorKind::Timeout, message))
+        }
+    }
+}
+
+/// Unmounts. Returns the former mount, and the process that must end now.
+fn start_unmount(mountpoint: &Path, in_use: BusyPolicy) -> Result<(MountInfo, MountServer)> {
+    let mount = torchfs_mount_on(mountpoint)?;
+    let (point, at) = (&mount.point, mountpoint.display());
+    let server = match (mount_status(point), in_use) {
         (MountStatus::Dead, _) | (MountStatus::Hung, BusyPolicy::Detach) => {
-            detach_control(&control_dir(&point));
-            unmount_lazily(&point).map(|()| MountServer::default())
+            detach_control(&control_dir(point));
+            unmount_lazily(point).map(|()| MountServer::default())
         }
         (MountStatus::Hung, BusyPolicy::Refuse) => {
             let message = format!("the process of the mount on {at} does not answer: use --lazy to detach it");
             Err(Error::new(ErrorKind::Unavailable, message))
         }
-        (MountStatus::Served(server), BusyPolicy::Refuse) => stop_recording_and_unmount(&point).map(|()| server),
-        (MountStatus::Served(server), BusyPolicy::Detach) => match stop_recording_and_unmount(&point) {
+        (MountStatus::Served(server), BusyPolicy::Refuse) => stop_recording_and_unmount(point).map(|()| server),
+        (MountStatus::Served(server), BusyPolicy::Detach) => match stop_recording_and_unmount(point) {
             Ok(()) => Ok(server),
-            Err(_) => unmount_lazily(&point).map(|()| MountServer::default()),
+            Err(_) => unmount_lazily(point).map(|()| MountServer::default()),
         },
-    }
+    };
+    Ok((mount, server?))
 }
 
 /// The TorchFS that is mounted on a directory.
@@ -215,6 +306,8 @@ enum MountStatus {
 
 #[derive(Debug, Default)]
 struct MountServer {
+    /// The id of the process in its own pid namespace.
+    pid: Option<u32>,
     /// `None` if the process is unknown, or does not end with its mount.
     process: Option<Process>,
     cache_dir: Option<PathBuf>,
@@ -227,9 +320,12 @@ fn mount_status(point: &Path) -> MountStatus {
     std::thread::spawn(move || {
         let found = read_attribute(&path, PID_ATTRIBUTE).map(|pid| {
             let pid = String::from_utf8_lossy(&pid).parse().ok();
-            let cache = read_attribute(&path, CACHE_ATTRIBUTE).ok().filter(|cache| !cache.is_empty());
-            let cache_dir = cache.map(|cache| PathBuf::from(OsString::from_vec(cache)));
-            MountServer { process: pid.and_then(Process::find), cache_dir }
+            let path_in = |name| {
+                let value = read_attribute(&path, name).ok().filter(|value| !value.is_empty());
+                value.map(|value| PathBuf::from(OsString::from_vec(value)))
+            };
+            let process = pid.and_then(|pid| Process::find(pid, path_in(PID_NAMESPACE_ATTRIBUTE).as_deref()));
+            MountServer { pid, process, cache_dir: path_in(CACHE_ATTRIBUTE) }
         });
         drop(answer.send(found));
     });
@@ -251,38 +347,6 @@ fn read_attribute(path: &Path, name: &str) -> rustix::io::Result<Vec<u8>> {
 fn is_dead(error: Errno) -> bool {
     // ECONNABORTED: the process was killed during the request.
     [Errno::NOTCONN, Errno::CONNABORTED].contains(&error)
-}
-
-/// A running `torchfs` process. The start time distinguishes it from a later process with the same id.
-#[derive(Debug, PartialEq, Eq)]
-struct Process {
-    pid: u32,
-    started: String,
-}
-
-impl Process {
-    fn find(pid: u32) -> Option<Process> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // Fields: PID (NAME) STATE ... The 22nd is the start time.
-        let (name, rest) = stat.split_once('(')?.1.rsplit_once(") ")?;
-        let words: Vec<&str> = rest.split(' ').collect();
-        let has_ended = matches!(words.first(), Some(&"Z" | &"X"));
-        (name == "torchfs" && !has_ended).then_some(Process { pid, started: words.get(19)?.to_string() })
-    }
-}
-
-async fn wait_for_end(process: Process) -> Result<()> {
-    let end = Instant::now() + END_DEADLINE;
-    while Process::find(process.pid).is_some_and(|found| found == process) {
-        if Instant::now() > end {
-            let pid = process.pid;
-            let message =
-                format!("unmounted, but its process {pid} is still running after {} s", END_DEADLINE.as_secs());
-            return Err(Error::new(ErrorKind::Timeout, message));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
 }
 
 /// Unmounts if nothing uses the mount except a recording of its trace, which this ends.

@@ -3,8 +3,13 @@
 use super::recover::check_unsaved_writes;
 use crate::args::UmountArgs;
 use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::output::printable;
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use torchfs_fuse::{BusyPolicy, unmount};
+use torchfs_fuse::{BusyPolicy, MountHolder, UnmountReport, unmount_with_report};
+
+/// Maximum number of other mounts that are named.
+const HOLDERS_MAX: usize = 10;
 
 pub async fn run(args: UmountArgs) -> CommandResult {
     let in_use = if args.lazy { BusyPolicy::Detach } else { BusyPolicy::Refuse };
@@ -16,11 +21,37 @@ pub async fn run(args: UmountArgs) -> CommandResult {
 }
 
 async fn one(mountpoint: PathBuf, in_use: BusyPolicy) -> CommandResult {
-    let shown = mountpoint.display().to_string();
+    let shown = printable(mountpoint.as_os_str().as_bytes());
     // The message already contains the mountpoint and the next step.
-    let unmounted = unmount(mountpoint, in_use).await.map_err(|error| CommandError::from(error).without_hint())?;
+    let report = unmount_with_report(mountpoint, in_use).await;
+    let UnmountReport { unmounted, holders, may_have_open_writes, .. } =
+        report.map_err(|error| CommandError::from(error).without_hint())?;
+    if let Some(holders) = holders {
+        note!("unmounted {shown}; its process continues until the file system is unmounted everywhere:");
+        for holder in holders.iter().take(HOLDERS_MAX) {
+            note!("  {}", holder_text(holder));
+        }
+        match holders.len() {
+            0 => note!("  in a mount namespace that this user cannot see; `sudo lsns -t mnt` lists namespaces"),
+            count if count > HOLDERS_MAX => note!("  and in {} more places", count - HOLDERS_MAX),
+            _ => {}
+        }
+        if may_have_open_writes {
+            note!("files that are still open there are committed when they are closed");
+        }
+    }
     match (unmounted.cache_dir, unmounted.pid) {
         (Some(cache_dir), Some(pid)) => check_unsaved_writes(&cache_dir, pid).map_err(|failure| failure.context(shown)),
         _ => Ok(()),
+    }
+}
+
+fn holder_text(holder: &MountHolder) -> String {
+    let point = printable(holder.point.as_os_str().as_bytes());
+    match &holder.process {
+        Some((pid, name)) => {
+            format!("on {point} in the mount namespace of process {pid} ({})", printable(name.as_bytes()))
+        }
+        None => format!("on {point}"),
     }
 }
