@@ -4,8 +4,8 @@
 //!
 //! Run `cargo build --release`, then `cargo bench -p torchfs-benches --bench mount`. Settings: `TORCHFS_BENCH_DIR` (a
 //! directory on the disk to measure, default the temporary directory of the system), `MOUNT_SECONDS` (duration of each
-//! row about creating files, default 5) and `MOUNT_ONLY` (`making` or `reading`). Requires root, to empty the page
-//! cache, and about 25 GB.
+//! row about creating files, default 5) and `MOUNT_ONLY` (`making`, `reading` or `kernels`). Requires root, to empty
+//! the page cache, and about 25 GB.
 
 mod making;
 mod reading;
@@ -46,6 +46,9 @@ fn main() {
     let length = std::env::var("MOUNT_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(5.0);
     let only = std::env::var("MOUNT_ONLY").unwrap_or_default();
     println!("{:<52}{:>10} {:<7}{:>10} {:<7}{:>7}  baseline", "what", "mount", "", "baseline", "", "ratio");
+    if only == "kernels" {
+        return reading::epochs_by_kernel(&bench);
+    }
     if only != "reading" {
         making::run(&bench, Duration::from_secs_f64(length));
     }

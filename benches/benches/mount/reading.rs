@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 use torchfs_tests::{Mount, Noise, run as run_command};
 
 const LARGE_FILES: usize = 12;
@@ -29,6 +30,7 @@ pub fn run(bench: &MountBench) {
     large(bench, &local.join("large"));
     small(bench, &local.join("small"));
     read_only(bench, &local);
+    epochs_by_kernel(bench);
     unpacked(bench);
     long_write(bench);
 }
@@ -184,6 +186,29 @@ fn read_only(bench: &MountBench, local: &Path) {
         "local disk, page cache cold",
     );
     mount.unmount();
+}
+
+/// Measures epochs over files in memory on a read-only mount, as this kernel allows and as Linux 5.15 does. There, names
+/// expire after a second, and real epochs take longer than that.
+pub fn epochs_by_kernel(bench: &MountBench) {
+    let local = bench.disk.path().join("epochs");
+    make(&local, SMALL_FILES, SMALL_BYTES);
+    bench.cluster.torchfs(["put", "-r", local.to_str().expect("a plain name"), "/epochs"]).ok();
+    for (kernel, assumed) in [("this Linux", ""), ("Linux 5.15", "5.15")] {
+        let wrapper = ["env", &format!("TORCHFS_ASSUME_LINUX={assumed}")];
+        let mount = Mount::start_under(&bench.cluster, "epochs-mount", &wrapper, &["-o", "ro"]);
+        let epoch = |_| {
+            #[expect(clippy::disallowed_methods, reason = "there is no runtime")]
+            std::thread::sleep(Duration::from_millis(1200));
+            let theirs = read_rate(&local, SMALL_FILES);
+            (read_rate(&mount.join("epochs"), SMALL_FILES) / SMALL_BYTES as f64, theirs / SMALL_BYTES as f64)
+        };
+        // The first epoch fetches the files, the second their attributes.
+        let (ours, theirs) = (0..7).map(epoch).collect::<Vec<_>>().into_iter().skip(2).unzip();
+        let what = format!("64 KiB files, read-only, later epochs, {kernel}");
+        row(&what, "files/s", median(ours), median(theirs), "local disk, page cache warm");
+        mount.unmount();
+    }
 }
 
 /// Measures files that were written separately through a mount, and so have separate stripes.
