@@ -1,6 +1,6 @@
 //! Orders announced with shell commands through `.torchfs/schedule`.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -187,4 +187,71 @@ fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds()
     assert!(fs::read(path(next)).expect("reads") == contents[next - 3], "what was renamed");
     two.unmount();
     mount.unmount();
+}
+
+/// The text of an order of these files of /data.
+fn order_text(header: &str, files: impl IntoIterator<Item = usize>) -> String {
+    files.into_iter().fold(format!("{header}\n"), |text, number| format!("{text}data/{}\n", name(number)))
+}
+
+/// The name, number and read entries of each announced epoch.
+fn progress(mount: &Mount) -> Value {
+    let text = shown(mount);
+    let of = |epoch: &Value| json!([epoch["name"], epoch["epoch"], epoch["read"]]);
+    text["epochs"].as_array().expect("a list").iter().map(of).collect()
+}
+
+#[test]
+fn named_orders_advance_independently_and_have_their_own_statistics() {
+    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    make(&cluster);
+    let announce = |header: &str, files: Vec<usize>| {
+        let mut file = File::options().write(true).open(schedule(&mount)).expect("opens");
+        file.write_all(order_text(header, files).as_bytes()).and_then(|()| file.sync_all())
+    };
+    let read = |number| drop(fs::read(mount.join("data").join(name(number))).expect("reads"));
+    announce(r#"{"name": "train", "epoch": 5}"#, (0..150).collect()).expect("announced");
+    announce(r#"{"name": "train"}"#, (0..150).rev().collect()).expect("announced");
+    announce(r#"{"name": "valid"}"#, (150..200).collect()).expect("announced");
+    (0..40).chain(150..200).chain(40..70).for_each(read);
+    assert_eq!(progress(&mount), json!([["train", 5, 70], ["train", 6, 0], ["valid", 0, 50]]));
+
+    announce(r#"{"name": "train", "epoch": 6, "begins": true}"#, Vec::new()).expect("begins");
+    (140..150).rev().for_each(read);
+    announce(r#"{"name": "valid"}"#, Vec::new()).expect("withdrawn");
+    assert_eq!((progress(&mount), &shown(&mount)["names"]), (json!([["train", 6, 10]]), &1.into()));
+    let error = announce(r#"{"name": "train", "epoch": 9, "begins": true}"#, Vec::new()).expect_err("not announced");
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+
+    let point = mount.path().to_str().expect("UTF-8");
+    let rows: Value =
+        serde_json::from_str(&cluster.torchfs(["stats", point, "--epochs", "--json"]).ok()).expect("JSON");
+    let of = |row: &Value| json!([row["name"], row["epoch"], row["opens"]]);
+    let rows: Value = rows.as_array().expect("a list").iter().map(of).collect();
+    assert_eq!(rows, json!([["train", 5, 70], ["valid", 0, 50], ["train", 6, 10]]));
+    assert!(cluster.torchfs(["stats", point, "--epochs"]).ok().contains("valid: in epoch 0, "));
+    fs::write(schedule(&mount), "\n").expect("withdrawn");
+    assert_eq!(progress(&mount), json!([]));
+}
+
+#[test]
+fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
+    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    make(&cluster);
+    let text = order_text(r#"{"name": "job", "until": "exit"}"#, 0..FILES);
+    let mut job = Command::new("sh");
+    job.args(["-ec", r#"printf %s "$1" > "$2"; exec sleep 600"#, "sh", &text]).arg(schedule(&mount));
+    let mut job = job.spawn().expect("starts");
+    wait_until("the job has announced", || progress(&mount) == json!([["job", 0, 0]]));
+    let mut held = File::options().write(true).open(schedule(&mount)).expect("opens");
+    held.write_all(order_text(r#"{"name": "held", "until": "close"}"#, 0..FILES).as_bytes()).expect("written");
+    held.sync_all().expect("announced");
+    fs::write(schedule(&mount), order_text(r#"{"name": "stays"}"#, 0..FILES)).expect("announced");
+    drop(held.try_clone().expect("a second descriptor"));
+
+    job.kill().expect("killed");
+    wait_until("its order is gone", || progress(&mount) == json!([["held", 0, 0], ["stays", 0, 0]]));
+    job.wait().expect("has ended");
+    drop(held);
+    wait_until("the held order is gone", || progress(&mount) == json!([["stays", 0, 0]]));
 }

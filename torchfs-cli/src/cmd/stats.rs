@@ -13,7 +13,7 @@ use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::CacheStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::{Error, ErrorKind};
-use torchfs_fuse::control::MountStats;
+use torchfs_fuse::control::{MountReport, MountStats};
 
 /// Lines between repeated table headers.
 const LINES_PER_HEAD: u64 = 20;
@@ -22,29 +22,22 @@ const LINES_PER_HEAD: u64 = 20;
 const SMALL_FILES_MIN: u64 = 200;
 
 const READ_ONLY_NOTE: &str =
-    "This read-only mount does not see reads of files in memory, so it shows later epochs in part or not at all.";
+    "This read-only mount does not see reads of files in memory, so epochs that the kernel served have no row.";
 
 /// A mount answers from memory; after this time it counts as hanging.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 
 pub async fn run(args: StatsArgs) -> CommandResult {
-    let (mountpoint, stats) = find(args.path).await?;
+    let (mountpoint, report) = find(args.path).await?;
     match args.watch {
-        Some(seconds) => watch(&mountpoint, stats, Duration::from_secs(seconds), args.json).await,
-        None if args.epochs => {
-            show_epochs(&mut output::stdout(), &stats, args.json)?;
-            // Only mounts that began as read-only have this link.
-            if !args.json && mountpoint.join(".torchfs").is_symlink() {
-                writeln!(output::stdout(), "{READ_ONLY_NOTE}")?;
-            }
-            Ok(())
-        }
-        None => show(&mut output::stdout(), &stats, args.json),
+        Some(seconds) => watch(&mountpoint, report.stats, Duration::from_secs(seconds), args.json).await,
+        None if args.epochs => show_epochs(&mut output::stdout(), &mountpoint, report, args.json),
+        None => show(&mut output::stdout(), &report, args.json),
     }
 }
 
 /// Finds the mount of a path, or the only mount, and reads its statistics.
-async fn find(path: Option<PathBuf>) -> CommandResult<(PathBuf, MountStats)> {
+async fn find(path: Option<PathBuf>) -> CommandResult<(PathBuf, MountReport)> {
     let Some(path) = path else {
         let mountpoint = only_mount()?.point;
         let stats = read(&mountpoint).await?;
@@ -60,7 +53,7 @@ async fn find(path: Option<PathBuf>) -> CommandResult<(PathBuf, MountStats)> {
     }
 }
 
-async fn read(mountpoint: &Path) -> CommandResult<MountStats> {
+async fn read(mountpoint: &Path) -> CommandResult<MountReport> {
     let (file, mount) = (mountpoint.join(".torchfs/stats"), mountpoint.display().to_string());
     let reading = tokio::task::spawn_blocking(move || std::fs::read_to_string(file));
     let Ok(text) = tokio::time::timeout(ANSWER_DEADLINE, reading).await else {
@@ -79,20 +72,24 @@ async fn read(mountpoint: &Path) -> CommandResult<MountStats> {
     })?)
 }
 
-fn show(out: &mut impl Write, stats: &MountStats, as_json: bool) -> CommandResult {
+fn show(out: &mut impl Write, report: &MountReport, as_json: bool) -> CommandResult {
     if as_json {
-        json::write(out, stats)?;
+        json::write(out, report)?;
     } else {
-        write_text(out, stats)?;
+        write_text(out, &report.stats)?;
     }
     Ok(out.flush()?)
 }
 
-fn show_epochs(out: &mut impl Write, stats: &MountStats, as_json: bool) -> CommandResult {
+fn show_epochs(out: &mut impl Write, mountpoint: &Path, report: MountReport, as_json: bool) -> CommandResult {
     if as_json {
-        json::write(out, &stats.epochs)?;
+        json::write(out, &report.epochs)?;
+    } else if mountpoint.join(".torchfs").is_symlink() {
+        // Only mounts that began as read-only have this link.
+        epochs::write(out, &epochs::without_leftovers(report.epochs))?;
+        writeln!(out, "{READ_ONLY_NOTE}")?;
     } else {
-        epochs::write(out, &stats.epochs)?;
+        epochs::write(out, &report.epochs)?;
     }
     Ok(out.flush()?)
 }
@@ -212,10 +209,10 @@ async fn watch(mountpoint: &Path, mut before: MountStats, interval: Duration, as
         if as_json {
             json::write_line(&mut out, &now)?;
         } else {
-            write_change(&mut out, line, &before, &now, interval.as_secs_f64())?;
+            write_change(&mut out, line, &before, &now.stats, interval.as_secs_f64())?;
         }
         out.flush()?;
-        before = now;
+        before = now.stats;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@
 //! [`Client`]: torchfs_core::Client
 
 mod input;
+mod named_orders;
 mod order_text;
 mod schedule;
 mod session;
@@ -14,7 +15,7 @@ mod stats;
 pub use order_text::parse_order;
 pub use schedule::{OrderInput, ScheduleFile};
 pub use session::{ControlAnswer, ControlFile, ControlRequest, ControlSession};
-pub use stats::{MountStats, OutageStats};
+pub use stats::{MountReport, MountStats, OutageStats};
 
 use input::ByteBudget;
 use serde::Serialize;

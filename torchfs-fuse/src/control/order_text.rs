@@ -1,10 +1,12 @@
 //! Parses the text of an order, as written to `.torchfs/schedule` or stored in a file. docs/schedule.md defines it.
 
+use super::named_orders::Until;
 use serde::Deserialize;
 use std::borrow::Cow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use torchfs_core::client::{EpochOrder, PathList};
+use torchfs_core::policy::OrderName;
 use torchfs_core::{Error, ErrorKind, Result};
 
 /// The first line, if it is a JSON object.
@@ -17,14 +19,38 @@ struct OrderHeader {
     world_size: Option<u32>,
     workers: usize,
     batch_size: usize,
+    name: Option<OrderName>,
+    begins: bool,
+    until: Option<Until>,
+}
+
+/// What a text asks for.
+#[derive(Debug)]
+pub(super) struct OrderRequest {
+    pub name: Option<OrderName>,
+    pub epoch: u64,
+    /// `None` for a text of empty lines, and for a name without lines.
+    pub order: Option<EpochOrder>,
+    /// The epoch is read from now on.
+    pub begins: bool,
+    pub until: Option<Until>,
 }
 
 /// Parses an order. `epoch` is its epoch if the text does not name one. Paths may begin with `mountpoint`. Returns
-/// `None` if all lines are empty, which withdraws all orders.
+/// `None` if all lines are empty, which withdraws all orders, or if the text has a name and no other lines.
 ///
 /// # Errors
 /// `InvalidInput` with the number of the invalid line.
 pub fn parse_order(text: &[u8], mountpoint: Option<&Path>, epoch: u64) -> Result<Option<EpochOrder>> {
+    Ok(parse_request(text, mountpoint, |_| epoch)?.order)
+}
+
+/// As [`parse_order`]. `next_epoch` gives the epoch of a name if the text has no number.
+pub(super) fn parse_request(
+    text: &[u8],
+    mountpoint: Option<&Path>,
+    next_epoch: impl FnOnce(Option<&OrderName>) -> u64,
+) -> Result<OrderRequest> {
     let text = std::str::from_utf8(text).map_err(|error| {
         let line = text[..error.valid_up_to()].iter().filter(|&&byte| byte == b'\n').count() + 1;
         wrong(line, "is not UTF-8; files with such names are announced by index: see docs/schedule.md")
@@ -32,18 +58,44 @@ pub fn parse_order(text: &[u8], mountpoint: Option<&Path>, epoch: u64) -> Result
     // Some editors write a byte order mark at the start of a file.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut lines = text.split('\n').map(without_return).zip(1..).filter(|(line, _)| !line.is_empty()).peekable();
-    let header = match lines.next_if(|(line, _)| line.starts_with('{')) {
+    let first = lines.clone().find(|(line, _)| !line.trim().is_empty());
+    let header = match first.filter(|(line, _)| line.trim_start().starts_with('{')) {
         Some((line, number)) => {
-            serde_json::from_str(line).map_err(|error| wrong(number, &format!("is no header: {error}")))?
+            while lines.next_if(|&(_, other)| other <= number).is_some() {}
+            parse_header(line, number)?
         }
-        None if lines.peek().is_none() => return Ok(None),
         None => OrderHeader::default(),
     };
-    let epoch = header.epoch.unwrap_or(epoch);
+    let (name, begins, until) = (header.name.clone(), header.begins, header.until);
+    let epoch = header.epoch.unwrap_or_else(|| next_epoch(name.as_ref()));
+    let has_order = match name {
+        Some(_) => lines.clone().any(|(line, _)| !line.trim().is_empty()),
+        None => first.is_some() || lines.peek().is_some(),
+    };
+    let order = has_order.then(|| parse_entries(header, epoch, lines, mountpoint)).transpose()?;
+    Ok(OrderRequest { name, epoch, order, begins, until })
+}
+
+fn parse_header(line: &str, number: usize) -> Result<OrderHeader> {
+    let header: OrderHeader =
+        serde_json::from_str(line.trim()).map_err(|error| wrong(number, &format!("is no header: {error}")))?;
+    if header.name.is_none() && (header.begins || header.until.is_some()) {
+        return Err(wrong(number, r#"has "begins" or "until", which need a "name""#));
+    }
+    Ok(header)
+}
+
+fn parse_entries<'a>(
+    header: OrderHeader,
+    epoch: u64,
+    lines: impl Iterator<Item = (&'a str, usize)>,
+    mountpoint: Option<&Path>,
+) -> Result<EpochOrder> {
     let order = match header.folder {
         Some(folder) => {
             // The path was text, so the rest of it is text too.
             let folder = String::from_utf8_lossy(within(folder.as_bytes(), mountpoint)).into_owned();
+            let lines = lines.map(|(line, number)| (line.trim(), number)).filter(|(line, _)| !line.is_empty());
             EpochOrder::indices(epoch, folder, lines.map(index).collect::<Result<_>>()?)
         }
         None => {
@@ -55,7 +107,11 @@ pub fn parse_order(text: &[u8], mountpoint: Option<&Path>, epoch: u64) -> Result
         }
     };
     let order = order.with_rank(header.rank, header.world_size.unwrap_or(1))?;
-    Ok(Some(order.with_workers(header.workers, header.batch_size)))
+    let order = order.with_workers(header.workers, header.batch_size);
+    Ok(match header.name {
+        Some(name) => order.with_name(name),
+        None => order,
+    })
 }
 
 /// Removes the carriage return with which editors on Windows end a line.
@@ -148,6 +204,14 @@ mod tests {
     }
 
     #[test]
+    fn spaces_around_the_header_and_indices_do_no_harm() {
+        let order = EpochOrder::indices(3, "train", vec![2, 0]);
+        let text = " \n \t{\"epoch\": 3, \"folder\": \"train\"}\u{a0}\n2 \n  \n\t0 \r\n";
+        assert_eq!(shown(text), format!("{order:?}"));
+        assert_eq!(shown(" a \n"), format!("{:?}", EpochOrder::paths(7, vec![" a ".to_owned()])), "part of a name");
+    }
+
+    #[test]
     fn an_empty_text_is_no_order() {
         for text in ["", "\n", "\n\n"] {
             assert!(parse(text).expect("is understood").is_none(), "{text:?}");
@@ -159,6 +223,9 @@ mod tests {
         for (text, line, what) in [
             ("{\"epochs\": 3}\na\n", 1, "unknown field `epochs`"),
             ("{\"epoch\": -3}\n", 1, "is no header"),
+            ("{\"name\": \"\"}\na\n", 1, "1 to 200 bytes"),
+            ("{\"name\": \"a\", \"until\": \"noon\"}\na\n", 1, "`exit` or `close`"),
+            ("{\"begins\": true}\na\n", 1, "need a \"name\""),
             ("{nonsense\n", 1, "is no header"),
             ("a\n{\"epoch\": 3}\n", 2, "is not the first"),
             ("a\n\n\"b\n", 3, "is no JSON string"),

@@ -3,14 +3,17 @@
 
 use super::input::{ByteBudget, ControlInput};
 use super::json;
-use super::order_text::parse_order;
+use super::named_orders::{NamedOrders, OrderEnd, Until};
+use super::order_text::{OrderRequest, parse_request};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use torchfs_core::UserCredentials;
-use torchfs_core::client::{AnnouncedOrder, Client};
+use torchfs_core::client::{AnnouncedOrder, Client, EpochOrder};
+use torchfs_core::policy::OrderName;
 use torchfs_core::{Error, ErrorKind, Result};
 
 /// Maximum number of epochs whose order is remembered.
@@ -25,13 +28,14 @@ pub struct ScheduleFile {
     mountpoint: PathBuf,
     budget: ByteBudget,
     orders: Mutex<AnnouncedOrders>,
-    /// Allows one text at a time to be processed.
-    turn: tokio::sync::Mutex<()>,
+    named: Arc<NamedOrders>,
+    /// How often the file was opened for writing.
+    opens: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct AnnouncedOrders {
-    /// By epoch, with the user that announced it.
+    /// The epochs without a name, with the user that announced each.
     announced: BTreeMap<u64, (u32, AnnouncedOrder)>,
     /// The error of the last text, with the user that wrote it.
     error: Option<(u32, String)>,
@@ -43,6 +47,12 @@ pub struct OrderInput {
     /// The user that opened the file. Its permissions decide which files it can announce, and which orders it can
     /// replace.
     user: UserCredentials,
+    /// The process that opened the file, if the mount can see it.
+    process: Option<u32>,
+    /// Distinguishes this open from all others.
+    number: u64,
+    /// The epoch of a text that does not name one. It stays when the text grows.
+    epoch: Arc<OnceLock<u64>>,
     state: Mutex<OrderText>,
 }
 
@@ -52,19 +62,21 @@ struct OrderText {
     input: Arc<ControlInput>,
     /// Something was written since the last announcement.
     has_changed: bool,
-    /// The epoch of a text that does not name one.
-    epoch: Option<u64>,
+    /// Orders end with this open file. Its text is released.
+    holds_orders: bool,
 }
 
 /// The content of the file for readers.
 #[derive(Debug, Serialize)]
 struct ScheduleStatus {
     epochs: Vec<EpochStatus>,
+    names: usize,
     error: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
 struct EpochStatus {
+    name: Option<OrderName>,
     epoch: u64,
     entries: u64,
     read: u64,
@@ -82,13 +94,19 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl ScheduleFile {
     /// Creates the file of the mount on `mountpoint`.
     pub(super) fn new(mountpoint: PathBuf, budget: ByteBudget) -> Self {
-        ScheduleFile { mountpoint, budget, orders: Mutex::default(), turn: tokio::sync::Mutex::default() }
+        ScheduleFile { mountpoint, budget, orders: Mutex::default(), named: Arc::default(), opens: AtomicU64::new(0) }
     }
 
     /// Opens the file for writing an order.
     pub fn open(&self, user: UserCredentials) -> OrderInput {
+        self.open_by(user, None)
+    }
+
+    /// As [`ScheduleFile::open`], with the process that opens the file.
+    pub(crate) fn open_by(&self, user: UserCredentials, process: Option<u32>) -> OrderInput {
         let input = Arc::new(ControlInput::new(&self.budget, user.uid));
-        OrderInput { user, state: Mutex::new(OrderText { input, has_changed: false, epoch: None }) }
+        let state = Mutex::new(OrderText { input, has_changed: false, holds_orders: false });
+        OrderInput { user, process, number: self.opens.fetch_add(1, Ordering::Relaxed), epoch: Arc::default(), state }
     }
 
     /// Appends to an order: see [`ControlInput::write`].
@@ -108,48 +126,71 @@ impl ScheduleFile {
     /// # Errors
     /// `InvalidInput` if the text is invalid. The errors of [`Client::announce`].
     pub async fn announce(&self, client: &Client, order: &OrderInput) -> Result<()> {
-        let _turn = self.turn.lock().await;
-        let next = client.announced().last().map_or(0, |epoch| epoch.epoch + 1);
-        let Some((input, epoch)) = order.take(next) else { return Ok(()) };
-        let result = self.announce_text(client, input, &order.user, epoch).await;
-        let mut orders = lock(&self.orders);
-        orders.error = result.as_ref().err().map(|error| (order.user.uid, error.to_string()));
-        if let Some(announced) = result? {
-            orders.announced.insert(announced.epoch, (order.user.uid, announced));
+        let _turn = self.named.turn.lock().await;
+        let Some(input) = order.take() else { return Ok(()) };
+        let result = self.announce_text(client, input, order).await;
+        lock(&self.orders).error = result.as_ref().err().map(|error| (order.user.uid, error.to_string()));
+        result
+    }
+
+    async fn announce_text(&self, client: &Client, text: Arc<ControlInput>, open: &OrderInput) -> Result<()> {
+        let (mountpoint, epoch, asked) = (self.mountpoint.clone(), open.epoch.clone(), client.clone());
+        let default_epoch = move |name: Option<&OrderName>| *epoch.get_or_init(|| next_epoch(&asked, name));
+        let parse = move || parse_request(text.bytes()?, Some(&mountpoint), default_epoch);
+        let parsed = tokio::task::spawn_blocking(parse).await;
+        let request = parsed.map_err(|error| Error::caused(ErrorKind::Cancelled, "read the order", error))??;
+        if let Some(name) = request.name.clone() {
+            return self.announce_named(client, name, request, open).await;
         }
+        let user = &open.user;
+        let Some(order) = request.order else {
+            self.forget(client, user);
+            self.named.withdraw_all(client, user).await;
+            return Ok(());
+        };
+        check_skipped(user, next_epoch(client, None), order.epoch())?;
+        self.check_replaced(client, user, order.epoch())?;
+        let announced = announce_for(client, user, order).await?;
+        let mut orders = lock(&self.orders);
+        orders.announced.insert(announced.epoch, (user.uid, announced));
         while orders.announced.len() > EPOCHS_MAX {
             orders.announced.pop_first();
         }
         Ok(())
     }
 
-    async fn announce_text(
+    async fn announce_named(
         &self,
         client: &Client,
-        input: Arc<ControlInput>,
-        user: &UserCredentials,
-        epoch: u64,
-    ) -> Result<Option<AnnouncedOrder>> {
-        let mountpoint = self.mountpoint.clone();
-        let parse = move || parse_order(input.bytes()?, Some(&mountpoint), epoch);
-        let parsed = tokio::task::spawn_blocking(parse).await;
-        let order = parsed.map_err(|error| Error::caused(ErrorKind::Cancelled, "read the order", error))??;
+        name: OrderName,
+        request: OrderRequest,
+        open: &OrderInput,
+    ) -> Result<()> {
+        let OrderRequest { epoch, order, begins, until, .. } = request;
+        self.named.check_owner(&name, &open.user)?;
         match order {
             Some(order) => {
-                check_skipped(user, epoch, order.epoch())?;
-                self.check_replaced(client, user, order.epoch())?;
-                let announced = client.announce(order.readable_by(user.clone())).await;
-                announced.map(Some).map_err(|error| match error.kind() {
-                    // `NotFound` would seem to refer to the control file.
-                    ErrorKind::NotFound => Error::new(ErrorKind::InvalidInput, error.to_string()),
-                    _ => error,
-                })
+                let end = OrderEnd::new(until, open.process, open.number)?;
+                let announced = announce_for(client, &open.user, order).await?;
+                self.named.add(client, name.clone(), open.user.uid, announced, end);
+                if until == Some(Until::Close) {
+                    let input = Arc::new(ControlInput::new(&self.budget, open.user.uid));
+                    *lock(&open.state) = OrderText { input, has_changed: false, holds_orders: true };
+                }
             }
+            None if !begins => self.named.withdraw(client, &name).await,
+            None if client.announced_named().iter().any(|(other, known)| *other == name && known.epoch == epoch) => {}
             None => {
-                self.forget(client, user);
-                Ok(None)
+                let message = format!("epoch {epoch} cannot begin: it is not announced under this name; add its lines");
+                return Err(Error::new(ErrorKind::InvalidInput, message));
             }
         }
+        if begins {
+            let client = client.clone();
+            // The task fails only when the runtime ends.
+            tokio::task::spawn_blocking(move || client.begin_epoch(&name, epoch)).await.ok();
+        }
+        Ok(())
     }
 
     /// An order withdraws the orders of its epoch and of later ones. Only root may withdraw orders of other users that
@@ -166,18 +207,31 @@ impl ScheduleFile {
         Err(Error::new(ErrorKind::PermissionDenied, message))
     }
 
-    /// Withdraws the orders of a user. Root withdraws all orders.
+    /// Withdraws the orders without a name of a user, or for root of all users.
     fn forget(&self, client: &Client, user: &UserCredentials) {
         let mut orders = lock(&self.orders);
         client.forget_epochs(|epoch| orders.may_withdraw(user, epoch));
         orders.announced.retain(|_, (owner, _)| !user.may_withdraw(*owner));
     }
 
-    /// Closes the file. If nothing was written to it, all orders of the user are withdrawn.
+    /// Closes the file. If nothing was written to it, the user's orders without a name are withdrawn.
     pub fn close(&self, client: &Client, order: &OrderInput) {
-        if lock(&order.state).input.is_untouched() {
+        if order.is_untouched() {
             self.forget(client, &order.user);
             lock(&self.orders).error = None;
+        }
+    }
+
+    /// As [`ScheduleFile::close`], and withdraws the named orders that end now.
+    pub(crate) async fn release(&self, client: &Client, order: &OrderInput) {
+        self.close(client, order);
+        let holds_orders = lock(&order.state).holds_orders;
+        if holds_orders {
+            let _turn = self.named.turn.lock().await;
+            self.named.closed(client, order.number).await;
+        } else if order.is_untouched() {
+            let _turn = self.named.turn.lock().await;
+            self.named.withdraw_all(client, &order.user).await;
         }
     }
 
@@ -186,10 +240,17 @@ impl ScheduleFile {
     #[must_use]
     pub fn text(&self, client: &Client, user: &UserCredentials) -> String {
         let orders = lock(&self.orders);
-        let shown = client.announced().into_iter().map(|followed| {
-            let (owner, announced) = orders.announced.get(&followed.epoch).cloned().unwrap_or_default();
+        let unnamed = client.announced().into_iter().map(|followed| (None, followed));
+        let named = client.announced_named().into_iter().map(|(name, followed)| (Some(name), followed));
+        let shown = unnamed.chain(named).map(|(name, followed)| {
+            let known = match &name {
+                Some(name) => self.named.announced(name, followed.epoch),
+                None => orders.announced.get(&followed.epoch).cloned(),
+            };
+            let (owner, announced) = known.unwrap_or_default();
             let announced = if user.may_withdraw(owner) { announced } else { announced.without_names() };
             EpochStatus {
+                name,
                 epoch: followed.epoch,
                 entries: followed.entries,
                 read: followed.read,
@@ -200,8 +261,25 @@ impl ScheduleFile {
                 repeated_first: announced.first_repeated,
             }
         });
-        json(&ScheduleStatus { epochs: shown.collect(), error: orders.error_for(user) })
+        json(&ScheduleStatus { epochs: shown.collect(), names: self.named.count(), error: orders.error_for(user) })
     }
+}
+
+/// The number after the last announced epoch of a name, or of those without one.
+fn next_epoch(client: &Client, name: Option<&OrderName>) -> u64 {
+    let last = match name {
+        Some(name) => client.announced_named().into_iter().rfind(|(other, _)| other == name).map(|(_, last)| last),
+        None => client.announced().pop(),
+    };
+    last.map_or(0, |last| last.epoch + 1)
+}
+
+async fn announce_for(client: &Client, user: &UserCredentials, order: EpochOrder) -> Result<AnnouncedOrder> {
+    client.announce(order.readable_by(user.clone())).await.map_err(|error| match error.kind() {
+        // `NotFound` would seem to refer to the control file.
+        ErrorKind::NotFound => Error::new(ErrorKind::InvalidInput, error.to_string()),
+        _ => error,
+    })
 }
 
 /// Refuses a number that is too high. The next order without a number follows the highest one, so numbers must remain
@@ -242,14 +320,15 @@ impl OrderInput {
         }
     }
 
-    /// Returns the text if it has changed, and the epoch for a text that does not name one.
-    fn take(&self, next: u64) -> Option<(Arc<ControlInput>, u64)> {
+    fn is_untouched(&self) -> bool {
+        let state = lock(&self.state);
+        !state.holds_orders && state.input.is_untouched()
+    }
+
+    /// Returns the text if it has changed.
+    fn take(&self) -> Option<Arc<ControlInput>> {
         let mut state = lock(&self.state);
-        if !std::mem::take(&mut state.has_changed) {
-            return None;
-        }
-        let epoch = *state.epoch.get_or_insert(next);
-        Some((state.input.clone(), epoch))
+        std::mem::take(&mut state.has_changed).then(|| state.input.clone())
     }
 }
 
@@ -277,13 +356,13 @@ mod tests {
         }
         let failed = schedule.write(&cut, Some(100), b"c\n").expect_err("not at its end");
         schedule.write(&cut, Some(3), b"c\n").expect("at its end");
-        let (input, epoch) = whole.take(4).expect("is news");
-        assert_eq!((input.bytes().expect("is whole"), epoch), (&b"a\nb"[..], 4));
-        assert!(whole.take(4).is_none());
+        let input = whole.take().expect("is news");
+        assert_eq!(input.bytes().expect("is whole"), b"a\nb");
+        assert!(whole.take().is_none());
         assert!(schedule.write(&whole, Some(3), b"c").is_err(), "it is being understood");
         drop(input);
         for order in [&cut, &whole] {
-            let error = order.take(5).expect("is news").0.bytes().expect_err("lacks a part");
+            let error = order.take().expect("is news").bytes().expect_err("lacks a part");
             assert_eq!(error.kind(), failed.kind(), "{error}");
             assert!(error.to_string().contains("none of it counts"), "{error}");
         }

@@ -1,8 +1,9 @@
 //! [`MountStats`]: the content of `.torchfs/stats`.
 
 use super::json;
-use serde::{Deserialize, Serialize};
-use torchfs_core::cache::{CacheStats, EpochStats};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::Value;
+use torchfs_core::cache::{CacheStats, EpochRow, EpochStats};
 use torchfs_core::client::Outage;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::observe::RequestStats;
@@ -45,6 +46,43 @@ impl MountStats {
     #[must_use]
     pub fn text(&self) -> String {
         json(self)
+    }
+}
+
+/// All that `.torchfs/stats` says. In JSON, its fields stand beside those of [`MountStats`], or replace them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MountReport {
+    /// The counters.
+    pub stats: MountStats,
+    /// The epochs of `stats`, with the names of their orders.
+    pub epochs: Vec<EpochRow>,
+}
+
+impl MountReport {
+    pub(crate) fn new(stats: MountStats, epochs: Vec<EpochRow>) -> MountReport {
+        MountReport { stats: MountStats { epochs: epochs.iter().map(|row| row.stats).collect(), ..stats }, epochs }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        json(self)
+    }
+}
+
+impl Serialize for MountReport {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serde_json::to_value(&self.stats).map_err(ser::Error::custom)?;
+        fields["epochs"] = serde_json::to_value(&self.epochs).map_err(ser::Error::custom)?;
+        fields.serialize(out)
+    }
+}
+
+impl<'de> Deserialize<'de> for MountReport {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let fields = Value::deserialize(input)?;
+        let stats = MountStats::deserialize(&fields).map_err(de::Error::custom)?;
+        let epochs: Option<_> = Deserialize::deserialize(&fields["epochs"]).map_err(de::Error::custom)?;
+        Ok(MountReport { stats, epochs: epochs.unwrap_or_default() })
     }
 }
 

@@ -14,7 +14,7 @@ mod xattrs;
 pub use listing::ListedEntry;
 pub use request::{FallocateMode, OpenRequest, SeekTarget, WritePosition};
 
-use crate::control::{self, ControlFile, MountStats, OutageStats, ScheduleFile};
+use crate::control::{self, ControlFile, MountReport, MountStats, OutageStats, ScheduleFile};
 use crate::fs::caller::WriterProcesses;
 use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule, RecentListings};
 use crate::fs::kernel_cache::KernelCache;
@@ -142,21 +142,22 @@ impl Volume {
         }
     }
 
-    fn stats(&self, operations_in_flight: u64) -> MountStats {
+    fn stats(&self, operations_in_flight: u64) -> MountReport {
         let (eviction, prefetch) = self.client.policies().unwrap_or_default();
-        MountStats {
+        let stats = MountStats {
             uptime_seconds: self.began.0.elapsed().as_secs(),
             opens: self.opens.get(),
             operations_in_flight,
             eviction: eviction.to_string(),
             prefetch: prefetch.to_string(),
             cache: self.client.cache_stats(),
-            epochs: self.client.epochs().unwrap_or_default(),
+            epochs: Vec::new(),
             metadata_remembered: self.client.meta().remembered(),
             requests: self.client.request_stats(),
             small_files_written: self.small_files_written.stats(),
             waits: self.outage().map(OutageStats::from),
-        }
+        };
+        MountReport::new(stats, self.client.epoch_rows().unwrap_or_default())
     }
 
     /// Opens a file in `.torchfs`.
@@ -169,7 +170,10 @@ impl Volume {
                 return Ok(self.handles.insert(Handle::Control(Arc::new(self.control.open(user())))));
             }
             ControlInode::Schedule if request.access == AccessMode::Write => {
-                let open = OpenSchedule { order: self.schedule.open(user()), writers: WriterProcesses::default() };
+                let open = OpenSchedule {
+                    order: self.schedule.open_by(user(), request.caller.process()),
+                    writers: WriterProcesses::default(),
+                };
                 return Ok(self.handles.insert(Handle::Schedule(Arc::new(open))));
             }
             _ if request.access == AccessMode::Write => return Err(not_permitted()),

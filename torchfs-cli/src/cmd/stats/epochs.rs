@@ -1,8 +1,8 @@
 //! `torchfs stats --epochs`: cache hits of each epoch, and what the readers waited for.
 
-use crate::output::{self, count_text, micros_text, size_text, table};
+use crate::output::{self, count_text, micros_text, printable, size_text, table};
 use std::io::{self, Write};
-use torchfs_core::cache::{Bottleneck, EpochStats};
+use torchfs_core::cache::{Bottleneck, EpochRow, EpochStats};
 
 /// Readers that wait for less than this part of their time count as not waiting.
 const IDLE_PART: f64 = 0.01;
@@ -10,13 +10,86 @@ const IDLE_PART: f64 = 0.01;
 /// Waits of this length mean that a node or the network was down.
 const LONG_US: u64 = 500_000;
 
-/// Writes a line for each epoch, and a conclusion about the last complete one.
-pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
-    let Some(last) = last_whole(epochs) else {
-        writeln!(out, "no file was opened for reading yet")?;
-        return Ok(());
-    };
+/// Most orders that get a conclusion: those that began an epoch last.
+const VERDICTS_MAX: usize = 4;
+
+/// An epoch with less than this part (1/20) of the opens of another one is negligible beside it.
+const NEGLIGIBLE_PART: u64 = 20;
+
+/// A read-only mount may open this many files ahead of a reader that then finds them all in memory.
+const OPENED_AHEAD_MAX: u64 = 128;
+
+const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that takes \
+                             one line (torchfs-py/README.md); docs/schedule.md shows it for other programs.";
+
+/// Writes a line for each epoch, and a conclusion about the last complete one of each order.
+pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
+    if rows.is_empty() {
+        return writeln!(out, "no file was opened for reading yet");
+    }
+    let orders = by_order(rows);
+    write_rows(out, &orders)?;
+    writeln!(out)?;
+    let latest = orders.iter().rev().take(VERDICTS_MAX).rev();
+    let last: Vec<_> = latest.filter_map(|(name, epochs)| Some((name, last_whole(epochs)?))).collect();
+    let opens_max = last.iter().map(|(_, epoch)| epoch.opens).max().unwrap_or(0);
+    for (name, epoch) in last.into_iter().filter(|(_, epoch)| epoch.opens >= opens_max / NEGLIGIBLE_PART) {
+        let name = name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
+        writeln!(out, "{name}{}", verdict(epoch))?;
+        if would_gain_from_order(epoch) {
+            writeln!(out, "{ANNOUNCE_HINT}")?;
+        }
+    }
+    writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
+    writeln!(out, "File access is the time to open and read files that are on this machine.")?;
+    if rows.iter().any(|row| row.stats.epoch.is_none()) {
+        writeln!(out, "An epoch in brackets has no announced order.")?;
+    }
+    if rows.iter().any(|row| is_from_memory(&row.stats)) {
+        writeln!(out, "Missed files need no bytes from storage while they are still in memory.")?;
+    }
+    Ok(())
+}
+
+/// The printable name of an order, if it has one, and its epochs.
+type OrderEpochs = (Option<String>, Vec<EpochStats>);
+
+/// Groups the epochs by name. The order that began an epoch last is the last.
+fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs> {
+    let mut orders: Vec<OrderEpochs> = Vec::new();
+    for row in rows {
+        let name = row.name.as_ref().map(|name| printable(name.as_str().as_bytes()));
+        let known = orders.iter().position(|(other, _)| *other == name);
+        let mut order = known.map_or((name, Vec::new()), |at| orders.remove(at));
+        order.1.push(row.stats);
+        orders.push(order);
+    }
+    orders
+}
+
+/// Removes the epochs of a read-only mount that the kernel served from memory, except for a few opens.
+pub fn without_leftovers(mut rows: Vec<EpochRow>) -> Vec<EpochRow> {
+    let mut opens_max = 0;
+    rows.retain(|EpochRow { stats, .. }| {
+        let whole = if stats.epoch.is_some() { stats.entries } else { opens_max };
+        let has_few_opens = stats.opens < (whole / 2).min(OPENED_AHEAD_MAX.max(whole / NEGLIGIBLE_PART));
+        let is_leftover = opens_max > 0 && has_few_opens && stats.stalls == 0;
+        opens_max = opens_max.max(stats.opens);
+        !is_leftover
+    });
+    rows
+}
+
+/// Whether the readers of an epoch without an announced order waited noticeably for storage.
+fn would_gain_from_order(epoch: &EpochStats) -> bool {
+    let time = &epoch.reader_time;
+    let has_waited = time.storage_us as f64 > time.total_us() as f64 * IDLE_PART;
+    epoch.epoch.is_none() && epoch.opens > 1 && has_waited && !is_from_memory(epoch)
+}
+
+fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
     let head = [
+        "order",
         "epoch",
         "opens",
         "hits",
@@ -30,9 +103,11 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
         "computed",
         "took",
     ];
-    let mut rows = table(&head, ">>>>>>>>>>>>");
-    for epoch in epochs {
-        rows.add_row([
+    let first = usize::from(orders.iter().all(|(name, _)| name.is_none()));
+    let mut rows = table(&head[first..], &"<>>>>>>>>>>>>"[first..]);
+    for (name, epoch) in orders.iter().flat_map(|(name, epochs)| epochs.iter().map(move |epoch| (name, epoch))) {
+        let cells = [
+            name.clone().unwrap_or_else(|| "-".to_owned()),
             number_text(epoch),
             count_text(epoch.opens),
             hits_text(epoch),
@@ -45,20 +120,10 @@ pub fn write(out: &mut impl Write, epochs: &[EpochStats]) -> io::Result<()> {
             micros_text(epoch.reader_time.mount_us),
             micros_text(epoch.reader_time.compute_us),
             micros_text(epoch.duration_ms * 1000),
-        ]);
+        ];
+        rows.add_row(&cells[first..]);
     }
-    output::write_table(out, &rows)?;
-    writeln!(out)?;
-    writeln!(out, "{}", verdict(last))?;
-    writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
-    writeln!(out, "File access is the time to open and read files that are on this machine.")?;
-    if epochs.iter().any(|epoch| epoch.epoch.is_none()) {
-        writeln!(out, "An epoch in brackets has no announced order.")?;
-    }
-    if epochs.iter().any(is_from_memory) {
-        writeln!(out, "Missed files need no bytes from storage while they are still in memory.")?;
-    }
-    Ok(())
+    output::write_table(out, &rows)
 }
 
 /// Whether an epoch missed files in the cache and hardly waited for any, because the kernel had them.
@@ -132,7 +197,7 @@ fn storage_advice(epoch: &EpochStats) -> &'static str {
     if epoch.stall_us / epoch.stalls.max(1) >= LONG_US {
         "single waits were so long that a node or the network must have been down: see `torchfs status`"
     } else if epoch.epoch.is_none() {
-        "no announced order contains these files, so prefetching has to guess: docs/schedule.md shows how to announce one"
+        "no announced order contains these files, so prefetching has to guess"
     } else if epoch.late >= epoch.misses {
         "files are opened faster than they arrive: use a larger cache, more storage nodes or a faster network"
     } else {
@@ -145,6 +210,7 @@ fn storage_advice(epoch: &EpochStats) -> &'static str {
 mod tests {
     use super::*;
     use torchfs_core::cache::ReaderTime;
+    use torchfs_core::policy::OrderName;
 
     const COMPUTING: ReaderTime = ReaderTime { compute_us: 9_950_000, storage_us: 50_000, metadata_us: 0, mount_us: 0 };
 
@@ -168,9 +234,45 @@ mod tests {
     };
 
     fn shown(epochs: &[EpochStats]) -> String {
+        shown_rows(&epochs.iter().map(|&epoch| row(None, epoch)).collect::<Vec<_>>())
+    }
+
+    fn shown_rows(rows: &[EpochRow]) -> String {
         let mut out = Vec::new();
-        write(&mut out, epochs).expect("writes to memory");
+        write(&mut out, rows).expect("writes to memory");
         String::from_utf8(out).expect("text")
+    }
+
+    fn row(name: Option<&str>, stats: EpochStats) -> EpochRow {
+        let mut row = EpochRow::default();
+        (row.name, row.stats) = (name.map(|name| OrderName::new(name).expect("a name")), stats);
+        row
+    }
+
+    #[test]
+    fn each_name_has_its_rows_and_a_verdict() {
+        let (train, next) = (Some("train\x1b"), EpochStats { epoch: Some(4), ..EPOCH });
+        let text = shown_rows(&[row(train, EPOCH), row(Some("valid"), EPOCH), row(train, next)]);
+        let names: Vec<&str> = text.lines().take(4).filter_map(|line| line.split_whitespace().next()).collect();
+        assert_eq!(names, ["order", "valid", "train\\u{1b}", "train\\u{1b}"], "{text}");
+        assert!(text.contains("\nvalid: in epoch 3, ") && text.contains("}: in epoch 4, "), "{text}");
+    }
+
+    #[test]
+    fn announcing_is_suggested_if_readers_without_an_order_waited_for_storage() {
+        let waiting = EpochStats { reader_time: ReaderTime { storage_us: 500_000, ..COMPUTING }, ..EPOCH };
+        assert!(shown(&[EpochStats { epoch: None, ..waiting }]).contains(ANNOUNCE_HINT));
+        assert!(!shown(&[waiting]).contains(ANNOUNCE_HINT));
+        assert!(!shown(&[EpochStats { epoch: None, ..EPOCH }]).contains(ANNOUNCE_HINT), "they hardly waited");
+    }
+
+    #[test]
+    fn epochs_that_the_kernel_served_have_no_row() {
+        let few = |opens, stalls| EpochStats { opens, stalls, ..EPOCH };
+        let other = EpochStats { epoch: None, entries: 0, ..few(3, 0) };
+        let rows = [few(20, 0), EPOCH, few(33, 0), other, few(40, 5), few(900, 0)].map(|stats| row(None, stats));
+        let opens: Vec<u64> = without_leftovers(rows.to_vec()).iter().map(|row| row.stats.opens).collect();
+        assert_eq!(opens, [20, 2000, 40, 900]);
     }
 
     #[test]

@@ -152,7 +152,7 @@ impl Volume {
         match &released {
             Handle::File(open) => committed = self.release_file(open).await,
             Handle::Trace => self.recorder.close(),
-            Handle::Schedule(open) => self.schedule.close(&self.client, &open.order),
+            Handle::Schedule(open) => self.schedule.release(&self.client, &open.order).await,
             Handle::Text(_) | Handle::Control(_) | Handle::Directory(_) => {}
         }
         self.handles.remove(handle);
