@@ -210,9 +210,10 @@ def _reading(loader: Any, files: SampleFiles, role: Role | None) -> Reading:
     if role is None or role.batches is None:
         return replace(reading, epoch=role.epoch if role else None)
     drawn = role.batches + loader.num_workers * (loader.prefetch_factor or 0)
-    # A ResumableSampler yields only what remains, and the trainer may have counted for another number of ranks.
-    done = 0 if isinstance(_owner(loader), ResumableSampler) else role.batches_done
-    return replace(reading, epoch=role.epoch, items=skipped + drawn - done, items_ahead=drawn)
+    if isinstance(_owner(loader), ResumableSampler):
+        # It knows its epoch and yields only what remains. The trainer may have counted for another number of ranks.
+        return replace(reading, items=drawn, items_ahead=drawn)
+    return replace(reading, epoch=role.epoch, items=skipped + drawn - role.batches_done, items_ahead=drawn)
 
 
 def _restart(generator: Any, workers: int, persistent: bool, sampler: Any) -> Iterator[Any]:

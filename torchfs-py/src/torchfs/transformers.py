@@ -27,10 +27,17 @@ class AnnounceCallback(TrainerCallback):
         self._attach()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._attach().trains = True
+        progress = self._attach()
+        progress.trains, progress.epochs_ended = True, 0
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._attach().epoch = int(state.epoch or 0)
+        progress = self._attach()
+        # For a dataset without a length, `state.epoch` is the part of `max_steps` that is done.
+        progress.epoch = max(int(state.epoch or 0), progress.epochs_ended)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        progress = self._attach()
+        progress.epochs_ended = progress.epoch + 1
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._attach().trains = False
@@ -66,6 +73,7 @@ class _Progress:
     def __init__(self, handler: Any) -> None:
         self.handler = weakref.ref(handler)
         self.epoch = 0
+        self.epochs_ended = 0
         self.trains = False
 
     def role_of(self, loader: Any) -> Role | None:
