@@ -3,8 +3,10 @@
 import copy
 import errno
 import json
+import multiprocessing
 import os
 import pickle
+import time
 from pathlib import Path
 
 import pytest
@@ -128,3 +130,54 @@ def test_an_older_mount_is_named_as_the_cause(tmp_path):
         NamedOrder(mount, "train").announce(0, ["a"])
     assert raised.value.errno == errno.ENOTSUP
     assert mount.texts == []
+
+
+class BlindMount(Mount):
+    """A real mount that answers as if it could not watch this process."""
+
+    def announce(self, header, lines):
+        if header.get("until") == "exit":
+            raise OSError(errno.EOPNOTSUPP, "Operation not supported")
+        super().announce(header, lines)
+
+
+def wait_for_names(mount, count):
+    deadline = time.monotonic() + 60
+    while mount.announced()["names"] != count:
+        assert time.monotonic() < deadline, mount.announced()
+        time.sleep(0.02)
+
+
+@pytest.mark.parametrize("kind", [Mount, BlindMount])
+def test_on_a_real_mount_orders_end_with_a_killed_process_whose_worker_lives(cluster, tmp_path, kind):
+    folder = tmp_path / f"orders-{kind.__name__}"
+    folder.mkdir()
+    (folder / "a").write_text("a")
+    cluster.put(folder)
+    context = multiprocessing.get_context("fork")
+    reports, done = context.Queue(), context.Event()
+
+    def program(mount):
+        order = NamedOrder(mount, "train")
+        for epoch in range(3):
+            order.announce(epoch, [f"{folder.name}/a"], begins=epoch == 0)
+        order.begin(1)
+        started = context.Event()
+        context.Process(target=lambda: (started.set(), done.wait(120))).start()
+        started.wait(60)
+        reports.put([each["epoch"] for each in order.epochs()])
+        time.sleep(120)
+
+    with cluster.mount() as point:
+        mount = kind(point)
+        process = context.Process(target=program, args=(mount,))
+        process.start()
+        try:
+            assert reports.get(timeout=60) == [1, 2]
+            wait_for_names(mount, 1)
+            process.kill()
+            wait_for_names(mount, 0)
+        finally:
+            done.set()
+            process.kill()
+            process.join()

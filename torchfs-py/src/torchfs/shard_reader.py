@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Iterable
 
 import torch
@@ -11,6 +10,7 @@ from torch.utils.data import get_worker_info
 
 from torchfs.files import name_files
 from torchfs.mount import Mount, find_mount
+from torchfs.notices import warn
 from torchfs.orders import NamedOrder
 
 
@@ -57,7 +57,3 @@ def mount_of(paths: Iterable[str]) -> Mount:
         if mount is not None:
             return mount
     raise NotAnnounced(f"{path} is not on a TorchFS mount" if firsts else "the dataset names no local files")
-
-
-def warn(message: str) -> None:
-    warnings.warn(f"torchfs: {message}", RuntimeWarning, stacklevel=3)

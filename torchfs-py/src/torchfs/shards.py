@@ -12,8 +12,9 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from torchfs.mount import Mount, PathLike
+from torchfs.notices import warn
 from torchfs.orders import require_names
-from torchfs.shard_reader import NotAnnounced, ShardReader, mount_of, warn
+from torchfs.shard_reader import NotAnnounced, ShardReader, mount_of
 
 
 class ShardHook:
