@@ -1,10 +1,13 @@
 //! [`ControlInput`]: collects what a program writes to a file in `.torchfs`, until it is complete.
 
 use parking_lot::{Mutex, MutexGuard};
+use rustix::fs::{Mode, OFlags};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
-use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_core::{Error, ErrorKind, IoContext, Result};
 
 /// Maximum bytes that are being written to one mount: an order of ten million paths of a hundred bytes.
 const BYTES_MAX: usize = 1 << 30;
@@ -15,6 +18,10 @@ const TEXT_BYTES_MIN: usize = 64 << 10;
 
 /// Maximum bytes of all texts of one ordinary user.
 const USER_BYTES_MAX: usize = BYTES_MAX / 4;
+
+/// Maximum bytes of an incomplete text in memory. The rest waits in a temporary file, so that a text that turns out to be
+/// too large has not filled the memory.
+const MEMORY_BYTES_MAX: usize = 16 << 20;
 
 /// Limits the memory for the texts of one mount.
 #[derive(Clone, Debug, Default)]
@@ -78,10 +85,38 @@ impl Drop for ReservedBytes {
 /// A text that a program is writing.
 #[derive(Debug, Default)]
 pub struct ControlInput {
+    /// The text, or its beginning if `overflow` has the rest.
     bytes: Vec<u8>,
+    overflow: Option<OverflowFile>,
+    /// The text with its overflow, once it was needed.
+    whole: OnceLock<Result<Vec<u8>>>,
     reserved: ReservedBytes,
     /// Why a part is missing, if a write failed.
     failure: OnceLock<Error>,
+}
+
+/// A temporary file without a name.
+#[derive(Debug)]
+struct OverflowFile {
+    file: File,
+    bytes: usize,
+}
+
+impl OverflowFile {
+    fn create() -> Option<Self> {
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let file = rustix::fs::open(std::env::temp_dir(), flags, Mode::RUSR | Mode::WUSR).ok()?;
+        Some(OverflowFile { file: file.into(), bytes: 0 })
+    }
+
+    /// Returns `beginning` and the content of the file.
+    fn read_after(&self, beginning: &[u8]) -> Result<Vec<u8>> {
+        let mut whole = vec![0; beginning.len() + self.bytes];
+        let (first, rest) = whole.split_at_mut(beginning.len());
+        first.copy_from_slice(beginning);
+        self.file.read_exact_at(rest, 0).io(|| "read the temporary file of the text")?;
+        Ok(whole)
+    }
 }
 
 impl ControlInput {
@@ -91,12 +126,18 @@ impl ControlInput {
         ControlInput { reserved, ..ControlInput::default() }
     }
 
-    /// Returns the text.
+    /// Returns the text. Blocks the thread if the text is large.
     ///
     /// # Errors
-    /// If a write has failed.
+    /// If a write has failed, or the temporary file cannot be read.
     pub fn bytes(&self) -> Result<&[u8]> {
-        self.failure.get().map_or(Ok(&self.bytes), |failure| Err(failure.clone()))
+        match (self.failure.get(), &self.overflow) {
+            (Some(failure), _) => Err(failure.clone()),
+            (None, Some(overflow)) => {
+                self.whole.get_or_init(|| overflow.read_after(&self.bytes)).as_deref().map_err(Error::clone)
+            }
+            (None, None) => Ok(&self.bytes),
+        }
     }
 
     /// Whether no program has written to it or tried to.
@@ -120,11 +161,24 @@ impl ControlInput {
     }
 
     fn add(&mut self, offset: Option<u64>, data: &[u8]) -> Result<()> {
-        if offset.is_some_and(|offset| offset != self.bytes.len() as u64) {
+        if offset.is_some_and(|offset| offset != self.reserved.bytes as u64) {
             let message = "files in .torchfs must be written in order, without gaps";
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         self.reserved.add(data.len())?;
+        self.whole.take();
+        if self.bytes.len() <= MEMORY_BYTES_MAX && self.reserved.bytes > MEMORY_BYTES_MAX && !self.bytes.is_empty() {
+            self.overflow = self.overflow.take().or_else(OverflowFile::create);
+        }
+        // Without a temporary directory, or if it is full, the text stays in memory.
+        if let Some(overflow) = &mut self.overflow {
+            if overflow.file.write_all_at(data, overflow.bytes as u64).is_ok() {
+                overflow.bytes += data.len();
+                return Ok(());
+            }
+            self.bytes = overflow.read_after(&self.bytes)?;
+            self.overflow = None;
+        }
         self.bytes.extend_from_slice(data);
         Ok(())
     }
@@ -134,7 +188,11 @@ impl ControlInput {
     /// # Errors
     /// As [`ControlInput::bytes`].
     pub fn into_parts(self) -> Result<(Vec<u8>, ReservedBytes)> {
-        self.failure.into_inner().map_or(Ok((self.bytes, self.reserved)), Err)
+        match (self.failure.into_inner(), self.overflow) {
+            (Some(failure), _) => Err(failure),
+            (None, Some(overflow)) => Ok((overflow.read_after(&self.bytes)?, self.reserved)),
+            (None, None) => Ok((self.bytes, self.reserved)),
+        }
     }
 }
 
@@ -190,5 +248,24 @@ mod tests {
         root.add(BYTES_MAX - 2 * USER_BYTES_MAX).expect("may have the rest");
         drop((one, again, other, root));
         assert!(budget.used().is_empty());
+    }
+
+    #[test]
+    fn a_large_text_waits_outside_the_memory() {
+        let (mut input, mut expected) = (ControlInput::new(&ByteBudget::default(), 0), Vec::new());
+        for piece in 0..40 {
+            let piece = vec![piece; 1_000_001];
+            input.write(Some(expected.len() as u64), &piece).expect("at its end");
+            expected.extend(piece);
+            assert!(input.bytes.len() <= MEMORY_BYTES_MAX);
+            // A program may write more after fsync(2).
+            assert!(expected.len() % 10 != 0 || input.bytes().expect("is whole") == expected);
+        }
+        // The file cannot be written any more, as on a full disk.
+        let overflow = input.overflow.as_mut().expect("is used");
+        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&overflow.file));
+        overflow.file = File::open(path).expect("opens for reading");
+        input.write(None, b"end").expect("stays in memory");
+        assert!(input.into_parts().expect("is whole").0 == [&expected[..], b"end"].concat());
     }
 }
