@@ -14,6 +14,7 @@ mod epochs;
 mod examples;
 mod failed_disk;
 mod full_disk;
+mod hosts;
 mod kernel_view;
 mod leases;
 mod lock_expiry;

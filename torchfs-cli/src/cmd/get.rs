@@ -11,7 +11,7 @@ use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use crate::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use parking_lot::Mutex;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use rustix::fs::{OFlags, PROC_SUPER_MAGIC, statfs};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::FileKind;
+use torchfs_core::settings::LINKS_FOLLOWED_MAX;
 use torchfs_core::{Client, IoContext};
 use torchfs_transfer::{Progress, TreeOptions, TreeReport, get_stream, get_tree};
 
@@ -195,8 +196,16 @@ async fn followed_file(client: &Client, path: &RemotePath) -> CommandResult<Remo
 
 /// Whether a path is a link to an open descriptor, like /dev/stdout. A copy must not replace it.
 fn is_descriptor(path: &Path) -> bool {
-    let open = |how| rustix::fs::openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), how);
-    path.is_symlink() && open(ResolveFlags::empty()).is_ok() && open(ResolveFlags::NO_MAGICLINKS).is_err()
+    let mut link = path.to_owned();
+    for _ in 0..LINKS_FOLLOWED_MAX {
+        let Ok(target) = link.read_link() else { return false };
+        link.set_file_name(".");
+        if statfs(&link).is_ok_and(|found| found.f_type == PROC_SUPER_MAGIC) {
+            return path.exists();
+        }
+        link.push(target);
+    }
+    false
 }
 
 /// The local target, interpreted as by cp(1).

@@ -92,7 +92,8 @@ pub fn read(path: &Path, expected: ShardIdentity, part: &ShardPart) -> Result<Sh
 pub fn read_cached(path: &Path, expected: ShardIdentity, part: &ShardPart) -> Option<Result<ShardBlocks>> {
     match read_part(path, expected, part, Wait::Never) {
         Ok(blocks) => Some(Ok(blocks)),
-        // EAGAIN: the read would wait. EOPNOTSUPP and ENOSYS: not supported here. `read` reports all other errors.
+        // EAGAIN: the read would wait. EINVAL, EOPNOTSUPP, ENOSYS and EPERM: the kernel, the file system or a seccomp
+        // profile lacks such reads. `read` needs none of them, and reports all other errors.
         Err(ReadError::Os(errno)) if errno != Errno::NOENT => None,
         Err(failure) => Some(Err(failure.into_error(path))),
     }
@@ -156,12 +157,11 @@ struct ShardFile {
 
 impl ShardFile {
     fn open(path: &Path, expected: ShardIdentity, wait: Wait) -> Result<Self, ReadError> {
-        let resolve = match wait {
-            Wait::ForDisk => ResolveFlags::empty(),
-            Wait::Never => ResolveFlags::CACHED,
-        };
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        let file = rustix::fs::openat2(CWD, path, flags, Mode::empty(), resolve)?;
+        let file = match wait {
+            Wait::ForDisk => rustix::fs::openat(CWD, path, flags, Mode::empty())?,
+            Wait::Never => rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED)?,
+        };
         let file_bytes = rustix::fs::fstat(&file)?.st_size as u64;
         if file_bytes < HEADER_BYTES as u64 {
             return Err(corrupt(format!("it has {file_bytes} bytes, less than a header")).into());
@@ -248,6 +248,8 @@ fn read_at(file: impl AsFd, offset: u64, len: usize, wait: Wait) -> Result<Vec<u
             Wait::Never => read_nowait(&file, &mut bytes, len, at),
         };
         match count {
+            // Linux 5.9 and 5.10 may answer so instead of EAGAIN (preadv2(2), BUGS).
+            Ok(0) if wait == Wait::Never => return Err(Errno::AGAIN.into()),
             Ok(0) => return Err(corrupt(format!("it ends at byte {at}")).into()),
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),

@@ -6,7 +6,7 @@ use crate::walk::sorted_names;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
 use std::ffi::OsStr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -83,8 +83,17 @@ impl LocalRemoval {
 }
 
 fn mount_id(directory: impl AsFd) -> Result<u64> {
-    let found = rustix::fs::statx(directory, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID);
-    found.map(|found| found.stx_mnt_id).io(|| "find the mount of a directory")
+    if let Ok(found) = rustix::fs::statx(&directory, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)
+        && StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::MNT_ID)
+    {
+        return Ok(found.stx_mnt_id);
+    }
+    // Before Linux 5.8, and where a seccomp profile forbids statx(2).
+    let path = format!("/proc/self/fdinfo/{}", directory.as_fd().as_raw_fd());
+    let what = || format!("find the mount of a directory in {path}");
+    let info = std::fs::read_to_string(&path).io(what)?;
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+    id.ok_or_else(|| Error::new(ErrorKind::Unsupported, format!("{}: it has no mnt_id", what())))
 }
 
 /// Removes a directory if it is empty. Returns whether it was.
