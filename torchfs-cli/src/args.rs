@@ -5,9 +5,11 @@ mod cluster;
 mod files;
 mod meta;
 mod mount_options;
+mod refusal;
 mod sim;
 mod sync;
 mod trace;
+mod units;
 mod values;
 mod warm;
 
@@ -19,10 +21,12 @@ pub use files::{
 };
 pub use meta::{MetaAction, MetaArgs, MetaNodeArgs, Peers};
 pub use mount_options::{MountOption, translate_mount_helper};
+pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
 pub use sync::{SyncArgs, SyncPaths};
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
-pub use values::{ByteSize, CacheSize, KeepTime, RemotePath, TimeSpan, address};
+pub use units::{ByteSize, CacheSize, KeepTime, TimeSpan};
+pub use values::{RemotePath, address};
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
 
 use crate::exit::EXIT_CODES;
@@ -295,10 +299,10 @@ pub struct StoreArgs {
     /// Data directory
     #[arg(long, value_name = "DIR")]
     pub data: PathBuf,
-    /// Maximum bytes to use, like 500GiB or 10G. Set it if several nodes share a disk: otherwise each counts all free
-    /// space as its own [default: free space of the disk]
-    #[arg(long, value_name = "SIZE")]
-    pub capacity: Option<ByteSize>,
+    /// Maximum bytes to use, like 500GiB or 25% of the disk. Set it if several nodes share a disk: otherwise each counts
+    /// all free space as its own [default: free space of the disk]
+    #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_disk)]
+    pub capacity: Option<CacheSize>,
     /// Location of the machine; the shards of a stripe are spread over as many locations as possible
     #[arg(long, value_name = "host=H,rack=R", default_value = "", hide_default_value = true)]
     pub domain: FailureDomain,
@@ -502,7 +506,7 @@ pub struct StatsArgs {
     pub path: Option<PathBuf>,
     /// Print a line of current activity every SECONDS until Ctrl-C
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(value_parser = units::watch_seconds)]
     pub watch: Option<u64>,
     /// Show cache hits and waiting time of the latest epochs
     #[arg(long, conflicts_with = "watch")]

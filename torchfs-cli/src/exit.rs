@@ -1,7 +1,7 @@
 //! How a command ends: [`Exit`], the documented exit codes, and [`CommandError`], an exit code with a message and a
 //! hint.
 
-use crate::output::printable;
+use crate::output::{printable, without_tokens};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
@@ -160,7 +160,7 @@ impl CommandError {
             lines.push(format!("torchfs: {command}{about}: {}", self.message));
         }
         lines.extend(self.hint.iter().map(|hint| format!("  hint: {hint}")));
-        lines
+        lines.iter().map(|line| without_tokens(line)).collect()
     }
 
     /// Prints the failure on stderr and returns the exit code.

@@ -1,9 +1,9 @@
 //! The program `torchfs`: clusters, mounts and files from the command line. The library crates do the work.
 
-/// Prints a line on stderr. Ignores errors, because stderr may be a closed pipe.
+/// Prints lines on stderr, with characters that control a terminal escaped. Ignores errors, because stderr may be a closed pipe.
 macro_rules! note {
     ($($arg:tt)*) => {{
-        let line = format!($($arg)*);
+        let line = $crate::output::printable_lines(&format!($($arg)*));
         let _ = std::io::Write::write_all(&mut std::io::stderr(), (line + "\n").as_bytes());
     }};
 }
@@ -23,7 +23,10 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     memory::return_freed_memory();
     let words: Vec<_> = std::env::args_os().collect();
-    let cli = args::Cli::parse_from(args::translate_mount_helper(&words).unwrap_or(words));
+    let cli = match args::Cli::try_parse_from(args::translate_mount_helper(&words).unwrap_or(words)) {
+        Ok(cli) => cli,
+        Err(error) => return args::report_refusal(error),
+    };
     if let Err(error) = torchfs_core::descriptors::raise_limit() {
         note!("torchfs: warning: {error}");
     }

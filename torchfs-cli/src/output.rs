@@ -39,6 +39,32 @@ impl NameStyle {
     }
 }
 
+/// As [`printable`], for each line of a text.
+pub fn printable_lines(text: &str) -> String {
+    text.split('\n').map(|line| printable(line.as_bytes())).collect::<Vec<_>>().join("\n")
+}
+
+/// Removes the secrets of tokens from a message. A token may be given where a path or an address belongs.
+pub fn without_tokens(message: &str) -> String {
+    let is_part = |c: char| c.is_ascii_hexdigit() || c == '-';
+    let mut hidden = String::new();
+    for piece in message.split_inclusive(|c| !is_part(c)) {
+        let (numbers, end) = piece.split_at(piece.find(|c| !is_part(c)).unwrap_or(piece.len()));
+        let lengths: Vec<usize> = numbers.split('-').map(str::len).collect();
+        // The end or the beginning of the token may be missing.
+        if lengths.windows(3).any(|three| matches!(three, [8, 32, third] if *third > 0))
+            || lengths.ends_with(&[32, 32]) && end == "@"
+        {
+            hidden +=
+                &numbers.split('-').map(|part| if part.len() > 8 { "..." } else { part }).collect::<Vec<_>>().join("-");
+            hidden += end;
+        } else {
+            hidden += piece;
+        }
+    }
+    hidden
+}
+
 /// `drwxr-xr-x`, as ls(1) writes it.
 pub fn mode_text(kind: FileKind, mode: u32) -> String {
     let letter = match kind {

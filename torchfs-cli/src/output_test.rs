@@ -55,6 +55,23 @@ fn a_shell_reads_quoted_names_back() {
 }
 
 #[test]
+fn json_has_the_same_values_and_does_not_control_a_terminal() {
+    let (value, mut out) = (json!({"näme": "a\u{9b}\u{202e}\u{7f}\nb"}), Vec::new());
+    json::write_line(&mut out, &value).expect("writes to memory");
+    assert_eq!(String::from_utf8_lossy(&out), "{\"näme\":\"a\\u009b\\u202e\\u007f\\nb\"}\n");
+    assert_eq!(serde_json::from_slice::<Value>(&out).expect("parses"), value);
+}
+
+#[test]
+fn messages_lose_the_secrets_of_tokens_and_keep_other_numbers() {
+    let long = "9F86d081884c7d659a2feaa0c55ad015";
+    assert_eq!(without_tokens(&format!("'1a2b3c4d-{long}-{long}@a:1' is")), "'1a2b3c4d-...-...@a:1' is");
+    assert_eq!(without_tokens(&format!("1a2b3c4d-{long}-9F, 4d-{long}-{long}@")), "1a2b3c4d-...-9F, 4d-...-...@");
+    let names = format!("/ß/1a2b3c4d-{long}.bin {long}-{long} 123e4567-e89b-12d3-a456-426614174000");
+    assert_eq!(without_tokens(&names), names);
+}
+
+#[test]
 fn modes_look_like_ls() {
     assert_eq!(mode_text(FileKind::Directory, 0o755), "drwxr-xr-x");
     assert_eq!(mode_text(FileKind::File, 0o640), "-rw-r-----");

@@ -250,3 +250,45 @@ fn a_damaged_record_hides_no_other_from_recover() {
     assert!(String::from_utf8_lossy(&finished.stdout).contains("0123abcd"), "{finished:?}");
     assert!(finished.failed_with(exit::DATA_LOST).contains("00000000.record"));
 }
+
+#[test]
+fn pasted_tokens_work_and_no_error_repeats_one() {
+    let cluster = small();
+    let token = cluster.torchfs(["token", "create", "client"]).ok().trim().to_owned();
+    let (secret, cut) = (&token[9..41], &token[..token.len() - 1]);
+    for pasted in [format!("{token} "), format!(" {token}."), format!("{token}\r")] {
+        let credentials = tempfile::tempdir().expect("temp directory");
+        run(command().env(CREDENTIALS, credentials.path()).args(["connect", &pasted])).ok();
+        run(command().env(CREDENTIALS, credentials.path()).args(["ls", "/"])).ok();
+    }
+    let store = ["store", "--listen", "127.0.0.1:0", "--data", "unused"];
+    let refused: [&[&str]; 6] = [
+        &["connect", cut],
+        &["connect", &token[5..50]],
+        &[&store[..], &["--join", cut]].concat(),
+        &[&store[..], &[&token]].concat(),
+        &["--meta", &token, "ls", "/"],
+        &["token", "revoke", &token[1..]],
+    ];
+    for args in refused {
+        let text = torchfs(args).failed_with(exit::USAGE);
+        assert!(!text.contains(secret), "{text}");
+    }
+    let text = run(command().env("TORCHFS_JOIN", cut).args(store)).failed_with(exit::USAGE);
+    assert!(text.contains("cut short") && !text.contains(secret), "{text}");
+    cluster.torchfs(["token", "revoke", &token]).ok();
+}
+
+#[test]
+fn names_in_messages_and_hints_stay_text() {
+    let cluster = small();
+    cluster.torchfs(["mkdir", "/a;echo b"]).ok();
+    let text = cluster.torchfs(["ln", "/a;echo b", "/l $x"]).failed_with(exit::WRONG_KIND);
+    assert!(text.contains("torchfs ln -s '/a;echo b' '/l $x'"), "{text}");
+    let odd = "/x\u{202e}\u{9b}";
+    let cases: [&[&str]; 4] = [&["ls", odd], &["put", odd, "/x"], &["ls", "--log", odd, "--json=\u{9b}"], &[odd]];
+    for args in cases {
+        let text = cluster.torchfs(args).stderr;
+        assert!(text.contains("\\u{9b}") && !text.contains(['\u{202e}', '\u{9b}']), "{text:?}");
+    }
+}

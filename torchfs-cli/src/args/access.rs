@@ -1,6 +1,6 @@
 //! Arguments of `torchfs token`, `torchfs connect` and `torchfs tls`.
 
-use super::address;
+use super::{address, units};
 use clap::{Args, Subcommand};
 use std::str::FromStr;
 use torchfs_core::security::{JoinToken, TokenId};
@@ -33,10 +33,16 @@ pub enum TokenAction {
     },
     /// End the access of all machines that used a token. They lose it within a minute
     Revoke {
-        /// The first part of the token, as `torchfs token ls` shows it
-        #[arg(value_name = "ID")]
+        /// The first part of the token, as `torchfs token ls` shows it; or the whole token
+        #[arg(value_name = "ID", value_parser = token_id)]
         id: TokenId,
     },
+}
+
+/// Parses the id of a token. The error does not repeat the text, which may be a secret.
+fn token_id(text: &str) -> Result<TokenId, &'static str> {
+    let id = text.trim_matches(|c: char| !c.is_alphanumeric()).split('-').next();
+    id.and_then(|id| id.parse().ok()).ok_or("this is not a token id, like 1a2b3c4d")
 }
 
 #[derive(Debug, Args)]
@@ -48,7 +54,7 @@ pub struct TokenCreateArgs {
     #[arg(long)]
     pub read_only: bool,
     /// Days until the token can no longer be used. Machines that used it keep their access
-    #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = units::token_days)]
     pub days: u32,
 }
 
@@ -115,7 +121,8 @@ impl FromStr for ConnectTarget {
         if !text.contains('@') && addrs.iter().all(|addr| address(addr).is_ok()) {
             return Ok(ConnectTarget::Addresses(addrs));
         }
-        let token = text.parse().map_err(|error: torchfs_core::Error| error.to_string())?;
+        let or_address = if text.contains('@') { "" } else { ", and no address like HOST:PORT" };
+        let token = text.parse().map_err(|error: torchfs_core::Error| format!("{error}{or_address}"))?;
         Ok(ConnectTarget::Token(Box::new(token)))
     }
 }

@@ -57,7 +57,7 @@ pub struct StatusArgs {
     pub files: bool,
     /// Repeat the output every SECONDS until Ctrl-C
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "2")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600), conflicts_with = "files")]
+    #[arg(value_parser = super::units::watch_seconds, conflicts_with = "files")]
     pub watch: Option<u64>,
     /// Print a JSON object; with --watch, one per line
     #[arg(long)]

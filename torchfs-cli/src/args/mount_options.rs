@@ -1,6 +1,6 @@
 //! Mount options in the syntax of fstab(5) and `mount -o`, and the translation of the command line of mount(8) helpers.
 
-use super::{CacheSize, MountArgs, address};
+use super::{CacheSize, MountArgs, address, units};
 use std::ffi::{OsStr, OsString};
 use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +16,7 @@ use torchfs_fuse::UNMOUNT_PATIENCE;
 const SOFT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One option of `-o`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum MountOption {
     /// `ro`, `rw`
     ReadOnly(bool),
@@ -97,6 +97,8 @@ impl FromStr for MountOption {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Self, String> {
+        // A line of fstab(5) from Windows ends with a carriage return.
+        let word = word.trim_start().trim_end_matches('\r');
         let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
         match (name, value) {
             ("ro", None) => Ok(MountOption::ReadOnly(true)),
@@ -106,10 +108,7 @@ impl FromStr for MountOption {
             ("exec", None) => Ok(MountOption::NoExec(false)),
             ("noexec", None) => Ok(MountOption::NoExec(true)),
             ("remount", None) => Ok(MountOption::Remount),
-            ("commit", Some(seconds)) => {
-                let seconds: u32 = seconds.parse().map_err(|_| "commit= requires a number of seconds")?;
-                Ok(MountOption::Commit(Duration::from_secs(seconds.into())))
-            }
+            ("commit", Some(seconds)) => seconds_in(seconds, 0..=u32::MAX.into()).map(MountOption::Commit),
             ("local_lock", Some("all")) => Ok(MountOption::LocalLocks(true)),
             ("local_lock", Some("none")) => Ok(MountOption::LocalLocks(false)),
             ("hard", None) => Ok(MountOption::Soft(false)),
@@ -142,9 +141,7 @@ impl FromStr for MountOption {
 }
 
 fn seconds_in(text: &str, range: RangeInclusive<u64>) -> Result<Duration, String> {
-    let seconds = text.parse().ok().filter(|seconds| range.contains(seconds));
-    let wrong = || format!("'{text}' is not a number of seconds from {} to {}", range.start(), range.end());
-    seconds.map(Duration::from_secs).ok_or_else(wrong)
+    units::seconds_in(text, range).map(Duration::from_secs)
 }
 
 impl MountArgs {
@@ -305,7 +302,7 @@ mod tests {
         let (_, given) = mount(&["torchfs", "mount", "--eviction", "fifo", "-o", words, "/m"]).expect("parses");
         assert!(given.has_local_locks());
         assert_eq!((plain.commit_interval(), given.commit_interval()), (None, Some(Duration::from_secs(30))));
-        assert_eq!((given.cache_size(), given.eviction()), (CacheSize::Percent(25), EvictionKind::Lfu));
+        assert_eq!((given.cache_size(), given.eviction()), (CacheSize::Percent(25.0), EvictionKind::Lfu));
         assert_eq!((plain.prefetch(), given.prefetch()), (Prefetch::Auto, Prefetch::History));
         let (sizes, words) = (
             ["cache_size=much", "cache_size=10", "cache_size=0%", "cache_size=101%"],

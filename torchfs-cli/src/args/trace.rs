@@ -1,6 +1,6 @@
 //! The arguments of `torchfs trace`.
 
-use super::values::{self, TimeSpan};
+use super::{TimeSpan, values};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -160,7 +160,7 @@ mod tests {
     fn time_spans_and_speeds_are_parsed() {
         assert_eq!("90s".parse(), Ok(TimeSpan(Duration::from_secs(90))));
         assert_eq!("2h".parse(), Ok(TimeSpan(Duration::from_secs(7200))));
-        for bad in ["", "s", "0s", "10", "1.5m", "10ß"] {
+        for bad in ["", "s", "0s", "10", "1.5", "10ß"] {
             assert!(bad.parse::<TimeSpan>().is_err(), "{bad}");
         }
         assert_eq!(

@@ -15,7 +15,7 @@ pub fn note_cluster(global: &GlobalArgs) {
     let default = metas(&GlobalArgs { meta: Vec::new(), ..global.clone() }).unwrap_or_default();
     let used = given_metas(global);
     if !used.is_empty() && !used.iter().any(|addr| default.contains(addr)) {
-        PROGRAM.get_or_init(|| format!("torchfs --meta {}", used.join(",")));
+        PROGRAM.get_or_init(|| format!("torchfs --meta {}", shell_quoted(used.join(",").as_bytes())));
     }
 }
 
@@ -78,7 +78,9 @@ pub fn start(context: &ClusterContext) -> String {
 fn choice(others: &[ClusterContext]) -> String {
     let commands: Vec<String> = others
         .iter()
-        .filter_map(|context| Some(format!("`torchfs connect --default {}`", context.metadata_addrs.first()?)))
+        .filter_map(|context| {
+            Some(format!("`torchfs connect --default {}`", shell_quoted(context.metadata_addrs.first()?.as_bytes())))
+        })
         .collect();
     match commands.is_empty() {
         true => "`torchfs connect HOST:PORT,...` or `torchfs connect TOKEN` chooses another one".to_owned(),

@@ -115,6 +115,8 @@ async fn list(keyring: &Keyring, as_json: bool) -> CommandResult {
 /// Whether a metadata node of the cluster answers.
 async fn state(context: &ClusterContext) -> &'static str {
     let answers = context.metadata_addrs.iter().map(async |addr| {
+        // The lookup of a name has its own deadline, and its failure is the next call's too.
+        drop(rpc::resolve(addr).await);
         // A cluster without TLS answers that it has no authority.
         let answer = timeout(DEADLINE, authority_at(addr)).await;
         answer.is_ok_and(|answer| answer.map_or_else(|error| error.kind() == ErrorKind::Protocol, |_| true))

@@ -1,10 +1,10 @@
 //! `torchfs ln`: creates hard and symbolic links.
 
 use super::paths::{RemotePaths, find_path};
-use super::{TargetPath, sources_and_target};
+use super::{TargetPath, program, sources_and_target};
 use crate::args::{GlobalArgs, LnArgs, RemotePath};
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::printable;
+use crate::output::{printable, shell_quoted};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use torchfs_core::{Error, ErrorKind};
@@ -27,10 +27,9 @@ pub async fn run(global: &GlobalArgs, args: LnArgs) -> CommandResult {
 fn refused(error: Error, target: &OsStr, path: &RemotePath) -> CommandError {
     // The only `NotPermitted` error that all users can get here is a hard link to a directory.
     if error.kind() == ErrorKind::NotPermitted {
-        let target = printable(target.as_bytes());
-        let failure =
-            CommandError::new(Exit::WrongType, "is a directory, which cannot have hard links").context(&target);
-        return failure.hint(format!("create a symbolic link: torchfs ln -s {target} {path}"));
+        let failure = CommandError::new(Exit::WrongType, "is a directory, which cannot have hard links");
+        let command = format!("{} ln -s {} {}", program(), shell_quoted(target.as_bytes()), shell_quoted(path.bytes()));
+        return failure.context(printable(target.as_bytes())).hint(format!("create a symbolic link: {command}"));
     }
     CommandError::from(error).context(path)
 }

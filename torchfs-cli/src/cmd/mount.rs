@@ -56,8 +56,8 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
     let Some(started) = stop.before(Box::pin(start(global, &args))).await else { return Ok(()) };
     let served = started?;
     if !global.quiet {
-        let shown = args.mountpoint.display();
-        note!("mounted on {shown}; Ctrl-C or `umount {shown}` stops it");
+        let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
+        note!("mounted on {shown}; Ctrl-C or `umount {quoted}` stops it");
         if served.mounted.client().is_none() {
             note!("{WAITING}");
         }

@@ -72,7 +72,7 @@ async fn warn_if_too_few_nodes(global: &GlobalArgs, client: &Client, profile: Pr
 }
 
 /// Minimum number of storage nodes for writing any content.
-const NODES_MIN: usize = 2;
+pub const NODES_MIN: usize = 2;
 
 /// The warning for a profile that needs more storage nodes than there are.
 pub fn too_few_nodes(profile: Profile, nodes: usize) -> String {

@@ -12,6 +12,7 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite, damaged_records, unsaved_writes};
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext};
 use torchfs_fuse::cache_dirs;
 
@@ -119,7 +120,7 @@ fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandRes
     }
     out.flush()?;
     for dir in found.private.iter().filter(|_| !global.quiet) {
-        note!("  hint: {} is private: use sudo torchfs recover --cache-dir {0}", dir.display());
+        note!("  hint: {} is private: use sudo torchfs recover --cache-dir {}", dir.display(), shell_quoted(dir));
     }
     let mut results = BatchResult::new("recover");
     for record in &found.damaged {
@@ -257,7 +258,7 @@ pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
     }
     let files = if left == 1 { "1 file".to_owned() } else { format!("{left} files") };
     let message = format!("{files} could not be stored; the written data is kept in {}", cache_dir.display());
-    let hint = format!("`torchfs recover --cache-dir {}` lists and stores it", cache_dir.display());
+    let hint = format!("`torchfs recover --cache-dir {}` lists and stores it", shell_quoted(cache_dir));
     Err(CommandError::new(Exit::Failed, message).hint(hint))
 }
 

@@ -69,8 +69,7 @@ fn row(node: &NodeRecord, status: &ScrubStatus) -> Vec<String> {
 async fn ask(endpoint: &Endpoint, node: &NodeRecord, request: ScrubRequest) -> CommandResult<ScrubStatus> {
     let client = StoreClient::new(&node.addr, endpoint.clone()).of_node(node);
     let (id, addr) = (node.id, &node.addr);
-    let connected = timeout(DEADLINE, client.connect()).await;
-    if !matches!(connected, Ok(Ok(()))) {
+    if client.connect().await.is_err() {
         let message = format!("storage node {id} ({addr}) does not answer");
         return Err(CommandError::new(Exit::Unavailable, message).hint("`torchfs status` shows why a node is down"));
     }

@@ -4,9 +4,11 @@ use super::meta::listen;
 use super::{make_files_private, metas, metrics};
 use crate::args::{GlobalArgs, StoreArgs};
 use crate::exit::{CommandError, CommandResult};
+use crate::output::size_text;
 use crate::signal::StopSignals;
-use torchfs_core::Context;
 use torchfs_core::security::Keyring;
+use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
+use torchfs_core::{Context, IoContext};
 use torchfs_store::{StoreConfig, StoreNode};
 
 pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -> CommandResult {
@@ -22,10 +24,12 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
         metrics::serve(addr).await?;
     }
     let listener = listen("--listen", &args.listen).await?;
+    let capacity = capacity_bytes(&args)?;
+    warn_of_missing_units(capacity, args.background_rate.0);
     let config = StoreConfig {
         metas,
         data: args.data,
-        capacity: args.capacity.map(|size| size.0).into(),
+        capacity: capacity.into(),
         domain: args.domain,
         advertise: args.advertise,
         replaces_node: args.new,
@@ -44,5 +48,26 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
             stop.before(node.shutdown()).await;
             Ok(())
         }
+    }
+}
+
+/// The value of `--capacity` in bytes. The data directory may not exist yet.
+fn capacity_bytes(args: &StoreArgs) -> CommandResult<Option<u64>> {
+    let Some(capacity) = args.capacity else { return Ok(None) };
+    let what = || format!("read the disk size of {}", args.data.display());
+    let data = std::path::absolute(&args.data).io(what)?;
+    let disk = rustix::fs::statvfs(data.ancestors().find(|above| above.exists()).unwrap_or(&data)).io(what)?;
+    Ok(Some(capacity.of(disk.f_blocks.saturating_mul(disk.f_frsize))))
+}
+
+/// A number without a unit means bytes.
+fn warn_of_missing_units(capacity: Option<u64>, rate: u64) {
+    if let Some(bytes) = capacity.filter(|bytes| *bytes < SHARD_BYTES_MAX as u64) {
+        let size = size_text(bytes);
+        tracing::warn!("--capacity is {size}, less than one shard of a large file: is a unit missing, as in 500G?");
+    }
+    if rate < BLOCK_BYTES as u64 {
+        let size = size_text(rate);
+        tracing::warn!("--background-rate is {size} per second, too slow for repair: is a unit missing, as in 100M?");
     }
 }

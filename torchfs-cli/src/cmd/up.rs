@@ -15,6 +15,7 @@ use torchfs_core::cache::Cache;
 use torchfs_core::layout::Profile;
 use torchfs_core::rpc::PeerKind;
 use torchfs_core::security::{AuthorityFingerprint, ClientAccess, Encryption, Keyring, TokenGrant};
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{Client, Error, ErrorKind, IoContext};
 use torchfs_fuse::{MountOptions, clear_mountpoint, mount};
 use torchfs_local::LocalCluster;
@@ -164,7 +165,7 @@ async fn join_lines(cluster: &LocalCluster, client: &Client) -> CommandResult<St
         (TokenGrant::Client(ClientAccess::ReadWrite), "torchfs connect"),
     ] {
         let token = match std::io::stdout().is_terminal() {
-            true => token::create_token(client, authority, grant, TOKEN_DAYS).await?.to_string(),
+            true => shell_quoted(token::create_token(client, authority, grant, TOKEN_DAYS).await?.to_string()),
             false => format!("TOKEN      # `torchfs token create {grant}` prints it"),
         };
         lines += &format!("  {line} {token}\n");

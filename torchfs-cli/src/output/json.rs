@@ -13,6 +13,7 @@ use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{Attr, ClusterMap, Content, FileKind, FileVersion, FsStat};
 use torchfs_core::security::{ClusterContext, SecurityState, Token};
+use torchfs_core::text::controls_terminal;
 use torchfs_trace::simulation::{AnnouncementPolicy, EpochReport, SimulationReport, SimulationSettings};
 use torchfs_trace::{EpochSummary, OpSummary, OpenedFile, ReadPattern};
 
@@ -21,7 +22,7 @@ use torchfs_trace::{EpochSummary, OpSummary, OpenedFile, ReadPattern};
 /// # Errors
 /// If writing fails.
 pub fn write(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
-    serde_json::to_writer_pretty(&mut *out, value)?;
+    serde_json::to_writer_pretty(TerminalSafe(&mut *out), value)?;
     writeln!(out)
 }
 
@@ -30,8 +31,28 @@ pub fn write(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
 /// # Errors
 /// If writing fails.
 pub fn write_line(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
-    serde_json::to_writer(&mut *out, value)?;
+    serde_json::to_writer(TerminalSafe(&mut *out), value)?;
     writeln!(out)
+}
+
+/// Escapes the characters that JSON permits in strings, but that control a terminal. Parsers read the same values.
+struct TerminalSafe<W>(W);
+
+impl<W: Write> Write for TerminalSafe<W> {
+    /// serde_json writes whole characters, and escapes C0 controls itself.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let is_raw = |c: char| c >= ' ' && controls_terminal(c);
+        let mut rest = std::str::from_utf8(bytes).map_err(io::Error::other)?;
+        while let Some((at, c)) = rest.char_indices().find(|(_, c)| is_raw(*c)) {
+            write!(self.0, "{}\\u{:04x}", &rest[..at], u32::from(c))?;
+            rest = &rest[at + c.len_utf8()..];
+        }
+        self.0.write_all(rest.as_bytes()).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Bytes for JSON: text with invalid UTF-8 replaced, and in that case all bytes in hexadecimal.

@@ -15,6 +15,7 @@ use torchfs_core::security::{
     AuthorityFingerprint, CertificateAuthority, Encryption, JoinToken, Keyring, KnownCluster, Role, Subject, TlsConfig,
     TlsCredentials, TokenId,
 };
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result, private_dir};
 use torchfs_meta::{MetaConfig, MetaNode, authority};
 
@@ -131,7 +132,7 @@ fn join_lines(authority: &CertificateAuthority, args: &MetaNodeArgs, peers: &Pee
             authority: AuthorityFingerprint::of(authority.certificate()),
             metadata_addrs: vec![peers[&MetaId(args.id)].clone()],
         };
-        let peers = all.join(",");
+        let [addr, peers, token] = [addr, &all.join(","), &token.to_string()].map(shell_quoted);
         lines += &format!("  torchfs meta --id {id} --listen {addr} --peers {peers} --data DIR --join {token}\n");
     }
     lines
@@ -247,8 +248,9 @@ fn save_credentials(addrs: Vec<String>, authority: &CertificateAuthority) {
     match save() {
         Ok((before, Some(now))) if before.as_ref().is_none_or(|before| before.cluster != now.cluster) => {
             let previous = before.and_then(|before| before.metadata_addrs.into_iter().next());
-            let previous =
-                previous.map(|addr| format!("; `torchfs connect --default {addr}` returns to the previous one"));
+            let previous = previous
+                .map(shell_quoted)
+                .map(|addr| format!("; `torchfs connect --default {addr}` returns to the previous one"));
             let addrs = now.metadata_addrs.join(",");
             tracing::info!("commands of this user use the cluster at {addrs} now{}", previous.unwrap_or_default());
         }

@@ -9,6 +9,7 @@ use serde::Serialize;
 use std::io::Write;
 use torchfs_core::meta::{MembersReply, MembersRequest, MetaMember, RestoredBackup};
 use torchfs_core::security::TokenGrant;
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{Client, Error, ErrorKind, MetaId, Result};
 
 /// Days until the token of a new metadata node can no longer be used.
@@ -80,18 +81,18 @@ pub async fn add(global: &GlobalArgs, addr: &str) -> CommandResult {
     let access = match endpoint(global).await?.authority() {
         Some(authority) => {
             let token = create_token(&client, authority, TokenGrant::Meta, TOKEN_DAYS).await?;
-            format!("--join {token}")
+            format!("--join {}", shell_quoted(token.to_string()))
         }
         None => {
             let others = find(&client).await?.0.into_iter().map(|member| member.status);
             let others: Vec<String> = others.filter(|node| node.id != id).map(|node| node.addr).collect();
-            format!("--insecure --meta {}", others.join(","))
+            format!("--insecure --meta {}", shell_quoted(others.join(",")))
         }
     };
     if !global.quiet {
         note!("run this on the new machine, with an empty directory for DIR; `torchfs meta ls` shows when it votes:");
     }
-    println!("torchfs meta --id {id} --listen {addr} --data DIR {access}");
+    println!("torchfs meta --id {id} --listen {} --data DIR {access}", shell_quoted(addr));
     Ok(())
 }
 

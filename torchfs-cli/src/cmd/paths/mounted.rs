@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_core::Error;
+use torchfs_core::text::shell_quoted;
 use torchfs_fuse::{MountedDirectory, mount_of, mounted_directories};
 
 /// A path in a mount on this machine.
@@ -199,7 +200,7 @@ pub fn mount_error(path: &Path, what: &str, error: io::Error) -> CommandError {
 fn killed_mount_error(path: &Path) -> CommandError {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mount = mount_of(&absolute).ok().flatten();
-    let mountpoint = mount.map_or("MOUNTPOINT".to_owned(), |mount| mount.point.display().to_string());
+    let mountpoint = mount.map_or("MOUNTPOINT".to_owned(), |mount| shell_quoted(mount.point));
     let hint = format!("`torchfs mount {mountpoint}` mounts it again; `torchfs umount {mountpoint}` only cleans up");
     CommandError::new(Exit::Unavailable, "the process of the mount was killed").hint(hint)
 }

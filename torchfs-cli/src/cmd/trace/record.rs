@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{ErrorKind, IoContext};
 
 /// Bytes per read.
@@ -40,24 +41,28 @@ pub async fn run(global: &GlobalArgs, args: TraceRecordArgs, stop: &mut StopSign
     };
     tokio::select! {
         // The mount ended, or something went wrong.
-        copied = &mut copying => return finish(global, &shown, copied, began),
+        copied = &mut copying => return finish(global, &args.file, copied, began),
         _ = stop.before(until) => is_stopping.store(true, Ordering::Release),
     }
     let Some(copied) = stop.before(copying).await else { return Err(CommandError::silent(Exit::Interrupted)) };
-    finish(global, &shown, copied, began)
+    finish(global, &args.file, copied, began)
 }
 
 fn finish(
     global: &GlobalArgs,
-    shown: &str,
+    file: &Path,
     copied: Result<CommandResult<u64>, tokio::task::JoinError>,
     began: Instant,
 ) -> CommandResult {
     let bytes = copied.unwrap_or_else(|error| Err(CommandError::new(Exit::Failed, error.to_string())));
-    let bytes = bytes.map_err(|failure| failure.context(shown))?;
+    let bytes = bytes.map_err(|failure| failure.context(printable(file.as_os_str().as_bytes())))?;
     if !global.quiet {
         let seconds = began.elapsed().as_secs();
-        note!("recorded {seconds} s, {}; show it with `torchfs trace summary {shown}`", size_text(bytes));
+        note!(
+            "recorded {seconds} s, {}; show it with `torchfs trace summary {}`",
+            size_text(bytes),
+            shell_quoted(file)
+        );
     }
     Ok(())
 }
