@@ -5,8 +5,6 @@ use crate::cmd::repair::check::{FaultyShard, ShardFault, read_shards};
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::timeout;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
 use torchfs_core::rpc::{Endpoint, StoreClient};
@@ -14,9 +12,6 @@ use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::shard::ShardStore;
 use torchfs_core::{Client, NodeId, Result, ShardId, StripeId};
 use torchfs_transfer::Progress;
-
-/// Deadline for the connection to a node.
-const DEADLINE: Duration = Duration::from_secs(5);
 
 /// A storage node may list a shard with up to this many bytes less than it has.
 const LENGTH_TOLERANCE: u32 = 2048;
@@ -59,7 +54,7 @@ impl<'a> StorageComparison<'a> {
         let up = nodes.iter().filter(|node| node.state != NodeState::Down);
         let connections = up.map(async |node| {
             let store = StoreClient::new(&node.addr, endpoint.clone()).of_node(node);
-            matches!(timeout(DEADLINE, store.connect()).await, Ok(Ok(()))).then_some((node.id, store))
+            store.connect().await.is_ok().then_some((node.id, store))
         });
         let stores = join_all(connections).await.into_iter().flatten().collect();
         Ok(StorageComparison { client, progress, reads_data, stores, nodes })
