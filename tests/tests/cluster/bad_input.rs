@@ -292,3 +292,14 @@ fn names_in_messages_and_hints_stay_text() {
         assert!(text.contains("\\u{9b}") && !text.contains(['\u{202e}', '\u{9b}']), "{text:?}");
     }
 }
+
+#[test]
+fn a_capacity_without_its_unit_is_pointed_out() {
+    let store_args = ["--capacity", "500", "--background-rate", "100"].map(str::to_owned).to_vec();
+    let options = ClusterOptions { metas: 1, stores: 3, ec: "2+1", store_args, ..ClusterOptions::default() };
+    let cluster = Cluster::start_with(options);
+    let log = cluster.log("store-0");
+    assert!(log.contains("--capacity is 500 B") && log.contains("--background-rate is 100 B"), "{log}");
+    wait_until("the nodes have reported their load", || cluster.torchfs(["status"]).code == Some(exit::AT_RISK));
+    assert!(cluster.torchfs(["status"]).stdout.starts_with(b"AT RISK: no file can be written"));
+}

@@ -2,16 +2,18 @@
 
 use super::loss::LossCheck;
 use super::peers::Peers;
-use crate::cmd::policy::too_few_nodes;
+use crate::cmd::policy::{NODES_MIN, too_few_nodes};
 use crate::exit::Exit;
 use crate::output::{count_text, printable, short_time_text, size_text};
 use serde::Serialize;
 use torchfs_core::NodeId;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{
-    Health, MetaHealth, MetaStatus, NodeState, RepairStatus, RestoredBackup, RetainedTotals, Status, StoreStatus,
+    Health, MetaHealth, MetaStatus, NodeLoad, NodeState, RepairStatus, RestoredBackup, RetainedTotals, Status,
+    StoreStatus,
 };
 use torchfs_core::security::SecurityState;
+use torchfs_core::settings::BLOCK_BYTES;
 
 /// Disk usage of a metadata node from which on there is a warning.
 const DISK_FULL_PERCENT: u64 = 80;
@@ -95,12 +97,15 @@ impl Assessment {
         };
         reasons.extend(damage_reason(findings.damaged_stripes()));
         reasons.extend(other_reasons(findings));
+        let no_room = no_room_reason(status);
+        reasons.extend(no_room.clone());
         warnings.extend(health.and_then(disk_warning));
         warnings.extend(findings.restored.map(restore_warning));
         warnings.extend(findings.security.iter().filter_map(plain_access_warning));
         warnings.extend(findings.peers.warning());
         if verdict == Verdict::Healthy && !reasons.is_empty() {
             let headline = match findings.damaged_stripes() {
+                0 if no_room.is_some() && reasons.len() == 1 => "AT RISK: no file can be written".to_owned(),
                 0 => format!("AT RISK: {}", tolerance(health, "more ")),
                 1 => "AT RISK: 1 stripe is damaged and under repair".to_owned(),
                 damaged => format!("AT RISK: {} stripes are damaged and under repair", count_text(damaged)),
@@ -218,6 +223,22 @@ fn other_reasons(findings: &Findings) -> Vec<String> {
         reasons.push(too_few_nodes(*profile, up));
     }
     reasons
+}
+
+/// Why not even a small file can be written, although enough storage nodes are up.
+fn no_room_reason(status: &Status) -> Option<String> {
+    let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up);
+    let is_full = |load: &NodeLoad| load.capacity_bytes.saturating_sub(load.used_bytes) < BLOCK_BYTES as u64;
+    let full: Vec<NodeLoad> = up.clone().filter_map(|store| store.load).filter(is_full).collect();
+    let (up, largest) = (up.count(), full.iter().map(|load| load.capacity_bytes).max()?);
+    (up >= NODES_MIN && up - full.len() < NODES_MIN).then(|| {
+        format!(
+            "{} of {up} storage nodes have no room, with a capacity of at most {}: delete files, add nodes, or raise \
+             `torchfs store --capacity`",
+            full.len(),
+            size_text(largest)
+        )
+    })
 }
 
 fn bad_shards_reasons(nodes: &[(NodeId, u64)]) -> Vec<String> {
@@ -364,6 +385,21 @@ mod tests {
         assert!(none.reasons[0].contains("torchfs store"), "{none:?}");
         let all_down = assess(&cluster(&[Down; 6], &three));
         assert!(all_down.reasons[0].ends_with("no file can be written until there are 2"), "{all_down:?}");
+    }
+
+    #[test]
+    fn a_cluster_that_can_store_nothing_is_not_healthy() {
+        let with_capacities = |capacities: [u64; 6]| {
+            let mut health = cluster(&[NodeState::Up; 6], &["leader"]);
+            for (store, capacity_bytes) in health.status.stores.iter_mut().zip(capacities) {
+                store.load = Some(NodeLoad { capacity_bytes, ..NodeLoad::default() });
+            }
+            assess(&health)
+        };
+        let full = with_capacities([500, 500, 500, 500, 500, 1 << 30]);
+        assert_eq!((full.exit, full.headline.as_str()), (Exit::AtRisk, "AT RISK: no file can be written"));
+        assert!(full.reasons[0].starts_with("5 of 6 storage nodes have no room, with a capacity of at most 500 B"));
+        assert_eq!(with_capacities([500, 1 << 30, 1 << 30, 1 << 30, 1 << 30, 1 << 30]).exit, Exit::Ok);
     }
 
     #[test]
