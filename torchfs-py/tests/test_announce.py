@@ -10,6 +10,7 @@ import lightning.pytorch as lightning
 import pytest
 import torch
 from conftest import RecordedMount, make_files
+from lightning import Fabric
 from programs import run_ranks
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -158,6 +159,15 @@ def test_what_cannot_be_announced_is_told(data, tmp_path):
         loader = announce(DataLoader(Positions(make_files(tmp_path / "local", 3))))
         assert read(loader) == read(loader) == [0, 1, 2]
     assert [each.filename for each in warnings] == [__file__]
+
+
+def test_a_loader_of_fabric_is_announced(data, told):
+    def program():
+        loader = announce(Fabric(accelerator="cpu").setup_dataloaders(DataLoader(data, 4, shuffle=True)))
+        return read(loader), told()
+
+    ((samples, texts),) = run_ranks(program)
+    assert texts == [("train", 0, True, samples)]
 
 
 class Evaluated(lightning.LightningModule):

@@ -9,7 +9,7 @@ import types
 import numpy
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler
+from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, DistributedSampler, RandomSampler, Sampler, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader import sampler as stateful
 from torchdata.stateful_dataloader.stateful import Stateful
@@ -84,6 +84,15 @@ def counted_in_closure():
     return Own(order)
 
 
+class Shuffling(Dataset):
+    def __init__(self):
+        self.indices = list(range(COUNT))
+
+    def reshuffle(self):
+        module_generator.shuffle(self.indices)
+        return self.indices
+
+
 def with_helper(helper, order):
     sampler = Own(order)
     sampler.helper = helper
@@ -99,6 +108,9 @@ SAMPLERS = {
     "state in a closure": counted_in_closure,
     "state in the dataset": lambda: with_helper(
         types.SimpleNamespace(random=random.Random(1)), lambda sampler: sampler.helper.random.sample(range(COUNT), COUNT)
+    ),
+    "a method of the dataset": lambda: with_helper(
+        ConcatDataset([Subset(Shuffling(), [0])]), lambda sampler: sampler.helper.datasets[0].dataset.reshuffle()
     ),
     "its own iterator": OwnIterator,
 }
@@ -133,6 +145,21 @@ def test_samplers_of_all_kinds_yield_the_same_and_are_announced(name, mount, dat
 def test_samplers_that_cannot_be_known_ahead_yield_the_same(make, warning, mount, data):
     with pytest.warns(RuntimeWarning, match=warning):
         assert training(lambda: ScheduledSampler(make(), data, mount=mount)) == training(make)
+
+
+def test_a_sampler_that_talks_to_other_ranks_runs_once(data):
+    calls = []
+
+    class Ranks:
+        broadcast = staticmethod(calls.append)
+
+    def order(_):
+        Ranks.broadcast(1)
+        return range(COUNT)
+
+    with pytest.warns(RuntimeWarning, match="calls broadcast"):
+        assert list(ScheduledSampler(Own(order), data)) == list(range(COUNT))
+    assert calls == [1]
 
 
 def test_a_sampler_sees_what_the_training_tells_it_during_the_epoch(mount, data):

@@ -33,4 +33,6 @@ def __dir__() -> List[str]:
 def __getattr__(name: str) -> Any:
     if name in _LAZY:
         return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
+    if name in ("lightning", "pytorch_lightning", "transformers"):
+        return import_module(f"torchfs.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -10,13 +10,14 @@ import dis
 import pickle
 import random
 import sys
+import sysconfig
 from array import array
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 from operator import is_
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Callable
 
 import torch
@@ -43,6 +44,8 @@ _ENTROPY = frozenset(
     {"Random", "RandomState", "SystemRandom", "default_rng", "now", "secrets", "seed", "time", "time_ns", "urandom", "uuid4"}
 )
 
+_INSTALLED = tuple(sysconfig.get_path(kind) for kind in ("stdlib", "purelib", "platlib"))
+
 
 class IrreversibleError(Exception):
     """Running the sampler has effects that cannot be undone."""
@@ -53,11 +56,17 @@ class Rollback:
 
     def __init__(self, sampler: Any) -> None:
         self._undo: list[Callable[[], object]] = []
-        self._seen: set[int] = set()
+        # With the objects, so that no other object gets the same id.
+        self._seen: dict[int, Any] = {}
         self._names: set[str] = set()
         self._name = sampler.__class__.__name__
         self._globals = _global_generators()
+        # The classes of datasets and other helpers, and modules. Only their functions that are named can run.
+        self._helpers: dict[Any, None] = {}
         self._save(sampler)
+        while called := [each for each in self._named_functions() if id(each) not in self._seen]:
+            for function in called:
+                self._save(function)
         for name in sorted(self._names):
             if name == "broadcast" or name.startswith(_COLLECTIVES):
                 raise IrreversibleError(f"{self._name} calls {name}, which involves other ranks")
@@ -84,11 +93,14 @@ class Rollback:
         while isinstance(value, StandIn):
             self._save_container(own_attributes(value), nested=False)
             value = value._stands_for
-        if type(value) in _CONSTANTS or isinstance(value, (type, ModuleType)) or id(value) in self._seen:
+        if type(value) in _CONSTANTS or id(value) in self._seen:
+            return
+        if isinstance(value, (type, ModuleType)):
+            self._helpers[value] = None
             return
         if not (nested or _accessors(value) or _is_array(value) or isinstance(value, _CONTAINERS)):
             return
-        self._seen.add(id(value))
+        self._seen[id(value)] = value
         if accessors := _accessors(value):
             self._undo.append(_GeneratorState(*accessors).restore)
         elif _is_array(value):
@@ -97,6 +109,10 @@ class Rollback:
             self._save_container(value, nested=nested)
         elif isinstance(value, FunctionType):
             self._save_function(value)
+        elif isinstance(value, MethodType):
+            self._save_container((value.__func__, value.__self__), nested=True)
+        elif isinstance(value, partial):
+            self._save_container((value.func, *value.args, *value.keywords.values()), nested=True)
         elif _is_irreversible(value):
             raise IrreversibleError(f"{self._name} uses a {type(value).__name__}, whose state cannot be saved")
         else:
@@ -108,8 +124,9 @@ class Rollback:
         self._save_container(attributes, nested=False)
         if not _is_sampler(value):
             # A dataset or another helper. Its own helpers can be a whole trainer.
+            self._helpers.update(dict.fromkeys(classes))
             for each in list(attributes.values()):
-                self._save(each, nested=_is_sampler(each) and not isinstance(each, Iterator))
+                self._save(each, nested=_holds_datasets(each) or (_is_sampler(each) and not isinstance(each, Iterator)))
         elif not classes:
             # The samplers of the libraries only read their datasets and weights.
             for each in list(attributes.values()):
@@ -120,6 +137,15 @@ class Rollback:
                 self._save(each)
             for each in classes:
                 self._save_class(each, value)
+
+    def _named_functions(self) -> Iterator[FunctionType]:
+        """The functions of the program's own helpers that the saved code may call."""
+        for helper in self._helpers:
+            for name in self._names & vars(helper).keys():
+                function = vars(helper)[name]
+                function = function.__func__ if isinstance(function, (staticmethod, classmethod)) else function
+                if isinstance(function, FunctionType) and not function.__code__.co_filename.startswith(_INSTALLED):
+                    yield function
 
     def _save_class(self, kind: type, instance: Any) -> None:
         for name, value in list(vars(kind).items()):
@@ -224,6 +250,11 @@ def _is_sampler(value: Any) -> bool:
     if isinstance(value, Sampler) or kind.__name__ == "_DatasetSamplerWrapper":
         return True
     return hasattr(kind, "__iter__") and not hasattr(kind, "__getitem__") and not isinstance(value, Dataset)
+
+
+def _holds_datasets(value: Any) -> bool:
+    """For the parts of a Subset and a ConcatDataset."""
+    return isinstance(value[0] if isinstance(value, list) and value else value, Dataset)
 
 
 def _is_irreversible(value: Any) -> bool:
