@@ -199,6 +199,10 @@ impl ShardStores for Observed<dyn ShardStores> {
         let inner = self.inner.store(node).await?;
         Ok(Arc::new(Observed { requests: self.requests.clone(), inner }))
     }
+
+    fn last_progress(&self, node: NodeId) -> Option<tokio::time::Instant> {
+        self.inner.last_progress(node)
+    }
 }
 
 #[async_trait]

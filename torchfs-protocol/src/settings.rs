@@ -60,11 +60,11 @@ pub const FRAME_BYTES_MAX: usize = 80 * 1024 * 1024;
 /// Deadline for connecting to a peer, handshake included.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Deadline for one shard request. A disk that syncs 4 MiB under load answers well within it. A node that does not
-/// answer is replaced for this request.
+/// Time without progress after which a shard request fails. A disk that syncs 4 MiB under load answers well within it. A
+/// node that does not answer is replaced for this request.
 pub const SHARD_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Deadline for one attempt at a metadata request. After it, another node is asked.
+/// Time without progress after which an attempt at a metadata request ends. Then another node is asked.
 pub const META_ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Deadline for a metadata operation, including retries, redirects and an election.

@@ -7,7 +7,7 @@ use super::handshake::Greeted;
 use super::peers::Introducing;
 use super::secure_stream::SecureStream;
 use super::security_settings::Security;
-use super::transport::{Incoming, Outgoing, Transport};
+use super::transport::{ConnectionProgress, DEADLINE_MAX, Incoming, Outgoing, Transport};
 use super::{Endpoint, Service};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
@@ -37,7 +37,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(800);
 /// request opens a new connection.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// How much later tarpc's own deadline is than the one that is reported.
+/// How much later tarpc's own deadline is than the one that is reported, at least.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// One service at one address.
@@ -46,6 +46,7 @@ pub(super) struct Connection<Req, Resp> {
     service: Service,
     endpoint: Endpoint,
     node: Option<(NodeId, NodeUuid)>,
+    progress: ConnectionProgress,
     state: Mutex<ConnectionState<Req, Resp>>,
 }
 
@@ -77,8 +78,15 @@ where
     ClientMessage<Req>: Outgoing,
     Response<Resp>: Incoming,
 {
-    fn new(stream: SecureStream, greeted: Greeted, security: Arc<Security>, introduction: Option<Req>) -> Self {
-        let transport: Transport<_, Response<Resp>, ClientMessage<Req>> = Transport::new(stream, Admission::default());
+    fn new(
+        stream: SecureStream,
+        greeted: Greeted,
+        security: Arc<Security>,
+        introduction: Option<Req>,
+        progress: ConnectionProgress,
+    ) -> Self {
+        let transport: Transport<_, Response<Resp>, ClientMessage<Req>> =
+            Transport::new(stream, Admission::default()).with_progress(progress);
         let heard = transport.heard();
         let mut config = Config::default();
         config.max_in_flight_requests = CONNECTION_REQUESTS_MAX;
@@ -127,7 +135,7 @@ where
     /// Creates the connection without opening it.
     pub(super) fn new(addr: String, service: Service, endpoint: Endpoint) -> Self {
         let state = Mutex::new(ConnectionState { live: Arc::default(), failure: None });
-        Connection { addr, service, endpoint, node: None, state }
+        Connection { addr, service, endpoint, node: None, progress: ConnectionProgress::default(), state }
     }
 
     /// Refuses the peer if it is another storage node.
@@ -138,6 +146,11 @@ where
     /// `host:port`.
     pub(super) fn addr(&self) -> &str {
         &self.addr
+    }
+
+    /// When bytes last moved.
+    pub(super) fn progress(&self) -> &ConnectionProgress {
+        &self.progress
     }
 
     /// Whether the peer failed recently and is not contacted for now.
@@ -170,22 +183,30 @@ where
     /// Sends a request and waits for the answer. The request must be safe to repeat. If an older connection turns out
     /// to be lost, or if the peer refuses an old certificate, the request is sent again over a new one.
     ///
+    /// The deadline counts from the last progress of the connection, so a slow link does not fail a large request. No
+    /// request takes longer than [`DEADLINE_MAX`]. Dropping the call cancels the request at the peer.
+    ///
     /// # Errors
     /// `Timeout` at the deadline, `Unavailable` if the connection fails or the peer is [busy](Error::is_busy), `Protocol`
     /// if the peer violates the protocol, `TooLarge` if request or answer do not fit into a frame.
     pub(super) async fn call(&self, make: impl Fn() -> Req, deadline: Duration) -> Result<Resp> {
-        let end = Instant::now() + deadline;
+        let began = Instant::now();
         let mut may_repeat = true;
         loop {
-            let (live, is_new) = timeout_at(end, self.ready()).await.map_err(|_| self.late(deadline))??;
+            let (live, is_new) =
+                timeout_at(began + deadline, self.ready()).await.map_err(|_| self.late(deadline))??;
             let heard = live.heard.load(Ordering::Relaxed);
             let mut context = tarpc::context::current();
-            context.deadline = (end + GRACE).into_std();
-            let Ok(answer) = timeout_at(end, live.channel.call(context, make())).await else {
-                if deadline >= SILENCE && live.heard.load(Ordering::Relaxed) == heard {
-                    self.forget(&live);
+            context.deadline = (began + DEADLINE_MAX.max(deadline + GRACE)).into_std();
+            let answer = tokio::select! {
+                biased;
+                answer = live.channel.call(context, make()) => answer,
+                () = self.progress.silent_for(deadline, began) => {
+                    if deadline >= SILENCE && live.heard.load(Ordering::Relaxed) == heard {
+                        self.forget(&live);
+                    }
+                    return Err(self.late(deadline));
                 }
-                return Err(self.late(deadline));
             };
             match answer {
                 Ok(answer) => return Ok(answer),
@@ -233,7 +254,7 @@ where
                 state.failure = None;
                 let introduction = self.endpoint.introduction().filter(|_| greeted.knows_peers);
                 let introduction = introduction.and_then(|introduction| Req::introduction(introduction.info()));
-                Ok(EstablishedConnection::new(stream, greeted, security, introduction))
+                Ok(EstablishedConnection::new(stream, greeted, security, introduction, self.progress.clone()))
             }
             Err(error) => {
                 let mut pauses = state.failure.as_ref().map_or(Backoff::new(PAUSE_MIN, PAUSE_MAX), |last| last.pauses);

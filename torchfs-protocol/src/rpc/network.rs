@@ -23,6 +23,10 @@ const KEEPALIVE_QUESTIONS: u32 = 3;
 /// Time without an acknowledgement after which the peer counts as gone.
 const UNACKNOWLEDGED_MS_MAX: u32 = 15_000;
 
+/// Unsent bytes that a socket takes. The rest waits in the process, where a cancelled answer can still be dropped, and
+/// where a sender sees that a slow link makes progress.
+const UNSENT_BYTES_MAX: u32 = 256 * 1024;
+
 /// One end of a connection.
 pub trait Socket: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin + 'static {
     /// Sets the options of every connection: no delay of small messages, and detection of peers whose machine is gone.
@@ -91,6 +95,7 @@ impl Listener for TcpListener {
 impl Socket for TcpStream {
     fn configure(&self) -> io::Result<()> {
         self.set_nodelay(true)?;
+        socket2::SockRef::from(self).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         sockopt::set_socket_keepalive(self, true)?;
         sockopt::set_tcp_keepidle(self, KEEPALIVE_IDLE)?;
         sockopt::set_tcp_keepintvl(self, KEEPALIVE_INTERVAL)?;

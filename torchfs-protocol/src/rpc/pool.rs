@@ -93,6 +93,10 @@ fn unreachable(node: NodeId, error: Error) -> Error {
 
 #[async_trait]
 impl ShardStores for StorePool {
+    fn last_progress(&self, node: NodeId) -> Option<Instant> {
+        self.member(node)?.1.last_progress()
+    }
+
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
         let connected = async {
             if let Some((_, client)) = self.member(node)

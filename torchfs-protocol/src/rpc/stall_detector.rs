@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Time between two samples.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Samples (30 s) after which a frame that is still arriving, or a response that makes no progress, closes the
-/// connection. This is three times what a client waits for a shard.
+/// Samples (30 s) after which a frame or a response that makes no progress closes the connection. This is three times
+/// what a client waits for a silent node.
 const STUCK_SAMPLES_MAX: u32 = 15;
 
 /// Bytes that a peer must read between two samples while responses to others wait for memory.
@@ -25,6 +25,8 @@ const IDLE_SAMPLES_MAX: u32 = 150;
 pub(super) struct ConnectionSample {
     /// Frames received completely.
     pub(super) frames: u64,
+    /// How often received bytes were progress.
+    pub(super) received_steps: u64,
     /// Bytes sent.
     pub(super) sent_bytes: u64,
     /// A frame has begun, and the peer has not sent the rest.
@@ -39,7 +41,8 @@ pub(super) struct ConnectionSample {
 
 impl ConnectionSample {
     fn is_stuck_since(self, before: ConnectionSample) -> bool {
-        let receiving = self.is_receiving && before.is_receiving && self.frames == before.frames;
+        let has_received = (self.frames, self.received_steps) != (before.frames, before.received_steps);
+        let receiving = self.is_receiving && before.is_receiving && !has_received;
         let sending = self.is_sending && before.is_sending && self.sent_bytes == before.sent_bytes;
         receiving || sending
     }
@@ -88,6 +91,7 @@ mod tests {
         assert_eq!(samples(|_| stuck), Some(u64::from(STUCK_SAMPLES_MAX) + 1));
         // One frame follows the other, though each sample finds one arriving.
         assert_eq!(samples(|number| ConnectionSample { frames: number, ..stuck }), None);
+        assert_eq!(samples(|number| ConnectionSample { received_steps: number / 10, ..stuck }), None, "a slow link");
     }
 
     #[test]

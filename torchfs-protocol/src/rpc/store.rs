@@ -25,17 +25,27 @@ const BUSY_PAUSE_MIN: Duration = Duration::from_millis(40);
 /// Maximum pause while a node is busy.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
+/// Larger shards are stored over a connection of their own.
+const SMALL_PUT_BYTES_MAX: usize = 256 * 1024;
+
+type StoreConnection = Connection<StoreRpcRequest, StoreRpcResponse>;
+
 /// A client of the storage node at one address. It connects with its first request.
 ///
 /// It passes checksums on without checking them. The user of the bytes checks them.
 #[derive(Debug)]
 pub struct StoreClient {
-    connection: Connection<StoreRpcRequest, StoreRpcResponse>,
+    connection: StoreConnection,
+    /// For large shards that are stored, so that no other request waits behind them. It is opened for the first one.
+    uploads: StoreConnection,
 }
 
 macro_rules! answer {
     ($client:expr, $request:expr, $variant:ident) => {
-        match $client.call($request).await? {
+        answer!($client, &$client.connection, $request, $variant)
+    };
+    ($client:expr, $connection:expr, $request:expr, $variant:ident) => {
+        match $client.call($connection, $request).await? {
             StoreRpcResponse::$variant(result) => result,
             _ => Err(super::mismatch($client.addr())),
         }
@@ -46,13 +56,16 @@ impl StoreClient {
     /// Creates a client for `host:port`.
     #[must_use]
     pub fn new(addr: impl Into<String>, endpoint: Endpoint) -> Self {
-        StoreClient { connection: Connection::new(addr.into(), Service::Store, endpoint) }
+        let addr = addr.into();
+        let connection = || Connection::new(addr.clone(), Service::Store, endpoint.clone());
+        StoreClient { connection: connection(), uploads: connection() }
     }
 
     /// Refuses another storage node at the address, because nodes may change addresses.
     #[must_use]
     pub fn of_node(self, node: &NodeRecord) -> Self {
-        StoreClient { connection: self.connection.of_node(node.id, node.uuid) }
+        let [connection, uploads] = [self.connection, self.uploads].map(|each| each.of_node(node.id, node.uuid));
+        StoreClient { connection, uploads }
     }
 
     /// `host:port`.
@@ -70,13 +83,17 @@ impl StoreClient {
         self.connection.connect().await.map(drop)
     }
 
+    /// When bytes last moved to or from the node.
+    pub(super) fn last_progress(&self) -> Option<Instant> {
+        self.connection.progress().last().max(self.uploads.progress().last())
+    }
+
     /// Sends a request. While the node is busy, the request is repeated.
-    async fn call(&self, make: impl Fn() -> StoreRpcRequest) -> Result<StoreRpcResponse> {
+    async fn call(&self, connection: &StoreConnection, make: impl Fn() -> StoreRpcRequest) -> Result<StoreRpcResponse> {
         let (end, mut pauses) = (Instant::now() + SHARD_DEADLINE, Backoff::new(BUSY_PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
-            let left = end.saturating_duration_since(Instant::now());
             let pause = pauses.next_pause();
-            match self.connection.call(&make, left).await {
+            match connection.call(&make, SHARD_DEADLINE).await {
                 Err(error) if error.is_busy() && Instant::now() + pause < end => sleep(pause).await,
                 answer => return answer,
             }
@@ -96,7 +113,8 @@ impl StoreClient {
 impl ShardStore for StoreClient {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let request = || StoreRpcRequest::Put { shard, data: data.clone(), checksums: checksums.clone() };
-        answer!(self, request, Put)
+        let connection = if data.len() > SMALL_PUT_BYTES_MAX { &self.uploads } else { &self.connection };
+        answer!(self, connection, request, Put)
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {

@@ -330,6 +330,54 @@ async fn a_hung_server_ends_at_the_deadline() {
 }
 
 #[tokio::test]
+async fn an_answer_over_a_slow_link_may_take_longer_than_the_deadline() {
+    #[derive(Debug)]
+    struct Large;
+
+    #[async_trait]
+    impl RaftService for Large {
+        async fn call(&self, _: Payload) -> Result<Payload> {
+            Ok(content(1 << 20).into())
+        }
+    }
+    let (node, deadline) = (Running::start(|server| server.raft(Arc::new(Large))).await, Duration::from_secs(2));
+    let relay = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let (_, cluster) = watch::channel(Some(CLUSTER));
+    let client = RaftClient::new(relay.local_addr().expect("bound").to_string(), Endpoint::following(cluster));
+    let _relay = AbortOnDropHandle::new(tokio::spawn(async move {
+        let (mut from_client, mut to_client) = relay.accept().await.expect("accepts").0.into_split();
+        let (mut from_node, mut to_node) = TcpStream::connect(&node.addr).await.expect("connects").into_split();
+        let answers = async {
+            let mut buffer = vec![0; 32 << 10];
+            while let Ok(bytes @ 1..) = from_node.read(&mut buffer).await {
+                to_client.write_all(&buffer[..bytes]).await.expect("sends");
+                tokio::time::sleep(deadline / 25).await;
+            }
+        };
+        drop(tokio::join!(tokio::io::copy(&mut from_client, &mut to_node), answers));
+    }));
+    let began = tokio::time::Instant::now();
+    assert_eq!(client.call(Payload::default(), deadline).await.expect("slow is not dead").len(), 1 << 20);
+    assert!(began.elapsed() > deadline);
+}
+
+#[tokio::test]
+async fn a_read_that_is_dropped_is_cancelled_at_the_node() {
+    let store = Gated::new(filled(1, 1000).await);
+    let node = Running::start(|server| server.store(store.clone())).await;
+    let client = StoreClient::new(&node.addr, Endpoint::of_cluster(CLUSTER));
+    tokio::select! {
+        _ = client.get(whole(0, 1000)) => panic!("the gate is closed"),
+        () = until(|| store.now.load(Ordering::SeqCst) == 1) => {}
+    }
+    for _ in 0..2 {
+        client.stat(shard(0)).await.expect("follows the cancellation on the same connection");
+    }
+    store.gate.add_permits(1);
+    assert_eq!(store.gate.available_permits(), 1, "no read waits at the gate");
+}
+
+#[tokio::test]
 async fn invalid_connections_do_not_disturb_a_server() {
     let store = filled(1, 1000).await;
     let node = Running::start(|server| server.store(store)).await;

@@ -4,6 +4,10 @@
 //! messages that are queued together are sent with one system call. Deadlines are sent as remaining milliseconds. They
 //! are clamped, so that no number from a peer can overflow a clock.
 
+mod progress;
+
+pub(super) use progress::ConnectionProgress;
+
 use super::codec::{self, FrameHeader, HEADER_BYTES};
 use super::{
     admission::{Admission, Admitted},
@@ -15,6 +19,7 @@ use super::{
 use crate::error::{Error, ErrorKind, Result};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{Sink, Stream};
+use progress::ProgressStream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -43,7 +48,7 @@ const QUEUED_BYTES_MAX: usize = 256 * 1024;
 const SLICES_MAX: usize = 64;
 
 /// Maximum deadline that the server grants to a request.
-const DEADLINE_MAX: Duration = Duration::from_secs(300);
+pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(300);
 
 /// A message from client to server, as encoded in a frame.
 #[derive(Debug, Serialize, Deserialize)]
@@ -174,7 +179,7 @@ fn kind_of(error: &ServerError) -> ErrorKind {
 /// Receives messages of type `In` from the peer at the other end of `S`, and sends messages of type `Out`.
 #[derive(Debug)]
 pub(super) struct Transport<S, In, Out> {
-    stream: S,
+    stream: ProgressStream<S>,
     inbox: BytesMut,
     arriving: Option<PartialFrame>,
     admission: Admission,
@@ -218,7 +223,7 @@ impl<S, In, Out> Transport<S, In, Out> {
     /// Creates a transport over a stream after its handshake.
     pub(super) fn new(stream: S, admission: Admission) -> Self {
         Transport {
-            stream,
+            stream: ProgressStream::new(stream),
             inbox: BytesMut::with_capacity(INBOX_BYTES),
             arriving: None,
             admission,
@@ -234,6 +239,12 @@ impl<S, In, Out> Transport<S, In, Out> {
         Transport { slot: Some(slot), ..self }
     }
 
+    /// Records the progress of the stream there.
+    pub(super) fn with_progress(mut self, progress: ConnectionProgress) -> Self {
+        self.stream.progress = progress;
+        self
+    }
+
     /// A counter of received frames.
     pub(super) fn heard(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.heard)
@@ -244,6 +255,7 @@ impl<S, In, Out> Transport<S, In, Out> {
         let peer_owes = if self.arriving.is_some() { !self.admission.is_waiting() } else { !self.inbox.is_empty() };
         ConnectionSample {
             frames: self.heard.load(Ordering::Relaxed),
+            received_steps: self.stream.received_steps(),
             sent_bytes: self.outbox.sent_bytes,
             is_receiving: peer_owes,
             is_sending: self.outbox.bytes > 0,

@@ -76,7 +76,7 @@ pub struct ShardStat {
 ///   blocks that cover the range, and errors as [`error_of_proven_read`]. A store without proofs, such as a node of an
 ///   earlier release, returns `NotFound`. Clients then read blocks.
 /// - `delete` of a missing shard is `Ok`.
-/// - No call blocks its caller longer than [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE).
+/// - No call blocks its caller longer than [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE) without progress.
 ///
 /// The suite in `conformance` runs against every implementation.
 #[async_trait]
@@ -112,4 +112,10 @@ pub trait ShardStores: Debug + Send + Sync + 'static {
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), naming the node, if it is down, unreachable or unknown. Must
     /// not take longer than [`CONNECT_DEADLINE`](crate::settings::CONNECT_DEADLINE).
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>>;
+
+    /// When bytes last moved to or from the node. A request to a node that makes progress does not fail for its duration.
+    /// `None` if that is unknown: then only answers count.
+    fn last_progress(&self, _node: NodeId) -> Option<tokio::time::Instant> {
+        None
+    }
 }
