@@ -1,6 +1,8 @@
 //! [`NodeTracker`]: the leader's volatile knowledge of storage nodes: last contact, load, and recently allocated space.
 //! It also chooses the nodes for new stripes. A new leader starts with an empty tracker.
 
+mod turns;
+
 use crate::stripe_ids::StripeIdPool;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing};
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::shard::{no_space, node_is_full};
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, StripeId};
+use turns::{NodeTurns, TURN_SHARD_BYTES_MIN};
 
 /// Maximum number of stripes in one request.
 const ALLOCATE_MAX: u32 = 4096;
@@ -34,6 +37,7 @@ pub struct NodeTracker {
     last_contact: BTreeMap<NodeId, Instant>,
     /// Damaged and missing shards of each node in this term.
     bad_shards: BTreeMap<NodeId, u32>,
+    turns: NodeTurns,
     /// Stripe ids that are reserved for this leader.
     pub stripes: StripeIdPool,
 }
@@ -67,6 +71,7 @@ impl NodeTracker {
             reported: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             bad_shards: BTreeMap::new(),
+            turns: NodeTurns::default(),
             stripes: StripeIdPool::default(),
         }
     }
@@ -173,7 +178,10 @@ impl NodeTracker {
         let mut allocations = Vec::with_capacity(ids.len());
         for stripe in ids {
             let placing = Placing { shards, shard_bytes: request.shard_bytes.into(), key: stripe.0 };
-            let chosen = policy.place(&candidates, &placing);
+            let chosen = match request.shard_bytes >= TURN_SHARD_BYTES_MIN {
+                true => self.turns.place(policy, &candidates, request.profile, &placing),
+                false => policy.place(&candidates, &placing),
+            };
             if chosen.is_empty() {
                 return Err(none_has_room(&candidates, request));
             }

@@ -24,6 +24,12 @@ impl PlacementPolicy for LeastLoaded {
         ranked.sort_by_key(|node| (burden(node), stable_hash(placing.key, node.node), node.node));
         choose(&ranked, placing)
     }
+
+    fn place_in_turn(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId> {
+        let mut ranked: Vec<&Candidate> = nodes.iter().collect();
+        ranked.sort_by_key(|node| burden(node));
+        choose(&ranked, placing)
+    }
 }
 
 /// Returns fullness and load of a node in steps.

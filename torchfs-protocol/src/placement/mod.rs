@@ -60,4 +60,10 @@ pub struct Placing {
 pub trait PlacementPolicy: Debug + Send + Sync {
     /// Returns the nodes in order of preference.
     fn place(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId>;
+
+    /// As [`PlacementPolicy::place`], for nodes that the caller lets take turns: between equal nodes, the earlier one in
+    /// `nodes` should win. By default, the order is ignored.
+    fn place_in_turn(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId> {
+        self.place(nodes, placing)
+    }
 }
