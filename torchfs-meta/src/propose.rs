@@ -1,8 +1,11 @@
 //! [`Proposer`]: adds the leader's times to a command, proposes it through Raft, and returns the outcome.
 
+mod large;
+
 use crate::clock::ClusterClock;
-use crate::raft::{Consensus, ConsensusError, LogPosition, Proposal, StateStore};
+use crate::raft::{Consensus, ConsensusError, LogPosition, Proposal, ProposalOutcome, StateStore};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
+use large::{LARGE_PROPOSAL_BYTES, LargeProposals};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,6 +34,7 @@ pub struct Proposer {
     state: Arc<StateStore>,
     client: ClientId,
     inner: Mutex<ProposerState>,
+    large: LargeProposals<Result<(ProposalOutcome, LogPosition), ConsensusError>>,
 }
 
 #[derive(Debug, Default)]
@@ -53,7 +57,7 @@ impl Proposer {
     /// Creates the proposer of a node.
     #[must_use]
     pub fn new(consensus: Consensus, state: Arc<StateStore>) -> Self {
-        Proposer { consensus, state, client: ClientId::random(), inner: Mutex::default() }
+        Proposer { consensus, state, client: ClientId::random(), inner: Mutex::default(), large: LargeProposals::new() }
     }
 
     fn inner(&self) -> MutexGuard<'_, ProposerState> {
@@ -101,9 +105,7 @@ impl Proposer {
 
     async fn propose_unchecked(&self, command: Command) -> Result<(MetaResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
-        if self.consensus.leading().is_none() {
-            return Err(self.not_leader(self.consensus.leader()));
-        }
+        let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
         self.check_format_level(&command.op)?;
         let has_two_times = self.state.format_level() >= FORMAT_LEVEL_TWO_TIMES;
         let wall = has_two_times.then(|| self.consensus.reports().wall_time());
@@ -114,7 +116,17 @@ impl Proposer {
             return Err(Error::new(ErrorKind::TooLarge, message).into());
         }
         let proposed = Instant::now();
-        let (applied, position) = self.consensus.propose(proposal).await.map_err(|refused| self.fault(refused))?;
+        let outcome = if proposal.len() < LARGE_PROPOSAL_BYTES {
+            self.consensus.propose(proposal).await
+        } else {
+            let consensus = self.consensus.clone();
+            let replicate = async move { consensus.replicate(proposal).await };
+            let outcome = self.large.outcome((term, command.request), replicate, |outcome| {
+                !matches!(outcome, Ok((ProposalOutcome(Ok(_)), _)))
+            });
+            Consensus::within_attempt(outcome).await
+        };
+        let (applied, position) = outcome.map_err(|refused| self.fault(refused))?;
         META_PROPOSAL_SECONDS.record(proposed.elapsed());
         Ok((applied.0?, position))
     }

@@ -37,7 +37,7 @@ const JOINING_SILENCE: Duration = Duration::from_secs(6);
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Why a request to Raft failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum ConsensusError {
     /// This node does not lead. The leader is named if it is known. Nothing was done.
     NotLeader(Option<MetaId>),
@@ -178,14 +178,25 @@ impl Consensus {
     /// [`ConsensusError::NotLeader`] if nothing was done; `Timeout` or `Unavailable` if the outcome is unknown. The
     /// outcome of the command itself is in [`ProposalOutcome`].
     pub async fn propose(&self, proposal: Proposal) -> Result<(ProposalOutcome, LogPosition), ConsensusError> {
-        let Ok(written) = timeout(META_ATTEMPT_DEADLINE, self.raft.client_write(proposal)).await else {
+        Consensus::within_attempt(self.replicate(proposal)).await
+    }
+
+    /// Waits for the outcome of a proposal as long as its client waits for an attempt.
+    pub(crate) async fn within_attempt<T>(
+        outcome: impl Future<Output = Result<T, ConsensusError>>,
+    ) -> Result<T, ConsensusError> {
+        timeout(META_ATTEMPT_DEADLINE, outcome).await.unwrap_or_else(|_| {
             let message = format!(
                 "no majority of metadata nodes stored the change within {} s; retry it under the same request id",
                 META_ATTEMPT_DEADLINE.as_secs()
             );
-            return Err(ConsensusError::Failed(Error::new(ErrorKind::Timeout, message)));
-        };
-        match written {
+            Err(ConsensusError::Failed(Error::new(ErrorKind::Timeout, message)))
+        })
+    }
+
+    /// [`Consensus::propose`] without a deadline.
+    pub(crate) async fn replicate(&self, proposal: Proposal) -> Result<(ProposalOutcome, LogPosition), ConsensusError> {
+        match self.raft.client_write(proposal).await {
             Ok(response) => {
                 let position = LogPosition { term: response.log_id.leader_id.term, index: response.log_id.index };
                 Ok((response.data, position))
