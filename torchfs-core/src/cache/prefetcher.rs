@@ -17,12 +17,8 @@ const BATCH_FILES_MAX: usize = 256;
 /// Most bytes in a batch. A larger file is a batch by itself.
 const BATCH_BYTES_MAX: u64 = 16 << 20;
 
-/// Most batches in flight: while one is written to the disk, the next is on the network.
-const BATCHES_MAX: usize = 3;
-
-/// A batch for warming starts only while fewer batches than this are in flight, so that announced orders do not have to
-/// wait for it.
-const WARM_BATCHES_MAX: usize = BATCHES_MAX - 1;
+/// Batches in flight with the smallest window: while one is written to the disk, the next is on the network.
+const BATCHES_MIN: u64 = 3;
 
 /// How far ahead of the reader files are fetched, if the cache is large enough: some tenths of a second of a fast
 /// network.
@@ -37,6 +33,11 @@ const AHEAD_BYTES_MAX: u64 = 256 << 20;
 pub trait BatchSource: Debug + Send + Sync + 'static {
     /// Delivers the files of a batch: see [`PendingFetch::deliver`] and [`PendingFetch::deliver_from`].
     async fn fetch_batch(&self, batch: Vec<PendingFetch>);
+
+    /// Bytes in flight that keep the source busy. The prefetcher starts more batches for a larger window.
+    fn window_bytes(&self) -> u64 {
+        BATCHES_MIN * BATCH_BYTES_MAX
+    }
 }
 
 /// Prefetches files while it exists.
@@ -59,13 +60,15 @@ impl Prefetcher {
 async fn run(cache: Cache, source: Arc<dyn BatchSource>) {
     let limits = BatchLimits { files: BATCH_FILES_MAX, bytes: BATCH_BYTES_MAX, ahead_bytes: AHEAD_BYTES_MAX };
     let mut batches = JoinSet::new();
+    let batches_max = || (source.window_bytes() / BATCH_BYTES_MAX).max(BATCHES_MIN) as usize;
     loop {
         cache.write_due().await;
-        while batches.len() >= BATCHES_MAX {
+        while batches.len() >= batches_max() {
             batches.join_next().await;
         }
         let mut batch = cache.start_prefetches(limits).await;
-        if batch.is_empty() && batches.len() < WARM_BATCHES_MAX {
+        // Warming leaves one batch to announced orders, so that they do not have to wait for it.
+        if batch.is_empty() && batches.len() + 1 < batches_max() {
             batch = cache.start_warm_fetches(limits).await;
         }
         if batch.is_empty() {

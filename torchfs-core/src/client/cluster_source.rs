@@ -1,4 +1,4 @@
-//! [`ClusterSource`]: prefetches files from the cluster, a batch with one request per storage node.
+//! [`ClusterSource`]: prefetches files from the cluster, a batch with few requests per storage node.
 
 use super::catalog::Catalogs;
 use super::content::{CommittedVersion, StoredVersion, assemble};
@@ -7,6 +7,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::meta::MetaSession;
 use crate::settings::LEADER_SILENCE_MAX;
 use crate::stripe::{StripeIo, StripeRead};
+use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -43,6 +44,20 @@ enum FileLocation {
 #[async_trait]
 impl BatchSource for ClusterSource {
     async fn fetch_batch(&self, batch: Vec<PendingFetch>) {
+        ReadPriority::prefetch().scope(self.fetch_files(batch)).await;
+    }
+
+    fn window_bytes(&self) -> u64 {
+        self.stripes.read_window_bytes()
+    }
+}
+
+impl ClusterSource {
+    pub fn new(meta: MetaSession, stripes: StripeIo, catalogs: Arc<Catalogs>) -> Self {
+        ClusterSource { meta, stripes, catalogs }
+    }
+
+    async fn fetch_files(&self, batch: Vec<PendingFetch>) {
         // Boxed with explicit types: unnamed closure types in here would keep this future from being spawned.
         let finding: Vec<BoxFuture<'_, Option<(PendingFetch, FileLocation)>>> =
             batch.into_iter().map(|coming| self.find(coming).boxed()).collect();
@@ -57,12 +72,6 @@ impl BatchSource for ClusterSource {
         }
         let mut large = stream::iter(large).buffer_unordered(LARGE_FILES_MAX);
         tokio::join!(self.small(small), async { while large.next().await.is_some() {} });
-    }
-}
-
-impl ClusterSource {
-    pub fn new(meta: MetaSession, stripes: StripeIo, catalogs: Arc<Catalogs>) -> Self {
-        ClusterSource { meta, stripes, catalogs }
     }
 
     /// Locates a file that no cache of this machine has. On failure its readers fetch it themselves.

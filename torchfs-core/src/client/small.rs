@@ -4,14 +4,15 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::settings::{PACK_BYTES_MAX, SHARD_DEADLINE};
+use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{PackedStripe, StripeIo, StripePacker};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
 
-/// Time limit for a small write, including the previous batch. Each shard may be tried on three nodes.
-const DEADLINE: Duration = SHARD_DEADLINE.saturating_mul(6);
+/// Time limit for a small write, including the previous batch. A batch has up to 64 MiB, and its links may be slow. If its
+/// nodes make no progress, it fails much sooner.
+const DEADLINE: Duration = Duration::from_secs(1200);
 
 /// Batches small writes.
 #[derive(Debug)]

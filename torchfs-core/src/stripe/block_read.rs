@@ -4,19 +4,17 @@
 //! comes as whole chunks with their [proof](crate::integrity). Without a hash, it comes as whole blocks, whose checksums
 //! show only damage.
 
-use super::{no_answer, offload};
+use super::offload;
 use crate::checksum::verify_blocks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::ShardHash;
 use crate::layout::{Stripe, widen_to_blocks, widen_to_chunks};
 use crate::metrics::CLIENT_CHECKSUM_FAILURES;
-use crate::settings::SHARD_DEADLINE;
 use crate::shard::{ShardBlocks, ShardRead, ShardStores};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::time::timeout;
 
 /// A read of a range of one shard that can be verified.
 #[derive(Clone, Debug)]
@@ -61,8 +59,7 @@ impl BlockRead {
     /// # Errors
     /// `Corrupt` if the answer does not match its checksums or the hash, or the error of the node.
     pub(super) async fn run(self, stores: &Arc<dyn ShardStores>, node: NodeId) -> Result<Bytes> {
-        let request = async { stores.store(node).await?.get(self.request()).await };
-        let answer = timeout(SHARD_DEADLINE, request).await.map_err(no_answer)??;
+        let answer = stores.store(node).await?.get(self.request()).await?;
         offload(self.range.len(), move || self.verify(answer)).await?
     }
 

@@ -3,12 +3,13 @@
 //!
 //! - `write` has the entry points of writes. `encode` makes the shards. `stripe_write` sends them, and replaces nodes
 //!   that fail. `allocation_pool` allocates small stripes in advance.
-//! - `fetch` reads one range: data shards first, others for missing, damaged or slow ones.
+//! - `fetch` cuts a read into rows. `range_read` reads one: from any k shards, or with spares for missing, damaged or late ones.
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests.
 //! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no proofs.
 //! - `packer` assigns small files to positions in shared stripes.
-//! - `spread` decides which nodes may hold which shards. `latency` decides when a node is slow.
+//! - `spread` decides which nodes may hold which shards.
+//! - `flow` queues all requests. `window` decides how much a node gets at a time, `latency` when it is late.
 //! - `report` tells metadata about damage, and finds shards that have moved. `relocated` remembers their nodes.
 //!
 //! Every byte that this module returns was checked against the hash in metadata or, without one, the writer's checksum, or
@@ -18,19 +19,24 @@ mod allocation_pool;
 mod block_read;
 mod encode;
 mod fetch;
+mod flow;
 mod latency;
 mod many;
 mod packer;
 mod proof_fallback;
+mod range_read;
 mod relocated;
 mod report;
 mod shard_read;
 mod spread;
 mod stripe_write;
+mod window;
 mod write;
 
 #[cfg(test)]
 mod fetch_test;
+#[cfg(test)]
+mod flow_test;
 #[cfg(test)]
 mod many_test;
 #[cfg(test)]
@@ -44,22 +50,26 @@ pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_strip
 
 use crate::blocking::spawn_blocking;
 use crate::error::{Error, ErrorKind, Result};
-use crate::layout::Stripe;
+use crate::layout::{Profile, Stripe};
 use crate::meta::MetaSession;
 use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, InstanceCounter};
-use crate::settings::SHARD_DEADLINE;
+use crate::settings::SHARD_BYTES_MAX;
 use crate::shard::ShardStores;
-use latency::Latencies;
+use bytes::{Bytes, BytesMut};
+use flow::{FlowControl, SMALL_REQUEST_BYTES};
 use proof_fallback::ProofFallback;
 use relocated::RelocatedStripes;
 use report::DamageReporter;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::error::Elapsed;
+use tokio::task::JoinError;
+use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum time for one stripe: a node that misses its deadline, its replacement, and one more.
-const STRIPE_DEADLINE: Duration = SHARD_DEADLINE.saturating_mul(3);
+/// Limits of [`StripeIo::read_window_bytes`]: three stripes of the default profile, and the memory that a reader may take.
+const READ_WINDOW_BYTES: Range<u64> = 48 << 20..256 << 20;
+
+/// Limits of [`StripeIo::write_window_bytes`].
+const WRITE_WINDOW_BYTES: Range<u64> = 32 << 20..256 << 20;
 
 /// Work on more bytes than this (checksums, copies, decoding: about 0.2 ms) leaves the runtime's threads.
 const INLINE_BYTES_MAX: usize = 512 * 1024;
@@ -74,7 +84,8 @@ pub struct StripeIo {
 struct StripeIoState {
     meta: MetaSession,
     stores: Arc<dyn ShardStores>,
-    latencies: Latencies,
+    reads: Arc<FlowControl>,
+    sends: Arc<FlowControl>,
     relocated: Arc<RelocatedStripes>,
     reporter: DamageReporter,
     writes: write::Writes,
@@ -99,18 +110,54 @@ impl StripeIo {
     pub fn new(meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
         let relocated = Arc::<RelocatedStripes>::default();
         let reporter = DamageReporter::new(meta.clone(), relocated.clone());
-        let (latencies, writes) = (Latencies::default(), write::Writes::default());
+        // Two requests fit into the smallest window, so that one is on the link while the node works on the other.
+        let reads = FlowControl::new(stores.clone(), 2 * SMALL_REQUEST_BYTES);
+        let sends = FlowControl::new(stores.clone(), 2 * SHARD_BYTES_MAX as u64);
+        let writes = write::Writes::default();
         let stores = ProofFallback::around(stores);
         let spare_requests = InstanceCounter::new(&CLIENT_SPARE_REQUESTS);
         let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
-        let shared = StripeIoState { meta, stores, latencies, relocated, reporter, writes, spare_requests, spares_won };
+        let shared =
+            StripeIoState { meta, stores, reads, sends, relocated, reporter, writes, spare_requests, spares_won };
         StripeIo { shared: Arc::new(shared) }
+    }
+
+    /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.
+    #[must_use]
+    pub fn read_window_bytes(&self) -> u64 {
+        self.shared.reads.busy_bytes().clamp(READ_WINDOW_BYTES.start, READ_WINDOW_BYTES.end)
+    }
+
+    /// Bytes of content that a writer should have in flight to keep all nodes busy. It grows as writes meet more nodes.
+    #[must_use]
+    pub fn write_window_bytes(&self, profile: Profile) -> u64 {
+        let content_bytes = self.shared.sends.busy_bytes() * u64::from(profile.data) / profile.shards().max(1) as u64;
+        content_bytes.clamp(WRITE_WINDOW_BYTES.start, WRITE_WINDOW_BYTES.end)
     }
 }
 
-/// The error of a request to a node that misses [`SHARD_DEADLINE`].
-fn no_answer(_: Elapsed) -> Error {
-    Error::new(ErrorKind::Timeout, format!("no answer within {SHARD_DEADLINE:?}"))
+/// Runs requests that [queue](flow) in a task, which ends when the result is dropped.
+fn run_as_task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> impl Future<Output = Result<T>> {
+    let task = AbortOnDropHandle::new(tokio::spawn(work));
+    let failed = |error: JoinError| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(error) => Error::caused(ErrorKind::Cancelled, "requests to storage nodes", error),
+    };
+    async move { task.await.map_err(failed) }
+}
+
+/// Concatenates pieces. A single piece is not copied.
+async fn join(mut pieces: Vec<Bytes>) -> Result<Bytes> {
+    if pieces.len() == 1 {
+        return Ok(pieces.swap_remove(0));
+    }
+    let len = pieces.iter().map(Bytes::len).sum();
+    let copy = move || {
+        let mut joined = BytesMut::with_capacity(len);
+        pieces.iter().for_each(|piece| joined.extend_from_slice(piece));
+        joined.freeze()
+    };
+    if len <= INLINE_BYTES_MAX { Ok(copy()) } else { offload(len, copy).await }
 }
 
 /// Runs work on `bytes` bytes, on another thread if it would block the runtime.

@@ -44,6 +44,10 @@ impl ShardStores for ProofFallback {
         let inner = self.stores.store(node).await?;
         Ok(Arc::new(ProvingStore { inner, node, without_proofs: self.without_proofs.clone() }))
     }
+
+    fn last_progress(&self, node: NodeId) -> Option<Instant> {
+        self.stores.last_progress(node)
+    }
 }
 
 /// One node of a [`ProofFallback`].

@@ -1,8 +1,8 @@
 //! Reads whole shards for storage nodes, which restore and check them.
 
-use super::StripeIo;
 use super::block_read::BlockRead;
 use super::fetch::check_range;
+use super::{StripeIo, join, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::ShardHash;
 use crate::layout::{ShardRange, Stripe};
@@ -19,10 +19,11 @@ impl StripeIo {
     pub async fn read_shard(&self, stripe: &Arc<Stripe>, index: u8) -> Result<Bytes> {
         let len = shard_len(stripe, index)?;
         let wanted = vec![ShardRange { index, range: 0..len }];
-        let shard = match self.read_shard_ranges(stripe, wanted.clone()).await {
-            Ok(shard) => shard,
+        let pieces = match self.read_shard_ranges(stripe, wanted.clone()).await {
+            Ok(pieces) => pieces,
             Err(failed) => self.read_damaged(stripe, wanted, failed).await?,
         };
+        let shard = join(pieces).await?;
         match stripe.hash(index.into()) {
             Some(hash) if hash != ShardHash::of(&shard) => {
                 let message = format!("shard {} was restored with other bytes", stripe.shard(index.into()));
@@ -55,7 +56,14 @@ impl StripeIo {
             let message = format!("shard {} is on no node", stripe.shard(index.into()));
             return Err(Error::new(ErrorKind::NotFound, message));
         };
-        BlockRead::new(stripe, index.into(), &range).run(&self.shared.stores, node).await.map(drop)
+        let (read, stores) = (BlockRead::new(stripe, index.into(), &range), self.shared.stores.clone());
+        let slot = self.shared.reads.slot(node, read.range.len() as u64, Some(&self.shared.reads.position()));
+        let check = run_as_task(async move {
+            slot.admitted().await;
+            slot.send();
+            slot.run(read.run(&stores, node)).await.map(drop)
+        });
+        check.await?
     }
 }
 

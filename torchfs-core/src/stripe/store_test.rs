@@ -7,7 +7,7 @@ use crate::erasure::conformance::{bytes, subsets};
 use crate::error::ErrorKind;
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::settings::SHARD_BYTES_MAX;
+use crate::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
 use crate::shard::fault::Fault;
 use crate::shard::{ShardRead, ShardStore};
 use bytes::Bytes;
@@ -157,7 +157,7 @@ async fn with_more_than_m_nodes_hung_a_write_fails_and_names_them() {
             let error =
                 rig.io.write(shape(), bytes(LEN, 3).into()).await.expect_err("three nodes hold two shards each");
             assert_eq!(error.kind(), ErrorKind::Unavailable);
-            assert!(began.elapsed() < super::STRIPE_DEADLINE, "{bad:?} took {:?}", began.elapsed());
+            assert!(began.elapsed() < 3 * SHARD_DEADLINE, "{bad:?} took {:?}", began.elapsed());
             for index in &bad {
                 assert!(error.to_string().contains(&format!("node {}: no answer", index + 1)), "{bad:?}: {error}");
             }

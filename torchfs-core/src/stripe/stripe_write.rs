@@ -5,8 +5,9 @@
 //! deletes what it has sent, as far as possible.
 
 use super::encode::EncodedShard;
+use super::flow::QueuePosition;
 use super::spread::{FallbackLevel, StripePlacement, may_be_acknowledged};
-use super::{STRIPE_DEADLINE, StripeIoState, no_answer};
+use super::{StripeIoState, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::integrity::ShardHash;
@@ -14,12 +15,13 @@ use crate::layout::{Stripe, StripeShape};
 use crate::meta::{NodeState, StoreStatus};
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::{ShardStores, no_space, node_is_full};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 /// Minimum time before a spare node also gets a shard, however fast the others were.
 const PATIENCE_MIN: Duration = Duration::from_millis(500);
@@ -83,6 +85,10 @@ pub(super) struct StripeWrite<'a> {
     spread: StripePlacement,
     shards: Vec<ShardUpload>,
     sends: FuturesUnordered<BoxFuture<'static, SendOutcome>>,
+    /// `None` if the shards are too small to queue.
+    position: Option<QueuePosition>,
+    /// Withdraws the shards that are still in a queue.
+    ended: CancellationToken,
     /// Copies that may exist and are not in the stripe's record.
     stray: Vec<ShardCopy>,
     began: Instant,
@@ -119,7 +125,21 @@ impl<'a> StripeWrite<'a> {
         };
         let shards = coded.into_iter().map(progress).collect();
         let (sends, stray) = (FuturesUnordered::new(), Vec::new());
-        StripeWrite { shared, id, shape, spread, shards, sends, stray, began, fast_latency: None, is_recorded: false }
+        let (position, ended) = (shared.sends.position_for(shape.shard_bytes.into()), CancellationToken::new());
+        StripeWrite {
+            shared,
+            id,
+            shape,
+            spread,
+            shards,
+            sends,
+            position,
+            ended,
+            stray,
+            began,
+            fast_latency: None,
+            is_recorded: false,
+        }
     }
 
     /// Sends all shards, and returns the record of the stripe.
@@ -144,16 +164,14 @@ impl<'a> StripeWrite<'a> {
         self.finish().await
     }
 
-    /// Runs until every shard is stored, left out, or too late to wait for, or until the deadline.
+    /// Runs until every shard is stored, left out, or too late to wait for. Each send ends when its node makes no progress.
     async fn settle(&mut self) {
-        let deadline = self.began + STRIPE_DEADLINE;
         while !self.is_done() {
-            let hedge_at = self.next_hedge().unwrap_or(deadline);
+            let hedge_at = self.next_hedge();
             tokio::select! {
                 biased;
                 Some(sent) = self.sends.next() => self.note(sent),
-                () = tokio::time::sleep_until(deadline) => break,
-                () = tokio::time::sleep_until(hedge_at) => self.hedge(),
+                () = sleep_until(hedge_at.unwrap_or_else(Instant::now)), if hedge_at.is_some() => self.hedge(),
             }
         }
     }
@@ -185,12 +203,21 @@ impl<'a> StripeWrite<'a> {
         progress.last_sent = Instant::now();
         let EncodedShard { index, data, checksums, .. } = progress.coded.clone();
         let id = ShardId { stripe: self.id, index: index as u8 };
-        let stores = self.shared.stores.clone();
-        self.sends.push(Box::pin(async move {
-            let stored = async { stores.store(node).await?.put(id, data.into(), checksums).await };
-            let result = timeout(SHARD_DEADLINE, stored).await.unwrap_or_else(|late| Err(no_answer(late)));
-            SendOutcome { shard, node, result }
-        }));
+        let (stores, ended) = (self.shared.stores.clone(), self.ended.clone());
+        let slot = self.shared.sends.slot(node, data.len() as u64, self.position.as_ref());
+        let stored = async move {
+            tokio::select! {
+                biased;
+                () = slot.admitted() => slot.send(),
+                () = ended.cancelled() => return Err(Error::new(ErrorKind::Cancelled, "the shard was not sent")),
+            }
+            slot.run(async { stores.store(node).await?.put(id, data.into(), checksums).await }).await
+        };
+        let stored = match self.position {
+            Some(_) => run_as_task(stored).map(|result| result?).left_future(),
+            None => stored.right_future(),
+        };
+        self.sends.push(stored.map(move |result| SendOutcome { shard, node, result }).boxed());
     }
 
     fn note(&mut self, sent: SendOutcome) {
@@ -254,7 +281,10 @@ impl<'a> StripeWrite<'a> {
             FallbackLevel::Unused => patience,
             FallbackLevel::Doubled | FallbackLevel::Doubtful => (patience * NO_SPARE_FACTOR).max(NO_SPARE_MIN),
         };
-        (!progress.is_settled()).then(|| progress.last_sent + delay)
+        // A shard that waits for others of this client is not late while its node stores those.
+        let last_answer = |node: &NodeId| self.position.as_ref().and(self.shared.sends.last_answer(*node));
+        let since = progress.sending_to.iter().filter_map(last_answer).fold(progress.last_sent, Instant::max);
+        (!progress.is_settled()).then(|| since + delay)
     }
 
     /// Sends late shards to another node too.
@@ -310,6 +340,7 @@ impl<'a> StripeWrite<'a> {
     /// Surplus copies of a recorded stripe are left to their nodes. Repair may store the same shard there, and a delayed
     /// request of this client would then delete it.
     fn clean_up(&mut self) {
+        self.ended.cancel();
         let (stores, id, is_recorded) = (self.shared.stores.clone(), self.id, self.is_recorded);
         let indices: Vec<usize> = self.shards.iter().map(|shard| shard.coded.index).collect();
         let mut stray = std::mem::take(&mut self.stray);
@@ -392,8 +423,8 @@ pub(super) async fn delete_copies(stores: Arc<dyn ShardStores>, copies: Vec<Shar
         async move {
             let count = shards.len();
             let deleted = async { stores.store(node).await?.delete(shards).await };
-            let deleted = timeout(SHARD_DEADLINE, deleted).await;
-            if let Err(error) = deleted.unwrap_or_else(|late| Err(no_answer(late))) {
+            let late = |_| Err(Error::new(ErrorKind::Timeout, format!("no answer within {SHARD_DEADLINE:?}")));
+            if let Err(error) = timeout(SHARD_DEADLINE, deleted).await.unwrap_or_else(late) {
                 tracing::debug!(%node, %error, count, "shards left to garbage collection");
             }
         }

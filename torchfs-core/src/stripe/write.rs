@@ -23,9 +23,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-/// Stripes that [`StripeIo::write_all`] processes at once: one is encoded while others are sent. This bounds the memory
-/// for parity.
-const STRIPES_IN_FLIGHT: usize = 3;
 /// A node that failed a write is avoided for this long, if there are others.
 const AVOID_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Maximum number of clean-ups in progress. Further ones are left to garbage collection.
@@ -178,7 +175,8 @@ impl StripeIo {
         let (mut stripes, mut failure) = (Vec::new(), None);
         loop {
             while failure.is_none()
-                && under_way.len() < STRIPES_IN_FLIGHT
+                // One stripe more than the window, because one is encoded while others are sent.
+                && under_way.len() <= self.write_window_bytes(profile) as usize / stripe_bytes
                 && let Some(start) = starts.next()
             {
                 let content = data.slice(start..data.len().min(start + stripe_bytes));

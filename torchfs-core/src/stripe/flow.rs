@@ -1,0 +1,400 @@
+//! [`FlowControl`]: decides when each request for shards is sent, when it is late, and when it has failed.
+//!
+//! - Each node has a [window](super::window) and a queue. Requests that a reader waits for leave the queue first.
+//! - Small requests that a reader or writer waits for, and spare requests, do not queue.
+//! - A request is [late](super::latency) by its time at the node, never by its time in the queue. No request is late while
+//!   most nodes are as slow. Spare requests for late ones have a budget.
+//! - A node that is always late is bypassed: other shards replace its own, and only one request at a time probes it.
+//! - A request fails when its node has made no progress for [`SHARD_DEADLINE`].
+//!
+//! A queued request must run in a task of its own. A future that its caller stops polling would block the window.
+
+use super::latency::{NodeLatency, WAIT_MIN};
+use super::window::{NodeWindow, WindowMark};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::NodeId;
+use crate::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
+use crate::shard::ShardStores;
+use crate::waits::ReadPriority;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// Requests up to this size are not cut, and do not queue if a reader or writer waits for them.
+pub(super) const SMALL_REQUEST_BYTES: u64 = 256 << 10;
+
+/// A read is cut so that this many of its requests fit into a window.
+const REQUESTS_PER_WINDOW: u64 = 4;
+
+/// Prefetches get one of this many turns while readers wait too. A reader may soon wait for them.
+const PREFETCH_TURNS: u64 = 4;
+
+/// Wait for a node that sends nothing, while no response time is known.
+const WAIT_UNKNOWN: Duration = Duration::from_millis(250);
+
+/// A node that sends nothing for this long is late, whatever the others do.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// Each this many received bytes allow one byte of spare requests: 3 %.
+const BYTES_PER_SPARE_BYTE: u64 = 32;
+
+/// The budget for spare requests of a new client, and the most that a client can save.
+const SPARE_BYTES_FIRST: i64 = 1 << 20;
+const SPARE_BYTES_MAX: i64 = 16 << 20;
+
+/// A node counts as in use for this long after its last request.
+const IN_USE: Duration = Duration::from_secs(30);
+
+/// The requests of one client in one direction.
+#[derive(Debug)]
+pub(super) struct FlowControl {
+    stores: Arc<dyn ShardStores>,
+    window_bytes_min: u64,
+    next_number: AtomicU64,
+    state: Mutex<FlowState>,
+}
+
+#[derive(Debug)]
+struct FlowState {
+    nodes: BTreeMap<NodeId, NodeFlow>,
+    /// Spare requests are allowed while this is positive.
+    spare_bytes: i64,
+}
+
+/// The requests to one node.
+#[derive(Debug)]
+struct NodeFlow {
+    window: NodeWindow,
+    latency: NodeLatency,
+    queue: BTreeMap<SlotKey, QueuedRequest>,
+    /// Bytes of the requests that have left the queue and not ended.
+    admitted_bytes: u64,
+    admissions: u64,
+    sent: BTreeMap<SlotKey, SentRequest>,
+    last_request: Instant,
+    last_answer: Option<Instant>,
+}
+
+/// The number of a request's [`QueuePosition`], and its own number.
+type SlotKey = (u64, u64);
+
+#[derive(Debug)]
+struct QueuedRequest {
+    bytes: u64,
+    priority: ReadPriority,
+    waker: Option<Waker>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentRequest {
+    at: Instant,
+    bytes: u64,
+    /// Bytes in flight when it was sent, its own included.
+    load_bytes: u64,
+    mark: WindowMark,
+    /// Whether spare requests race with it.
+    is_raced: bool,
+}
+
+/// Where the requests of one read or write stand in the queues. Earlier ones go first.
+#[derive(Clone, Debug)]
+pub(super) struct QueuePosition {
+    number: u64,
+    priority: ReadPriority,
+}
+
+/// One request, from the queue to its answer. Dropping it makes room for the next.
+#[derive(Debug)]
+pub(super) struct RequestSlot {
+    flow: Arc<FlowControl>,
+    node: NodeId,
+    key: SlotKey,
+    bytes: u64,
+    is_queued: bool,
+    created: Instant,
+}
+
+/// What to do with a read that has left the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReadRoute {
+    Send,
+    /// The node is always late. Send the request to learn whether it has recovered, and spare requests too.
+    Probe,
+    /// The node is always late, and is being probed. Send only spare requests. The slot still limits how many.
+    Bypass,
+}
+
+impl FlowControl {
+    pub(super) fn new(stores: Arc<dyn ShardStores>, window_bytes_min: u64) -> Arc<Self> {
+        let state = Mutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
+        Arc::new(FlowControl { stores, window_bytes_min, next_number: AtomicU64::new(0), state })
+    }
+
+    /// The end of the queues, with the priority of the caller.
+    pub(super) fn position(&self) -> QueuePosition {
+        QueuePosition { number: self.next_number.fetch_add(1, Ordering::Relaxed), priority: ReadPriority::current() }
+    }
+
+    /// [`FlowControl::position`], or `None` if a request of this size need not queue.
+    pub(super) fn position_for(&self, bytes: u64) -> Option<QueuePosition> {
+        (bytes > SMALL_REQUEST_BYTES || !ReadPriority::current().is_waited_for()).then(|| self.position())
+    }
+
+    /// Adds a request to the queue of a node. Without a position, it is admitted at once and takes no part of the window.
+    pub(super) fn slot(self: &Arc<Self>, node: NodeId, bytes: u64, position: Option<&QueuePosition>) -> RequestSlot {
+        let (number, created) = (self.next_number.fetch_add(1, Ordering::Relaxed), Instant::now());
+        let key = (position.map_or(number, |position| position.number), number);
+        let mut state = self.state.lock();
+        let flow = state.nodes.entry(node).or_insert_with(|| NodeFlow::new(self.window_bytes_min, created));
+        flow.last_request = created;
+        if let Some(position) = position {
+            flow.queue.insert(key, QueuedRequest { bytes, priority: position.priority.clone(), waker: None });
+            flow.admit();
+        }
+        RequestSlot { flow: self.clone(), node, key, bytes, is_queued: position.is_some(), created }
+    }
+
+    /// The size into which reads from these nodes are cut: a power of two, up to a whole shard on fast links.
+    pub(super) fn request_bytes(&self, nodes: impl Iterator<Item = NodeId>) -> u32 {
+        let state = self.state.lock();
+        let mut windows: Vec<u64> = nodes.filter_map(|node| Some(state.nodes.get(&node)?.window.bytes())).collect();
+        windows.sort_unstable();
+        let window = windows.get(windows.len() / 2).copied().unwrap_or_default();
+        1 << (window / REQUESTS_PER_WINDOW).clamp(SMALL_REQUEST_BYTES, SHARD_BYTES_MAX as u64).ilog2()
+    }
+
+    /// Bytes that keep all nodes in use busy: two shards for each, or more if its delay needs that.
+    pub(super) fn busy_bytes(&self) -> u64 {
+        let (state, now) = (self.state.lock(), Instant::now());
+        let in_use = state.nodes.values().filter(|flow| now < flow.last_request + IN_USE);
+        in_use.map(|flow| (2 * flow.window.delay_bytes()).max(2 * SHARD_BYTES_MAX as u64)).sum()
+    }
+
+    pub(super) fn is_always_late(&self, node: NodeId) -> bool {
+        self.state.lock().nodes.get(&node).is_some_and(|flow| flow.latency.is_always_late())
+    }
+
+    /// How long the node would take for another request, as the filled part of its window.
+    pub(super) fn backlog_percent(&self, node: NodeId) -> u64 {
+        self.state.lock().nodes.get(&node).map_or(0, |flow| flow.bytes_in_flight() * 100 / flow.window.bytes())
+    }
+
+    pub(super) fn last_answer(&self, node: NodeId) -> Option<Instant> {
+        self.state.lock().nodes.get(&node)?.last_answer
+    }
+
+    /// When the node last answered, or bytes last moved on its connections.
+    fn last_progress(&self, node: NodeId) -> Option<Instant> {
+        self.last_answer(node).max(self.stores.last_progress(node))
+    }
+
+    /// Runs a request to a node that began to wait at `since`.
+    ///
+    /// # Errors
+    /// The error of the request. `Timeout` if the node makes no progress.
+    pub(super) async fn while_progressing<T>(
+        &self,
+        node: NodeId,
+        mut since: Instant,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let mut request = pin!(request);
+        loop {
+            if let Ok(answer) = timeout_at(since + SHARD_DEADLINE, &mut request).await {
+                return answer;
+            }
+            match self.last_progress(node) {
+                Some(progress) if progress > since => since = progress,
+                _ => return Err(Error::new(ErrorKind::Timeout, format!("no answer within {SHARD_DEADLINE:?}"))),
+            }
+        }
+    }
+}
+
+impl FlowState {
+    fn node(&mut self, node: NodeId) -> &mut NodeFlow {
+        self.nodes.get_mut(&node).expect("the node of a slot is known")
+    }
+
+    fn patience(&self, node: NodeId, sent: &SentRequest) -> Option<Duration> {
+        self.nodes[&node].latency.patience(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
+    }
+
+    /// Whether most other nodes in use have kept a request for at least half the time since `sent`. Then the network or
+    /// this client is slow, and spare requests would make it slower.
+    fn are_slow_together(&self, node: NodeId, sent: Instant, now: Instant) -> bool {
+        let (halfway, mut slow, mut fast) = (sent + (now - sent) / 2, 0, 0);
+        for (_, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
+            if other.sent.values().any(|request| request.at <= halfway) {
+                slow += 1;
+            } else if other.last_answer >= Some(sent) {
+                fast += 1;
+            }
+        }
+        slow >= 2 && slow > fast
+    }
+}
+
+impl NodeFlow {
+    fn new(window_bytes_min: u64, now: Instant) -> Self {
+        NodeFlow {
+            window: NodeWindow::new(window_bytes_min),
+            latency: NodeLatency::default(),
+            queue: BTreeMap::new(),
+            admitted_bytes: 0,
+            admissions: 0,
+            sent: BTreeMap::new(),
+            last_request: now,
+            last_answer: None,
+        }
+    }
+
+    fn bytes_in_flight(&self) -> u64 {
+        self.sent.values().map(|request| request.bytes).sum()
+    }
+
+    /// Takes requests from the queue while the window has room.
+    fn admit(&mut self) {
+        while self.admitted_bytes < self.window.bytes() {
+            let is_readers_turn = !(self.admissions + 1).is_multiple_of(PREFETCH_TURNS);
+            let preferred = self.queue.iter().find(|(_, request)| request.priority.is_waited_for() == is_readers_turn);
+            let next = preferred.or(self.queue.first_key_value()).map(|(key, _)| *key);
+            let Some(request) = next.and_then(|key| self.queue.remove(&key)) else { return };
+            self.admitted_bytes += request.bytes;
+            self.admissions += 1;
+            request.waker.into_iter().for_each(Waker::wake);
+        }
+    }
+
+    fn send(&mut self, slot: &RequestSlot, route: ReadRoute) {
+        let load_bytes = self.bytes_in_flight() + slot.bytes;
+        let (mark, is_raced) = (self.window.mark(load_bytes), route == ReadRoute::Probe);
+        self.sent.insert(slot.key, SentRequest { at: Instant::now(), bytes: slot.bytes, load_bytes, mark, is_raced });
+    }
+}
+
+impl RequestSlot {
+    pub(super) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Ready when the request has left the queue.
+    pub(super) fn poll_admitted(&self, cx: &Context<'_>) -> Poll<()> {
+        match self.flow.state.lock().node(self.node).queue.get_mut(&self.key) {
+            Some(request) => {
+                request.waker = Some(cx.waker().clone());
+                Poll::Pending
+            }
+            None => Poll::Ready(()),
+        }
+    }
+
+    pub(super) async fn admitted(&self) {
+        std::future::poll_fn(|cx| self.poll_admitted(cx)).await;
+    }
+
+    /// Decides about an admitted read. Unless it is bypassed, it counts as sent.
+    pub(super) fn route(&self) -> ReadRoute {
+        let mut state = self.flow.state.lock();
+        let flow = state.node(self.node);
+        let route = match (flow.latency.is_always_late(), flow.sent.is_empty()) {
+            (false, _) => ReadRoute::Send,
+            (true, true) => ReadRoute::Probe,
+            (true, false) => return ReadRoute::Bypass,
+        };
+        flow.send(self, route);
+        route
+    }
+
+    /// Counts an admitted request as sent, whatever is known of its node.
+    pub(super) fn send(&self) {
+        self.flow.state.lock().node(self.node).send(self, ReadRoute::Send);
+    }
+
+    /// Runs the request that was sent, and measures the node by it.
+    ///
+    /// # Errors
+    /// As [`FlowControl::while_progressing`].
+    pub(super) async fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let answer = self.flow.while_progressing(self.node, self.created, request).await;
+        let (mut state, now) = (self.flow.state.lock(), Instant::now());
+        let sent = state.node(self.node).sent.remove(&self.key);
+        if !answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Timeout) {
+            state.node(self.node).last_answer = Some(now);
+        }
+        let (Ok(_), Some(sent)) = (&answer, sent) else { return answer };
+        let took = now - sent.at;
+        if state.node(self.node).latency.was_late()
+            && (sent.is_raced || state.patience(self.node, &sent).is_none_or(|patience| took <= patience))
+        {
+            state.node(self.node).latency.note_in_time();
+        }
+        state.spare_bytes = (state.spare_bytes + (self.bytes / BYTES_PER_SPARE_BYTE) as i64).min(SPARE_BYTES_MAX);
+        let flow = state.node(self.node);
+        flow.latency.answered(sent.load_bytes, took);
+        flow.window.answered(sent.mark, self.bytes, took);
+        answer
+    }
+
+    /// When to [check](RequestSlot::check_late) a request that is sent now.
+    pub(super) fn first_check() -> Instant {
+        Instant::now() + WAIT_MIN
+    }
+
+    /// Returns `None` if spare requests of `spare_bytes` should be sent now. Otherwise returns when to check again.
+    pub(super) fn check_late(&self, spare_bytes: u64) -> Option<Instant> {
+        let progress = self.flow.last_progress(self.node);
+        let (mut state, now) = (self.flow.state.lock(), Instant::now());
+        let Some(&sent) = state.node(self.node).sent.get(&self.key) else { return Some(now + WAIT_MIN) };
+        let silent_since = progress.map_or(sent.at, |progress| progress.max(sent.at));
+        if !state.node(self.node).latency.is_always_late() {
+            let (patience, late_at) = match state.patience(self.node, &sent) {
+                Some(patience) => (patience, (sent.at + patience).min(silent_since + SILENCE_MAX)),
+                None => (WAIT_UNKNOWN, silent_since + WAIT_UNKNOWN),
+            };
+            let again = now + ((now - sent.at) / 2).clamp(WAIT_MIN, patience);
+            if now < late_at {
+                return Some(again.min(late_at));
+            }
+            if !state.are_slow_together(self.node, sent.at, now) {
+                state.node(self.node).latency.note_late(patience, now);
+            } else if now < silent_since + SILENCE_MAX {
+                return Some(again);
+            }
+            if !state.node(self.node).latency.is_always_late() {
+                if state.spare_bytes <= 0 {
+                    return Some(again);
+                }
+                state.spare_bytes -= spare_bytes as i64;
+            }
+        }
+        state.node(self.node).sent.insert(self.key, SentRequest { is_raced: true, ..sent });
+        None
+    }
+
+    /// Returns when spare requests of `spare_bytes` should be sent.
+    pub(super) async fn late(&self, spare_bytes: u64) {
+        let mut check = Some(RequestSlot::first_check());
+        while let Some(at) = check {
+            sleep_until(at).await;
+            check = self.check_late(spare_bytes);
+        }
+    }
+}
+
+impl Drop for RequestSlot {
+    fn drop(&mut self) {
+        let mut state = self.flow.state.lock();
+        let flow = state.node(self.node);
+        flow.sent.remove(&self.key);
+        if self.is_queued && flow.queue.remove(&self.key).is_none() {
+            flow.admitted_bytes -= self.bytes;
+            flow.admit();
+        }
+    }
+}

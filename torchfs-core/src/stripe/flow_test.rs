@@ -1,0 +1,259 @@
+//! Reads and writes over links of limited bandwidth fill them, send nothing twice, and do not fail for being slow.
+
+use super::rig_test::StripeRig;
+use super::{StripeIo, StripeRead};
+use crate::error::Result;
+use crate::ids::{NodeId, ShardId};
+use crate::layout::{Profile, Stripe, StripeShape};
+use crate::meta::MetaSession;
+use crate::rpc::Payload;
+use crate::shard::fault::Fault;
+use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
+use crate::waits::ReadPriority;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const STRIPE_BYTES: u32 = 16 << 20;
+const MB: f64 = 1e6;
+
+/// A link that carries one message after the other. A cancelled one is carried too.
+#[derive(Debug)]
+struct SimulatedLink {
+    bytes_per_second: f64,
+    delay: Duration,
+    free_at: Instant,
+    carried_bytes: u64,
+}
+
+/// A node behind its link.
+#[derive(Debug)]
+struct LinkedStore {
+    inner: Arc<dyn ShardStore>,
+    link: Arc<Mutex<SimulatedLink>>,
+}
+
+impl LinkedStore {
+    async fn carry(&self, bytes: usize) {
+        let arrival = {
+            let mut link = self.link.lock();
+            let took = Duration::from_secs_f64(bytes as f64 / link.bytes_per_second);
+            link.free_at = link.free_at.max(Instant::now()) + took;
+            link.carried_bytes += bytes as u64;
+            link.free_at + link.delay
+        };
+        sleep_until(arrival).await;
+    }
+}
+
+#[async_trait]
+impl ShardStore for LinkedStore {
+    async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
+        self.carry(data.len()).await;
+        self.inner.put(shard, data, checksums).await
+    }
+
+    async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
+        let answer = self.inner.get(read).await?;
+        self.carry(answer.data.len()).await;
+        Ok(answer)
+    }
+
+    async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        let answers = self.inner.get_many(reads).await?;
+        self.carry(answers.iter().flatten().map(|answer| answer.data.len()).sum()).await;
+        Ok(answers)
+    }
+
+    async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
+        self.inner.delete(shards).await
+    }
+
+    async fn stat(&self, shard: ShardId) -> Result<ShardStat> {
+        self.inner.stat(shard).await
+    }
+
+    async fn list(&self, after: Option<ShardId>, limit: u32) -> Result<Vec<ShardStat>> {
+        self.inner.list(after, limit).await
+    }
+}
+
+/// The nodes of a rig behind links.
+#[derive(Debug)]
+struct LinkedStores {
+    inner: Arc<dyn ShardStores>,
+    links: Vec<Arc<Mutex<SimulatedLink>>>,
+}
+
+#[async_trait]
+impl ShardStores for LinkedStores {
+    async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
+        let link = self.links[node.0 as usize - 1].clone();
+        Ok(Arc::new(LinkedStore { inner: self.inner.store(node).await?, link }))
+    }
+
+    fn last_progress(&self, node: NodeId) -> Option<Instant> {
+        Some(self.links[node.0 as usize - 1].lock().free_at.min(Instant::now()))
+    }
+}
+
+/// One full stripe on six nodes with equal links.
+struct LinkRig {
+    rig: StripeRig,
+    stores: Arc<LinkedStores>,
+    stripe: Arc<Stripe>,
+    content: Bytes,
+}
+
+impl LinkRig {
+    async fn new(bytes_per_second: f64, delay: Duration) -> Self {
+        let rig = StripeRig::new(6);
+        let (stripe, content) = rig.write(Profile::DEFAULT, STRIPE_BYTES as usize, 1).await;
+        let link = |_| SimulatedLink { bytes_per_second, delay, free_at: Instant::now(), carried_bytes: 0 };
+        let links = (0..6).map(link).map(Mutex::new).map(Arc::new).collect();
+        LinkRig { stores: Arc::new(LinkedStores { inner: rig.stores.clone(), links }), rig, stripe, content }
+    }
+
+    fn client(&self) -> StripeIo {
+        StripeIo::new(MetaSession::new(self.rig.meta.clone()), self.stores.clone())
+    }
+
+    /// Reads the stripe several times, as a sequential reader does with several stripes.
+    async fn read_stripes(&self, io: &StripeIo, count: usize) {
+        let read = async |_| assert!(io.read(&self.stripe, 0..STRIPE_BYTES).await.expect("read") == self.content);
+        stream::iter(0..count).map(read).buffered(3).collect::<()>().await;
+    }
+
+    /// Reads 128 files of 100 KB that lie apart.
+    async fn read_files(&self, io: &StripeIo) {
+        let starts = (0..128).map(|file| file * 37 % 128 * (STRIPE_BYTES / 128));
+        let reads: Vec<_> =
+            starts.map(|at| StripeRead { stripe: self.stripe.clone(), range: at..at + 100_000 }).collect();
+        for (read, answer) in reads.iter().zip(io.read_many(reads.clone()).await) {
+            assert!(answer.expect("read") == self.content[read.range.start as usize..read.range.end as usize]);
+        }
+    }
+
+    /// Runs work that needs `bytes`, and returns its bytes per second. The links must carry hardly more.
+    async fn rate(&self, bytes: u64, work: impl Future) -> f64 {
+        let carried = || self.stores.links.iter().map(|link| link.lock().carried_bytes).sum::<u64>();
+        let (began, before) = (Instant::now(), carried());
+        work.await;
+        let per_byte = (carried() - before) as f64 / bytes as f64;
+        assert!(per_byte < 1.07, "{per_byte} bytes per byte");
+        bytes as f64 / began.elapsed().as_secs_f64()
+    }
+}
+
+fn stripes(count: u64) -> u64 {
+    count * u64::from(STRIPE_BYTES)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_read_fills_the_links_of_all_nodes_at_any_rate_and_delay() {
+    for (rate, delay_ms, count) in [(0.01 * MB, 0, 2), (2.5 * MB, 1, 2), (12.5 * MB, 20, 6), (10.0 * MB, 150, 16)] {
+        let links = LinkRig::new(rate, Duration::from_millis(delay_ms)).await;
+        let share =
+            links.rate(stripes(count), links.read_stripes(&links.client(), count as usize)).await / (6.0 * rate);
+        assert!(share > 0.85, "{share} of {rate} bytes per second at {delay_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_slow_each_other_down_ask_for_no_spare_shards() {
+    let links = LinkRig::new(12.5 * MB, Duration::ZERO).await;
+    let clients: Vec<StripeIo> = (0..8).map(|_| links.client()).collect();
+    // The first one has seen idle links.
+    links.read_stripes(&clients[0], 1).await;
+    let rate = links.rate(stripes(8), join_all(clients.iter().map(|io| links.read_stripes(io, 1)))).await;
+    assert!(rate > 0.85 * 6.0 * 12.5 * MB, "{rate}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_files_fill_the_links_of_their_nodes() {
+    let links = LinkRig::new(2.5 * MB, Duration::from_millis(1)).await;
+    let io = links.client();
+    let rate = links.rate(3 * 128 * 100_000, join_all((0..3).map(|_| links.read_files(&io)))).await;
+    assert!(rate > 0.9 * 4.0 * 2.5 * MB, "{rate}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_or_slow_node_costs_a_large_read_only_its_own_link() {
+    for is_hung in [true, false] {
+        let links = LinkRig::new(12.5 * MB, Duration::from_millis(1)).await;
+        match is_hung {
+            true => links.rig.set(2, Some(Fault::Hang)),
+            false => links.stores.links[1].lock().bytes_per_second = 0.1 * MB,
+        }
+        let io = links.client();
+        links.read_stripes(&io, 4).await;
+        let rate = links.rate(stripes(4), links.read_stripes(&io, 4)).await;
+        assert!(rate > 0.75 * 5.0 * 12.5 * MB, "hung: {is_hung}, {rate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_files_bypass_a_slow_node_among_fast_ones() {
+    let links = LinkRig::new(100.0 * MB, Duration::from_millis(1)).await;
+    let io = links.client();
+    links.read_files(&io).await;
+    links.stores.links[1].lock().bytes_per_second = 0.5 * MB;
+    let began = Instant::now();
+    for _ in 0..4 {
+        links.read_files(&io).await;
+    }
+    assert!(began.elapsed() < Duration::from_secs(1), "{:?}; the slow node needs 25 s", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_waits_goes_before_prefetches() {
+    let links = LinkRig::new(2.5 * MB, Duration::ZERO).await;
+    let (io, raised) = (links.client(), ReadPriority::prefetch());
+    let mut prefetches = std::pin::pin!(ReadPriority::prefetch().scope(links.read_stripes(&io, 3)));
+    let reads = async {
+        sleep(Duration::from_millis(500)).await;
+        for (len, priority) in [(1000, ReadPriority::current()), (1 << 20, ReadPriority::current()), (1 << 20, raised)]
+        {
+            let began = Instant::now();
+            let raise = async {
+                sleep(Duration::from_millis(10)).await;
+                priority.raise();
+            };
+            tokio::join!(priority.clone().scope(io.read(&links.stripe, 0..len)), raise).0.expect("read");
+            assert!(began.elapsed() < Duration::from_secs(1), "{len} bytes took {:?}", began.elapsed());
+        }
+    };
+    tokio::select! {
+        () = reads => {}
+        () = &mut prefetches => panic!("the prefetches went first"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_that_is_not_polled_blocks_no_other_and_a_dropped_one_ends() {
+    let links = LinkRig::new(2.5 * MB, Duration::ZERO).await;
+    let io = links.client();
+    let mut suspended = Box::pin(io.read(&links.stripe, 0..STRIPE_BYTES));
+    assert!(futures::poll!(&mut suspended).is_pending());
+    links.read_stripes(&io, 1).await;
+    let dropped = async {
+        tokio::time::timeout(Duration::from_millis(10), links.read_stripes(&io, 3)).await.expect_err("takes longer");
+        sleep(Duration::from_secs(10)).await;
+    };
+    links.rate(6 << 20, dropped).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_over_slow_links_send_each_shard_once() {
+    // Each shard takes twice the deadline of a silent node.
+    let links = LinkRig::new(0.2 * MB, Duration::ZERO).await;
+    let (io, shape) = (links.client(), StripeShape::for_content(Profile::DEFAULT, STRIPE_BYTES.into()));
+    let write = async |_| assert!(!io.write(shape, links.content.clone()).await.expect("write").is_under_spread());
+    let rate = links.rate(stripes(6) * 3 / 2, join_all((0..6).map(write))).await;
+    assert!(rate > 0.95 * 6.0 * 0.2 * MB, "{rate}");
+}

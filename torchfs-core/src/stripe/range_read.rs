@@ -1,0 +1,479 @@
+//! [`StripeRangeRead`]: reads about the same range of some shards, and replaces missing, damaged or late ones.
+//!
+//! Missing bytes are restored from the same range of other shards, and the first answers win. The other requests are
+//! cancelled. Every answer is [verified](super::block_read). A shard with a wrong one is not used at all.
+//!
+//! A read that needs all data shards can use any k. It stands in the queues of all nodes, and takes those that admit it
+//! first. Idle nodes admit it at once, and then the data shards are preferred.
+//!
+//! # Too few shards
+//! A node without a shard may have deleted it or lost it. Only metadata knows, so it is asked.
+//! - `Stale`: no file uses the stripe any more. Open the file again.
+//! - `DataLoss`: fewer than k shards can exist, because too many are missing or damaged on nodes that answer.
+//! - `Unavailable`: anything else. A node that does not answer may have the missing shard.
+
+use super::block_read::BlockRead;
+use super::flow::{QueuePosition, ReadRoute, RequestSlot};
+use super::report::FailedShard;
+use super::{StripeIoState, offload};
+use crate::erasure;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::StripeId;
+use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
+use crate::meta::StripeCondition;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::future::poll_fn;
+use std::ops::Range;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// A read chooses any k shards if that costs at most one part in this many of further bytes.
+const EXCESS_PARTS: usize = 32;
+
+/// A read for which too few shards could be used.
+#[derive(Debug)]
+pub(super) struct FailedRead {
+    pub(super) error: Error,
+    /// Whether some of the shards were damaged.
+    pub(super) is_damaged: bool,
+}
+
+impl From<Error> for FailedRead {
+    fn from(error: Error) -> Self {
+        FailedRead { error, is_damaged: false }
+    }
+}
+
+/// How long a failed read waits for metadata to say whether the stripe was deleted, and whether its shards have moved.
+pub(super) const CONDITION_DEADLINE: Duration = Duration::from_secs(5);
+
+const DELETED: (ErrorKind, &str) = (ErrorKind::Stale, "was deleted; open the file again");
+const LOST: (ErrorKind, &str) = (ErrorKind::DataLoss, "is lost: too few of its shards exist");
+const UNAVAILABLE: (ErrorKind, &str) = (ErrorKind::Unavailable, "cannot be read now");
+const UNKNOWN: (ErrorKind, &str) = (ErrorKind::Unavailable, "is lost or was deleted, and metadata does not say which");
+
+/// Whether the error means that the copy is damaged, not that the node is unreachable. `InvalidInput` means that the
+/// copy is too short for the range.
+fn is_damage(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Corrupt | ErrorKind::InvalidInput)
+}
+
+/// Verified bytes of one shard.
+#[derive(Clone, Debug)]
+struct VerifiedRange {
+    start: u32,
+    bytes: Bytes,
+}
+
+impl VerifiedRange {
+    fn covers(&self, range: &Range<u32>) -> bool {
+        self.start <= range.start && range.end as usize <= self.start as usize + self.bytes.len()
+    }
+
+    fn slice(&self, range: &Range<u32>) -> Bytes {
+        self.bytes.slice((range.start - self.start) as usize..(range.end - self.start) as usize)
+    }
+}
+
+/// A request without an answer yet.
+#[derive(Debug)]
+struct PendingRequest {
+    read: BlockRead,
+    slot: Arc<RequestSlot>,
+    stage: RequestStage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestStage {
+    /// In the queue of its node, like more shards than the read needs. It is withdrawn if others are admitted first.
+    Offered,
+    /// In the queue of its node.
+    Queued,
+    /// Sent and in time. It is checked again at this time.
+    Sent(Instant),
+    /// Sent, and replaced by spare requests.
+    Late,
+    /// Not sent, because its node is always late.
+    Bypassed,
+}
+
+impl PendingRequest {
+    fn covers(&self, range: &Range<u32>) -> bool {
+        self.read.range.start <= range.start && range.end <= self.read.range.end
+    }
+}
+
+/// The state of one of the k+m shards.
+#[derive(Debug, Default)]
+struct ShardProgress {
+    held: Vec<VerifiedRange>,
+    asked: Vec<PendingRequest>,
+    failure: Option<Error>,
+    /// Whether it was requested to replace another shard.
+    is_spare: bool,
+}
+
+struct ShardAnswer {
+    index: usize,
+    range: Range<u32>,
+    result: Result<Bytes>,
+}
+
+/// One read in progress.
+pub(super) struct StripeRangeRead<'a> {
+    shared: &'a StripeIoState,
+    stripe: &'a Arc<Stripe>,
+    shape: StripeShape,
+    wanted: Vec<ShardRange>,
+    /// `None` if the requests do not queue.
+    position: Option<&'a QueuePosition>,
+    shards: Vec<ShardProgress>,
+    requests: FuturesUnordered<BoxFuture<'a, ShardAnswer>>,
+}
+
+/// The first request that has left its queue: the index of its shard, and its index there.
+fn poll_admitted(shards: &[ShardProgress], cx: &Context<'_>) -> Poll<(usize, usize)> {
+    let is_admitted = |asked: &PendingRequest| {
+        matches!(asked.stage, RequestStage::Offered | RequestStage::Queued) && asked.slot.poll_admitted(cx).is_ready()
+    };
+    let admitted = |(index, shard): (usize, &ShardProgress)| Some((index, shard.asked.iter().position(is_admitted)?));
+    shards.iter().enumerate().find_map(admitted).map_or(Poll::Pending, Poll::Ready)
+}
+
+impl<'a> StripeRangeRead<'a> {
+    pub(super) fn new(
+        shared: &'a StripeIoState,
+        stripe: &'a Arc<Stripe>,
+        wanted: Vec<ShardRange>,
+        position: Option<&'a QueuePosition>,
+    ) -> Self {
+        let (shape, requests) = (stripe.shape, FuturesUnordered::new());
+        let shards = std::iter::repeat_with(ShardProgress::default).take(shape.profile.shards()).collect();
+        StripeRangeRead { shared, stripe, shape, wanted, position, shards, requests }
+    }
+
+    /// Restores a piece from other shards at once, because its node is late.
+    pub(super) fn from_spares(shared: &'a StripeIoState, stripe: &'a Arc<Stripe>, piece: ShardRange) -> Self {
+        let index = usize::from(piece.index);
+        let mut read = StripeRangeRead::new(shared, stripe, vec![piece], None);
+        read.shards[index].failure = Some(Error::new(ErrorKind::Timeout, "is late"));
+        read
+    }
+
+    /// Returns the bytes of each wanted piece.
+    pub(super) async fn run(mut self) -> Result<Vec<Bytes>, FailedRead> {
+        if self.position.is_none() || !self.may_use_any_shards() {
+            for piece in self.wanted.clone() {
+                self.request(piece.index.into(), &piece.range, self.position.map(|_| RequestStage::Queued));
+            }
+        }
+        while !self.can_finish() {
+            self.request_further_shards();
+            if self.pending().next().is_none() {
+                return Err(self.give_up().await);
+            }
+            let check_at = self.next_check();
+            tokio::select! {
+                biased;
+                Some(answer) = self.requests.next() => self.note(answer),
+                (index, at) = poll_fn(|cx| poll_admitted(&self.shards, cx)) => self.begin(index, at),
+                () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => self.check_late(),
+            }
+        }
+        self.report();
+        Ok(self.finish().await?)
+    }
+
+    /// Bytes of k shards in the range that the wanted pieces span.
+    fn restoring_bytes(&self) -> usize {
+        let range = self.blocks_around(self.wanted.iter()).unwrap_or_default();
+        (0..self.shape.profile.data.into()).filter(|&index| !self.existing(index, &range).is_empty()).count()
+            * range.len()
+    }
+
+    fn wanted_bytes(&self) -> usize {
+        self.wanted.iter().map(|piece| piece.range.len()).sum()
+    }
+
+    fn may_use_any_shards(&self) -> bool {
+        self.restoring_bytes() <= self.wanted_bytes() + self.wanted_bytes() / EXCESS_PARTS
+    }
+
+    /// Requests `range` of a shard from its node, if it has one that has not failed. With a stage, the request queues.
+    fn request(&mut self, index: usize, range: &Range<u32>, queued_as: Option<RequestStage>) {
+        let shard = &mut self.shards[index];
+        let (Some(node), None) = (self.stripe.nodes[index], &shard.failure) else {
+            shard.failure.get_or_insert_with(|| Error::new(ErrorKind::NotFound, "was not stored"));
+            return;
+        };
+        let read = BlockRead::new(self.stripe, index, range);
+        let slot = Arc::new(self.shared.reads.slot(node, read.range.len() as u64, queued_as.and(self.position)));
+        shard.asked.push(PendingRequest { read, slot, stage: queued_as.unwrap_or(RequestStage::Queued) });
+        if queued_as.is_none() {
+            self.begin(index, self.shards[index].asked.len() - 1);
+        }
+    }
+
+    /// Sends an admitted request, unless its node is bypassed.
+    fn begin(&mut self, index: usize, at: usize) {
+        match self.shards[index].asked[at].slot.route() {
+            ReadRoute::Send => self.send(index, at, RequestStage::Sent(RequestSlot::first_check())),
+            ReadRoute::Probe => self.send(index, at, RequestStage::Late),
+            ReadRoute::Bypass => self.shards[index].asked[at].stage = RequestStage::Bypassed,
+        }
+    }
+
+    fn send(&mut self, index: usize, at: usize, stage: RequestStage) {
+        let is_replaced = |other: usize| self.shards[other].failure.is_some() || self.has_late_request(other);
+        let is_wanted = self.wanted.iter().any(|piece| usize::from(piece.index) == index);
+        if !is_wanted && self.wanted.iter().any(|piece| is_replaced(piece.index.into())) {
+            self.shards[index].is_spare = true;
+            self.shared.spare_requests.add(1);
+        }
+        let asked = &mut self.shards[index].asked[at];
+        asked.stage = stage;
+        let (stores, read, slot) = (&self.shared.stores, asked.read.clone(), asked.slot.clone());
+        self.requests.push(Box::pin(async move {
+            ShardAnswer { index, range: read.range.clone(), result: slot.run(read.run(stores, slot.node())).await }
+        }));
+    }
+
+    fn note(&mut self, answer: ShardAnswer) {
+        let shard = &mut self.shards[answer.index];
+        shard.asked.retain(|asked| asked.read.range != answer.range);
+        match answer.result {
+            Ok(bytes) => shard.held.push(VerifiedRange { start: answer.range.start, bytes }),
+            Err(error) => shard.failure = Some(error),
+        }
+    }
+
+    fn pending(&self) -> impl Iterator<Item = &PendingRequest> {
+        self.shards.iter().flat_map(|shard| &shard.asked)
+    }
+
+    fn next_check(&self) -> Option<Instant> {
+        self.pending().filter_map(|asked| if let RequestStage::Sent(at) = asked.stage { Some(at) } else { None }).min()
+    }
+
+    fn check_late(&mut self) {
+        let (now, excess_bytes) = (Instant::now(), self.restoring_bytes().saturating_sub(self.wanted_bytes()));
+        for asked in self.shards.iter_mut().flat_map(|shard| &mut shard.asked) {
+            if matches!(asked.stage, RequestStage::Sent(at) if at <= now) {
+                let spare_bytes = (asked.read.range.len() + excess_bytes) as u64;
+                asked.stage = asked.slot.check_late(spare_bytes).map_or(RequestStage::Late, RequestStage::Sent);
+            }
+        }
+    }
+
+    /// Cuts `range` to the bytes that the shard stores. The bytes after them are zeros.
+    fn existing(&self, index: usize, range: &Range<u32>) -> Range<u32> {
+        let len = self.shape.shard_len(index) as u32;
+        range.start.min(len)..range.end.min(len)
+    }
+
+    fn good(&self, index: usize, range: &Range<u32>) -> Option<Bytes> {
+        let range = self.existing(index, range);
+        if range.is_empty() {
+            return Some(Bytes::new());
+        }
+        self.shards[index].held.iter().find(|held| held.covers(&range)).map(|held| held.slice(&range))
+    }
+
+    fn has(&self, index: usize, range: &Range<u32>) -> bool {
+        let range = self.existing(index, range);
+        range.is_empty() || self.shards[index].held.iter().any(|held| held.covers(&range))
+    }
+
+    /// Whether a request that is in time will return `range` of the shard.
+    fn is_coming(&self, index: usize, range: &Range<u32>) -> bool {
+        let range = self.existing(index, range);
+        let is_in_time = |asked: &&PendingRequest| matches!(asked.stage, RequestStage::Queued | RequestStage::Sent(_));
+        self.shards[index].asked.iter().filter(is_in_time).any(|asked| asked.covers(&range))
+    }
+
+    fn has_request(&self, index: usize, stage: RequestStage) -> bool {
+        self.shards[index].asked.iter().any(|asked| asked.stage == stage)
+    }
+
+    fn has_late_request(&self, index: usize) -> bool {
+        self.has_request(index, RequestStage::Late) || self.has_request(index, RequestStage::Bypassed)
+    }
+
+    fn is_missing(&self, piece: &ShardRange) -> bool {
+        !self.has(piece.index.into(), &piece.range)
+    }
+
+    /// The blocks that k shards have to provide to restore these pieces.
+    fn blocks_around<'p>(&self, pieces: impl Iterator<Item = &'p ShardRange>) -> Option<Range<u32>> {
+        let hull = pieces.map(|piece| piece.range.clone()).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))?;
+        Some(widen_to_chunks(&hull, self.shape.shard_bytes))
+    }
+
+    /// Requests as many further shards as are needed to restore the wanted ones that are not coming. Those for a late
+    /// shard are sent at once. Otherwise the nodes that have room first get the requests.
+    fn request_further_shards(&mut self) {
+        let lost = self.wanted.iter().filter(|piece| {
+            let index = usize::from(piece.index);
+            self.is_missing(piece) && !self.is_coming(index, &piece.range)
+        });
+        // If nothing is lost, the range is empty, and all shards have it.
+        let range = self.blocks_around(lost).unwrap_or_default();
+        let count = self.shards.len();
+        let expected = (0..count).filter(|&index| self.has(index, &range) || self.is_coming(index, &range)).count();
+        let mut needed = usize::from(self.shape.profile.data).saturating_sub(expected);
+        let is_offered = needed > 0 && self.position.is_some() && !(0..count).any(|index| self.has_late_request(index));
+        for index in 0..count {
+            let range = self.existing(index, &range);
+            let is_kept = |asked: &PendingRequest| is_offered && asked.covers(&range);
+            self.shards[index].asked.retain(|asked| asked.stage != RequestStage::Offered || is_kept(asked));
+        }
+        if needed == 0 {
+            return;
+        }
+        for index in if is_offered { (0..count).collect() } else { self.spare_order() } {
+            let is_asked = self.has_late_request(index) || self.has_request(index, RequestStage::Offered);
+            if needed > 0 && !is_asked && !self.has(index, &range) && !self.is_coming(index, &range) {
+                self.request(index, &range, is_offered.then_some(RequestStage::Offered));
+                needed -= usize::from(self.is_coming(index, &range));
+            }
+        }
+        if needed > 0 {
+            self.send_bypassed();
+        }
+    }
+
+    /// Asks the nodes that are always late, because there are too few others.
+    fn send_bypassed(&mut self) {
+        for index in 0..self.shards.len() {
+            if let Some(at) = self.shards[index].asked.iter().position(|asked| asked.stage == RequestStage::Bypassed) {
+                self.shards[index].asked[at].slot.send();
+                self.send(index, at, RequestStage::Late);
+            }
+        }
+    }
+
+    /// The order of spare requests: shards of this read, then those of the least busy nodes, parity first. Nodes that are
+    /// always late come last.
+    fn spare_order(&self) -> Vec<usize> {
+        let (flow, data) = (&self.shared.reads, usize::from(self.shape.profile.data));
+        let mut order: Vec<usize> = (data..self.shards.len()).chain(0..data).collect();
+        order.sort_by_cached_key(|&index| {
+            let is_other = self.wanted.iter().all(|piece| usize::from(piece.index) != index);
+            self.stripe.nodes[index].map(|node| (flow.is_always_late(node), is_other, flow.backlog_percent(node)))
+        });
+        order
+    }
+
+    /// The blocks needed to restore the missing pieces; `None` if nothing is missing.
+    fn range_to_restore(&self) -> Option<Range<u32>> {
+        self.blocks_around(self.wanted.iter().filter(|piece| self.is_missing(piece)))
+    }
+
+    fn can_finish(&self) -> bool {
+        match self.range_to_restore() {
+            None => true,
+            Some(range) => {
+                let good = (0..self.shards.len()).filter(|&index| self.has(index, &range)).count();
+                good >= usize::from(self.shape.profile.data)
+            }
+        }
+    }
+
+    async fn finish(mut self) -> Result<Vec<Bytes>> {
+        // Cancels the requests that have lost the race.
+        self.requests.clear();
+        self.shards.iter_mut().for_each(|shard| shard.asked.clear());
+        if let Some(range) = self.range_to_restore() {
+            let has_won = |index: &usize| self.shards[*index].is_spare && self.has(*index, &range);
+            self.shared.spares_won.add((0..self.shards.len()).filter(has_won).count() as u64);
+            self.restore(range).await?;
+        }
+        Ok(self.wanted.iter().filter_map(|piece| self.good(piece.index.into(), &piece.range)).collect())
+    }
+
+    /// Restores the blocks of the missing pieces from other shards.
+    async fn restore(&mut self, range: Range<u32>) -> Result<()> {
+        let lost: Vec<usize> =
+            self.wanted.iter().filter(|piece| self.is_missing(piece)).map(|piece| piece.index.into()).collect();
+        let shards: Vec<Option<Bytes>> = (0..self.shards.len()).map(|index| self.good(index, &range)).collect();
+        let (profile, wanted, len) = (self.shape.profile, lost.clone(), range.len());
+        let restored = offload(len * (shards.len() + lost.len()), move || {
+            let slices: Vec<Option<&[u8]>> = shards.iter().map(|shard| shard.as_deref()).collect();
+            erasure::code(profile)?.reconstruct(&slices, len, &wanted)
+        });
+        for (index, bytes) in lost.into_iter().zip(restored.await??) {
+            self.shards[index].held.push(VerifiedRange { start: range.start, bytes: bytes.into() });
+        }
+        Ok(())
+    }
+
+    /// Reports the shards that could not be used: damaged, missing, and those of unreachable nodes.
+    fn report(&self) {
+        let failed = |index: usize| {
+            let (shard, node) = (&self.shards[index], self.stripe.nodes[index]);
+            let is_bad = match &shard.failure {
+                Some(error) => node.is_some() && (is_damage(error.kind()) || error.kind() == ErrorKind::NotFound),
+                // A node that is always late may be gone for good.
+                None if self.has_late_request(index) && self.shared.reads.is_always_late(node?) => false,
+                None => return None,
+            };
+            Some(FailedShard { shard: self.stripe.shard(index), node, is_bad })
+        };
+        self.shared.reporter.report((0..self.shards.len()).filter_map(failed));
+    }
+
+    /// Returns the error of a read that cannot succeed any more.
+    async fn give_up(self) -> FailedRead {
+        let is_lost = self.is_lost();
+        let (kind, meaning) = match (self.is_shard_missing(), is_lost) {
+            (true, _) => tell_loss_from_deletion(self.shared, self.stripe.id, is_lost).await,
+            (false, true) => LOST,
+            (false, false) => UNAVAILABLE,
+        };
+        if kind != ErrorKind::Stale {
+            self.report();
+        }
+        let reasons: Vec<String> = (0..self.shards.len()).filter_map(|index| self.reason(index)).collect();
+        let profile = self.shape.profile;
+        let message = format!("stripe {} ({profile}) {meaning}: {}", self.stripe.id, reasons.join("; "));
+        let is_damaged = |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| is_damage(error.kind()));
+        let is_damaged = kind != ErrorKind::Stale && self.shards.iter().any(is_damaged);
+        FailedRead { error: Error::new(kind, message), is_damaged }
+    }
+
+    /// Whether fewer than k shards can exist.
+    fn is_lost(&self) -> bool {
+        let is_bad = |error: &Error| error.kind() == ErrorKind::NotFound || is_damage(error.kind());
+        let bad = |index: &usize| self.shards[*index].failure.as_ref().is_some_and(is_bad);
+        self.shape.stored_shards().filter(bad).count() > usize::from(self.shape.profile.parity)
+    }
+
+    /// Whether a node has answered that it does not have its shard.
+    fn is_shard_missing(&self) -> bool {
+        let is_missing =
+            |shard: &ShardProgress| shard.failure.as_ref().is_some_and(|error| error.kind() == ErrorKind::NotFound);
+        self.shards.iter().zip(&self.stripe.nodes).any(|(shard, node)| node.is_some() && is_missing(shard))
+    }
+
+    fn reason(&self, index: usize) -> Option<String> {
+        let why = self.shards[index].failure.as_ref()?;
+        let node = self.stripe.nodes[index].map_or(String::new(), |node| format!(" on node {node}"));
+        Some(format!("shard {index}{node}: {why}"))
+    }
+}
+
+/// Asks metadata whether a stripe with missing shards was deleted.
+async fn tell_loss_from_deletion(shared: &StripeIoState, stripe: StripeId, is_lost: bool) -> (ErrorKind, &'static str) {
+    let stripes = [stripe];
+    let conditions = tokio::time::timeout(CONDITION_DEADLINE, shared.meta.stripe_conditions(&stripes)).await;
+    match conditions.ok().and_then(Result::ok).as_deref() {
+        Some([StripeCondition::Deleted]) => DELETED,
+        Some(_) if is_lost => LOST,
+        None if is_lost => UNKNOWN,
+        _ => UNAVAILABLE,
+    }
+}
