@@ -6,6 +6,7 @@
 use crate::{CompactOptions, CompactReport, Progress, compact_tree};
 use std::time::Duration;
 use torchfs_core::meta::{Timestamp, XattrMode, XattrName};
+use torchfs_core::waits::ReadPriority;
 use torchfs_core::{Client, ErrorKind, InodeId, Result};
 
 /// Seconds since 1970, as text.
@@ -32,7 +33,8 @@ pub async fn compact_if_due(client: &Client, now: Timestamp) -> Result<Option<Co
     }
     let unchanged_since = Some(before(now, UNCHANGED_MIN));
     let options = CompactOptions { is_dry_run: false, unchanged_since, pause_factor: PAUSE_FACTOR };
-    compact_tree(client, "/", options, &Progress::default()).await.map(Some)
+    // Programs that read through the same client go first.
+    ReadPriority::prefetch().scope(compact_tree(client, "/", options, &Progress::default())).await.map(Some)
 }
 
 /// Records that a compaction begins now. Returns `false` if another one has begun within the interval.

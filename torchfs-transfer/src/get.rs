@@ -18,7 +18,7 @@ use crate::report::TreeReport;
 use crate::sync::local_target::{
     EnteredDirectory, LocalChanges, LocalNames, LocalReader, LocalTarget, LocalWorkResult,
 };
-use crate::tasks::{BYTES_IN_FLIGHT, blocking, joined};
+use crate::tasks::{blocking, bytes_in_flight, joined};
 use crate::walk::LocalEntry;
 use crate::xattr::{self, Xattrs};
 use std::collections::HashMap;
@@ -252,7 +252,7 @@ impl<'a> TreeDownload<'a> {
         loop {
             let is_prepared = self.making.is_empty() && self.preparing.is_empty();
             let listing = !(self.directories.is_empty() && self.listings.is_empty() && is_prepared);
-            if self.bytes_in_flight >= BYTES_IN_FLIGHT {
+            if self.bytes_in_flight >= bytes_in_flight(self.client) {
                 break;
             }
             // More pieces of a stripe may still be listed. There is time to wait for them while other fetches run.

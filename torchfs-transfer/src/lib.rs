@@ -19,6 +19,7 @@
 
 mod cluster_page;
 mod compact;
+mod content_reader;
 mod daily_compaction;
 mod exclusions;
 mod fetch_plan;
@@ -46,6 +47,7 @@ mod walk;
 mod xattr;
 
 pub use compact::{CompactOptions, CompactReport, compact_tree};
+pub use content_reader::ContentReader;
 pub use daily_compaction::compact_if_due;
 pub use exclusions::Exclusions;
 pub use get::get_tree;

@@ -192,7 +192,7 @@ impl<'a> TreeUpload<'a> {
     }
 
     fn has_room(&self) -> bool {
-        self.work.len() < stripes_in_flight(self.profile)
+        self.work.len() < stripes_in_flight(self.client, self.profile)
             && self.tasks.is_empty()
             && self.cutting.is_empty()
             && self.ops.len() < OPS_MAX
@@ -335,7 +335,7 @@ impl<'a> TreeUpload<'a> {
 
     /// Starts uploads up to the limit. Returns whether any is running.
     fn start_work(&mut self) -> bool {
-        while self.work.len() < stripes_in_flight(self.profile) {
+        while self.work.len() < stripes_in_flight(self.client, self.profile) {
             let Some(task) = self.tasks.pop_front().or_else(|| self.next_part()) else { break };
             self.work.spawn(work(self.client.clone(), self.profile, Arc::clone(&self.source), task));
         }

@@ -1,24 +1,15 @@
 //! Copies one file from or to a stream of unknown length: `put -`, `get -`, and local files that do not report their
 //! length.
 
-use crate::fetch_plan::pieces;
-use crate::moved_content::retry_if_moved;
-use crate::tasks::{BYTES_IN_FLIGHT, joined, stripes_in_flight};
+use crate::content_reader::ContentReader;
+use crate::tasks::{joined, stripes_in_flight};
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt, stream};
-use std::collections::HashMap;
-use std::ops::Range;
-use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind, SetTime};
-use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, Result, StripeId};
-
-/// Pieces that are fetched ahead of the write position.
-const PIECES_AHEAD: usize = BYTES_IN_FLIGHT as usize / SHARD_BYTES_MAX;
+use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, Result};
 
 /// Creates or replaces a file with the content of a stream of any length. The file becomes visible only when the stream
 /// has ended and all data is stored. A new file gets the permissions in `mode` that the client's umask leaves.
@@ -92,7 +83,7 @@ pub async fn store(
             Ok(data) => data,
             Err(error) => break Err(error),
         };
-        while writes.len() >= stripes_in_flight(profile) {
+        while writes.len() >= stripes_in_flight(client, profile) {
             stored.extend(next_stored(&mut writes).await?);
         }
         let (offset, len) = (size, data.len() as u64);
@@ -132,13 +123,6 @@ async fn next_stored(writes: &mut JoinSet<Result<StoredExtent>>) -> Result<Optio
     writes.join_next().await.map(|done| joined(done)?).transpose()
 }
 
-/// A part of the stream.
-#[derive(Debug)]
-enum StreamPart {
-    Hole(u64),
-    Data { offset: u64, stripe: Arc<Stripe>, range: Range<u32> },
-}
-
 /// Writes a file's content to a stream and returns its size. Data is fetched ahead of the write position.
 ///
 /// # Errors
@@ -157,54 +141,10 @@ pub async fn get_stream(
         FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, format!("{}: is a directory", shown()))),
         _ => return Err(Error::new(ErrorKind::InvalidInput, format!("{}: is not a regular file", shown()))),
     }
-    let (attr, content) = client.meta().open(found.ino).await.context(shown)?;
-    let stripes = content.stripes.into_iter().map(|stripe| (stripe.id, Arc::new(stripe))).collect();
-    let parts = parts(attr.size, &content.extents, &stripes).context(shown)?;
-    let fetch = |part| async {
-        match part {
-            StreamPart::Hole(len) => Ok((len, Bytes::new())),
-            StreamPart::Data { offset, stripe, range } => {
-                let read = client.stripes().read(&stripe, range.clone()).await;
-                retry_if_moved(client, &attr, offset, range.len(), read).await.map(|data| (0, data))
-            }
-        }
-    };
-    let mut fetched = stream::iter(parts).map(fetch).buffered(PIECES_AHEAD);
-    while let Some(part) = fetched.next().await {
-        let (hole, data) = part.context(shown)?;
-        write_zeros(&mut writer, hole).await.io(|| "write the stream")?;
+    let mut content = ContentReader::open(client, found.ino).await.context(shown)?;
+    while let Some(data) = content.next_bytes().await.context(shown)? {
         writer.write_all(&data).await.io(|| "write the stream")?;
     }
     writer.flush().await.io(|| "write the stream")?;
-    Ok(attr.size)
-}
-
-fn parts(size: u64, extents: &[Extent], stripes: &HashMap<StripeId, Arc<Stripe>>) -> Result<Vec<StreamPart>> {
-    let mut parts = Vec::new();
-    let mut at = 0;
-    for extent in extents {
-        let stripe = stripes.get(&extent.stripe).ok_or_else(|| {
-            Error::new(ErrorKind::Protocol, format!("metadata sent an extent without its stripe {}", extent.stripe))
-        })?;
-        if extent.offset > at {
-            parts.push(StreamPart::Hole(extent.offset - at));
-        }
-        let part = |(offset, range)| StreamPart::Data { offset, stripe: Arc::clone(stripe), range };
-        parts.extend(pieces(extent, stripe)?.into_iter().map(part));
-        at = extent.end();
-    }
-    if size > at {
-        parts.push(StreamPart::Hole(size - at));
-    }
-    Ok(parts)
-}
-
-async fn write_zeros(writer: &mut (impl AsyncWrite + Unpin), mut len: u64) -> std::io::Result<()> {
-    static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-    while len > 0 {
-        let now = len.min(ZEROS.len() as u64);
-        writer.write_all(&ZEROS[..now as usize]).await?;
-        len -= now;
-    }
-    Ok(())
+    Ok(content.size())
 }

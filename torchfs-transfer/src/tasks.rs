@@ -2,14 +2,21 @@
 
 use torchfs_core::layout::Profile;
 use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_core::{Client, Error, ErrorKind, Result};
 
-/// Content that is held in memory at a time, without parity.
-pub const BYTES_IN_FLIGHT: u64 = 96 << 20;
+/// Content that is held in memory however few the nodes are, because local files are read and written meanwhile.
+const BYTES_IN_FLIGHT_MIN: u64 = 96 << 20;
 
-/// Number of full stripes of a profile that may be in flight in one direction.
-pub fn stripes_in_flight(profile: Profile) -> usize {
-    (BYTES_IN_FLIGHT / content_bytes_per_stripe(profile)).clamp(2, 8) as usize
+/// Content that may be fetched and not written yet. It grows until all nodes are busy.
+pub fn bytes_in_flight(client: &Client) -> u64 {
+    client.stripes().read_window_bytes().max(BYTES_IN_FLIGHT_MIN)
+}
+
+/// Number of full stripes of a profile that may be read and not stored yet. It grows until all nodes are busy.
+pub fn stripes_in_flight(client: &Client, profile: Profile) -> usize {
+    let stripe_bytes = content_bytes_per_stripe(profile);
+    let for_nodes = client.stripes().write_window_bytes(profile).div_ceil(stripe_bytes);
+    (BYTES_IN_FLIGHT_MIN / stripe_bytes).clamp(2, 8).max(for_nodes) as usize
 }
 
 /// Runs file I/O on a blocking thread.

@@ -5,16 +5,10 @@ use super::paths::RemotePaths;
 use crate::args::{CatArgs, GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output;
-use futures::{StreamExt, stream};
 use std::io::{self, Write};
 use torchfs_core::Client;
 use torchfs_core::meta::FileKind;
-
-/// Bytes per read: one full shard.
-const CHUNK_BYTES: u64 = torchfs_core::settings::SHARD_BYTES_MAX as u64;
-
-/// Concurrent reads: a default stripe, so that all its nodes work.
-const CHUNKS: usize = 4;
+use torchfs_transfer::ContentReader;
 
 pub async fn run(global: &GlobalArgs, args: CatArgs) -> CommandResult {
     let mut results = BatchResult::new("cat");
@@ -53,12 +47,9 @@ pub async fn to_stdout(client: &Client, path: &RemotePath) -> CommandResult {
     if file.attr().kind == FileKind::Directory {
         return Err(CommandError::new(Exit::WrongType, "is a directory"));
     }
-    let size = file.attr().size;
-    let offsets = (0..size.div_ceil(CHUNK_BYTES)).map(|chunk| chunk * CHUNK_BYTES);
-    let reads = offsets.map(|offset| file.read_at(offset, CHUNK_BYTES.min(size - offset) as usize));
-    let mut chunks = stream::iter(reads).buffered(CHUNKS);
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk?;
+    // The open file keeps the content from being deleted meanwhile.
+    let mut content = ContentReader::open(client, file.ino()).await?;
+    while let Some(chunk) = content.next_bytes().await? {
         // On a thread of its own, since the reader of the pipe may be slow.
         let write = move || io::stdout().lock().write_all(&chunk);
         tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)))?;
