@@ -28,9 +28,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 /// Requests up to this size are not cut, and do not queue if a reader or writer waits for them.
 pub(super) const SMALL_REQUEST_BYTES: u64 = 256 << 10;
 
-/// A read is cut so that this many of its requests fit into a window.
-const REQUESTS_PER_WINDOW: u64 = 4;
-
 /// Prefetches get one of this many turns while readers wait too. A reader may soon wait for them.
 const PREFETCH_TURNS: u64 = 4;
 
@@ -162,10 +159,11 @@ impl FlowControl {
     /// The size into which reads from these nodes are cut: a power of two, up to a whole shard on fast links.
     pub(super) fn request_bytes(&self, nodes: impl Iterator<Item = NodeId>) -> u32 {
         let state = self.state.lock();
-        let mut windows: Vec<u64> = nodes.filter_map(|node| Some(state.nodes.get(&node)?.window.bytes())).collect();
-        windows.sort_unstable();
-        let window = windows.get(windows.len() / 2).copied().unwrap_or_default();
-        1 << (window / REQUESTS_PER_WINDOW).clamp(SMALL_REQUEST_BYTES, SHARD_BYTES_MAX as u64).ilog2()
+        let measured = nodes.filter_map(|node| state.nodes.get(&node)).filter(|flow| flow.last_answer.is_some());
+        let mut sizes: Vec<u64> = measured.map(|flow| flow.window.request_bytes()).collect();
+        sizes.sort_unstable();
+        let median = sizes.get(sizes.len() / 2).copied().unwrap_or_default();
+        1 << median.clamp(SMALL_REQUEST_BYTES, SHARD_BYTES_MAX as u64).ilog2()
     }
 
     /// Bytes that keep all nodes in use busy: two shards for each, or more if its delay needs that.

@@ -11,6 +11,9 @@ const QUEUE_TIME: Duration = Duration::from_millis(100);
 /// The largest window: 10 Gbit/s at a delay of 25 ms.
 const WINDOW_BYTES_MAX: u64 = 32 << 20;
 
+/// At least this many requests fit into a window, unless the node is known to answer longer ones quickly.
+const REQUESTS_PER_WINDOW: u64 = 4;
+
 /// The window of one node in one direction.
 #[derive(Debug)]
 pub(super) struct NodeWindow {
@@ -20,6 +23,8 @@ pub(super) struct NodeWindow {
     delivered_bytes: u64,
     /// The shortest time to an answer.
     delay: Option<Duration>,
+    /// Bytes and seconds of the last few answers, whose ratio is the bandwidth. Older ones fade.
+    recent: (f64, f64),
 }
 
 /// The state of a window when a request was sent.
@@ -33,11 +38,18 @@ pub(super) struct WindowMark {
 impl NodeWindow {
     /// A window that begins at twice its minimum.
     pub(super) fn new(bytes_min: u64) -> Self {
-        NodeWindow { bytes: 2 * bytes_min, bytes_min, delivered_bytes: 0, delay: None }
+        NodeWindow { bytes: 2 * bytes_min, bytes_min, delivered_bytes: 0, delay: None, recent: (0.0, 0.0) }
     }
 
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The longest request that delays others little. A burst does not show that a link stays fast, so a node is trusted
+    /// with no more than it has delivered.
+    pub(super) fn request_bytes(&self) -> u64 {
+        let in_queue_time = (self.recent.0 / self.recent.1 * QUEUE_TIME.as_secs_f64()) as u64;
+        in_queue_time.min(self.delivered_bytes).max(self.bytes / REQUESTS_PER_WINDOW)
     }
 
     /// The part of the window that covers the delay.
@@ -54,8 +66,9 @@ impl NodeWindow {
     pub(super) fn answered(&mut self, mark: WindowMark, bytes: u64, took: Duration) {
         self.delivered_bytes += bytes;
         let delay = *self.delay.insert(self.delay.map_or(took, |delay| delay.min(took)));
+        let delivered = (self.delivered_bytes - mark.delivered_bytes) as f64;
+        self.recent = (0.875 * self.recent.0 + delivered, 0.875 * self.recent.1 + took.as_secs_f64());
         if mark.is_used {
-            let delivered = (self.delivered_bytes - mark.delivered_bytes) as f64;
             let target = (delivered * (2 * delay + QUEUE_TIME).div_duration_f64(took)) as u64;
             let reachable = target.clamp(self.bytes.saturating_sub(bytes / 2), self.bytes + bytes);
             self.bytes = reachable.clamp(self.bytes_min, WINDOW_BYTES_MAX);
