@@ -13,6 +13,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
 
 /// Mounts with type `fuse.SUBTYPE`, and serves requests in the background.
@@ -103,7 +104,9 @@ pub fn remount(mountpoint: &Path, change: RemountOptions) -> Result<()> {
     }
     match mount_remount(&mount.point, flags(read_only, no_exec), "") {
         Err(Errno::BUSY) => {
-            let message = format!("{at} cannot become read-only while files are open for writing (`fuser -vm {at}`)");
+            let quoted = shell_quoted(mountpoint);
+            let message =
+                format!("{at} cannot become read-only while files are open for writing (`fuser -vm {quoted}`)");
             Err(Error::new(ErrorKind::Conflict, message))
         }
         Err(Errno::PERM) => Err(Error::new(ErrorKind::NotPermitted, format!("only root can remount {at}"))),

@@ -20,6 +20,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -230,19 +231,19 @@ pub fn release_device(mountpoint: &Path, device: Option<&str>) -> Result<()> {
 /// another user.
 pub fn clear_mountpoint(mountpoint: &Path) -> Result<bool> {
     let point = real_path(mountpoint)?;
-    let at = mountpoint.display();
+    let (at, quoted) = (mountpoint.display(), shell_quoted(mountpoint));
     let mut found = false;
     // stat(2) does not show a dead mount: the kernel answers it from its cache for a second.
     while topmost_mount(&point)?.is_some_and(|mount| mount.is_torchfs()) {
         match mount_status(&point) {
             MountStatus::Dead => unmount_lazily(&point)?,
             MountStatus::Served(_) => {
-                let message = format!("TorchFS is mounted on {at} already: `torchfs umount {at}` unmounts it");
+                let message = format!("TorchFS is mounted on {at} already: `torchfs umount {quoted}` unmounts it");
                 return Err(Error::new(ErrorKind::Exists, message));
             }
             MountStatus::Hung => {
                 let message = format!(
-                    "the process of the TorchFS mounted on {at} does not answer: use `torchfs umount --lazy {at}`"
+                    "the process of the TorchFS mounted on {at} does not answer: use `torchfs umount --lazy {quoted}`"
                 );
                 return Err(Error::new(ErrorKind::Unavailable, message));
             }
@@ -394,8 +395,8 @@ fn run_fusermount(point: &Path, flags: &[&str]) -> Result<()> {
 }
 
 fn busy_error(point: &Path) -> Error {
-    let at = point.display();
-    let message = format!("{at} is in use: close its files (`fuser -vm {at}` lists the processes), or use --lazy");
+    let (at, quoted) = (point.display(), shell_quoted(point));
+    let message = format!("{at} is in use: close its files (`fuser -vm {quoted}` lists the processes), or use --lazy");
     Error::new(ErrorKind::Conflict, message)
 }
 
