@@ -4,6 +4,7 @@
 mod answer;
 mod convert;
 mod errno;
+mod init;
 mod locks;
 mod notifier;
 mod reply;
@@ -12,7 +13,6 @@ pub use notifier::FuseNotifier;
 
 use crate::fs::caller::{Caller, Writer};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
-use crate::fs::kernel_release::KernelRelease;
 use crate::fs::signals::ExitingThreads;
 use crate::fs::special::{COMMIT_ATTRIBUTE, ControlInode};
 use crate::fs::volume::{ListedEntry, SeekTarget, Volume};
@@ -20,10 +20,9 @@ use bytes::Bytes;
 use convert::{call, caller, new_inode, open_request};
 use errno::logged_errno;
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
-    WriteFlags,
+    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use reply::{GENERATION, ListingReply, NEW_INODE_TTL, Reply, SizedXattrReply};
 use rustix::fs::{OFlags, XattrFlags};
@@ -31,7 +30,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tokio::runtime;
 use tokio_util::task::TaskTracker;
@@ -39,12 +37,6 @@ use torchfs_core::meta::{AttrChange, LockAction, NewKind, RenameMode, XattrMode}
 use torchfs_core::settings::CLUSTER_ATTRIBUTE;
 use torchfs_core::{InodeId, Result};
 use torchfs_trace::TracedOp;
-
-/// Maximum size of a write request.
-const WRITE_BYTES_MAX: u32 = 1024 * 1024;
-
-/// The kernel's readahead for one file.
-const READAHEAD_BYTES: u32 = 1024 * 1024;
 
 /// The callbacks of one connection to the kernel.
 #[derive(Debug)]
@@ -93,36 +85,7 @@ impl Adapter {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        // Without FUSE_ATOMIC_O_TRUNC, the kernel would truncate by a separate request, as for truncate(2), not through
-        // the handle. The old version would be lost before the new one is closed. The disadvantage of the flag: the
-        // kernel checks too late whether the file is a running program.
-        let wanted = [
-            InitFlags::FUSE_ATOMIC_O_TRUNC,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_AUTO_INVAL_DATA,
-            InitFlags::FUSE_CACHE_SYMLINKS,
-        ];
-        let locks = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
-        // Without open requests, the kernel does not report that a file is closed, so its locks would never end.
-        let locks = if self.volume.has_local_locks || self.skips_open() { &[][..] } else { &locks };
-        for &flag in wanted.iter().chain(locks) {
-            if config.add_capabilities(flag).is_err() {
-                tracing::debug!("the kernel does not offer {flag:?}");
-            }
-        }
-        let maps_direct_handles = self.volume.kernel_release >= KernelRelease::DIRECT_MAPPINGS
-            && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
-        self.volume.maps_direct_handles.store(maps_direct_handles, Ordering::Relaxed);
-        // If a value is out of range, the setter returns the nearest valid one.
-        if let Err(nearest) = config.set_max_write(WRITE_BYTES_MAX) {
-            let _ = config.set_max_write(nearest);
-        }
-        if let Err(nearest) = config.set_max_readahead(READAHEAD_BYTES) {
-            let _ = config.set_max_readahead(nearest);
-        }
-        let _ = config.set_max_background(64);
+        self.configure(config);
         Ok(())
     }
 
@@ -335,6 +298,7 @@ impl Filesystem for Adapter {
     ) {
         let skips_open = self.skips_open();
         let call = call(TracedOp::Read, request, ino).through(handle).at(offset, size.into());
+        self.volume.kernel.readahead.read((self.ino(ino), handle.0), offset, size);
         self.answer(call, reply, move |volume, ino| async move {
             if skips_open {
                 let (bytes, locked) = (offset..offset + u64::from(size), convert::locked_bytes(offset, size, flags));

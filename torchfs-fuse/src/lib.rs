@@ -166,6 +166,9 @@ pub fn mount_ahead(
     let session = attach::attach(adapter, mountpoint, &options, unmount::SUBTYPE);
     let session = session.map_err(|error| mount_error(mountpoint, error))?;
     let device = unmount::device(mountpoint);
+    if let Some(device) = &device {
+        volume.kernel.readahead.start(format!("/sys/class/bdi/{device}/read_ahead_kb").into());
+    }
     let (end_sender, ended) = watch::channel(None);
     let _ = volume
         .kernel

@@ -75,6 +75,29 @@ fn a_mount_helper_mounts_read_only() {
 }
 
 #[test]
+fn the_kernel_reads_far_ahead_only_while_files_are_read_in_sequence() {
+    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    for name in ["first", "second"] {
+        fs::File::create(mount.join(name)).and_then(|file| file.set_len(16 << 20)).expect("makes");
+    }
+    let read_only = Mount::start_with(&cluster, "read-only", &["-o", "ro"]);
+    for mount in [read_only, mount] {
+        let device = run(Command::new("mountpoint").arg("-d").arg(mount.path())).ok();
+        let setting = format!("/sys/class/bdi/{}/read_ahead_kb", device.trim());
+        if fs::File::options().write(true).open(&setting).is_err() {
+            return println!("skipped: no right to write {setting}");
+        }
+        let kibibytes = || fs::read_to_string(&setting).expect("reads");
+        wait_until("it is raised", || kibibytes() == "1024\n");
+        drop(["first", "second"].map(|name| fs::File::open(mount.join(name)).expect("opens")));
+        assert_eq!(kibibytes(), "128\n", "as for the shards of a shuffling loader");
+        fs::read(mount.join("first")).expect("reads");
+        assert_eq!(kibibytes(), "1024\n");
+        mount.unmount();
+    }
+}
+
+#[test]
 fn mounting_where_something_is_mounted_says_so_and_does_not_hang() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let again = || run(cluster.command(["mount", "--cache-dir", "again"]).arg(mount.path()).current_dir(cluster.dir()));

@@ -58,6 +58,7 @@ impl Reply<()> for ReplyEmpty {
 
 impl Reply<Attr> for ReplyEntry {
     fn send(self, attr: Attr, volume: &Volume) {
+        volume.name_sent(&attr);
         let ttl = volume.kernel.ttl;
         self.entry_with_ttls(&ttl.min(NEW_INODE_TTL), &ttl, &convert::attr(&attr), GENERATION);
     }
@@ -103,6 +104,7 @@ impl Reply<Option<u64>> for ReplyLseek {
 
 impl Reply<OpenReply> for ReplyOpen {
     fn send(self, opened: OpenReply, volume: &Volume) {
+        volume.kernel.readahead.before_open(opened.bytes);
         self.opened(FileHandle(opened.handle), open_flags(&opened));
         if let Some(next) = opened.next {
             volume.kernel.store_next_pages(&volume.client, next);

@@ -4,8 +4,10 @@
 
 mod groups;
 mod pages;
+mod readahead;
 
 pub use groups::PermissionCheck;
+pub use readahead::{KernelReadahead, READAHEAD_BYTES};
 
 use crate::fs::handles::{AccessMode, OpenFile};
 use groups::AccessRule;
@@ -48,6 +50,7 @@ pub struct KernelCache {
     pub ttl: Duration,
     /// Set once the file system is mounted.
     pub notifier: OnceLock<Box<dyn KernelNotifier>>,
+    pub readahead: KernelReadahead,
     tables: Mutex<CacheTables>,
     /// Signalled after a thread has stored pages of a file in the kernel.
     stored: Condvar,
@@ -158,6 +161,7 @@ impl KernelCache {
         KernelCache {
             ttl,
             notifier: OnceLock::new(),
+            readahead: KernelReadahead::default(),
             tables: Mutex::default(),
             stored: Condvar::new(),
             dropped: Notify::new(),

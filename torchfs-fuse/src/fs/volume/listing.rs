@@ -149,9 +149,17 @@ impl Volume {
         Ok(ListingCursor::at(Arc::new(ListingPage { after, entries: listing.entries, has_more }), 0))
     }
 
+    /// Call this when the kernel receives a name. On a read-only mount, it then opens the file without a request.
+    pub fn name_sent(&self, attr: &Attr) {
+        if self.control_dir.is_some() {
+            self.kernel.readahead.before_open(attr.size);
+        }
+    }
+
     /// Call this after an entry was sent. The kernel uses it like the answer to a lookup.
     pub fn listed_entry_sent(&self, parent: InodeId, name: &[u8], attr: &Attr) {
         self.kernel.entry_sent(parent, attr);
+        self.name_sent(attr);
         if self.recorder.is_recording()
             && let Ok(name) = Name::new(name)
         {

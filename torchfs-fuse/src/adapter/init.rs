@@ -1,0 +1,46 @@
+//! Chooses the features and limits of a connection to the kernel.
+
+use super::Adapter;
+use crate::fs::kernel_cache::READAHEAD_BYTES;
+use crate::fs::kernel_release::KernelRelease;
+use fuser::{InitFlags, KernelConfig};
+use std::sync::atomic::Ordering;
+
+/// Maximum size of a write request.
+const WRITE_BYTES_MAX: u32 = 1024 * 1024;
+
+impl Adapter {
+    /// Answers FUSE_INIT.
+    pub fn configure(&self, config: &mut KernelConfig) {
+        // Without FUSE_ATOMIC_O_TRUNC, the kernel would truncate by a separate request, as for truncate(2), not through
+        // the handle. The old version would be lost before the new one is closed. The disadvantage of the flag: the
+        // kernel checks too late whether the file is a running program.
+        let wanted = [
+            InitFlags::FUSE_ATOMIC_O_TRUNC,
+            InitFlags::FUSE_DO_READDIRPLUS,
+            InitFlags::FUSE_READDIRPLUS_AUTO,
+            InitFlags::FUSE_PARALLEL_DIROPS,
+            InitFlags::FUSE_AUTO_INVAL_DATA,
+            InitFlags::FUSE_CACHE_SYMLINKS,
+        ];
+        let locks = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
+        // Without open requests, the kernel does not report that a file is closed, so its locks would never end.
+        let locks = if self.volume.has_local_locks || self.skips_open() { &[][..] } else { &locks };
+        for &flag in wanted.iter().chain(locks) {
+            if config.add_capabilities(flag).is_err() {
+                tracing::debug!("the kernel does not offer {flag:?}");
+            }
+        }
+        let maps_direct_handles = self.volume.kernel_release >= KernelRelease::DIRECT_MAPPINGS
+            && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
+        self.volume.maps_direct_handles.store(maps_direct_handles, Ordering::Relaxed);
+        // If a value is out of range, the setter returns the nearest valid one.
+        if let Err(nearest) = config.set_max_write(WRITE_BYTES_MAX) {
+            let _ = config.set_max_write(nearest);
+        }
+        if let Err(nearest) = config.set_max_readahead(READAHEAD_BYTES) {
+            let _ = config.set_max_readahead(nearest);
+        }
+        let _ = config.set_max_background(64);
+    }
+}

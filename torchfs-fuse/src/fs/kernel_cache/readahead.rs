@@ -1,0 +1,119 @@
+//! [`KernelReadahead`]: raises the kernel's readahead from 128 KiB to 1 MiB while files are read in sequence.
+//!
+//! The kernel reads as much around each page fault of a mapping, so a shuffling reader would fetch eight times as much.
+//! A file keeps the value that the mount had at its open. So the mount predicts it from the reads of earlier files.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::path::PathBuf;
+use torchfs_core::InodeId;
+
+/// The raised readahead for one file.
+pub const READAHEAD_BYTES: u32 = 1024 * 1024;
+
+/// The kernel's default.
+const DEFAULT_BYTES: u32 = 128 * 1024;
+
+/// A reader is sequential after this many adjacent bytes.
+const SEQUENCE_BYTES: u64 = 4 * 1024 * 1024;
+
+/// Smaller files cannot show whether their reader is sequential.
+const LARGE_FILE_BYTES: u64 = 2 * SEQUENCE_BYTES;
+
+/// Maximum number of files whose reads are followed.
+const RUNS_MAX: usize = 1024;
+
+/// The readahead of one mount.
+#[derive(Debug, Default)]
+pub struct KernelReadahead(Mutex<ReadaheadState>);
+
+#[derive(Debug, Default)]
+struct ReadaheadState {
+    /// The file in /sys. `None` if it cannot be written: that needs root, and most containers mount /sys read-only.
+    setting: Option<PathBuf>,
+    is_raised: bool,
+    /// Whether a large file may have been opened since the last sequential reader was seen.
+    has_unread_file: bool,
+    /// The end and the length of the latest adjacent reads, by inode and handle.
+    runs: HashMap<(InodeId, u64), (u64, u64)>,
+}
+
+impl KernelReadahead {
+    /// Raises the readahead in this file of /sys, if that is permitted. The reply to FUSE_INIT can only lower it.
+    pub fn start(&self, setting: PathBuf) {
+        let mut state = self.0.lock();
+        state.setting = Some(setting);
+        state.set(true);
+    }
+
+    /// Call this before the kernel may open a file of this size. Of large files that are opened together, as the shards
+    /// of a shuffling loader are, only the first gets the raised value.
+    pub fn before_open(&self, bytes: u64) {
+        if bytes >= LARGE_FILE_BYTES {
+            let mut state = self.0.lock();
+            if std::mem::replace(&mut state.has_unread_file, true) {
+                state.set(false);
+            }
+        }
+    }
+
+    /// Call this for each read of the kernel.
+    pub fn read(&self, file: (InodeId, u64), offset: u64, len: u32) {
+        // The kernel's readahead for sequential readers soon reaches this size.
+        if len < DEFAULT_BYTES {
+            return;
+        }
+        let mut state = self.0.lock();
+        if state.runs.len() >= RUNS_MAX {
+            state.runs.clear();
+        }
+        let (end, bytes) = state.runs.entry(file).or_default();
+        // Requests may overtake each other.
+        let continues = offset == 0 || offset.abs_diff(*end) <= 2 * u64::from(len);
+        (*end, *bytes) = (offset + u64::from(len), if continues { *bytes + u64::from(len) } else { 0 });
+        if *bytes >= SEQUENCE_BYTES {
+            state.has_unread_file = false;
+            state.set(true);
+        } else if !continues && len == READAHEAD_BYTES {
+            state.set(false);
+        }
+    }
+}
+
+impl ReadaheadState {
+    fn set(&mut self, is_raised: bool) {
+        let Some(setting) = self.setting.as_ref().filter(|_| is_raised != self.is_raised) else { return };
+        self.is_raised = is_raised;
+        let bytes = if is_raised { READAHEAD_BYTES } else { DEFAULT_BYTES };
+        if let Err(error) = std::fs::write(setting, (bytes / 1024).to_string()) {
+            tracing::debug!("the kernel keeps its readahead: cannot write {}: {error}", setting.display());
+            self.setting = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readahead_is_raised_for_files_that_are_read_in_sequence_and_not_for_scattered_reads() {
+        const MIB: u64 = 1 << 20;
+        let (setting, readahead) = (tempfile::NamedTempFile::new().expect("a file"), KernelReadahead::default());
+        readahead.start(setting.path().to_owned());
+        let kibibytes = || std::fs::read_to_string(setting.path()).expect("reads");
+        let open = |bytes| {
+            readahead.before_open(bytes);
+            kibibytes()
+        };
+        assert_eq!([MIB, 64 * MIB, MIB, 64 * MIB].map(open), ["1024", "1024", "1024", "128"]);
+        for (ino, len) in [(1, DEFAULT_BYTES), (2, READAHEAD_BYTES)] {
+            (0..8 * MIB).step_by(len as usize).for_each(|offset| readahead.read((InodeId(ino), 0), offset, len));
+            assert_eq!(open(64 * MIB), "1024", "after file {ino}");
+        }
+        readahead.read((InodeId(3), 0), 20 * MIB, 4096);
+        assert_eq!(kibibytes(), "1024", "the kernel does not read ahead for this reader");
+        readahead.read((InodeId(3), 0), 40 * MIB, READAHEAD_BYTES);
+        assert_eq!(kibibytes(), "128");
+    }
+}
