@@ -27,6 +27,7 @@ mod mount;
 mod mount_access;
 mod mount_command;
 mod mounting;
+mod namespaces;
 mod node_identity;
 mod open_files;
 mod operations;
