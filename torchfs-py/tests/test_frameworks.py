@@ -1,10 +1,12 @@
 """Real frameworks on a real mount: the same samples as on a local disk, and hits with a quarter of the data in the cache."""
 
+import os
+import sys
 from dataclasses import replace
 from functools import partial
 
 import pytest
-from programs import run_jobs, run_ranks
+from programs import run_code, run_jobs, run_ranks
 from trainings import EPOCHS, Run, Setting, make_numbers
 
 import torchfs
@@ -102,14 +104,19 @@ def quarter(cluster, tmp_path_factory):
 
 
 def train(setting, folder, work):
-    run = Run(setting, folder, work)
+    if "launcher" in setting.options:
+        # Lightning starts the program again for the second rank.
+        os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+        run = run_code(f"from trainings import Run, Setting\nrun = Run({setting!r}, {folder!r}, {str(work)!r})", work)["run"]
+    else:
+        run = Run(setting, folder, work)
     return sum(len(labels) for labels, _ in run.steps + run.validated)
 
 
 @pytest.mark.parametrize("settings", [
     [Setting("pytorch", 1, 0, "random", validate_every=70, **PACED)],
     [Setting("accelerate", 2, 0, "random", validate_every=40, **PACED)],
-    [Setting("lightning", 2, 0, "random", validate_every=40, **PACED)],
+    [Setting("lightning", 2, 0, "random", options="launcher", validate_every=40, **PACED)],
     [Setting("lightning", 1, 2, "seeded", options="half persistent", **PACED)],
     [Setting("trainer", 1, 2, "random", validate_every=70, **PACED)],
     [Setting("pytorch", 1, 2, "distributed", **PACED), Setting("trainer", 1, 0, "random", **PACED)],
@@ -119,7 +126,8 @@ def test_files_are_in_the_cache_when_it_holds_a_quarter(settings, cluster, quart
         jobs = []
         for job, setting in zip("ab", settings):
             (tmp_path / job).mkdir()
-            jobs.append((partial(train, setting, f"{point}/quarter/{job}", tmp_path / job), setting.ranks))
+            processes = 1 if "launcher" in setting.options else setting.ranks
+            jobs.append((partial(train, setting, f"{point}/quarter/{job}", tmp_path / job), processes))
         read = sum(map(sum, run_jobs(jobs)))
         epochs = torchfs.stats(point)["epochs"]
     opens, hits = (sum(each[key] for each in epochs) for key in ("opens", "hits"))
