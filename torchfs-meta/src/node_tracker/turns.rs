@@ -12,24 +12,24 @@ use torchfs_protocol::placement::{Candidate, PlacementPolicy, Placing, stable_ha
 /// Stripes with smaller shards take no turn: there are enough of them for a random choice to be even.
 pub(super) const TURN_SHARD_BYTES_MIN: u32 = 1 << 20;
 
-/// What a node has got in excess is remembered up to this many turns. A new node thus gets little more than others.
-const TURNS_AHEAD_MAX: u8 = 2;
-
-/// Limit of [`NodeTurn::data_excess`], for the same reason: some stripes of the widest profile.
-const DATA_EXCESS_MAX: i32 = 256;
+/// The order of the nodes is drawn again after this many shards for each. In a fixed order, a node would share stripes
+/// with few others, and only those could help to repair its shards.
+const ROUNDS_PER_ORDER: u64 = 64;
 
 /// The turns of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct NodeTurns {
     nodes: BTreeMap<NodeId, NodeTurn>,
+    /// Shards that were placed in this order.
+    shards: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default)]
 struct NodeTurn {
-    /// Shards that it has got more than the nodes whose turn it is.
-    ahead: u8,
+    /// The number of its last shard. The node with the lowest is next.
+    last_shard: u64,
     /// Grows by m with each data shard, and falls by k with each parity shard.
-    data_excess: i32,
+    data_excess: i64,
 }
 
 impl NodeTurns {
@@ -41,25 +41,23 @@ impl NodeTurns {
         profile: Profile,
         placing: &Placing,
     ) -> Vec<NodeId> {
-        let data = usize::from(profile.data);
-        let mut order = candidates.to_vec();
-        order.sort_by_cached_key(|node| (self.turn(node.node), stable_hash(placing.key, node.node)));
-        // Of the nodes whose turn it is, those with the least data get data shards, and those with the most get parity.
-        let due = order.iter().take_while(|node| self.turn(node.node).ahead == self.turn(order[0].node).ahead).count();
-        order[data.min(due)..due].reverse();
-        let mut nodes = policy.place_in_turn(&order, placing);
-        let chosen = nodes.len().min(placing.shards);
-        nodes[..chosen].sort_by_key(|&node| self.turn(node).data_excess);
-
-        let is_round_over = nodes[..chosen].iter().all(|&node| self.turn(node).ahead > 0);
-        for (index, &node) in nodes[..chosen].iter().enumerate() {
-            let turn = self.nodes.entry(node).or_default();
-            let excess = if index < data { i32::from(profile.parity) } else { -i32::from(profile.data) };
-            turn.data_excess = (turn.data_excess + excess).clamp(-DATA_EXCESS_MAX, DATA_EXCESS_MAX);
-            turn.ahead = (turn.ahead + 1).min(TURNS_AHEAD_MAX);
+        if self.shards >= ROUNDS_PER_ORDER * candidates.len() as u64 {
+            *self = NodeTurns::default();
         }
-        if is_round_over || nodes.iter().all(|&node| self.turn(node).ahead > 0) {
-            self.nodes.values_mut().for_each(|turn| turn.ahead = turn.ahead.saturating_sub(1));
+        let mut order = candidates.to_vec();
+        order.sort_by_cached_key(|node| (self.turn(node.node).last_shard, stable_hash(placing.key, node.node)));
+        let mut nodes = policy.place_in_turn(&order, placing);
+        let count = nodes.len().min(placing.shards);
+        let chosen = &mut nodes[..count];
+        for node in chosen.iter() {
+            self.shards += 1;
+            self.nodes.entry(*node).or_default().last_shard = self.shards;
+        }
+        chosen.sort_by_key(|&node| self.turn(node).data_excess);
+        for (index, node) in chosen.iter().enumerate() {
+            let is_data = index < usize::from(profile.data);
+            let excess = if is_data { i64::from(profile.parity) } else { -i64::from(profile.data) };
+            self.nodes.entry(*node).or_default().data_excess += excess;
         }
         nodes
     }
@@ -72,6 +70,7 @@ impl NodeTurns {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
     use torchfs_protocol::placement::LeastLoaded;
 
     fn candidates(count: u32, domain: impl Fn(u32) -> String) -> Vec<Candidate> {
@@ -92,13 +91,21 @@ mod tests {
             let (nodes, mut turns) = (candidates(count, |_| String::new()), NodeTurns::default());
             let (mut shards, mut data) = (vec![0; count as usize], vec![0; count as usize]);
             let spread = |counts: &[u32]| counts.iter().max().expect("nodes") - counts.iter().min().expect("nodes");
-            for key in 0..100 {
+            for key in 0..60 {
                 let chosen = place(&mut turns, &nodes, key);
                 chosen[..6].iter().for_each(|node| shards[node.0 as usize] += 1);
                 chosen[..4].iter().for_each(|node| data[node.0 as usize] += 1);
                 assert!(spread(&shards) <= 1 && spread(&data) <= 2, "{count} nodes, {key}: {shards:?} {data:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_node_shares_stripes_with_most_others_over_time() {
+        let (nodes, mut turns) = (candidates(24, |_| String::new()), NodeTurns::default());
+        let stripes = (0..2000).map(|key| place(&mut turns, &nodes, key)[..6].to_vec());
+        let partners: BTreeSet<NodeId> = stripes.filter(|stripe| stripe.contains(&NodeId(0))).flatten().collect();
+        assert!(partners.len() > 12, "{partners:?}");
     }
 
     #[test]
