@@ -2,7 +2,7 @@
 
 use super::catalog::Catalogs;
 use super::content::{CommittedVersion, StoredVersion, assemble};
-use crate::cache::{BatchSource, PendingFetch};
+use crate::cache::{BatchSource, ByteSource, PendingFetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::MetaSession;
 use crate::settings::LEADER_SILENCE_MAX;
@@ -11,7 +11,7 @@ use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
+use futures::stream::{FuturesOrdered, FuturesUnordered};
 use futures::{FutureExt, StreamExt, stream};
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,6 +32,8 @@ pub(super) struct ClusterSource {
     meta: MetaSession,
     stripes: StripeIo,
     catalogs: Arc<Catalogs>,
+    /// Each large file in flight holds a clone.
+    large_files: Arc<()>,
 }
 
 /// The location of a file's bytes.
@@ -54,7 +56,7 @@ impl BatchSource for ClusterSource {
 
 impl ClusterSource {
     pub fn new(meta: MetaSession, stripes: StripeIo, catalogs: Arc<Catalogs>) -> Self {
-        ClusterSource { meta, stripes, catalogs }
+        ClusterSource { meta, stripes, catalogs, large_files: Arc::default() }
     }
 
     async fn fetch_files(&self, batch: Vec<PendingFetch>) {
@@ -119,12 +121,28 @@ impl ClusterSource {
     }
 
     async fn large(&self, mut coming: PendingFetch, base: CommittedVersion) {
-        let delivered = coming.deliver_from(&self.stored(base)).await;
+        let delivered = self.deliver_parts(&mut coming, base).await;
         self.finish(coming, delivered).await;
     }
 
-    fn stored(&self, base: CommittedVersion) -> StoredVersion {
-        StoredVersion { base: Arc::new(base), stripes: self.stripes.clone() }
+    /// Delivers the remaining parts of a file. The large files in flight share the window.
+    async fn deliver_parts(&self, coming: &mut PendingFetch, base: CommittedVersion) -> Result<()> {
+        let _in_flight = self.large_files.clone();
+        let version = StoredVersion { base: Arc::new(base), stripes: self.stripes.clone() };
+        let (mut parts, mut requested_end) = (FuturesOrdered::new(), 0);
+        // The parts of a whole file follow each other and have equal lengths, except for the last.
+        let is_whole = coming.is_untouched();
+        while let Some(next) = coming.next_range().filter(|_| is_whole) {
+            let share = self.window_bytes() / (Arc::strong_count(&self.large_files) as u64 - 1);
+            while requested_end < coming.size().min(next.start + share).max(next.end) {
+                let part = requested_end..coming.size().min(requested_end + (next.end - next.start));
+                requested_end = part.end;
+                parts.push_back(version.fetch(part));
+            }
+            let Some(part) = parts.next().await.transpose()? else { break };
+            coming.deliver(part).await?;
+        }
+        coming.deliver_from(&version).await
     }
 
     /// Ends a prefetch. If its stripe was deleted, tries once more: compaction may have moved the file.
@@ -132,7 +150,7 @@ impl ClusterSource {
         if delivered.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
             self.catalogs.note_moved(coming.key());
             delivered = match Box::pin(self.base(&coming)).await {
-                Ok(base) => coming.deliver_from(&self.stored(base)).await,
+                Ok(base) => self.deliver_parts(&mut coming, base).await,
                 Err(error) => Err(error),
             };
         }

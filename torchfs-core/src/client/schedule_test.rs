@@ -206,6 +206,24 @@ async fn files_that_were_empty_when_they_were_listed_are_listed_again() {
     assert_eq!(cached.dataset(tree()).await.files().iter().map(|file| file.bytes).sum::<u64>(), 700);
 }
 
+#[tokio::test]
+async fn the_parts_of_a_large_announced_file_arrive_in_their_places() {
+    let cached = Cached::new(256 << 20).await;
+    let data = pattern(3, (33 << 20) + 5);
+    cached.rig.client().await.write_file("/large", data.clone()).await.expect("written");
+    let order: PathList = ["/large".to_owned()].into_iter().collect();
+    cached.client.announce(EpochOrder::paths(0, order)).await.expect("announced");
+    let fetched = || cached.client.cache_stats().expect("a cache").storage_bytes;
+    let all = async {
+        while fetched() < data.len() as u64 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, all).await.expect("the file is prefetched");
+    assert!(cached.client.read_file("/large").await.expect("read") == data);
+    assert_eq!(fetched(), data.len() as u64);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_announced_epoch_is_fetched_with_few_requests_and_read_right() {
     const FILES: usize = 600;
