@@ -131,6 +131,34 @@ fn a_cache_that_fills_its_disk_makes_room_for_what_is_written() {
     mount.unmount();
 }
 
+#[test]
+fn open_shards_and_other_writers_do_not_make_a_checkpoint_fail() {
+    let Some((cluster, disk, mount)) = mount_with_small_cache(48) else { return };
+    let (shard, source) = (Noise::new(1).bytes(12 << 20), cluster.dir().join("source"));
+    write_file(&source, &shard);
+    let open = |number| {
+        cluster.torchfs(["put", source.to_str().expect("UTF-8"), &format!("/shard-{number}")]).ok();
+        let mut file = fs::File::open(mount.join(format!("shard-{number}"))).expect("opens");
+        std::io::copy(&mut file, &mut std::io::sink()).expect("reads");
+        file
+    };
+    let shards: Vec<fs::File> = (0..4).map(open).collect();
+    wait_until("the open shards fill the disk", || disk.free_and_total().0 < 16 << 20);
+    // Together they write more than the disk has, and none of them fills a stripe.
+    let part = Noise::new(2).bytes(12 << 20);
+    let mut ranks: Vec<_> =
+        (0..5).map(|rank| fs::File::create(mount.join(format!("rank-{rank}"))).expect("creates")).collect();
+    for piece in part.chunks(1 << 20) {
+        ranks.iter_mut().for_each(|file| file.write_all(piece).expect("the writer waits for uploads"));
+    }
+    for (rank, file) in ranks.into_iter().enumerate() {
+        file.sync_all().expect("syncs");
+        assert!(cluster.torchfs(["cat", &format!("/rank-{rank}")]).stdout == part, "rank {rank}");
+    }
+    drop(shards);
+    mount.unmount();
+}
+
 /// As on a local file system, data written before the disk became full is kept.
 #[test]
 fn a_write_that_finds_no_room_leaves_what_was_written_before_it() {

@@ -1,8 +1,10 @@
-//! The memory of a mount does not grow with the size of the files that are read and written.
+//! The memory of a mount does not grow with the size of the files that are read and written, nor its
+//! descriptors with the number of open files.
 
 use std::fs;
 use std::io::{Read, Write};
-use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip};
+use std::os::unix::fs::FileExt;
+use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, wait_until, write_file};
 
 /// Maximum memory of a mount.
 const FILE_BYTES: usize = 256 << 20;
@@ -46,4 +48,38 @@ fn a_mount_gives_memory_back_that_large_files_took() {
 fn assert_small(what: &str, mount: &Mount) {
     let most = mount.resident_bytes_peak();
     assert!(most <= RESIDENT_BYTES_MAX, "{what} {FILE_BYTES} bytes took {most} bytes of memory");
+}
+
+const SHARDS: usize = 300;
+const SHARD_BYTES: usize = 256 << 10;
+
+#[test]
+fn open_shards_leave_descriptors_for_a_checkpoint_and_stay_cached() {
+    if !fuse_or_skip() {
+        return;
+    }
+    let cluster = Cluster::start();
+    let (source, content) = (cluster.dir().join("source"), Noise::new(1).bytes(SHARD_BYTES + SHARDS));
+    fs::create_dir(&source).expect("a directory");
+    (0..SHARDS).for_each(|shard| write_file(&source.join(shard.to_string()), &content[shard..][..SHARD_BYTES]));
+    cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/shards"]).ok();
+    let mount = Mount::start_under(&cluster, "mnt", &["prlimit", "--nofile=128:128"], &["--prefetch", "none"]);
+    let read = |(shard, file): (usize, &fs::File), at: usize| {
+        let mut bytes = [0; 8];
+        file.read_exact_at(&mut bytes, at as u64).expect("reads");
+        assert_eq!(bytes, content[shard + at..][..8], "shard {shard}");
+    };
+    let open = |shard| fs::File::open(mount.join(format!("shards/{shard}"))).expect("opens");
+    let files: Vec<fs::File> = (0..SHARDS).map(open).collect();
+    files.iter().enumerate().for_each(|file| read(file, 0));
+    let cache = |field: &str| mount.stats()["cache"][field].as_u64().expect("a counter") as usize;
+    wait_until("all shards are cached", || cache("used_bytes") == SHARDS * SHARD_BYTES);
+    // The kernel has only the first pages.
+    files.iter().enumerate().for_each(|file| read(file, SHARD_BYTES - 8));
+    assert_eq!((cache("storage_bytes"), cache("unkept_bytes")), (SHARDS * SHARD_BYTES, 0));
+    let checkpoint = Noise::new(2).bytes(4 << 20);
+    fs::write(mount.join("checkpoint"), &checkpoint).expect("writes");
+    assert!(cluster.torchfs(["cat", "/checkpoint"]).stdout == checkpoint);
+    drop(files);
+    mount.unmount();
 }

@@ -4,7 +4,8 @@
 //! [`ResidencyEngine::next_fetch`](crate::policy::ResidencyEngine::next_fetch). So fetches in flight cannot evict files
 //! that are needed sooner. If a prefetch fails, the reader of the file fetches it.
 
-use super::entry::{CacheEntry, EntryHold, runs_of};
+use super::chunks::cut;
+use super::entry::{CacheEntry, EntryHold};
 use super::fetched_part::FetchedPart;
 use super::{
     AnsweredRequest, Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
@@ -21,8 +22,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-/// A prefetched file arrives in parts of at most this many chunks: a stripe of four full shards.
-pub(super) const PART_CHUNKS: u32 = 16;
+/// A prefetched file arrives in parts of at most this length: a stripe of four full shards.
+pub(super) const PART_BYTES: u64 = 16 * CHUNK_BYTES;
 
 /// Files that are handled under one lock, so that readers do not wait long for it.
 const FILES_PER_LOCK: usize = 512;
@@ -133,13 +134,7 @@ impl PendingFetch {
     /// missing.
     pub async fn copy_from_peers(&mut self) -> bool {
         while let Some(range) = self.next_range() {
-            if self.shared.peers.are_absent() {
-                return true;
-            }
-            let (shared, key, len) = (self.shared.clone(), self.key, self.len);
-            let read = tokio::task::spawn_blocking(move || shared.peers.read(key, len, &range));
-            let Ok(Some(data)) = read.await else { return true };
-            self.shared.counters.sibling_bytes.add(data.len() as u64);
+            let Some(data) = self.shared.copy_from_peer(self.key, self.len, range).await else { return true };
             self.accept(data).await;
         }
         false
@@ -214,8 +209,8 @@ impl Cache {
     }
 
     /// Records that a file is about to be read, counts it for its epoch, and may start further prefetches. If the file
-    /// has changed since it was announced, it counts as the announced one. A file that is too large for the cache
-    /// counts as a miss.
+    /// has changed since it was announced, it counts as the announced one. A file that is cached in part counts as
+    /// a miss.
     ///
     /// Returns the file, opened as by [`Cache::open_file`]. So it cannot be evicted between this call and the first read.
     #[must_use]
@@ -312,7 +307,11 @@ impl Cache {
             (index.next_prefetch(&shared, limits.ahead_bytes), limits)
         };
         let Some(first) = first else {
-            shared.index().pace.nothing_left();
+            if self.make_room_for_orders().await {
+                shared.work.notify_one();
+            } else {
+                shared.index().pace.nothing_left();
+            }
             return Vec::new();
         };
         // The task fails only when the runtime ends.
@@ -376,7 +375,7 @@ impl PendingFetch {
     fn expected(
         shared: &Arc<Shared>,
         entry: &Arc<CacheEntry>,
-        runs: Vec<Range<u32>>,
+        runs: Vec<Range<u64>>,
         cause: FetchCause,
     ) -> PendingFetch {
         let hold = EntryHold::new(shared.clone(), entry.clone());
@@ -385,7 +384,7 @@ impl PendingFetch {
         let mut parts = VecDeque::new();
         for run in runs {
             let (sender, receiver) = oneshot::channel();
-            parts.push_back(PendingPart { range: entry.bytes_of(&run), sender });
+            parts.push_back(PendingPart { range: run.clone(), sender });
             hold.clone().expect(run, receiver, is_written_later);
         }
         PendingFetch { shared: shared.clone(), key: entry.key, len: entry.len, parts, cause }
@@ -395,7 +394,7 @@ impl PendingFetch {
 /// Parts of a file to fetch, with reserved room. The entry is held once. `evicted` was removed for it.
 pub(super) struct ReservedFetch {
     pub entry: Arc<CacheEntry>,
-    pub runs: Vec<Range<u32>>,
+    pub runs: Vec<Range<u64>>,
     pub evicted: Vec<Arc<CacheEntry>>,
 }
 
@@ -430,7 +429,7 @@ impl Index {
         self.prefetched_files.add(1);
         let (entry, evicted) = (self.entry(file.key)?, self.evicted(evicted));
         self.hold(&entry);
-        let runs = runs_of(0..file.bytes.div_ceil(CHUNK_BYTES) as u32, PART_CHUNKS);
+        let runs = cut(0..file.bytes, PART_BYTES).collect();
         Some(ReservedFetch { entry, runs, evicted })
     }
 

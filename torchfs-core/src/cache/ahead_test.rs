@@ -161,7 +161,7 @@ async fn a_file_larger_than_the_cache_is_a_miss_of_its_epoch() {
     let order = shuffled(10, 1);
     rig.announce(3, &order);
     for &file in &order {
-        assert!(rig.cache.opened(rig.dataset.files()[file as usize]).is_none());
+        assert!(rig.cache.opened(rig.dataset.files()[file as usize]).is_some());
     }
     let stats = rig.epoch(3);
     assert_eq!((stats.entries, stats.opens, stats.misses), (10, 10, 10), "{stats:?}");

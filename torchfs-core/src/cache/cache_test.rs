@@ -9,6 +9,7 @@ use crate::policy::prefetch::Prefetch;
 use proptest::prelude::*;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 use tempfile::TempDir;
 
 const MIB: u64 = 1024 * 1024;
@@ -198,19 +199,17 @@ async fn regression_29_the_limit_is_in_bytes_and_the_least_recently_used_file_is
 }
 
 #[tokio::test]
-async fn files_that_do_not_fit_are_read_through() {
-    let rig = CacheRig::new(4 * MIB);
-    assert!(rig.pin(9, 4 * MIB + 1).is_none(), "larger than the cache");
+async fn bytes_that_do_not_fit_are_read_through() {
+    let rig = CacheRig::new(3 * MIB);
     let held = rig.pin(1, 3 * MIB).expect("fits");
     read_whole(&held, &Arc::new(Source { ino: 1, ..Source::default() }), 3 * MIB).await;
     let fetched = rig.read(2, 4 * MIB).await;
     assert_eq!(fetched, 4 * MIB, "each byte once, although it cannot be kept");
     let stats = rig.cache().stats();
-    assert_eq!(stats.unkept_bytes, 4 * MIB);
-    assert!(stats.used_bytes <= 4 * MIB);
+    assert_eq!((stats.unkept_bytes, stats.used_bytes), (4 * MIB, 3 * MIB));
     let source = Arc::new(Source { ino: 1, ..Source::default() });
     read_whole(&held, &source, 3 * MIB).await;
-    assert_eq!(source.fetched.load(Ordering::Relaxed), 0, "what is open stays");
+    assert_eq!(source.fetched.load(Ordering::Relaxed), 0, "nothing was evicted for them");
 }
 
 #[tokio::test]

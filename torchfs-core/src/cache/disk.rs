@@ -4,7 +4,7 @@
 //! lock                    held by the process that uses the directory
 //! index                   one record per complete file
 //! pins                    pinned paths; absent if none was ever pinned
-//! files/<2 hex>/<name>    content, byte for byte; sparse until complete
+//! files/<2 hex>/<name>    content, byte for byte; sparse unless complete
 //! mounts/<number>/        the same again, for each further process that uses the directory at the same time
 //! ```
 //! After a restart, only files in the index are used. All others under `files` are deleted. Only a new index is synced:
@@ -21,6 +21,7 @@ use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, Metadata};
 use std::io::IoSliceMut;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -263,11 +264,20 @@ fn reserve_bytes(disk_bytes: u64) -> u64 {
     (disk_bytes / 20).min(1 << 30)
 }
 
-/// Frees the disk space of a part of a cache file.
-pub(super) fn punch(file: &File, offset: u64, len: u64) {
+/// Frees the disk space of a part of a cache file. Returns false if the file system cannot.
+pub(super) fn punch(file: &File, range: Range<u64>) -> bool {
     let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
-    // A failure wastes disk space until the file leaves the cache.
-    let _ = rustix::fs::fallocate(file, flags, offset, len);
+    rustix::fs::fallocate(file, flags, range.start, range.end - range.start).is_ok()
+}
+
+/// The checksum of a chunk of a cache file.
+///
+/// # Errors
+/// What the operating system reports.
+pub(super) fn checksum(file: &File, chunk: Range<u64>) -> Result<u32> {
+    let mut bytes = vec![0; (chunk.end - chunk.start) as usize];
+    read_at(file, &mut bytes, chunk.start)?;
+    Ok(crc32c::crc32c(&bytes))
 }
 
 /// Writes to a cache file at a position.

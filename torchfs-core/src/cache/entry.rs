@@ -1,30 +1,23 @@
-//! [`CacheEntry`]: one file in the cache, with its stored chunks and current fetches. An [`EntryHold`] protects it from
-//! eviction.
+//! [`CacheEntry`]: one file in the cache, with its stored parts and current fetches. An [`EntryHold`] keeps it in the
+//! cache, although parts of it may be evicted.
 
+use super::budget::MemoryPermit;
+use super::chunks::{ChunkMap, widen};
 use super::disk;
 use super::fetched_part::{FetchedPart, part_result};
 use super::index_file::IndexRecord;
 use super::inflight::{FetchSender, FetchedRange, InflightFetches, SharedFetch};
-use super::{ByteSource, CHUNK_BYTES, Shared, unwritten_units};
+use super::readahead::{FetchRequest, Readahead};
+use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared, unwritten_units};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::waits::ReadPriority;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
-use std::fs::File;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
-
-/// Files of up to this many chunks are fetched whole. [`FORESEEN_BYTES_MAX`](crate::policy::prefetch::FORESEEN_BYTES_MAX)
-/// depends on it.
-const WHOLE_CHUNKS_MAX: u32 = 4;
-
-/// Most chunks that one fetch for a sequential reader has: a stripe of four full shards.
-pub(super) const RUN_CHUNKS_MAX: u32 = 16;
-
-/// Chunks of a full shard. Longer fetches end at the end of a shard.
-const RUN_ALIGN_CHUNKS: u32 = 4;
 
 /// A file in the cache.
 #[derive(Debug)]
@@ -32,101 +25,81 @@ pub(super) struct CacheEntry {
     pub key: FileKey,
     pub len: u64,
     pub name: u64,
+    /// Guards the [file on the disk](super::entry_file). It is taken before the index and before `state`.
+    pub content: RwLock<()>,
     state: Mutex<EntryState>,
 }
 
 #[derive(Debug)]
 pub(super) struct EntryState {
-    /// Open while the entry is held, from its first use on.
-    pub file: Option<Arc<File>>,
     /// Whether there is a file on the disk, with content or without.
     pub has_file: bool,
     /// Whether fetched bytes first stay in [memory](super::write_back).
     pub is_written_later: bool,
-    pub chunks: Vec<Chunk>,
+    /// The tick of the latest open.
+    pub opened: u64,
+    pub chunks: ChunkMap,
     pub fetches: InflightFetches,
-}
-
-/// The state of the file on the disk.
-enum Backing {
-    Open(Arc<File>),
-    /// The file exists and is not open.
-    Closed,
-    /// It has no content, and may not have been created.
-    Empty,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Chunk {
-    Missing,
-    /// Found at start. The checksum is the one that it must have.
-    Unverified(u32),
-    /// Written or verified by this process.
-    Stored(u32),
+    /// It exists while the file is open. It is locked before this state.
+    pub readahead: Weak<Readahead>,
 }
 
 impl CacheEntry {
     pub fn empty(key: FileKey, len: u64, name: u64) -> Self {
-        let chunks = vec![Chunk::Missing; len.div_ceil(CHUNK_BYTES) as usize];
-        CacheEntry { key, len, name, state: Mutex::new(EntryState::new(chunks, false)) }
+        CacheEntry::new(key, len, name, ChunkMap::empty(len))
     }
 
     pub fn found(record: IndexRecord) -> Self {
-        let chunks = record.checksums.iter().map(|&checksum| Chunk::Unverified(checksum)).collect();
-        CacheEntry {
-            key: record.key(),
-            len: record.len,
-            name: record.name,
-            state: Mutex::new(EntryState::new(chunks, true)),
-        }
+        CacheEntry::new(record.key(), record.len, record.name, ChunkMap::found(record.len, &record.checksums))
+    }
+
+    fn new(key: FileKey, len: u64, name: u64, chunks: ChunkMap) -> Self {
+        let (has_file, fetches, readahead) = (chunks.stored_bytes() > 0, InflightFetches::default(), Weak::new());
+        let state = EntryState { has_file, is_written_later: false, opened: 0, chunks, fetches, readahead };
+        CacheEntry { key, len, name, content: RwLock::default(), state: Mutex::new(state) }
     }
 
     pub fn state(&self) -> MutexGuard<'_, EntryState> {
         self.state.lock()
     }
 
+    /// Bytes of it that are on the disk.
+    pub fn stored_bytes(&self) -> u64 {
+        self.state().chunks.stored_bytes()
+    }
+
     /// Whether the whole file is cached: on the disk, or in memory if it is written later.
     pub fn is_whole(&self) -> bool {
         let state = self.state();
-        !state.chunks.contains(&Chunk::Missing) || (state.is_written_later && state.is_available())
+        state.chunks.is_complete() || (state.is_written_later && state.is_available(self.len))
     }
 
     /// Whether a reader gets the whole file without waiting: all of it is stored, or was fetched and is not written
     /// yet.
     pub fn is_available(&self) -> bool {
-        self.state().is_available()
+        self.state().is_available(self.len)
     }
 
     /// Whether any part of it is being fetched.
     pub fn is_being_fetched(&self) -> bool {
         !self.state().fetches.is_empty()
     }
+}
 
-    /// The chunks that are neither stored nor being fetched, in runs of at most `wanted` chunks.
-    pub fn idle_runs(&self, wanted: u32) -> Vec<Range<u32>> {
-        let state = self.state();
-        let (mut runs, mut at, chunks) = (Vec::new(), 0, state.chunks.len() as u32);
-        while let Some(start) = (at..chunks).find(|&chunk| state.is_wanted(chunk)) {
-            let end = (start..chunks).find(|&chunk| !state.is_wanted(chunk)).unwrap_or(chunks);
-            runs.extend(runs_of(start..end, wanted));
-            at = end;
-        }
-        runs
+impl EntryState {
+    fn is_available(&self, len: u64) -> bool {
+        // Most gaps of a large file need not be listed to see that.
+        let is_possible = self.chunks.is_complete() || self.chunks.stored_bytes() + self.fetches.bytes() >= len;
+        is_possible && self.chunks.gaps(0..len).into_iter().all(|gap| self.fetches.has_arrived(gap))
     }
 
-    /// The byte range of some chunks.
-    pub fn bytes_of(&self, chunks: &Range<u32>) -> Range<u64> {
-        u64::from(chunks.start) * CHUNK_BYTES..(u64::from(chunks.end) * CHUNK_BYTES).min(self.len)
+    /// What to fetch of a range of whole pages: the bytes that are neither stored nor being fetched.
+    pub fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.chunks.to_fetch(range).into_iter().flat_map(|gap| self.fetches.idle(gap)).collect()
     }
 }
 
-/// Splits chunks into runs of at most `wanted`.
-pub(super) fn runs_of(chunks: Range<u32>, wanted: u32) -> Vec<Range<u32>> {
-    let run = |start: u32| start..chunks.end.min(start + wanted);
-    chunks.clone().step_by(wanted as usize).map(run).collect()
-}
-
-/// Protects an entry from eviction while it exists.
+/// Keeps an entry in the cache while it exists.
 #[derive(Debug)]
 pub(super) struct EntryHold {
     pub shared: Arc<Shared>,
@@ -145,65 +118,16 @@ impl Drop for EntryHold {
         // The index stays locked until the end, so that no reader can open the file in between.
         let mut index = self.shared.index();
         if index.release(&self.entry) {
+            self.shared.descriptors.close(self.entry.name);
             let was_used = {
                 let mut state = self.entry.state();
-                state.file.take().is_some() || !state.fetches.is_empty()
+                state.readahead = Weak::new();
+                state.has_file || !state.fetches.is_empty()
             };
             if !was_used {
                 index.forget_empty(&self.entry);
             }
         }
-    }
-}
-
-impl EntryState {
-    fn new(chunks: Vec<Chunk>, has_file: bool) -> Self {
-        EntryState { file: None, has_file, is_written_later: false, chunks, fetches: InflightFetches::default() }
-    }
-
-    fn is_available(&self) -> bool {
-        let missing = (0..).zip(&self.chunks).filter(|(_, chunk)| **chunk == Chunk::Missing);
-        missing.map(|(chunk, _)| chunk).all(|chunk| self.fetches.has_arrived(chunk))
-    }
-
-    fn backing(&self) -> Backing {
-        match &self.file {
-            Some(file) => Backing::Open(file.clone()),
-            None if self.chunks.iter().all(|chunk| *chunk == Chunk::Missing) => Backing::Empty,
-            None => Backing::Closed,
-        }
-    }
-
-    pub fn is_wanted(&self, chunk: u32) -> bool {
-        self.chunks.get(chunk as usize) == Some(&Chunk::Missing) && !self.fetches.contains(chunk)
-    }
-
-    /// The chunks to fetch for a read of `range`, whose first chunk is missing. At least `ahead` chunks, if they are
-    /// missing too.
-    pub fn run_to_fetch(&self, range: &Range<u64>, ahead: u32) -> Range<u32> {
-        let (first, end) = ((range.start / CHUNK_BYTES) as u32, range.end.div_ceil(CHUNK_BYTES) as u32);
-        let wanted = (end - first).max(ahead);
-        let run = self.missing_run(first, wanted);
-        // The run may end before the read, at the end of a shard.
-        let has_rest = run.end < end && self.is_wanted(run.end);
-        if has_rest { run.start..self.missing_run(run.end, wanted).end } else { run }
-    }
-
-    /// The chunks to fetch together from `first`, which is missing: at most `wanted`, or all of a small file.
-    pub fn missing_run(&self, first: u32, wanted: u32) -> Range<u32> {
-        let chunks = self.chunks.len() as u32;
-        let is_wanted = |&chunk: &u32| self.chunks[chunk as usize] == Chunk::Missing && !self.fetches.contains(chunk);
-        if chunks <= WHOLE_CHUNKS_MAX {
-            let start = (0..first).rev().take_while(is_wanted).last().unwrap_or(first);
-            let end = (first..chunks).take_while(is_wanted).last().unwrap_or(first) + 1;
-            return start..end;
-        }
-        let mut end = first + wanted.clamp(1, RUN_CHUNKS_MAX);
-        if wanted >= RUN_ALIGN_CHUNKS {
-            end = (end / RUN_ALIGN_CHUNKS * RUN_ALIGN_CHUNKS).max(first + 1);
-        }
-        let end = (first..end.min(chunks)).take_while(is_wanted).last().unwrap_or(first) + 1;
-        first..end
     }
 }
 
@@ -240,26 +164,26 @@ impl Drop for FetchGuard {
     }
 }
 
-/// Fetched chunks that have their room and are not written yet. Readers get their bytes from memory until this is
-/// dropped.
+/// Fetched bytes that have their room and are not written yet. Readers get them from memory until this is dropped.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
-    chunks: Range<u32>,
-    data: Bytes,
+    fetched: FetchedRange,
     guard: FetchGuard,
+    /// Its part of the budget, while it waits in memory.
+    pub memory: Option<MemoryPermit>,
 }
 
 impl PendingWrite {
     pub fn bytes(&self) -> u64 {
-        self.data.len() as u64
+        self.fetched.bytes()
     }
 
-    /// Writes the chunks, unless their file has left the cache. Then drops `permit`.
+    /// Writes the bytes, unless their file has left the cache. Then drops `permit`.
     pub fn start(self, shared: &Arc<Shared>, permit: impl Send + 'static) {
-        let PendingWrite { chunks, data, guard } = self;
+        let PendingWrite { fetched, guard, .. } = self;
         if let Some(hold) = EntryHold::again(shared, &guard.entry) {
             let incoming = hold.incoming_bytes();
-            hold.write_reserved(chunks, data, Vec::new(), (incoming, permit, guard));
+            hold.store(fetched, RoomFor::Prefetch, (incoming, guard, permit));
         }
     }
 }
@@ -270,60 +194,62 @@ impl EntryHold {
         EntryHold { shared, entry }
     }
 
-    /// Starts to fetch chunks, with one task for each full shard, so that no bytes have to be copied together. Returns
-    /// the first fetch.
-    pub fn start_fetch(&self, state: &mut EntryState, source: &Arc<dyn ByteSource>, chunks: Range<u32>) -> SharedFetch {
-        let run = chunks.start..chunks.end.min((chunks.start / RUN_ALIGN_CHUNKS + 1) * RUN_ALIGN_CHUNKS);
-        let rest = run.end..chunks.end;
-        let (fetch, number, sender) = state.fetches.add(run.clone());
+    /// Starts a task that fetches whole pages for a reader, and stores them if there is room.
+    pub fn start_fetch(
+        &self,
+        state: &mut EntryState,
+        source: &Arc<dyn ByteSource>,
+        range: Range<u64>,
+        FetchRequest { priority, cancel, since }: FetchRequest,
+    ) -> SharedFetch {
+        let (fetch, number, sender) = state.fetches.add(range.clone(), priority.clone());
         // The entry is locked here, and the index must be locked before an entry. So the task itself takes a new hold
         // when it stores the bytes. Nothing is stored for an entry that was removed by then.
-        let (shared, entry, bytes) = (self.shared.clone(), self.entry.clone(), source.clone());
+        let (shared, entry, source) = (self.shared.clone(), self.entry.clone(), source.clone());
         state.fetches.spawn(async move {
             let guard = FetchGuard { entry: entry.clone(), number };
-            let range = entry.bytes_of(&run);
-            let data = match copy_from_peer(&shared, &entry, range.clone()).await {
-                Some(data) => Ok(data),
-                None => bytes.fetch(range.clone()).await.and_then(|data| shared.check_fetched(data, &range)),
+            let fetching = priority.scope(fetch_range(&shared, &entry, &*source, range));
+            let fetched = match cancel {
+                Some(cancel) => cancel.run_until_cancelled(fetching).await,
+                None => Some(fetching.await),
             };
-            let data = match data {
-                Ok(data) => data,
+            let fetched = match fetched.unwrap_or_else(|| Err(Error::new(ErrorKind::Cancelled, "readahead has ended")))
+            {
+                Ok(fetched) => fetched,
                 Err(error) => return guard.failed(sender, error),
             };
             // Readers go on while the bytes are written. The semaphore bounds how much waits for the disk.
-            let unwritten = shared.unwritten.clone().acquire_many_owned(unwritten_units(data.len())).await;
-            let run_of_data = FetchedRange { start: range.start, data: data.clone() };
-            drop(sender.send(Ok(run_of_data)));
-            match EntryHold::again(&shared, &entry) {
-                Some(hold) => hold.store(run, data, (unwritten, guard)),
-                None => shared.counters.unkept_bytes.add(data.len() as u64),
-            }
+            let unwritten =
+                shared.unwritten.clone().acquire_many_owned(unwritten_units(fetched.bytes() as usize)).await;
+            drop(sender.send(Ok(fetched.clone())));
+            let Some(hold) = EntryHold::again(&shared, &entry) else {
+                return shared.counters.unkept_bytes.add(fetched.bytes());
+            };
+            let (incoming, is_oversize) = (hold.incoming_bytes(), entry.len > shared.limit_bytes);
+            hold.store(fetched, RoomFor::Reader { since, is_oversize }, (incoming, guard, unwritten));
         });
-        if !rest.is_empty() {
-            drop(self.start_fetch(state, source, rest));
-        }
         fetch
     }
 
-    /// Makes readers wait for chunks, which have their room, until they are delivered. With `is_written_later`, they
+    /// Makes readers wait for whole pages, which have their room, until they are delivered. With `is_written_later`, they
     /// first stay in memory.
-    pub fn expect(self, chunks: Range<u32>, delivery: oneshot::Receiver<Result<FetchedPart>>, is_written_later: bool) {
+    pub fn expect(self, range: Range<u64>, delivery: oneshot::Receiver<Result<FetchedPart>>, is_written_later: bool) {
         let (shared, entry, incoming) = (self.shared.clone(), self.entry.clone(), self.incoming_bytes());
         let mut state = entry.state();
         state.is_written_later |= is_written_later;
-        let (_, number, sender) = state.fetches.add(chunks.clone());
+        let (_, number, sender) = state.fetches.add(range.clone(), ReadPriority::current());
         state.fetches.spawn(async move {
             let guard = FetchGuard { entry: self.entry.clone(), number };
-            let range = self.entry.bytes_of(&chunks);
-            match part_result(delivery.await) {
-                Ok(FetchedPart { data, permit }) => {
-                    drop(sender.send(Ok(FetchedRange { start: range.start, data: data.clone() })));
+            let checked = |FetchedPart { data, permit }| Ok((FetchedRange::new(range.clone(), vec![data])?, permit));
+            match part_result(delivery.await).and_then(checked) {
+                Ok((fetched, permit)) => {
+                    drop(sender.send(Ok(fetched.clone())));
                     if is_written_later {
                         // Not held any more: the entry may be evicted before it is written.
                         drop((self, incoming));
-                        shared.write_later(PendingWrite { chunks, data, guard }, permit);
+                        shared.write_later(PendingWrite { fetched, guard, memory: None }, permit);
                     } else {
-                        self.write_reserved(chunks, data, Vec::new(), (incoming, permit, guard));
+                        self.store(fetched, RoomFor::Prefetch, (incoming, guard, permit));
                     }
                 }
                 Err(error) => {
@@ -336,22 +262,11 @@ impl EntryHold {
     }
 
     /// Holds an entry again, if it is still in the cache.
-    fn again(shared: &Arc<Shared>, entry: &Arc<CacheEntry>) -> Option<EntryHold> {
+    pub fn again(shared: &Arc<Shared>, entry: &Arc<CacheEntry>) -> Option<EntryHold> {
         let mut index = shared.index();
         let current = index.has(entry);
         index.hold(entry);
         current.then(|| EntryHold { shared: shared.clone(), entry: entry.clone() })
-    }
-
-    /// Stores bytes if there is room and the disk accepts them. Then drops `held`.
-    fn store(self, chunks: Range<u32>, data: Bytes, held: impl Send + 'static) {
-        let bytes = data.len() as u64;
-        let Some(evicted) = self.shared.reserve(self.entry.key, bytes) else {
-            self.shared.counters.unkept_bytes.add(bytes);
-            return;
-        };
-        let held = (self.incoming_bytes(), held);
-        self.write_reserved(chunks, data, evicted, held);
     }
 
     /// Counts the bytes until they are written to the disk.
@@ -361,137 +276,83 @@ impl EntryHold {
         IncomingBytes { shared: self.shared.clone(), bytes }
     }
 
-    /// Removes the evicted entries, and writes bytes that have their room. Then drops `held`.
-    fn write_reserved(self, chunks: Range<u32>, data: Bytes, evicted: Vec<Arc<CacheEntry>>, held: impl Send + 'static) {
-        let (bytes, shared) = (data.len() as u64, self.shared.clone());
-        let work = move || {
-            self.shared.remove(&evicted);
-            if let Err(error) = self.write_with_room(chunks, &data) {
-                tracing::debug!(%error, "fetched bytes are not cached");
-                self.shared.counters.unkept_bytes.add(bytes);
-                self.shared.release(self.entry.key, bytes);
+    /// Stores bytes on another thread, if there is room and the disk accepts them. Then drops `held`.
+    fn store(self, fetched: FetchedRange, purpose: RoomFor, held: impl Send + 'static) {
+        let (bytes, writers) = (fetched.bytes(), self.shared.writers.clone());
+        // Prefetched bytes have their room already.
+        let search = (purpose != RoomFor::Prefetch).then(|| self.shared.reserve(self.entry.key, bytes, purpose));
+        writers.run(bytes, move || {
+            let EntryHold { shared, entry } = &self;
+            if search.is_none_or(|search| shared.finish_reserve(search, || shared.reserve(entry.key, bytes, purpose))) {
+                let new_bytes = self.write_with_room(&fetched, purpose).unwrap_or_else(|error| {
+                    tracing::debug!(%error, "fetched bytes are not cached");
+                    shared.counters.unkept_bytes.add(bytes);
+                    0
+                });
+                if new_bytes < bytes {
+                    shared.release(entry.key, bytes - new_bytes);
+                }
+                self.free_buffers();
+            } else {
+                shared.counters.unkept_bytes.add(bytes);
             }
-            drop((self, data, held));
-        };
-        shared.writers.run(bytes, work);
+            drop((self, fetched, held));
+        });
     }
 
-    /// Writes if the disk has room, after evicting other files if necessary.
-    fn write_with_room(&self, chunks: Range<u32>, data: &Bytes) -> Result<()> {
-        let bytes = data.len() as u64;
-        let Some(_reservation) = self.shared.reserve_disk(bytes) else {
+    /// A small file that is on the disk needs no memory, however long it stays open.
+    fn free_buffers(&self) {
+        let readahead = {
+            let state = self.entry.state();
+            (self.entry.len <= SMALL_FILE_BYTES_MAX && state.chunks.is_complete()).then(|| state.readahead.upgrade())
+        };
+        readahead.flatten().inspect(|readahead| readahead.clear());
+    }
+
+    /// Writes if the disk has room, after evicting other content if necessary. Returns how many bytes are new.
+    fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor) -> Result<u64> {
+        let Some(_reservation) = self.shared.reserve_disk(fetched.bytes(), purpose) else {
             return Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"));
         };
-        match self.write(chunks.clone(), data) {
-            Err(error) if error.kind() == ErrorKind::NoSpace && self.shared.evict(bytes) > 0 => {
-                self.write(chunks, data)
+        match self.write(fetched) {
+            Err(error) if error.kind() == ErrorKind::NoSpace && self.shared.free_disk(fetched.bytes(), purpose) > 0 => {
+                self.write(fetched)
             }
             written => written,
         }
     }
-
-    fn write(&self, chunks: Range<u32>, data: &Bytes) -> Result<()> {
-        let (file, offset) = (self.file_blocking()?, u64::from(chunks.start) * CHUNK_BYTES);
-        if let Err(error) = disk::write_at(&file, data, offset) {
-            disk::punch(&file, offset, data.len() as u64);
-            return Err(error);
-        }
-        let checksums: Vec<u32> = data.chunks(CHUNK_BYTES as usize).map(crc32c::crc32c).collect();
-        let complete = {
-            let mut state = self.entry.state();
-            for (chunk, checksum) in chunks.zip(checksums) {
-                state.chunks[chunk as usize] = Chunk::Stored(checksum);
-            }
-            state.checksums()
-        };
-        if let Some(checksums) = complete {
-            self.shared.complete(&IndexRecord::new(self.entry.key, self.entry.len, self.entry.name, checksums));
-        }
-        Ok(())
-    }
-
-    /// The file on the disk. Opens it if necessary.
-    pub async fn file(&self) -> Result<Arc<File>> {
-        if let Some(file) = self.file_nonblocking() {
-            return Ok(file);
-        }
-        let hold = self.clone();
-        let opened = tokio::task::spawn_blocking(move || hold.file_blocking()).await;
-        opened.unwrap_or_else(|error| Err(Error::caused(ErrorKind::Cancelled, "open a cache file", error)))
-    }
-
-    /// The file, if it is open or can be opened without waiting for the disk. That is faster than waking another
-    /// thread.
-    pub fn file_nonblocking(&self) -> Option<Arc<File>> {
-        let backing = self.entry.state().backing();
-        match backing {
-            Backing::Open(file) => Some(file),
-            Backing::Closed => {
-                let opened = self.shared.disk.open_nonblocking(self.entry.name, self.entry.len);
-                opened.map(|opened| self.keep_open(opened))
-            }
-            Backing::Empty => None,
-        }
-    }
-
-    fn file_blocking(&self) -> Result<Arc<File>> {
-        let (disk, entry) = (&self.shared.disk, &self.entry);
-        let backing = entry.state().backing();
-        let opened = match backing {
-            Backing::Open(file) => return Ok(file),
-            Backing::Closed => disk.open_file(entry.name, entry.len).or_else(|error| {
-                tracing::warn!(%error, "another program changes the cache directory: the file is fetched again");
-                self.forget(0..entry.len);
-                disk.make_file(entry.name, entry.len)
-            }),
-            Backing::Empty => disk.make_file(entry.name, entry.len),
-        };
-        Ok(self.keep_open(opened?))
-    }
-
-    /// Stores the open file. Returns the other one if another thread opened it at the same moment.
-    fn keep_open(&self, opened: File) -> Arc<File> {
-        let mut state = self.entry.state();
-        state.has_file = true;
-        state.file.get_or_insert(Arc::new(opened)).clone()
-    }
-
-    /// Marks chunks as missing, so that they are fetched again.
-    pub fn forget(&self, range: Range<u64>) {
-        let mut lost = 0;
-        {
-            let mut state = self.entry.state();
-            for chunk in (range.start / CHUNK_BYTES) as u32..range.end.div_ceil(CHUNK_BYTES) as u32 {
-                if state.chunks[chunk as usize] != Chunk::Missing {
-                    state.chunks[chunk as usize] = Chunk::Missing;
-                    let bytes = self.entry.bytes_of(&(chunk..chunk + 1));
-                    lost += bytes.end - bytes.start;
-                }
-            }
-        }
-        self.shared.release(self.entry.key, lost);
-    }
 }
 
-impl EntryState {
-    /// The checksums of all chunks, if all are stored.
-    fn checksums(&self) -> Option<Vec<u32>> {
-        let checksum = |chunk: &Chunk| match chunk {
-            Chunk::Missing => None,
-            Chunk::Unverified(checksum) | Chunk::Stored(checksum) => Some(*checksum),
-        };
-        self.chunks.iter().map(checksum).collect()
+async fn fetch_range(
+    shared: &Arc<Shared>,
+    entry: &Arc<CacheEntry>,
+    source: &dyn ByteSource,
+    range: Range<u64>,
+) -> Result<FetchedRange> {
+    if let Some(data) = shared.copy_from_peer(entry.key, entry.len, range.clone()).await {
+        return FetchedRange::new(range, vec![data]);
     }
+    let fetched = FetchedRange::new(range.clone(), source.fetch_pieces(range).await?)?;
+    shared.count_fetched(fetched.bytes());
+    Ok(fetched)
 }
 
-/// Copies whole chunks from the cache of another process in the same directory.
-async fn copy_from_peer(shared: &Arc<Shared>, entry: &Arc<CacheEntry>, range: Range<u64>) -> Option<Bytes> {
-    if shared.peers.are_absent() {
-        return None;
+impl Shared {
+    /// Copies bytes from the cache of another process in the same directory.
+    pub(super) async fn copy_from_peer(self: &Arc<Self>, key: FileKey, len: u64, range: Range<u64>) -> Option<Bytes> {
+        if self.peers.are_absent() {
+            return None;
+        }
+        let shared = self.clone();
+        let read = move || {
+            // Only whole chunks have checksums.
+            let chunks = widen(&range, CHUNK_BYTES, len);
+            let data = shared.peers.read(key, len, &chunks)?;
+            let wanted = (range.start - chunks.start) as usize..(range.end - chunks.start) as usize;
+            Some(if chunks == range { data } else { Bytes::copy_from_slice(&data[wanted]) })
+        };
+        let data = tokio::task::spawn_blocking(read).await.ok()??;
+        self.counters.sibling_bytes.add(data.len() as u64);
+        Some(data)
     }
-    let (asking, entry) = (shared.clone(), entry.clone());
-    let read = tokio::task::spawn_blocking(move || asking.peers.read(entry.key, entry.len, &range));
-    let data = read.await.ok()??;
-    shared.counters.sibling_bytes.add(data.len() as u64);
-    Some(data)
 }

@@ -44,7 +44,7 @@ pub(super) struct IndexRecord {
     version: u64,
     pub len: u64,
     pub name: u64,
-    /// CRC32C of each chunk.
+    /// CRC32C of each chunk. A record without any says that the file is no longer complete.
     pub checksums: Vec<u32>,
 }
 

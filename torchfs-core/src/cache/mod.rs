@@ -1,8 +1,8 @@
-//! A disk cache of whole files that never change: [`Cache`].
+//! A disk cache of files that never change: [`Cache`].
 //!
 //! Content is named by a [`FileKey`], so a cached file is never outdated, and losing it loses no data. A file is stored
-//! byte for byte. So a complete one can be passed to the kernel as it is. The cache also works without a cluster, over
-//! any [`ByteSource`]. A [`Prefetcher`] fills it from any [`BatchSource`].
+//! byte for byte, whole or in parts. The cache also works without a cluster, over any
+//! [`ByteSource`]. A [`Prefetcher`] fills it from any [`BatchSource`].
 //!
 //! ```
 //! use async_trait::async_trait;
@@ -40,17 +40,22 @@
 //!
 //! - Each byte is fetched once, however many readers need it.
 //! - The cache stores no more than its limit, and leaves 5 % of the disk free (at most 1 GiB).
-//! - Open files are not evicted.
-//! - Files that do not fit, or cannot be written, are read through.
+//! - A random reader fetches the pages that it reads. A sequential one gets readahead, within one budget for all files.
+//! - Parts of open files are evicted, too. So a file may be larger than the cache.
+//! - Bytes that have no room, or cannot be written, are read through.
 //! - After a restart, only content that matches its checksum is served.
 //! - Several processes can use one directory. Each has its own limit, and copies complete files of the others instead
 //!   of fetching them.
 
 mod ahead;
+mod budget;
 mod builder;
 mod cached_file;
+mod chunks;
+mod descriptors;
 mod disk;
 mod entry;
+mod entry_file;
 mod epoch_detector;
 mod epochs;
 mod fetched_part;
@@ -61,7 +66,11 @@ mod pace;
 mod peer_caches;
 mod pins;
 mod prefetcher;
+mod readahead;
 mod readers;
+mod reading;
+mod room;
+mod stream;
 mod warm;
 mod write_back;
 mod writers;
@@ -74,17 +83,21 @@ pub use instance_dir::check_entries;
 pub(crate) use instance_dir::instance_dirs;
 pub(crate) use pins::PinnedPath;
 pub use prefetcher::{BatchSource, Prefetcher};
+pub use readahead::READ_BUFFER_BYTES_DEFAULT;
+pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
+pub(crate) use reading::UncachedFile;
 pub use warm::{CacheCoverage, Warming};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::ids::{ClusterId, FileKey};
 use crate::metrics::{self, InstanceCounter};
-use crate::policy::prefetch::Prefetch;
+use crate::policy::prefetch::{FORESEEN_BYTES_MAX, Prefetch};
 use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident};
 use async_trait::async_trait;
 use bytes::Bytes;
-use disk::{Disk, DiskReservation};
+use descriptors::Descriptors;
+use disk::Disk;
 use entry::CacheEntry;
 use epochs::{Availability, Epochs};
 use index_file::IndexRecord;
@@ -93,22 +106,29 @@ use parking_lot::{Mutex, MutexGuard};
 use peer_caches::PeerCaches;
 use pins::PinFile;
 use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::Instant;
 use tokio::sync::Semaphore;
 use warm::Warmings;
 use write_back::WriteBack;
 use writers::Writers;
 
-/// Unit of presence and of checksums. Part of the index format.
+/// Unit of eviction and of checksums. Part of the index format.
 pub const CHUNK_BYTES: u64 = 1024 * 1024;
 
-/// How often files are evicted to free disk space, before the disk is considered full of other data.
-const ROOM_ROUNDS_MAX: u32 = 4;
+/// Files of up to this length are fetched whole when their first bytes are read, as they are when they are predicted.
+const SMALL_FILE_BYTES_MAX: u64 = FORESEEN_BYTES_MAX;
+
+/// Longer files are read without the cache: 4 TiB. An open file takes 16 bytes of memory for each chunk.
+const CACHED_FILE_BYTES_MAX: u64 = 4 << 40;
+
+/// Readahead of a source without [`ByteSource::readahead_bytes`].
+const READAHEAD_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// Most chunks that readers have received and that are not written to the disk yet.
 const UNWRITTEN_UNITS_MAX: usize = 32;
@@ -124,6 +144,20 @@ pub trait ByteSource: Debug + Send + Sync + 'static {
     /// # Errors
     /// If the bytes cannot be fetched. The reader receives the error.
     async fn fetch(&self, range: Range<u64>) -> Result<Bytes>;
+
+    /// As [`ByteSource::fetch`], in consecutive pieces of any length. A source that receives pieces saves a copy with this.
+    ///
+    /// # Errors
+    /// As [`ByteSource::fetch`].
+    async fn fetch_pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
+        Ok(vec![self.fetch(range).await?])
+    }
+
+    /// How many bytes all sequential readers together must have requested to keep the store busy. With a number, readahead
+    /// also grows while a reader waits, which needs the timers of the runtime. Without one, it reaches 32 MiB.
+    fn readahead_bytes(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// What the cache has done since it was opened, and how full it is.
@@ -140,7 +174,7 @@ pub struct CacheStats {
     /// Bytes copied from caches of other processes in the same directory.
     #[serde(default)]
     pub sibling_bytes: u64,
-    /// Fetched bytes that were not cached: there was no room, the file is larger than the cache, or the disk failed.
+    /// Fetched bytes that were not cached: there was no room, or the disk failed.
     pub unkept_bytes: u64,
     /// Files that were evicted, or replaced by a newer version.
     pub evictions: u64,
@@ -173,6 +207,8 @@ pub struct Cache {
 #[derive(Debug)]
 struct Shared {
     disk: Disk,
+    descriptors: Descriptors,
+    buffers: Arc<ReadBuffers>,
     pins: PinFile,
     peers: PeerCaches,
     limit_bytes: u64,
@@ -185,10 +221,37 @@ struct Shared {
     write_back: WriteBack,
     /// Held while disk space is reserved.
     making_room: Mutex<()>,
+    /// When a writer last found the disk full.
+    writer_starved: Mutex<Option<Instant>>,
     /// Bytes of files that have their room in the cache, and will reuse disk files that left it.
     incoming_bytes: AtomicU64,
     /// Wakes the prefetcher when there may be something to fetch.
     work: tokio::sync::Notify,
+}
+
+/// What needs room. It decides what may be evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RoomFor {
+    /// A file that is prefetched or warmed. It evicts no part of an open file.
+    Prefetch,
+    /// Bytes that a reader has fetched. They evict parts of open files that were last used before the tick `since`. Those
+    /// of a file that is larger than the cache evict nothing that an order needs.
+    Reader { since: u64, is_oversize: bool },
+    /// Written data. It evicts all that is not pinned.
+    Writer,
+}
+
+/// How far the search for room has come.
+#[derive(Debug)]
+enum RoomSearch {
+    Reserved,
+    Refused,
+    /// So many bytes of a file must be removed from the disk first, of those that were last used before a tick.
+    NeedsParts {
+        entry: Arc<CacheEntry>,
+        bytes: u64,
+        before: u64,
+    },
 }
 
 /// The counters behind [`CacheStats`].
@@ -226,6 +289,8 @@ fn unwritten_units(bytes: usize) -> u32 {
 #[derive(Debug)]
 struct Index {
     residency: ResidencyEngine<Arc<CacheEntry>>,
+    /// The entries that are held, by name.
+    open: HashMap<u64, Arc<CacheEntry>>,
     epochs: Epochs,
     pace: Pace,
     warmings: Warmings,
@@ -242,13 +307,14 @@ impl Cache {
     }
 
     fn open(settings: CacheBuilder) -> Result<Cache> {
-        let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id } = settings;
+        let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes } = settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
         let (disk, records) = Disk::open(&dir, cluster)?;
         let pins = PinFile::new(disk.dir().to_owned(), cluster);
         let pin_set = if pins.read().is_empty() { PinSet::default() } else { PinSet::Unknown };
         let mut index = Index {
             residency: ResidencyEngine::new(limit_bytes, eviction, prefetch, pin_set),
+            open: HashMap::new(),
             epochs: Epochs::default(),
             pace: Pace::default(),
             warmings: Warmings::default(),
@@ -256,26 +322,24 @@ impl Cache {
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
         };
         records.into_iter().for_each(|record| index.add_found(record));
-        let (counters, index) = (Counters::default(), Mutex::new(index));
-        let unwritten = Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX));
-        let peers = PeerCaches::new(&dir, disk.dir(), cluster);
-        let work = tokio::sync::Notify::new();
-        let writers = Arc::default();
-        let (incoming_bytes, making_room) = (AtomicU64::new(0), Mutex::default());
+        let buffers = ReadBuffers::new(read_buffer_bytes);
         let shared = Arc::new(Shared {
+            peers: PeerCaches::new(&dir, disk.dir(), cluster),
             disk,
+            descriptors: Descriptors::new(crate::descriptors::limit()),
             pins,
-            peers,
             limit_bytes,
             policies,
-            index,
-            counters,
-            unwritten,
-            writers,
-            write_back: WriteBack::new(limit_bytes),
-            making_room,
-            incoming_bytes,
-            work,
+            index: Mutex::new(index),
+            counters: Counters::default(),
+            unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
+            writers: Arc::default(),
+            write_back: WriteBack::new(limit_bytes, buffers.budget.clone()),
+            buffers,
+            making_room: Mutex::default(),
+            writer_starved: Mutex::default(),
+            incoming_bytes: AtomicU64::new(0),
+            work: tokio::sync::Notify::new(),
         });
         let evicted = shared.index().make_room(0);
         shared.remove(&evicted);
@@ -307,13 +371,15 @@ impl Cache {
         }
     }
 
-    /// Opens a file in the cache. It is not evicted while the result exists.
+    /// Opens a file in the cache. While the result exists, parts of it are evicted only if they are older than what else
+    /// could leave.
     ///
-    /// Returns `None` if the file is empty or larger than the cache, or if the cache has the same version with another
-    /// length. Such a version belongs to another history of the cluster, and must not be mixed with this one.
+    /// Returns `None` if the file is empty or larger than 4 TiB, if the cache has no room at all, or if it has the same
+    /// version with another length. Such a version belongs to another history of the cluster, and must not be mixed with
+    /// this one.
     #[must_use]
     pub fn open_file(&self, key: FileKey, len: u64) -> Option<CachedFile> {
-        if len == 0 || len > self.shared.limit_bytes {
+        if len == 0 || len > CACHED_FILE_BYTES_MAX || self.shared.limit_bytes == 0 {
             return None;
         }
         let mut index = self.shared.index();
@@ -331,22 +397,13 @@ impl Cache {
         };
         index.hold(&entry);
         drop(index);
+        entry.state().opened = self.shared.buffers.tick();
         Some(CachedFile::new(self.shared.clone(), entry))
     }
 
-    /// Evicts files that are not open until `bytes` are free, or none is left. Returns whether anything was freed.
-    /// Called when other parts of the client find the disk full. Blocks on the disk.
-    pub(crate) fn free_disk(&self, bytes: u64) -> bool {
-        self.shared.evict(bytes) > 0
-    }
-
-    /// Counts a read that waited for bytes that cannot be cached, because the file is larger than the cache, for
-    /// example.
-    pub(crate) fn count_uncached_read(&self, bytes: u64, waited: Duration) {
-        self.shared.counters.misses.add(1);
-        self.shared.counters.unkept_bytes.add(bytes);
-        self.shared.count_fetched(bytes);
-        self.shared.index().epochs.stalled(waited);
+    /// The read buffers, which files without an entry share.
+    pub(crate) fn read_buffers(&self) -> Arc<ReadBuffers> {
+        self.shared.buffers.clone()
     }
 
     /// Statistics since the cache was opened.
@@ -390,34 +447,6 @@ impl Shared {
         }
     }
 
-    /// Evicts files that are not open until `bytes` are free, or none is left. Returns how many were freed.
-    fn evict(&self, bytes: u64) -> u64 {
-        let (evicted, freed) = {
-            let mut index = self.index();
-            let evicted = index.residency.evict(bytes);
-            let freed = evicted.iter().map(Resident::reserved_bytes).sum::<u64>();
-            (index.evicted(evicted), freed)
-        };
-        self.remove(&evicted);
-        // The spare files include those of the entries just evicted.
-        self.disk.remove_spares().max(freed)
-    }
-
-    /// Reserves disk space for a write, and evicts files if necessary. `None` if the write would fill up the disk.
-    /// Blocks on the disk.
-    fn reserve_disk(&self, bytes: u64) -> Option<DiskReservation<'_>> {
-        // One thread at a time. Otherwise each thread would take the same space, or evict files for the same bytes.
-        let _turn = self.making_room.lock();
-        for _ in 0..ROOM_ROUNDS_MAX {
-            match self.disk.missing_bytes(bytes) {
-                0 => return Some(self.disk.reserve(bytes)),
-                missing if self.evict(missing) == 0 => break,
-                _ => {}
-            }
-        }
-        None
-    }
-
     /// Records in the index that a file is complete, for the next start and for other processes in the directory.
     /// Blocks on the disk.
     fn complete(&self, record: &IndexRecord) {
@@ -429,27 +458,10 @@ impl Shared {
         }
     }
 
-    /// Reserves room for bytes of an open file. Returns the entries to remove: evicted files and older versions of this
-    /// one. `None` if there is not enough room.
-    fn reserve(&self, key: FileKey, bytes: u64) -> Option<Vec<Arc<CacheEntry>>> {
-        let mut index = self.index();
-        let evicted = index.residency.reserve(key, bytes)?;
-        Some(index.evicted(evicted))
-    }
-
     /// Counts bytes that were fetched from storage for a reader or an order.
     fn count_fetched(&self, bytes: u64) {
         self.counters.storage_bytes.add(bytes);
         self.index().epochs.fetched(bytes);
-    }
-
-    /// Checks that a source has returned all bytes of a range, and counts them.
-    fn check_fetched(&self, data: Bytes, range: &Range<u64>) -> Result<Bytes> {
-        if data.len() as u64 != range.end - range.start {
-            return Err(Error::new(ErrorKind::Io, format!("received {} bytes for the range {range:?}", data.len())));
-        }
-        self.count_fetched(data.len() as u64);
-        Ok(data)
     }
 
     /// Frees room that [`Shared::reserve`] took.
@@ -478,12 +490,17 @@ impl Index {
     fn hold(&mut self, entry: &Arc<CacheEntry>) {
         if self.has(entry) {
             self.residency.hold(entry.key);
+            self.open.entry(entry.name).or_insert_with(|| entry.clone());
         }
     }
 
     /// Returns whether no reader has the file open any more.
     fn release(&mut self, entry: &Arc<CacheEntry>) -> bool {
-        !self.has(entry) || self.residency.release(entry.key) == 0
+        let is_closed = !self.has(entry) || self.residency.release(entry.key) == 0;
+        if is_closed {
+            self.open.remove(&entry.name);
+        }
+        is_closed
     }
 
     /// Removes an entry that is not open and of which nothing was cached.
@@ -515,3 +532,5 @@ impl Index {
 
 #[cfg(test)]
 mod cache_test;
+#[cfg(test)]
+mod parts_test;

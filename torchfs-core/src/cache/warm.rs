@@ -2,11 +2,13 @@
 //!
 //! Missing files are fetched by the prefetcher, in batches, when no announced order needs anything. Warming never
 //! evicts files that an announced order still needs, nor files of the same request. The selection is made before the
-//! first fetch: in the given order, each file for which there is still room.
+//! first fetch: in the given order, each file for which there is still room. The room that is left then goes to the
+//! beginning of the first large file that does not fit.
 
-use super::ahead::{PART_CHUNKS, ReservedFetch};
-use super::entry::{CacheEntry, runs_of};
-use super::{CHUNK_BYTES, Cache, DataFile, Index, Shared};
+use super::ahead::{PART_BYTES, ReservedFetch};
+use super::chunks::{PAGE_BYTES, cut};
+use super::entry::CacheEntry;
+use super::{CACHED_FILE_BYTES_MAX, CHUNK_BYTES, Cache, DataFile, Index, SMALL_FILE_BYTES_MAX, Shared};
 use crate::error::Error;
 use crate::ids::FileKey;
 use crate::policy::{Dataset, InsertCause, ResidencyEngine};
@@ -40,11 +42,11 @@ pub struct CacheCoverage {
     pub bytes: u64,
     /// Files that are completely cached. Empty ones always are.
     pub cached_files: u64,
-    /// Their total length.
+    /// Their total length, and what is cached of a file for which only a part has room.
     pub cached_bytes: u64,
     /// Files for which there is no room.
     pub left_out_files: u64,
-    /// Their total length.
+    /// Their total length, without that part.
     pub left_out_bytes: u64,
     /// Files that could not be fetched.
     pub failed_files: u64,
@@ -89,7 +91,7 @@ impl Warming {
     /// The progress so far.
     #[must_use]
     pub fn warmth(&self) -> CacheCoverage {
-        self.look(|list| list.map(|list| list.warmth.clone()).unwrap_or_default())
+        self.look(|list| list.map(WarmList::coverage).unwrap_or_default())
     }
 
     /// Returns when nothing is left to fetch. Then [`Warming::warmth`] describes what is cached now.
@@ -140,6 +142,18 @@ struct WarmList {
     /// While files are fetched: what was cached at the beginning, and what has arrived since.
     warmth: CacheCoverage,
     final_count: FinalCount,
+    part: Option<PartSelection>,
+}
+
+/// A file of which only a part has room.
+#[derive(Clone, Copy, Debug)]
+struct PartSelection {
+    /// Its index.
+    at: u32,
+    /// The room for it.
+    bytes: u64,
+    /// How much of that is cached.
+    cached_bytes: u64,
 }
 
 /// Whether a file is to be cached.
@@ -149,6 +163,8 @@ enum Selection {
     NotRequested,
     /// It fits.
     Selected,
+    /// A part of it fits.
+    Part,
     /// It does not fit. It may be cached anyway, until its room is needed.
     NoRoom,
 }
@@ -211,7 +227,7 @@ impl Cache {
     /// How much of some files is cached. Fetches nothing.
     #[must_use]
     pub fn warmth(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> CacheCoverage {
-        self.shared.select(files, order).0.warmth
+        self.shared.select(files, order).0.coverage()
     }
 
     /// Whether anything is left to fetch for a [`Warming`].
@@ -235,6 +251,7 @@ impl Shared {
             failures: 0,
             warmth: CacheCoverage { room_bytes: room, limit_bytes: self.limit_bytes, ..CacheCoverage::default() },
             final_count: FinalCount::default(),
+            part: None,
         };
         let mut cached = Vec::new();
         for part in order.chunks(FILES_PER_LOCK) {
@@ -252,6 +269,7 @@ impl Shared {
                 cached.extend(is_cached.then_some(at));
             }
         }
+        list.select_part(&order, room, &self.index().residency);
         list.pending.reverse();
         (list, cached)
     }
@@ -275,11 +293,38 @@ impl WarmList {
         }
     }
 
+    /// Gives the room that whole files leave to the first large file that does not fit.
+    fn select_part(&mut self, order: &[u32], room: u64, residency: &ResidencyEngine<Arc<CacheEntry>>) {
+        let (files, bytes) = (self.files.files(), room / CHUNK_BYTES * CHUNK_BYTES);
+        let is_large = |at: u32| (SMALL_FILE_BYTES_MAX + 1..=CACHED_FILE_BYTES_MAX).contains(&files[at as usize].bytes);
+        let is_left_out = |at: u32| self.selections[at as usize] == Selection::NoRoom;
+        let Some(at) = order.iter().copied().find(|&at| bytes > 0 && is_left_out(at) && is_large(at)) else { return };
+        let file = files[at as usize];
+        if !is_whole(residency, &file) {
+            self.part = Some(PartSelection { at, bytes, cached_bytes: stored_bytes(residency, &file).min(bytes) });
+            self.selections[at as usize] = Selection::Part;
+            self.pending.push(at);
+        }
+    }
+
+    fn coverage(&self) -> CacheCoverage {
+        let mut coverage = self.warmth.clone();
+        if let Some(part) = self.part {
+            let is_over = self.pending.is_empty() && self.in_flight.is_empty();
+            coverage.cached_bytes += part.cached_bytes;
+            let has_room = if is_over { part.cached_bytes } else { part.bytes };
+            coverage.left_out_bytes = coverage.left_out_bytes.saturating_sub(has_room);
+        }
+        coverage
+    }
+
     /// Excludes a selected file for which there is no room after all.
     fn leave_out(&mut self, at: u32) {
         self.in_flight.remove(&at);
-        self.selections[at as usize] = Selection::NoRoom;
-        self.warmth.note_left_out(self.files.files()[at as usize]);
+        if self.selections[at as usize] == Selection::Selected {
+            self.selections[at as usize] = Selection::NoRoom;
+            self.warmth.note_left_out(self.files.files()[at as usize]);
+        }
     }
 
     /// Counts some more files. Returns whether these were the last.
@@ -293,6 +338,7 @@ impl WarmList {
         for (file, selection) in files[*next..end].iter().zip(&self.selections[*next..end]) {
             match selection {
                 Selection::NotRequested => {}
+                Selection::Part => warmth.note_left_out(*file),
                 _ if is_whole(file) => warmth.note_cached(*file),
                 Selection::NoRoom => warmth.note_left_out(*file),
                 Selection::Selected => {}
@@ -320,11 +366,15 @@ impl WarmList {
         let file = self.files.files()[at as usize];
         match status {
             FetchStatus::InFlight => return,
+            FetchStatus::Cached if self.selections[at as usize] == Selection::Part => {}
             FetchStatus::Cached => {
                 self.warmth.note_cached(file);
                 self.failures = 0;
             }
             FetchStatus::Missing if self.try_again(at) => return,
+            // Less than its part is cached, which the coverage shows.
+            FetchStatus::Missing
+                if self.part.is_some_and(|part| part.at == at) && self.warmth.first_failure.is_none() => {}
             FetchStatus::Missing => {
                 self.warmth.failed_files += 1;
                 self.failures += 1;
@@ -346,7 +396,9 @@ impl WarmList {
     }
 
     fn selected_index(&self, key: FileKey) -> Option<u32> {
-        self.files.index_of(key).filter(|&at| self.selections[at as usize] == Selection::Selected)
+        self.files
+            .index_of(key)
+            .filter(|&at| matches!(self.selections[at as usize], Selection::Selected | Selection::Part))
     }
 }
 
@@ -400,6 +452,10 @@ fn is_whole(residency: &ResidencyEngine<Arc<CacheEntry>>, file: &DataFile) -> bo
     file.bytes == 0 || residency.get(file.key).is_some_and(|resident| resident.content.is_whole())
 }
 
+fn stored_bytes(residency: &ResidencyEngine<Arc<CacheEntry>>, file: &DataFile) -> u64 {
+    residency.get(file.key).map_or(0, |resident| resident.content.stored_bytes())
+}
+
 impl Index {
     /// Counts more cached files of a request that has nothing left to fetch. Returns whether it is finished.
     fn count_more(&mut self, number: u64) -> bool {
@@ -411,7 +467,14 @@ impl Index {
     fn update_pending(&mut self, number: u64) {
         let Some(list) = self.warmings.lists.get_mut(&number) else { return };
         let residency = &self.residency;
+        let mut complete_part = None;
+        if let Some(part) = &mut list.part {
+            let file = list.files.files()[part.at as usize];
+            part.cached_bytes = stored_bytes(residency, &file).min(part.bytes);
+            complete_part = (part.cached_bytes + PAGE_BYTES > part.bytes).then_some(file.key);
+        }
         let status = |file: DataFile| match residency.get(file.key) {
+            _ if complete_part == Some(file.key) => FetchStatus::Cached,
             Some(resident) if resident.content.is_whole() => FetchStatus::Cached,
             Some(resident) if resident.content.is_being_fetched() => FetchStatus::InFlight,
             _ => FetchStatus::Missing,
@@ -443,25 +506,33 @@ impl Index {
         (number, at): (u64, u32),
         file: DataFile,
     ) -> Option<ReservedFetch> {
-        let entry = self.entry(file.key);
-        let runs = match &entry {
-            Some(entry) => entry.idle_runs(PART_CHUNKS),
-            None => runs_of(0..file.bytes.div_ceil(CHUNK_BYTES) as u32, PART_CHUNKS),
-        };
-        // The cache may have a newer version than the listing.
-        if runs.is_empty() || self.residency.is_replaced(file.key) {
-            return None;
-        }
-        let is_new = entry.is_none();
-        let entry = entry.unwrap_or_else(|| Arc::new(CacheEntry::empty(file.key, file.bytes, shared.disk.new_name())));
-        let bytes = runs.iter().map(|run| bytes_of(&entry, run)).sum();
+        let known = self.entry(file.key);
+        let is_new = known.is_none();
+        let entry = known.unwrap_or_else(|| Arc::new(CacheEntry::empty(file.key, file.bytes, shared.disk.new_name())));
         let Index { residency, warmings, .. } = self;
-        let evicted = residency.make_room_for_warmed(file, bytes, |key| warmings.is_selected(key));
+        let mut part = warmings.lists.get(&number)?.part.filter(|part| part.at == at);
+        let (runs, bytes, evicted) = loop {
+            let runs = runs_to_fetch(&entry, part.map(|part| part.bytes));
+            // The cache may have a newer version than the listing.
+            if runs.is_empty() || residency.is_replaced(file.key) {
+                break (Vec::new(), 0, Some(Vec::new()));
+            }
+            let bytes = runs.iter().map(|run| run.end - run.start).sum();
+            match (residency.make_room_for_warmed(file, bytes, |key| warmings.is_selected(key)), &mut part) {
+                // Open files and announced orders may have some of the room.
+                (None, Some(part)) => part.bytes = part.bytes / 4 * 3 / CHUNK_BYTES * CHUNK_BYTES,
+                (evicted, _) => break (runs, bytes, evicted),
+            }
+        };
         let list = self.warmings.lists.get_mut(&number)?;
+        list.part = part.or(list.part);
         let Some(evicted) = evicted else {
             list.leave_out(at);
             return None;
         };
+        if runs.is_empty() {
+            return None;
+        }
         list.in_flight.entry(at).and_modify(|in_flight| in_flight.step = FetchStep::Starting);
         if is_new {
             self.residency.insert(file, InsertCause::Warmed, entry.clone());
@@ -473,7 +544,16 @@ impl Index {
     }
 }
 
-fn bytes_of(entry: &CacheEntry, run: &Range<u32>) -> u64 {
-    let range = entry.bytes_of(run);
-    range.end - range.start
+/// The ranges to fetch for a whole file, or the first ones with which the cache has `part_bytes` of it.
+fn runs_to_fetch(entry: &CacheEntry, part_bytes: Option<u64>) -> Vec<Range<u64>> {
+    let state = entry.state();
+    let mut missing = state.missing(0..part_bytes.unwrap_or(entry.len));
+    if let Some(part_bytes) = part_bytes {
+        let mut room = part_bytes.saturating_sub(state.chunks.stored_bytes() + state.fetches.bytes());
+        for gap in &mut missing {
+            gap.end = gap.end.min(gap.start + room / PAGE_BYTES * PAGE_BYTES);
+            room -= gap.end - gap.start;
+        }
+    }
+    missing.into_iter().flat_map(|gap| cut(gap, PART_BYTES)).collect()
 }

@@ -1,8 +1,9 @@
 //! [`WriteBack`]: prefetched content is read from memory first, and written to the disk later.
 //!
 //! An epoch that is larger than the cache replaces most files soon after their only read. Those are never written. The
-//! oldest content is written when there is too much of it, or when it has been in memory for [`AGE_MAX`].
+//! oldest content is written when the read buffers are full, or when it has been in memory for [`AGE_MAX`].
 
+use super::budget::{BufferUse, MemoryBudget};
 use super::entry::PendingWrite;
 use super::{Cache, Shared, unwritten_units};
 use parking_lot::{Mutex, MutexGuard};
@@ -11,10 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-
-/// Content in memory: what is prefetched ahead of readers, and a quarter more, so that files are read before they are
-/// written.
-const BYTES_MAX: u64 = 320 << 20;
 
 /// At most this part of the cache's limit is in memory.
 const LIMIT_PART: u64 = 2;
@@ -27,6 +24,7 @@ const AGE_MAX: Duration = Duration::from_secs(5);
 pub(super) struct WriteBack {
     queue: Mutex<PendingWrites>,
     bytes_max: u64,
+    budget: MemoryBudget,
 }
 
 #[derive(Debug, Default)]
@@ -37,7 +35,8 @@ struct PendingWrites {
 
 impl PendingWrites {
     fn pop(&mut self) -> Option<PendingWrite> {
-        let (_, write) = self.writes.pop_front()?;
+        let (_, mut write) = self.writes.pop_front()?;
+        write.memory = None;
         self.bytes -= write.bytes();
         Some(write)
     }
@@ -45,8 +44,8 @@ impl PendingWrites {
 
 impl WriteBack {
     /// For a cache that holds so many bytes.
-    pub fn new(limit_bytes: u64) -> Self {
-        WriteBack { queue: Mutex::default(), bytes_max: BYTES_MAX.min(limit_bytes / LIMIT_PART) }
+    pub fn new(limit_bytes: u64, budget: MemoryBudget) -> Self {
+        WriteBack { queue: Mutex::default(), bytes_max: limit_bytes / LIMIT_PART, budget }
     }
 
     fn queue(&self) -> MutexGuard<'_, PendingWrites> {
@@ -54,15 +53,22 @@ impl WriteBack {
     }
 
     /// Adds content, and returns what must be written now.
-    fn push(&self, write: PendingWrite) -> Vec<PendingWrite> {
-        let mut queue = self.queue();
-        queue.bytes += write.bytes();
-        queue.writes.push_back((Instant::now(), write));
-        let mut due = Vec::new();
-        while queue.bytes > self.bytes_max {
-            due.extend(queue.pop());
+    fn push(&self, mut write: PendingWrite) -> Vec<PendingWrite> {
+        let (mut queue, mut due, bytes) = (self.queue(), Vec::new(), write.bytes());
+        loop {
+            let fits = queue.bytes + bytes <= self.bytes_max;
+            write.memory = fits.then(|| self.budget.take(bytes, BufferUse::Prefetch)).flatten();
+            if write.memory.is_some() {
+                queue.bytes += bytes;
+                queue.writes.push_back((Instant::now(), write));
+                return due;
+            }
+            let Some(oldest) = queue.pop() else {
+                due.push(write);
+                return due;
+            };
+            due.push(oldest);
         }
-        due
     }
 
     /// Since when the oldest content is in memory.

@@ -90,20 +90,34 @@ pub(super) struct StoredVersion {
     pub stripes: StripeIo,
 }
 
+impl StoredVersion {
+    /// The extent of a range, if one has all of it.
+    fn only_extent(&self, range: &Range<u64>) -> Option<Extent> {
+        self.base.extents.within(range.clone()).next().filter(|first| (first.offset..first.end()) == *range)
+    }
+}
+
 #[async_trait]
 impl ByteSource for StoredVersion {
     /// Holes and ranges past the last extent are zeros.
     async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
-        let extents: Vec<Extent> = self.base.extents.within(range.clone()).collect();
-        if let [only] = extents[..]
-            && only.offset == range.start
-            && only.end() == range.end
-        {
+        if let Some(only) = self.only_extent(&range) {
             return self.stripes.read(self.base.stripe(&only)?, stripe_range(&only)).await;
         }
         let (places, reads): (Vec<u64>, Vec<StripeRead>) = self.base.reads(range.clone())?.into_iter().unzip();
         let parts = places.into_iter().zip(self.stripes.read_many(reads).await);
         assemble(range.end - range.start, parts)
+    }
+
+    async fn fetch_pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
+        match self.only_extent(&range) {
+            Some(only) => self.stripes.read_pieces(self.base.stripe(&only)?, stripe_range(&only)).await,
+            None => Ok(vec![self.fetch(range).await?]),
+        }
+    }
+
+    fn readahead_bytes(&self) -> Option<u64> {
+        Some(self.stripes.read_window_bytes())
     }
 }
 

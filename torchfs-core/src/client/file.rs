@@ -2,11 +2,10 @@
 
 use super::Client;
 use super::content::{CommittedVersion, Origin};
-use super::read::ReadaheadWindow;
 use super::shared_file::SharedFile;
-use crate::cache::CachedFile;
+use crate::cache::{CachedFile, UncachedFile};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{FileKey, InodeId};
+use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::Attr;
 use crate::policy::DataFile;
 use crate::settings::FILE_BYTES_MAX;
@@ -40,10 +39,14 @@ pub enum OpenMode {
     Append,
 }
 
-/// State of one open: readahead window and cache entry.
+/// Names the content of a version of one file.
+type ContentId = (Version, Origin);
+
+/// State of one open: readahead and cache entry.
 #[derive(Debug, Default)]
 pub(super) struct ReaderState {
-    pub window: tokio::sync::Mutex<ReadaheadWindow>,
+    /// The version that was read last without a cache entry.
+    pub uncached: Mutex<Option<(ContentId, Arc<UncachedFile>)>>,
     /// The cache entry of the version that was read last.
     cache_entry: Mutex<Option<(FileKey, Option<Arc<CachedFile>>)>>,
 }
@@ -96,7 +99,7 @@ impl File {
     /// next [`File::commit`] sends them again and reports any failure.
     ///
     /// # Errors
-    /// `NoSpace` if the staging directory is full, `FileTooLarge`, `NotPermitted` if the file was opened for reading.
+    /// `NoSpace` if other data fills the disk of the staging directory, `FileTooLarge`, `NotPermitted` if the file was opened for reading.
     pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
         self.check_change(offset.checked_add(data.len() as u64))?;
         self.stage(offset, data).await

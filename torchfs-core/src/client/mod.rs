@@ -31,6 +31,7 @@ mod shared_file;
 mod small;
 mod spans;
 mod staging;
+mod staging_room;
 mod stats;
 mod unnamed;
 mod versions;
@@ -51,7 +52,7 @@ pub use schedule::{AnnouncedOrder, EpochOrder, PathList};
 pub use versions::RestoredFiles;
 pub use warm::{WarmOrder, Warming};
 
-use crate::cache::{Cache, CacheBuilder, PinnedPath, Prefetcher};
+use crate::cache::{Cache, CacheBuilder, PinnedPath, Prefetcher, READ_BUFFER_BYTES_DEFAULT, ReadBuffers};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{ClusterId, FileKey, InodeId, Version};
 use crate::meta::{
@@ -114,6 +115,7 @@ struct Inner {
     uploads: Arc<Semaphore>,
     open: Mutex<OpenFiles>,
     cache: Option<Cache>,
+    read_buffers: Arc<ReadBuffers>,
     /// The files of announced orders.
     catalogs: Arc<Catalogs>,
     /// Prefetches files into the cache.
@@ -176,6 +178,7 @@ pub struct ClientBuilder {
     metas: Vec<String>,
     directory: Option<Vec<u8>>,
     cache: Option<CacheBuilder>,
+    read_buffer_bytes: Option<u64>,
     owner: Option<(u32, u32)>,
     report_interval: Option<Duration>,
     umask: Option<u32>,
@@ -210,7 +213,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Caches whole files that were read, and saves writes that could not be committed (see [`unsaved_writes`]). The
+    /// Caches what was read, and saves writes that could not be committed (see [`unsaved_writes`]). The
     /// limit of the cache applies to each of the two.
     ///
     /// Several clients may share a cache directory. Each keeps to its own limit, and copies files that another client
@@ -220,6 +223,14 @@ impl ClientBuilder {
     #[must_use]
     pub fn cache(mut self, cache: CacheBuilder) -> Self {
         self.cache = Some(cache);
+        self
+    }
+
+    /// Limits the memory for the readahead of all files, with or without a cache: see
+    /// [`CacheBuilder::read_buffer_bytes`]. Default: 256 MiB.
+    #[must_use]
+    pub fn read_buffer_bytes(mut self, bytes: u64) -> Self {
+        self.read_buffer_bytes = Some(bytes);
         self
     }
 
@@ -347,12 +358,14 @@ impl ClientBuilder {
         let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (cache, recovery, pins) = match self.cache {
             Some(cache) => {
+                let cache = self.read_buffer_bytes.into_iter().fold(cache, CacheBuilder::read_buffer_bytes);
                 let (cache, recovery, pins) = open_cache(cache, meta.map().await?.cluster).await?;
                 (Some(cache), Some(Arc::new(recovery)), pins)
             }
             None => (None, None, Vec::new()),
         };
-        let staging = cache.as_ref().map_or_else(std::env::temp_dir, |cache: &Cache| cache.dir().join("staging"));
+        let staging = Staging::open(cache.clone()).await;
+        let without_cache = || ReadBuffers::new(self.read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let catalogs = Arc::<Catalogs>::default();
         let cluster = ClusterSource::new(meta.clone(), stripes.clone(), catalogs.clone());
         let prefetcher = cache.clone().map(|cache| Prefetcher::start(cache, Arc::new(cluster)));
@@ -366,7 +379,8 @@ impl ClientBuilder {
             stripes,
             owner: self.owner.unwrap_or_else(process),
             umask: self.umask.unwrap_or(UMASK_DEFAULT) & 0o777,
-            staging: Staging::new(staging, cache.clone()),
+            staging,
+            read_buffers: cache.as_ref().map_or_else(without_cache, Cache::read_buffers),
             uploads: Arc::new(Semaphore::new(UPLOAD_UNITS_MAX)),
             open: Mutex::default(),
             catalogs,

@@ -6,7 +6,8 @@
 //! The first bytes of each file stay in memory, so that small files need no disk. The rest of all files shares one file
 //! without a name. It needs one descriptor, and a killed process leaves nothing behind.
 //!
-//! Staging shares its disk with the cache and has priority: when the disk is full, the cache evicts files.
+//! Staging shares its disk with the cache and has priority: when the disk is full, the cache evicts content.
+//! After that, the writer [waits for uploads](super::staging_room).
 
 use crate::cache::Cache;
 use crate::error::{Error, ErrorKind, IoContext, Result};
@@ -30,7 +31,7 @@ const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 const ROOM_ROUNDS_MAX: u32 = 8;
 
 /// Minimum amount that the cache is asked to free, so that small writes do not ask each time.
-const ROOM_BYTES_MIN: u64 = 16 * 1024 * 1024;
+pub(super) const ROOM_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Staging space, shared by all open files of a client.
 #[derive(Debug)]
@@ -77,8 +78,18 @@ impl Staging {
         Arc::new(Staging { dir: dir.into(), cache, memory_bytes: AtomicU64::new(0), spool: Mutex::default() })
     }
 
-    /// Runs `work`, which needs `bytes` bytes of disk space. If the disk is full, the cache frees space and `work` runs
-    /// again.
+    /// The staging space of a client: in the directory of its cache, or in the temporary directory.
+    pub async fn open(cache: Option<Cache>) -> Arc<Self> {
+        let Some(cache) = cache else { return Staging::new(std::env::temp_dir(), None) };
+        let staging = Staging::new(cache.dir().join("staging"), Some(cache));
+        // Then writes need no descriptor later. After a failure, the first write tries again and reports the error.
+        let opening = staging.clone();
+        crate::blocking::blocking(move || opening.take_disk(0).map(drop)).await.ok();
+        staging
+    }
+
+    /// Runs `work`, which needs `bytes` bytes of disk space. If the disk is full or the process is out of descriptors, the
+    /// cache frees some and `work` runs again.
     ///
     /// # Errors
     /// Errors of `work`.
@@ -86,6 +97,8 @@ impl Staging {
         for _ in 0..ROOM_ROUNDS_MAX {
             match work() {
                 Err(error) if error.kind() == ErrorKind::NoSpace && self.make_room(bytes) => {}
+                Err(error)
+                    if error.is_out_of_descriptors() && self.cache.as_ref().is_some_and(Cache::free_descriptors) => {}
                 done => return done,
             }
         }

@@ -181,6 +181,23 @@ async fn only_the_missing_part_of_a_file_is_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_larger_than_the_cache_is_warmed_in_part() {
+    const MIB: u64 = 1 << 20;
+    let fixture = WarmFixture::new(6 * MIB).await;
+    let data = pattern(78, 9 * MIB as usize);
+    fixture.client.write_file("/data/a-large", data.clone()).await.expect("written");
+    let warmth = fixture.warm(all()).await;
+    let cached_bytes = (FILES * FILE_BYTES) as u64 + 5 * MIB;
+    assert_eq!((warmth.cached_files, warmth.cached_bytes, warmth.failed_files), (FILES as u64, cached_bytes, 0));
+    assert_eq!((warmth.left_out_files, warmth.left_out_bytes), (1, 4 * MIB));
+    assert_eq!((fixture.warm(all()).await, fixture.warmth(all()).await), (warmth.clone(), warmth));
+    assert_eq!(fixture.fetched(), cached_bytes, "each once");
+    fixture.rig.set_faults(0, Some(Fault::Fail(ErrorKind::Unavailable)));
+    let file = fixture.client.open("/data/a-large").await.expect("opened");
+    assert!(file.read_at(0, 5 * MIB as usize).await.expect("read") == data[..5 * MIB as usize]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_storage_outage_ends_warming_with_an_error() {
     let fixture = WarmFixture::new(64 << 20).await;
     fixture.rig.set_faults(0, Some(Fault::Fail(ErrorKind::Unavailable)));

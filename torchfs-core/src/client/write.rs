@@ -1,7 +1,7 @@
 //! Writing: data is staged locally, and full stripes are sent to the cluster in the background.
 
 use super::overlay::{FilePiece, PieceSource};
-use super::shared_file::{BackgroundUploads, SharedFile};
+use super::shared_file::{BackgroundUploads, OpenFileState, SharedFile};
 use super::{File, UPLOAD_UNIT_BYTES, UPLOAD_UNITS_PER_STRIPE_MAX};
 use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
@@ -26,16 +26,28 @@ impl File {
             self.send_full_stripes(before).await;
             let piece = data.split_to(data.len().min(PIECE_BYTES_MAX));
             let len = piece.len();
-            let (block, at) = self.open.state().reserve(&self.client.inner.staging, len)?;
-            if block.is_memory() {
-                block.write(at, &piece)?;
-            } else {
-                let block = block.clone();
-                blocking(move || block.write(at, &piece)).await?;
+            let mut idle_retries = 0;
+            while let Err(error) = self.stage_piece(offset, piece.clone()).await {
+                if error.kind() != ErrorKind::NoSpace || !Box::pin(self.wait_for_staging_room(&mut idle_retries)).await
+                {
+                    return Err(error);
+                }
             }
-            self.open.state().record_write(offset, len, block, at);
             offset += len as u64;
         }
+        Ok(())
+    }
+
+    async fn stage_piece(&self, offset: u64, piece: Bytes) -> Result<()> {
+        let len = piece.len();
+        let (block, at) = self.open.state().reserve(&self.client.inner.staging, len)?;
+        if block.is_memory() {
+            block.write(at, &piece)?;
+        } else {
+            let block = block.clone();
+            blocking(move || block.write(at, &piece)).await?;
+        }
+        self.open.state().record_write(offset, len, block, at);
         Ok(())
     }
 
@@ -67,24 +79,12 @@ impl File {
             let Some(range) = state.full_stripe(at, profile.stripe_bytes_max()) else { return };
             let upload = state.next_upload();
             let pieces = state.overlay.start_sending(range, upload);
-            let stripe_upload = StripeUpload {
-                open: Arc::downgrade(&self.open),
-                stripes: self.client.stripes().clone(),
-                patience: self.client.inner.patience.clone(),
-                profile,
-                upload,
-                pieces,
-            };
-            while state.tasks.try_join_next().is_some() {}
-            state.tasks.spawn(async move {
-                stripe_upload.run().await;
-                drop((of_file, of_client));
-            });
+            self.client.start_upload(&self.open, &mut state, (profile, upload, pieces), (of_file, of_client));
         }
     }
 }
 
-/// A full stripe that is being sent in the background.
+/// A stripe that is being sent in the background.
 struct StripeUpload {
     open: Weak<SharedFile>,
     stripes: StripeIo,
@@ -162,6 +162,23 @@ async fn append_staged(mut out: BytesMut, pieces: Vec<FilePiece>) -> Result<Byte
 }
 
 impl super::Client {
+    /// Sends pieces of a file in the background, as one stripe. They have the number `upload`. Drops `permits` afterwards.
+    pub(super) fn start_upload(
+        &self,
+        file: &Arc<SharedFile>,
+        state: &mut OpenFileState,
+        (profile, upload, pieces): (Profile, u64, Vec<FilePiece>),
+        permits: impl Send + 'static,
+    ) {
+        let (open, stripes, patience) = (Arc::downgrade(file), self.stripes().clone(), self.inner.patience.clone());
+        let stripe_upload = StripeUpload { open, stripes, patience, profile, upload, pieces };
+        while state.tasks.try_join_next().is_some() {}
+        state.tasks.spawn(async move {
+            stripe_upload.run().await;
+            drop(permits);
+        });
+    }
+
     /// Permission to hold a stripe of `bytes` bytes in memory during its upload.
     pub(super) async fn upload_permit(&self, bytes: u64) -> Option<tokio::sync::OwnedSemaphorePermit> {
         let permits: Arc<Semaphore> = self.inner.uploads.clone();

@@ -95,6 +95,10 @@ impl<C> Resident<C> {
         self.cause == InsertCause::Prefetched
     }
 
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.is_pinned
+    }
+
     fn is_evictable(&self) -> bool {
         self.users == 0 && !self.is_pinned
     }
@@ -259,15 +263,27 @@ impl<C> ResidencyEngine<C> {
     pub fn evict(&mut self, bytes: u64) -> Vec<Resident<C>> {
         let (mut evicted, mut freed) = (Vec::new(), 0);
         while freed < bytes {
-            let files = &self.files;
-            let is_held = |key: FileKey| files.get(&key).is_some_and(|resident| !resident.is_evictable());
-            let Some(victim) = self.eviction.victim(&is_held) else { break };
+            let Some(victim) = self.next_victim() else { break };
             if let Some(resident) = self.remove(victim) {
                 freed += resident.reserved_bytes;
                 evicted.push(resident);
             }
         }
         evicted
+    }
+
+    /// The file to evict next. It is neither in use nor pinned.
+    pub(crate) fn next_victim(&self) -> Option<FileKey> {
+        self.eviction.victim(&|key| self.is_unevictable(key))
+    }
+
+    /// When a file is read next.
+    pub(crate) fn next_use(&self, key: FileKey) -> NextUse {
+        self.orders.next_use(key)
+    }
+
+    pub(crate) fn limit_bytes(&self) -> u64 {
+        self.limit_bytes
     }
 
     fn missing_bytes(&self, bytes: u64) -> u64 {

@@ -1,0 +1,282 @@
+//! [`ChunkMap`]: which bytes of a file are on the disk of the cache, and when they were last used. It does no I/O.
+//!
+//! Presence is known by page, so that a random reader stores only what it has read. Checksums and eviction work by chunk.
+
+use super::CHUNK_BYTES;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Unit of presence: a page of the kernel, and a block of most file systems.
+pub(super) const PAGE_BYTES: u64 = 4096;
+
+/// If a range has more gaps than this, stored bytes between close gaps are fetched again. That saves requests.
+const GAPS_MAX: usize = 16;
+
+/// One bit for each page of a chunk.
+type PageBits = [u64; (CHUNK_BYTES / PAGE_BYTES / 64) as usize];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Chunk {
+    Missing,
+    /// Some pages are stored, or all of them and the checksum is not known yet.
+    Partial,
+    /// Found at start. The checksum is the one that it must have.
+    Unverified(u32),
+    /// Written or verified by this process.
+    Stored(u32),
+}
+
+/// The stored parts of one file. Times are ticks of [`ReadBuffers::tick`](super::ReadBuffers::tick).
+#[derive(Debug)]
+pub(super) struct ChunkMap {
+    len: u64,
+    /// Each chunk, and its last use.
+    chunks: Vec<(Chunk, u64)>,
+    /// The pages of partial chunks.
+    pages: BTreeMap<u32, PageBits>,
+    stored_bytes: u64,
+    last_use: u64,
+    /// Chunks by their last use when this list was made, the oldest last. Chunks that were used since are skipped.
+    by_use: Vec<(u64, u32)>,
+}
+
+/// Widens a range of a file of `len` bytes to multiples of `unit`.
+pub(super) fn widen(range: &Range<u64>, unit: u64, len: u64) -> Range<u64> {
+    range.start / unit * unit..range.end.next_multiple_of(unit).min(len)
+}
+
+/// Cuts a range at the multiples of `unit`.
+pub(super) fn cut(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
+    let units = if range.is_empty() { 0..0 } else { range.start / unit..range.end.div_ceil(unit) };
+    units.map(move |number| range.start.max(number * unit)..range.end.min((number + 1) * unit))
+}
+
+/// The parts of `range` that none of `covered` has. `covered` is sorted by start.
+pub(super) fn uncovered(range: Range<u64>, covered: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let (mut gaps, mut at) = (Vec::new(), range.start);
+    for part in covered.into_iter().take_while(|part| part.start < range.end) {
+        gaps.extend((at < part.start).then_some(at..part.start));
+        at = at.max(part.end);
+    }
+    gaps.extend((at < range.end).then_some(at..range.end));
+    gaps
+}
+
+fn chunk_at(offset: u64) -> u32 {
+    (offset / CHUNK_BYTES) as u32
+}
+
+/// The word and the bit of the page at an offset.
+fn page_bit(offset: u64) -> (usize, u64) {
+    let page = offset % CHUNK_BYTES / PAGE_BYTES;
+    ((page / 64) as usize, 1 << (page % 64))
+}
+
+impl ChunkMap {
+    /// Nothing of a file of `len` bytes is stored.
+    pub fn empty(len: u64) -> Self {
+        let chunks = vec![(Chunk::Missing, 0); len.div_ceil(CHUNK_BYTES) as usize];
+        ChunkMap { len, chunks, pages: BTreeMap::new(), stored_bytes: 0, last_use: 0, by_use: Vec::new() }
+    }
+
+    /// A complete file that was found at start.
+    pub fn found(len: u64, checksums: &[u32]) -> Self {
+        let chunks = checksums.iter().map(|&checksum| (Chunk::Unverified(checksum), 0)).collect();
+        ChunkMap { len, chunks, stored_bytes: len, ..ChunkMap::empty(0) }
+    }
+
+    pub fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.stored_bytes == self.len
+    }
+
+    /// When any part was last used.
+    pub fn last_use(&self) -> u64 {
+        self.last_use
+    }
+
+    /// The byte range of a chunk.
+    pub fn bytes_of(&self, chunk: u32) -> Range<u64> {
+        u64::from(chunk) * CHUNK_BYTES..((u64::from(chunk) + 1) * CHUNK_BYTES).min(self.len)
+    }
+
+    /// Whether the byte at `at` is stored, and the end of its chunk or page.
+    fn step(&self, at: u64) -> (bool, u64) {
+        let end_of = |unit| (at / unit + 1) * unit;
+        match self.chunks[chunk_at(at) as usize].0 {
+            Chunk::Partial => {
+                let (word, bit) = page_bit(at);
+                (self.pages.get(&chunk_at(at)).is_some_and(|pages| pages[word] & bit != 0), end_of(PAGE_BYTES))
+            }
+            chunk => (chunk != Chunk::Missing, end_of(CHUNK_BYTES)),
+        }
+    }
+
+    /// Whether the first byte of a range is stored, and up to where the following ones are the same.
+    pub fn first_run(&self, range: &Range<u64>) -> (bool, u64) {
+        let (is_stored, mut end) = self.step(range.start);
+        while end < range.end {
+            match self.step(end) {
+                (next, next_end) if next == is_stored => end = next_end,
+                _ => break,
+            }
+        }
+        (is_stored, end.min(range.end))
+    }
+
+    pub fn contains(&self, range: &Range<u64>) -> bool {
+        self.first_run(range) == (true, range.end)
+    }
+
+    /// The parts of a range that are not stored.
+    pub fn gaps(&self, mut range: Range<u64>) -> Vec<Range<u64>> {
+        let mut gaps = Vec::new();
+        while !range.is_empty() && !self.is_complete() {
+            let (is_stored, end) = self.first_run(&range);
+            gaps.extend((!is_stored).then_some(range.start..end));
+            range.start = end;
+        }
+        gaps
+    }
+
+    /// What to fetch so that a range is complete: its gaps, joined if they are many.
+    pub fn to_fetch(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        let mut gaps = self.gaps(range);
+        if gaps.len() > GAPS_MAX {
+            gaps.dedup_by(|next, gap| {
+                let is_close = next.start - gap.end < CHUNK_BYTES;
+                gap.end = if is_close { next.end } else { gap.end };
+                is_close
+            });
+        }
+        gaps
+    }
+
+    /// Records that a range of whole pages is stored. Returns how many of its bytes are new.
+    pub fn add(&mut self, range: Range<u64>, now: u64) -> u64 {
+        let mut new_bytes = 0;
+        for part in self.gaps(range.clone()).into_iter().flat_map(|gap| cut(gap, CHUNK_BYTES)) {
+            new_bytes += part.end - part.start;
+            self.chunks[chunk_at(part.start) as usize].0 = Chunk::Partial;
+            let pages = self.pages.entry(chunk_at(part.start)).or_default();
+            part.step_by(PAGE_BYTES as usize).map(page_bit).for_each(|(word, bit)| pages[word] |= bit);
+        }
+        self.stored_bytes += new_bytes;
+        self.touch(&range, now);
+        new_bytes
+    }
+
+    /// The chunks of a range that are complete and need [`ChunkMap::confirm`].
+    pub fn unconfirmed(&self, range: &Range<u64>) -> Vec<u32> {
+        let is_due = |&chunk: &u32| self.pages.contains_key(&chunk) && self.contains(&self.bytes_of(chunk));
+        (chunk_at(range.start)..=chunk_at(range.end - 1)).filter(is_due).collect()
+    }
+
+    /// The first chunk of a range that was found at start and is not verified yet, with the checksum that it must have.
+    pub fn unverified(&self, range: &Range<u64>) -> Option<(u32, u32)> {
+        (chunk_at(range.start)..=chunk_at(range.end - 1)).find_map(|chunk| match self.chunks[chunk as usize].0 {
+            Chunk::Unverified(checksum) => Some((chunk, checksum)),
+            _ => None,
+        })
+    }
+
+    /// Sets the checksum of a complete chunk.
+    pub fn confirm(&mut self, chunk: u32, checksum: u32) {
+        self.chunks[chunk as usize].0 = Chunk::Stored(checksum);
+        self.pages.remove(&chunk);
+        if self.pages.is_empty() {
+            // An emptied map keeps its node, which is larger than all else that a small file needs.
+            self.pages = BTreeMap::new();
+        }
+    }
+
+    /// The checksums of all chunks, if all are stored.
+    pub fn checksums(&self) -> Option<Vec<u32>> {
+        let checksum = |(chunk, _): &(Chunk, u64)| match chunk {
+            Chunk::Missing | Chunk::Partial => None,
+            Chunk::Unverified(checksum) | Chunk::Stored(checksum) => Some(*checksum),
+        };
+        self.is_complete().then(|| self.chunks.iter().map(checksum).collect())?
+    }
+
+    /// Records a use.
+    pub fn touch(&mut self, range: &Range<u64>, now: u64) {
+        self.last_use = self.last_use.max(now);
+        let chunks = &mut self.chunks[chunk_at(range.start) as usize..=chunk_at(range.end - 1) as usize];
+        chunks.iter_mut().for_each(|(_, used)| *used = now.max(*used));
+    }
+
+    /// The last use of the least recently used chunk, and its number.
+    pub fn oldest(&mut self) -> Option<(u64, u32)> {
+        while self.stored_bytes > 0 {
+            let Some(&(listed, chunk)) = self.by_use.last() else {
+                let stored = (0..).zip(&self.chunks).filter(|(_, (chunk, _))| *chunk != Chunk::Missing);
+                self.by_use = stored.map(|(chunk, (_, used))| (*used, chunk)).collect();
+                self.by_use.sort_unstable_by(|one, other| other.cmp(one));
+                continue;
+            };
+            match self.chunks[chunk as usize] {
+                (state, used) if state != Chunk::Missing && used == listed => return Some((used, chunk)),
+                _ => self.by_use.pop(),
+            };
+        }
+        None
+    }
+
+    /// Marks a chunk as missing. Returns how many bytes it had.
+    pub fn remove(&mut self, chunk: u32) -> u64 {
+        let range = self.bytes_of(chunk);
+        let missing: u64 = self.gaps(range.clone()).iter().map(|gap| gap.end - gap.start).sum();
+        let bytes = range.end - range.start - missing;
+        self.chunks[chunk as usize].0 = Chunk::Missing;
+        self.pages.remove(&chunk);
+        self.stored_bytes -= bytes;
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const LEN: u64 = 3 * CHUNK_BYTES + 5000;
+
+    proptest! {
+        #[test]
+        fn the_map_agrees_with_a_list_of_pages(steps in prop::collection::vec((0..LEN, 1..CHUNK_BYTES, 0..4), 1..30)) {
+            let (mut map, mut pages) = (ChunkMap::empty(LEN), vec![false; LEN.div_ceil(PAGE_BYTES) as usize]);
+            let mut set = |range: Range<u64>, is_stored| {
+                pages[(range.start / PAGE_BYTES) as usize..range.end.div_ceil(PAGE_BYTES) as usize].fill(is_stored);
+                let stored = cut(0..LEN, PAGE_BYTES).zip(&pages).filter(|(_, is_stored)| **is_stored);
+                uncovered(0..LEN, stored.map(|(page, _)| page))
+            };
+            for (now, (start, len, kind)) in (1..).zip(steps) {
+                let gaps = if kind == 0 && let Some((used, chunk)) = map.oldest() {
+                    prop_assert!(map.chunks.iter().all(|other| other.0 == Chunk::Missing || other.1 >= used));
+                    map.remove(chunk);
+                    set(map.bytes_of(chunk), false)
+                } else {
+                    let range = widen(&(start..start + len), PAGE_BYTES, LEN);
+                    map.add(range.clone(), now);
+                    map.unconfirmed(&range).into_iter().for_each(|chunk| map.confirm(chunk, 7));
+                    set(range, true)
+                };
+                prop_assert_eq!(map.stored_bytes(), LEN - gaps.iter().map(|gap| gap.end - gap.start).sum::<u64>());
+                prop_assert_eq!(map.checksums().is_some(), gaps.is_empty());
+                prop_assert_eq!(map.gaps(0..LEN), gaps);
+            }
+        }
+    }
+
+    #[test]
+    fn many_gaps_are_fetched_together() {
+        let mut map = ChunkMap::empty(LEN);
+        (0..100).for_each(|page| assert_eq!(map.add(2 * page * PAGE_BYTES..(2 * page + 1) * PAGE_BYTES, 1), 4096));
+        assert_eq!(map.to_fetch(0..8 * PAGE_BYTES).len(), 4);
+        assert_eq!(map.to_fetch(0..LEN), std::slice::from_ref(&(PAGE_BYTES..LEN)));
+    }
+}
