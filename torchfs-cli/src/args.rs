@@ -357,6 +357,7 @@ Mount options for -o, as in fstab(5):
   noallow_other            only the user who mounts may use it
   cache_dir=DIR, cache_size=SIZE, eviction=POLICY, prefetch=POLICY,
   metrics=ADDR             like the flags of these names
+  read_buffers=SIZE        memory for the readahead of all files (default 256M)
   exec, noexec             allow (default) or forbid running programs
   remount                  change ro, rw, exec and noexec of an existing mount
   commit=SECONDS           how often data appended to open files is committed

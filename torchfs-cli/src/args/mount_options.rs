@@ -1,6 +1,6 @@
 //! Mount options in the syntax of fstab(5) and `mount -o`, and the translation of the command line of mount(8) helpers.
 
-use super::{CacheSize, MountArgs, address, units};
+use super::{ByteSize, CacheSize, MountArgs, address, units};
 use std::ffi::{OsStr, OsString};
 use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
@@ -8,12 +8,16 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 use torchfs_core::Error;
+use torchfs_core::cache::READ_BUFFER_BYTES_DEFAULT;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
 use torchfs_fuse::UNMOUNT_PATIENCE;
 
 /// The default of `timeo`.
 const SOFT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Smaller read buffers are a size without its unit. 0 turns readahead off.
+const READ_BUFFER_BYTES_MIN: u64 = 1 << 20;
 
 /// One option of `-o`.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,6 +30,8 @@ pub enum MountOption {
     CacheDir(PathBuf),
     /// `cache_size=SIZE`
     CacheSize(CacheSize),
+    /// `read_buffers=SIZE`
+    ReadBuffers(u64),
     /// `eviction=POLICY`
     EvictionKind(EvictionKind),
     /// `prefetch=POLICY`
@@ -119,6 +125,12 @@ impl FromStr for MountOption {
             }
             ("cache_dir", Some(dir)) if !dir.is_empty() => Ok(MountOption::CacheDir(dir.into())),
             ("cache_size", Some(size)) => size.parse().map(MountOption::CacheSize),
+            ("read_buffers", Some(size)) => match size.parse()? {
+                ByteSize(1..READ_BUFFER_BYTES_MIN) => {
+                    Err(format!("'{size}' is less than 1 MiB: write a size like 512M"))
+                }
+                ByteSize(bytes) => Ok(MountOption::ReadBuffers(bytes)),
+            },
             ("eviction", Some(name)) => {
                 name.parse().map(MountOption::EvictionKind).map_err(|error: Error| error.to_string())
             }
@@ -132,7 +144,7 @@ impl FromStr for MountOption {
             _ => {
                 let known = "ro, rw, allow_other, noallow_other, cache_dir=DIR, cache_size=SIZE, eviction=POLICY";
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
-                            hard, soft, timeo=SECONDS, umount_timeo=SECONDS";
+                            hard, soft, timeo=SECONDS, umount_timeo=SECONDS, read_buffers=SIZE";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -155,6 +167,12 @@ impl MountArgs {
     pub fn cache_size(&self) -> CacheSize {
         let word = self.last(|word| if let MountOption::CacheSize(size) = word { Some(*size) } else { None });
         word.unwrap_or(self.cache_size)
+    }
+
+    /// The memory for readahead.
+    pub fn read_buffer_bytes(&self) -> u64 {
+        let word = self.last(|word| if let MountOption::ReadBuffers(bytes) = word { Some(*bytes) } else { None });
+        word.unwrap_or(READ_BUFFER_BYTES_DEFAULT)
     }
 
     /// The eviction policy.
@@ -298,10 +316,12 @@ mod tests {
         assert_eq!((plain.patience(), patience("timeo=5")), (Duration::MAX, Duration::MAX));
         assert_eq!((patience("soft"), patience("soft,timeo=5")), (SOFT_TIMEOUT, Duration::from_secs(5)));
         assert_eq!((patience("soft,hard"), plain.unmount_patience()), (Duration::MAX, UNMOUNT_PATIENCE));
-        let words = "cache_size=25%,eviction=lfu,prefetch=history,nopassthrough,noawake,local_lock=all,commit=30";
+        let words = "cache_size=25%,read_buffers=64M,eviction=lfu,prefetch=history,nopassthrough,noawake,local_lock=all,commit=30";
         let (_, given) = mount(&["torchfs", "mount", "--eviction", "fifo", "-o", words, "/m"]).expect("parses");
         assert!(given.has_local_locks());
         assert_eq!((plain.commit_interval(), given.commit_interval()), (None, Some(Duration::from_secs(30))));
+        assert_eq!(given.read_buffer_bytes(), 64 << 20);
+        "read_buffers=256".parse::<MountOption>().expect_err("it has no unit");
         assert_eq!((given.cache_size(), given.eviction()), (CacheSize::Percent(25.0), EvictionKind::Lfu));
         assert_eq!((plain.prefetch(), given.prefetch()), (Prefetch::Auto, Prefetch::History));
         let (sizes, words) = (

@@ -125,6 +125,7 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
     let cache = Cache::builder(&cache_dir).max_bytes(cache_bytes).eviction(args.eviction()).prefetch(args.prefetch());
     let listed_as = PeerKind::Mount(mountpoint.display().to_string());
     let mut client = Client::builder().metadata_addrs(metas).cache(cache).listed_as(listed_as);
+    client = client.read_buffer_bytes(args.read_buffer_bytes());
     client = client.patience(args.patience()).encryption(global.encryption);
     if let Some(subdir) = &args.subdir {
         client = client.directory(subdir.bytes());
