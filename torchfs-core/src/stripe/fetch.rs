@@ -10,7 +10,7 @@
 //! # Too many damaged shards
 //! They are still used block by block: each block is restored from the same block of k others.
 
-use super::flow::QueuePosition;
+use super::flow::FlowPosition;
 use super::range_read::{CONDITION_DEADLINE, FailedRead, StripeRangeRead};
 use super::{StripeIo, join, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
@@ -105,7 +105,7 @@ impl StripeIo {
         self,
         stripe: Arc<Stripe>,
         wanted: Vec<ShardRange>,
-        position: QueuePosition,
+        position: FlowPosition,
     ) -> Result<Vec<Bytes>, FailedRead> {
         let row_bytes = self.shared.reads.request_bytes(stripe.nodes.iter().flatten().copied());
         let mut rows: BTreeMap<u32, Vec<ShardRange>> = BTreeMap::new();

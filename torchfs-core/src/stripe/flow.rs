@@ -72,12 +72,12 @@ struct NodeFlow {
     /// Bytes of the requests that have left the queue and not ended.
     admitted_bytes: u64,
     admissions: u64,
-    sent: BTreeMap<SlotKey, SentRequest>,
+    sent: BTreeMap<SlotKey, SentShardRequest>,
     last_request: Instant,
     last_answer: Option<Instant>,
 }
 
-/// The number of a request's [`QueuePosition`], and its own number.
+/// The number of a request's [`FlowPosition`], and its own number.
 type SlotKey = (u64, u64);
 
 #[derive(Debug)]
@@ -88,7 +88,7 @@ struct QueuedRequest {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct SentRequest {
+struct SentShardRequest {
     at: Instant,
     bytes: u64,
     /// Bytes in flight when it was sent, its own included.
@@ -100,7 +100,7 @@ struct SentRequest {
 
 /// Where the requests of one read or write stand in the queues. Earlier ones go first.
 #[derive(Clone, Debug)]
-pub(super) struct QueuePosition {
+pub(super) struct FlowPosition {
     number: u64,
     priority: ReadPriority,
 }
@@ -133,17 +133,17 @@ impl FlowControl {
     }
 
     /// The end of the queues, with the priority of the caller.
-    pub(super) fn position(&self) -> QueuePosition {
-        QueuePosition { number: self.next_number.fetch_add(1, Ordering::Relaxed), priority: ReadPriority::current() }
+    pub(super) fn position(&self) -> FlowPosition {
+        FlowPosition { number: self.next_number.fetch_add(1, Ordering::Relaxed), priority: ReadPriority::current() }
     }
 
     /// [`FlowControl::position`], or `None` if a request of this size need not queue.
-    pub(super) fn position_for(&self, bytes: u64) -> Option<QueuePosition> {
+    pub(super) fn position_for(&self, bytes: u64) -> Option<FlowPosition> {
         (bytes > SMALL_REQUEST_BYTES || !ReadPriority::current().is_waited_for()).then(|| self.position())
     }
 
     /// Adds a request to the queue of a node. Without a position, it is admitted at once and takes no part of the window.
-    pub(super) fn slot(self: &Arc<Self>, node: NodeId, bytes: u64, position: Option<&QueuePosition>) -> RequestSlot {
+    pub(super) fn slot(self: &Arc<Self>, node: NodeId, bytes: u64, position: Option<&FlowPosition>) -> RequestSlot {
         let (number, created) = (self.next_number.fetch_add(1, Ordering::Relaxed), Instant::now());
         let key = (position.map_or(number, |position| position.number), number);
         let mut state = self.state.lock();
@@ -219,7 +219,7 @@ impl FlowState {
         self.nodes.get_mut(&node).expect("the node of a slot is known")
     }
 
-    fn patience(&self, node: NodeId, sent: &SentRequest) -> Option<Duration> {
+    fn patience(&self, node: NodeId, sent: &SentShardRequest) -> Option<Duration> {
         self.nodes[&node].latency.patience(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
     }
 
@@ -272,7 +272,8 @@ impl NodeFlow {
     fn send(&mut self, slot: &RequestSlot, route: ReadRoute) {
         let load_bytes = self.bytes_in_flight() + slot.bytes;
         let (mark, is_raced) = (self.window.mark(load_bytes), route == ReadRoute::Probe);
-        self.sent.insert(slot.key, SentRequest { at: Instant::now(), bytes: slot.bytes, load_bytes, mark, is_raced });
+        self.sent
+            .insert(slot.key, SentShardRequest { at: Instant::now(), bytes: slot.bytes, load_bytes, mark, is_raced });
     }
 }
 
@@ -371,7 +372,7 @@ impl RequestSlot {
                 state.spare_bytes -= spare_bytes as i64;
             }
         }
-        state.node(self.node).sent.insert(self.key, SentRequest { is_raced: true, ..sent });
+        state.node(self.node).sent.insert(self.key, SentShardRequest { is_raced: true, ..sent });
         None
     }
 

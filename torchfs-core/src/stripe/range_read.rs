@@ -13,7 +13,7 @@
 //! - `Unavailable`: anything else. A node that does not answer may have the missing shard.
 
 use super::block_read::BlockRead;
-use super::flow::{QueuePosition, ReadRoute, RequestSlot};
+use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
 use crate::erasure;
@@ -130,7 +130,7 @@ pub(super) struct StripeRangeRead<'a> {
     shape: StripeShape,
     wanted: Vec<ShardRange>,
     /// `None` if the requests do not queue.
-    position: Option<&'a QueuePosition>,
+    position: Option<&'a FlowPosition>,
     shards: Vec<ShardProgress>,
     requests: FuturesUnordered<BoxFuture<'a, ShardAnswer>>,
 }
@@ -149,7 +149,7 @@ impl<'a> StripeRangeRead<'a> {
         shared: &'a StripeIoState,
         stripe: &'a Arc<Stripe>,
         wanted: Vec<ShardRange>,
-        position: Option<&'a QueuePosition>,
+        position: Option<&'a FlowPosition>,
     ) -> Self {
         let (shape, requests) = (stripe.shape, FuturesUnordered::new());
         let shards = std::iter::repeat_with(ShardProgress::default).take(shape.profile.shards()).collect();

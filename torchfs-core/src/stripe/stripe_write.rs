@@ -5,7 +5,7 @@
 //! deletes what it has sent, as far as possible.
 
 use super::encode::EncodedShard;
-use super::flow::QueuePosition;
+use super::flow::FlowPosition;
 use super::spread::{FallbackLevel, StripePlacement, may_be_acknowledged};
 use super::{StripeIoState, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
@@ -86,7 +86,7 @@ pub(super) struct StripeWrite<'a> {
     shards: Vec<ShardUpload>,
     sends: FuturesUnordered<BoxFuture<'static, SendOutcome>>,
     /// `None` if the shards are too small to queue.
-    position: Option<QueuePosition>,
+    position: Option<FlowPosition>,
     /// Withdraws the shards that are still in a queue.
     ended: CancellationToken,
     /// Copies that may exist and are not in the stripe's record.
