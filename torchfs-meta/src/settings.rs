@@ -17,6 +17,12 @@ pub const FORMAT_LEVEL_NAMING: u32 = 3;
 /// From this format level on, the state has access rules and tokens.
 pub const FORMAT_LEVEL_ACCESS: u32 = 4;
 
+/// From this format level on, the values of an inode's extended attributes are counted and limited.
+pub const FORMAT_LEVEL_XATTR_LIMIT: u32 = 8;
+
+/// From this format level on, the confirmation of a restore ends the access of tokens that are not listed.
+pub const FORMAT_LEVEL_LISTED_ACCESS: u32 = 8;
+
 /// Intervals, timeouts and limits, which tests reduce. All nodes of a cluster must use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetaSettings {

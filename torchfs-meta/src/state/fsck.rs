@@ -9,7 +9,7 @@ use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, StripeRe
 use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
-use super::xattr::{list_bytes, name_in};
+use super::xattr::{list_bytes, name_in, sum_of_values};
 use super::{retention, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
@@ -232,6 +232,11 @@ impl RecordChecker {
             self.expect(inode.xattr_bytes == found, || format!("inode {ino}: names of attributes take {found}"));
         }
         self.expect(bytes.is_empty(), || format!("attributes of inodes that are not there: {bytes:?}"));
+        for (ino, counted) in numbered::<u64>(tx, keys::XATTR_TOTALS)? {
+            let found = sum_of_values(tx, InodeId(ino))?;
+            let is_right = counted == found && self.inodes.contains_key(&ino);
+            self.expect(is_right, || format!("inode {ino} counts {counted} bytes of attribute values, has {found}"));
+        }
         Ok(())
     }
 

@@ -35,6 +35,7 @@ pub(super) const DRAINING_NODES: u8 = 0x15;
 pub(super) const TOKENS: u8 = 0x18;
 pub(super) const ACCESS: u8 = 0x19;
 pub(super) const VERSIONS: u8 = 0x1a;
+pub(super) const XATTR_TOTALS: u8 = 0x1b;
 
 pub(super) fn cluster() -> Vec<u8> {
     vec![META, 0]
@@ -96,6 +97,10 @@ pub(super) fn replacement_authority() -> Vec<u8> {
     vec![ACCESS, 2]
 }
 
+pub(super) fn listed_access() -> Vec<u8> {
+    vec![ACCESS, 3]
+}
+
 pub(super) fn token(id: TokenId) -> Vec<u8> {
     [&[TOKENS][..], &id.0.to_be_bytes()].concat()
 }
@@ -132,6 +137,10 @@ pub(super) fn extents_of(ino: InodeId) -> Vec<u8> {
 
 pub(super) fn xattrs(ino: InodeId) -> Vec<u8> {
     number(XATTRS, ino.0)
+}
+
+pub(super) fn xattr_total(ino: InodeId) -> Vec<u8> {
+    number(XATTR_TOTALS, ino.0)
 }
 
 pub(super) fn xattr(ino: InodeId, name: &XattrName) -> Vec<u8> {

@@ -3,8 +3,9 @@
 use super::EntryTimes;
 use super::inode;
 use super::keys;
-use super::tx::{Tx, TxResult, broken, fail, successor};
-use torchfs_protocol::meta::{XattrMode, XattrName};
+use super::tx::{Tx, TxResult, broken, decode, fail, successor};
+use crate::settings::FORMAT_LEVEL_XATTR_LIMIT;
+use torchfs_protocol::meta::{XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
 use torchfs_protocol::settings::XATTR_BYTES_MAX;
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -24,7 +25,8 @@ pub(super) fn set(
         return fail(ErrorKind::TooLarge, message);
     }
     let mut inode = inode::get(tx, ino)?;
-    let there = find(tx, ino, name)?.is_some();
+    let old = find(tx, ino, name)?;
+    let there = old.is_some();
     match mode {
         XattrMode::Create if there => return fail(ErrorKind::Exists, format!("attribute '{name}' exists")),
         XattrMode::Replace if !there => return fail(ErrorKind::NoAttribute, format!("there is no attribute '{name}'")),
@@ -40,6 +42,7 @@ pub(super) fn set(
             format!("the names of all attributes of inode {ino} pass {XATTR_BYTES_MAX} bytes"),
         );
     }
+    count_value(tx, ino, old.map_or(0, |old| old.len()), value.len())?;
     inode.ctime = times.wall;
     inode::put(tx, ino, &inode)?;
     tx.put(keys::xattr(ino, name), &value)
@@ -47,12 +50,36 @@ pub(super) fn set(
 
 pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, name: &XattrName) -> TxResult<()> {
     let mut inode = inode::get(tx, ino)?;
-    get(tx, ino, name)?;
+    let old = get(tx, ino, name)?;
+    count_value(tx, ino, old.len(), 0)?;
     inode.xattr_bytes = inode.xattr_bytes.saturating_sub(list_bytes(name));
     inode.ctime = times.wall;
     inode::put(tx, ino, &inode)?;
     tx.delete(keys::xattr(ino, name));
     Ok(())
+}
+
+/// Updates the size of all values of an inode, before one of them changes. Refuses growth beyond the limit.
+fn count_value(tx: &mut Tx<'_>, ino: InodeId, old_bytes: usize, new_bytes: usize) -> TxResult<()> {
+    if tx.format_level()? < FORMAT_LEVEL_XATTR_LIMIT {
+        return Ok(());
+    }
+    let before = match tx.get::<u64>(&keys::xattr_total(ino))? {
+        Some(bytes) => bytes,
+        None => sum_of_values(tx, ino)?,
+    };
+    let after = before.saturating_sub(old_bytes as u64) + new_bytes as u64;
+    if after > before.max(XATTR_VALUES_BYTES_MAX as u64) {
+        let message = format!("the values of all attributes of inode {ino} pass {XATTR_VALUES_BYTES_MAX} bytes");
+        return fail(ErrorKind::TooLarge, message);
+    }
+    tx.put(keys::xattr_total(ino), &after)
+}
+
+/// Reads all values of an inode, and returns their size.
+pub(super) fn sum_of_values(tx: &Tx<'_>, ino: InodeId) -> TxResult<u64> {
+    let sizes = each(tx, ino, |key, bytes| Ok(decode::<Vec<u8>>(key, bytes)?.len() as u64))?;
+    Ok(sizes.into_iter().sum())
 }
 
 /// The value, or `NoAttribute`.
@@ -66,25 +93,29 @@ pub(super) fn get(tx: &Tx<'_>, ino: InodeId, name: &XattrName) -> TxResult<Vec<u
 /// The names of all attributes in byte order.
 pub(super) fn names(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<XattrName>> {
     let prefix = keys::xattrs(ino);
-    keys_of(tx, ino)?.iter().map(|key| name_in(key, &prefix)).collect()
+    each(tx, ino, |key, _| name_in(key, &prefix))
 }
 
 /// Deletes all attributes of an inode.
 pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId) -> TxResult<()> {
-    keys_of(tx, ino)?.into_iter().for_each(|key| tx.delete(key));
+    each(tx, ino, |key, _| Ok(key.to_vec()))?.into_iter().for_each(|key| tx.delete(key));
+    if tx.get::<u64>(&keys::xattr_total(ino))?.is_some() {
+        tx.delete(keys::xattr_total(ino));
+    }
     Ok(())
 }
 
-/// Reads small pages, because a scan also reads the values.
-fn keys_of(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<Vec<u8>>> {
+/// Converts the key and the record of each attribute. Reads small pages, because a scan also reads the values.
+fn each<T>(tx: &Tx<'_>, ino: InodeId, convert: impl Fn(&[u8], &[u8]) -> TxResult<T>) -> TxResult<Vec<T>> {
     let (mut from, to) = (keys::xattrs(ino), keys::end_of(&keys::xattrs(ino)));
     let mut all = Vec::new();
     loop {
         let page = tx.scan(&from, &to, SCAN_VALUES)?;
-        let full = page.len() == SCAN_VALUES;
-        all.extend(page.into_iter().map(|(key, _)| key));
-        match all.last() {
-            Some(last) if full => from = successor(last),
+        for (key, bytes) in &page {
+            all.push(convert(key, bytes)?);
+        }
+        match page.last() {
+            Some((last, _)) if page.len() == SCAN_VALUES => from = successor(last),
             _ => return Ok(all),
         }
     }
@@ -106,4 +137,54 @@ pub(super) fn list_bytes(name: &XattrName) -> u32 {
 
 fn find(tx: &Tx<'_>, ino: InodeId, name: &XattrName) -> TxResult<Option<Vec<u8>>> {
     tx.get(&keys::xattr(ino, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::state_test::Machine;
+    use super::*;
+    use torchfs_protocol::meta::{InternalOp, MetaOp};
+
+    fn name(number: usize) -> XattrName {
+        XattrName::new(format!("user.{number}")).expect("a name")
+    }
+
+    fn set(machine: &mut Machine, number: usize, bytes: usize) -> Result<(), ErrorKind> {
+        let (name, value) = (name(number), vec![1; bytes]);
+        let answer = machine.run(MetaOp::SetXattr { ino: InodeId::ROOT, name, value, mode: XattrMode::Either });
+        answer.map(drop).map_err(|error| error.kind())
+    }
+
+    fn remove(machine: &mut Machine, number: usize) {
+        machine.run(MetaOp::RemoveXattr { ino: InodeId::ROOT, name: name(number) }).expect("removes");
+    }
+
+    #[test]
+    fn the_values_of_an_inode_have_a_limit_together() {
+        let mut machine = Machine::founded();
+        (0..16).for_each(|number| set(&mut machine, number, XATTR_BYTES_MAX).expect("fits"));
+        assert_eq!(set(&mut machine, 16, 1), Err(ErrorKind::TooLarge));
+        set(&mut machine, 0, XATTR_BYTES_MAX - 1).expect("shrinks");
+        set(&mut machine, 16, 1).expect("fits");
+        assert_eq!(set(&mut machine, 16, 2), Err(ErrorKind::TooLarge));
+        remove(&mut machine, 1);
+        set(&mut machine, 16, XATTR_BYTES_MAX).expect("fits");
+        machine.sound();
+    }
+
+    #[test]
+    fn values_from_before_the_limit_stay_and_cannot_grow() {
+        let mut machine = Machine::at_level(FORMAT_LEVEL_XATTR_LIMIT - 1);
+        (0..20).for_each(|number| set(&mut machine, number, 60_000).expect("there is no limit yet"));
+        let raise = InternalOp::SetFormatLevel { level: FORMAT_LEVEL_XATTR_LIMIT, release: "0.1.0".to_owned() };
+        machine.run(MetaOp::Internal(raise)).expect("raises the level");
+        machine.sound();
+        assert_eq!(set(&mut machine, 0, 60_001), Err(ErrorKind::TooLarge));
+        set(&mut machine, 0, 60_000).expect("replaces");
+        set(&mut machine, 1, 50_000).expect("shrinks");
+        assert_eq!(set(&mut machine, 20, 1), Err(ErrorKind::TooLarge));
+        (2..5).for_each(|number| remove(&mut machine, number));
+        set(&mut machine, 20, 1).expect("fits");
+        machine.sound();
+    }
 }

@@ -41,7 +41,7 @@ pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
 pub use op::{
     FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, IfExists,
-    MetaOp, OpReply, OpRules, RenameMode, XattrMode,
+    MetaOp, OpReply, OpRules, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode,
 };
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use query::{MetaQuery, QueryReply};

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// The highest format level that this release supports. Each change of the log's content, or of the effect of applying
 /// it, takes the next level. A level is used only once every metadata node supports it.
-pub const FORMAT_LEVEL: u32 = 7;
+pub const FORMAT_LEVEL: u32 = 8;
 
 /// From this format level on, metadata stores the [hashes](crate::layout::Stripe::hashes) of shards.
 pub const FORMAT_LEVEL_HASHES: u32 = 4;
@@ -33,6 +33,10 @@ pub const FORMAT_LEVEL_MEMBERS: u32 = 6;
 
 /// From this format level on, [earlier versions](super::FileVersion) are kept.
 pub const FORMAT_LEVEL_VERSIONS: u32 = 7;
+
+/// Maximum size of the values of all extended attributes of one inode, from format level 8 on. An inode that has more
+/// keeps them, but they cannot grow.
+pub const XATTR_VALUES_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of extents and stripes of a commit that is batched with other operations.
 const SHORT_CHANGE_MAX: usize = 64;
@@ -147,7 +151,7 @@ pub enum MetaOp {
         ino: InodeId,
         /// The name with its namespace, like `user.label`.
         name: XattrName,
-        /// At most 64 KiB.
+        /// At most 64 KiB, and [`XATTR_VALUES_BYTES_MAX`] with the other values of the inode.
         value: Vec<u8>,
         /// Whether the attribute may already exist.
         mode: XattrMode,

@@ -7,7 +7,7 @@ use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{
     Attr, AttrChange, ContentChange, DirEntry, FileKind, IfExists, Listing, Name, NewInode, NewKind, OpReply,
-    RenameMode, SetTime, VersionEnd, XattrMode, XattrName,
+    RenameMode, SetTime, VersionEnd, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName,
 };
 use crate::settings::{LINKS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX, PATH_BYTES_MAX, XATTR_BYTES_MAX};
 use std::collections::{BTreeMap, BTreeSet};
@@ -288,6 +288,10 @@ impl NamespaceModel {
         let names: BTreeSet<&XattrName> = inode.xattrs.keys().chain([name]).collect();
         if list_bytes(names) > XATTR_BYTES_MAX {
             return fail(ErrorKind::TooLarge, "the names of all attributes are too long together");
+        }
+        let others = inode.xattrs.iter().filter(|(other, _)| *other != name).map(|(_, value)| value.len());
+        if others.sum::<usize>() + value.len() > XATTR_VALUES_BYTES_MAX {
+            return fail(ErrorKind::TooLarge, "the values of all attributes are too long together");
         }
         inode.xattrs.insert(name.clone(), value.to_vec());
         inode.ctime = now;
