@@ -5,7 +5,7 @@ use crate::service::MetadataServer;
 use crate::state::{self, BalancePlan, NodeAvailability};
 use std::time::Duration;
 use tokio::time::Instant;
-use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus};
+use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus, ShardMove};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{NodeId, Result, ShardId};
 use tracing::debug;
@@ -88,6 +88,14 @@ impl MetadataServer {
             self.grace_left(term, &nodes).into_iter().map(|(node, left)| (node, left.as_secs())).collect();
         let is_rebalancing = state::is_rebalancing(&*self.state.view()?)?;
         Ok(RepairStatus { silent_nodes, is_rebalancing, ..self.repairs().for_term(term).status() })
+    }
+
+    /// The next shards for a storage node that has finished its earlier ones.
+    pub(crate) fn next_moves(&self, term: u64, node: NodeId) -> Vec<ShardMove> {
+        let mut repairs = self.repairs();
+        let repairs = repairs.for_term(term);
+        repairs.note_idle(node);
+        repairs.take(node)
     }
 
     /// Updates the plan after a request.

@@ -22,7 +22,8 @@ pub const STRIPES_MAX: usize = 4096;
 /// Maximum number of shards that a storage node receives at a time.
 const MOVES_AT_A_TIME: usize = 16;
 
-/// A shard that a node has not stored after this time is assigned again.
+/// A shard that a node has neither stored nor given up after this time is assigned again. It is also the longest pause
+/// between two attempts that fail.
 const ASSIGNMENT_EXPIRY: Duration = Duration::from_secs(120);
 
 /// Minimum time between two surveys.
@@ -43,8 +44,14 @@ pub struct RepairPlanner {
     assigned: BTreeMap<ShardId, Assignment>,
     /// The nodes that did not store a shard in time. They get it again only if no other node can take it.
     failed: BTreeMap<ShardId, Vec<NodeId>>,
+    /// How often nodes have given up a shard.
+    attempts: BTreeMap<ShardId, u32>,
+    /// Stripes of which a node could not restore a shard.
+    unrestored: BTreeSet<StripeId>,
     next_survey: Option<Instant>,
     surveys: u32,
+    /// The stripes of the last survey that have too few good shards.
+    unreadable: BTreeSet<StripeId>,
     /// The damaged and missing shards of the last survey.
     bad: BTreeSet<ShardId>,
     status: RepairStatus,
@@ -59,6 +66,9 @@ struct Assignment {
     node: NodeId,
     bytes: u64,
     expires: Instant,
+    /// Whether enough other shards were good to restore it.
+    is_readable: bool,
+    is_given_up: bool,
 }
 
 impl RepairPlanner {
@@ -105,7 +115,12 @@ impl RepairPlanner {
     ) {
         let now = Instant::now();
         self.next_survey = Some(now + SURVEY_INTERVAL.max(elapsed * SURVEY_SHARE));
-        self.expire_assignments(&survey, now);
+        self.expire_assignments(&survey, targets, now);
+        self.unreadable =
+            survey.urgent.iter().filter(|found| !found.is_readable).map(|found| found.stripe.id).collect();
+        if survey.unreadable_stripes == 0 {
+            self.unrestored.clear();
+        }
         self.queues.clear();
         let urgent = survey.urgent.into_iter();
         let unassigned: u64 = urgent.map(|repairable| self.assign_stripe(repairable, targets, policy)).sum();
@@ -119,14 +134,17 @@ impl RepairPlanner {
         };
     }
 
-    /// Ends the assignments that took too long, and remembers their nodes while the stripes need repair.
-    fn expire_assignments(&mut self, survey: &RepairSurvey, now: Instant) {
+    /// Ends the assignments that took too long or whose node is not up, and remembers their nodes while the stripes need
+    /// repair.
+    fn expire_assignments(&mut self, survey: &RepairSurvey, targets: &RepairTargets, now: Instant) {
+        self.assigned.retain(|_, assignment| targets.is_up(assignment.node));
         for (shard, assignment) in self.assigned.iter().filter(|(_, assignment)| assignment.expires <= now) {
             self.failed.entry(*shard).or_default().push(assignment.node);
         }
         self.assigned.retain(|_, assignment| assignment.expires > now);
         let stripes: BTreeSet<StripeId> = survey.urgent.iter().map(|repairable| repairable.stripe.id).collect();
         self.failed.retain(|shard, _| stripes.contains(&shard.stripe));
+        self.attempts.retain(|shard, _| stripes.contains(&shard.stripe));
     }
 
     /// Assigns the shards of one stripe, each to a node of its own. Returns the number of shards that no node can take.
@@ -190,6 +208,29 @@ impl RepairPlanner {
         self.assigned.is_empty()
     }
 
+    /// Notes that a node asks for more shards. It has then given up those that it has not stored: their sources failed,
+    /// the state refused them, or the node never got them. The next survey assigns them again. After each further
+    /// failure, the pause doubles.
+    pub fn note_idle(&mut self, node: NodeId) {
+        let now = Instant::now();
+        let is_open = |assignment: &Assignment| assignment.node == node && !assignment.is_given_up;
+        for (shard, assignment) in self.assigned.iter_mut().filter(|(_, assignment)| is_open(assignment)) {
+            let attempts = self.attempts.entry(*shard).or_default();
+            let pause = SURVEY_INTERVAL.saturating_mul(2u32.saturating_pow(*attempts) - 1).min(ASSIGNMENT_EXPIRY);
+            *attempts = attempts.saturating_add(1);
+            (assignment.expires, assignment.is_given_up) = (now + pause, true);
+            if !assignment.is_readable {
+                self.unrestored.insert(shard.stripe);
+            }
+        }
+    }
+
+    /// The stripes with too few good shards that a node has failed to restore block by block.
+    #[must_use]
+    pub fn unrestored_stripes(&self) -> BTreeSet<StripeId> {
+        self.unrestored.clone()
+    }
+
     /// Returns the next shards for a node. They are assigned to it from now on.
     pub fn take(&mut self, node: NodeId) -> Vec<ShardMove> {
         let Some(queue) = self.queues.get_mut(&node) else { return Vec::new() };
@@ -197,7 +238,9 @@ impl RepairPlanner {
         let expires = Instant::now() + ASSIGNMENT_EXPIRY;
         for next in &moves {
             let bytes = next.stripe.shape.shard_len(next.index.into()) as u64;
-            self.assigned.insert(next.shard(), Assignment { from: next.from(), node, bytes, expires });
+            let (from, is_readable) = (next.from(), !self.unreadable.contains(&next.stripe.id));
+            self.assigned
+                .insert(next.shard(), Assignment { from, node, bytes, expires, is_readable, is_given_up: false });
         }
         moves
     }
@@ -408,5 +451,37 @@ mod tests {
             }
             assert_eq!(plan(&mut RepairPlanner::default(), survey(&[5]), targets), [(spare, 5)]);
         }
+    }
+
+    /// Regression: `torchfs node rm` changed a stripe after its shard was assigned. The state refused the move, and the
+    /// shard waited for two minutes.
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_that_its_node_has_given_up_is_assigned_again_after_growing_pauses() {
+        let mut planner = RepairPlanner::default();
+        let mut seconds = Vec::new();
+        for second in (0..300).step_by(5) {
+            for (node, _) in plan(&mut planner, survey(&[5]), targets(6)) {
+                seconds.push(second);
+                // An idle node asks every two seconds.
+                (0..2).for_each(|_| planner.note_idle(NodeId(node)));
+            }
+            tokio::time::advance(SURVEY_INTERVAL).await;
+        }
+        assert_eq!(seconds, [0, 5, 10, 25, 60, 135, 255]);
+        assert!(planner.unrestored_stripes().is_empty(), "the stripe can be read");
+    }
+
+    #[test]
+    fn the_shards_of_a_node_that_fails_during_repair_are_assigned_again_at_once() {
+        let mut planner = RepairPlanner::default();
+        let without = |lost: u32| {
+            let mut targets = targets(7);
+            targets.reliable.retain(|candidate| candidate.node != NodeId(lost));
+            targets.all.clone_from(&targets.reliable);
+            targets
+        };
+        assert_eq!(plan(&mut planner, survey(&[5]), without(7)), [(6, 5)]);
+        assert_eq!(plan(&mut planner, survey(&[5]), targets(7)), [], "node 6 is still working");
+        assert_eq!(plan(&mut planner, survey(&[5]), without(6)), [(7, 5)]);
     }
 }

@@ -377,7 +377,7 @@ impl MetaService for MetadataServer {
         match query {
             MetaQuery::Status => Ok(QueryReply::Status(Box::new(self.status(term).await?))),
             MetaQuery::Health => Ok(QueryReply::Health(Box::new(self.health(term).await?))),
-            MetaQuery::ShardMoves(node) => Ok(QueryReply::ShardMoves(self.repairs().for_term(term).take(node))),
+            MetaQuery::ShardMoves(node) => Ok(QueryReply::ShardMoves(self.next_moves(term, node))),
             MetaQuery::Repair => Ok(QueryReply::Repair(self.repair_status(term)?)),
             MetaQuery::FsStat => {
                 let loads = self.node_tracker().for_term(term).loads();

@@ -38,6 +38,24 @@ const STORE_PORT: u16 = 7200;
 /// Pause between attempts to reach a node.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// Number of empty disks that replace lost ones.
+const SPARE_DISKS: usize = 3;
+
+/// The storage node that a machine runs.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreProcess {
+    disk: usize,
+    port: u16,
+}
+
+impl StoreProcess {
+    /// A new node on the machine of a lost one.
+    #[must_use]
+    pub fn with_spare_disk(spare: usize, has_same_address: bool) -> Self {
+        StoreProcess { disk: STORES + spare, port: STORE_PORT + u16::from(!has_same_address) }
+    }
+}
+
 /// What outlives the processes on the machines, and what the simulation knows about them.
 #[derive(Debug)]
 pub struct Machines {
@@ -49,6 +67,10 @@ pub struct Machines {
     pub kvs: Vec<SimulatedKvEngine>,
     /// The disks of the storage nodes.
     pub disks: Vec<Arc<SimulatedDisk>>,
+    /// What each storage machine runs.
+    pub store_processes: Mutex<Vec<StoreProcess>>,
+    /// Storage machines that stop, or start another node, before the next step.
+    pub store_changes: Mutex<Vec<(usize, Option<StoreProcess>)>>,
     /// The newest metadata.
     pub committed: Arc<CommittedState>,
     /// The files of each client.
@@ -71,7 +93,9 @@ impl Machines {
         Arc::new(Machines {
             connections: Arc::new(Connections::new(trace.clone())),
             kvs: (0..METAS).map(|_| SimulatedKvEngine::with_stale_views(has_bug)).collect(),
-            disks: (0..STORES).map(|_| disk()).collect(),
+            disks: (0..STORES + SPARE_DISKS).map(|_| disk()).collect(),
+            store_processes: Mutex::new((0..STORES).map(|disk| StoreProcess { disk, port: STORE_PORT }).collect()),
+            store_changes: Mutex::default(),
             trace,
             committed,
             models: (0..CLIENTS).map(|_| Mutex::default()).collect(),
@@ -201,20 +225,21 @@ pub async fn run_meta(machines: Arc<Machines>, number: usize) -> Result<()> {
 /// # Errors
 /// The reason why it ended.
 pub async fn run_store(machines: Arc<Machines>, number: usize) -> Result<()> {
+    let StoreProcess { disk, port } = machines.store_processes.lock()[number];
     let config = StoreConfig {
         metas: meta_addrs(),
         data: machines.directory.clone(),
         capacity: Capacity::Bytes(0),
         domain: format!("rack=r{},host=h{number}", number % RACKS).parse()?,
-        advertise: Some(format!("{}:{STORE_PORT}", store_ip(number))),
-        replaces_node: false,
+        advertise: Some(format!("{}:{port}", store_ip(number))),
+        replaces_node: disk >= STORES,
         token: None,
         keyring: Keyring::at(machines.directory.join("none")),
         encryption: Encryption::Never,
         background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
     };
-    let listener = SimulatedListener::bind(STORE_PORT, machines.connections.clone()).await.io(|| "listen")?;
-    let node = StoreNode::start_on(machines.disks[number].clone(), connect_meta().await, config, listener).await?;
+    let listener = SimulatedListener::bind(port, machines.connections.clone()).await.io(|| "listen")?;
+    let node = StoreNode::start_on(machines.disks[disk].clone(), connect_meta().await, config, listener).await?;
     node.wait().await
 }
 
@@ -236,9 +261,10 @@ pub async fn connect() -> Client {
 }
 
 /// Lets every storage node verify all its shards. Returns when all have finished.
-pub async fn scrub_all() {
+pub async fn scrub_all(machines: &Machines) {
     for node in 0..STORES {
-        let client = StoreClient::new(format!("{}:{STORE_PORT}", store_ip(node)), Endpoint::default());
+        let port = machines.store_processes.lock()[node].port;
+        let client = StoreClient::new(format!("{}:{port}", store_ip(node)), Endpoint::default());
         let mut request = ScrubRequest::Start;
         while client.scrub(request).await.is_ok_and(|status| status.is_running) {
             request = ScrubRequest::Status;

@@ -16,6 +16,7 @@ mod disk;
 mod faults;
 mod invariants;
 mod kv;
+mod lost_disks;
 mod model;
 mod network;
 mod trace;
@@ -40,6 +41,9 @@ const STEP: Duration = Duration::from_millis(5);
 
 /// Maximum time that a message travels without a fault.
 const LATENCY_MAX: Duration = Duration::from_millis(20);
+
+/// With seeds that are multiples of this, disks are lost after the other faults.
+const LOST_DISKS_EVERY: u64 = 2;
 
 /// The value of an option of the command line.
 fn option(name: &str) -> Option<u64> {
@@ -103,10 +107,15 @@ fn simulate(machines: &Arc<Machines>, seed: u64) -> Duration {
     faults.stop(&mut sim);
     let checked = machines.clone();
     sim.client(client_ip(CLIENTS), async move {
-        invariants::check_at_end(&checked, &connect().await).await;
+        let client = connect().await;
+        if seed.is_multiple_of(LOST_DISKS_EVERY) {
+            invariants::repair_ends::check(&checked, &client).await;
+            lost_disks::run(&checked, &client).await;
+        }
+        invariants::check_at_end(&checked, &client).await;
         Ok(())
     });
-    run(&mut sim, machines, |_| {});
+    run(&mut sim, machines, |sim| lost_disks::step(machines, sim));
     sim.elapsed()
 }
 

@@ -12,6 +12,12 @@ use std::time::{Duration, Instant};
 /// Size of each node's disk. The image is sparse. Deleted content takes space for ten minutes.
 const DISK_MEGABYTES: u64 = 8 << 10;
 
+/// How long the cluster may take to restore full redundancy. Generous, because the machine may be busy.
+const REPAIR_DEADLINE: Duration = Duration::from_secs(180);
+
+/// The same after nodes were removed. It is shorter than the two minutes after which an assigned shard expires.
+const REMOVAL_REPAIR_DEADLINE: Duration = Duration::from_secs(90);
+
 /// A cluster whose nodes have networks and disks of their own.
 #[derive(Debug)]
 pub struct FaultInjector {
@@ -85,6 +91,42 @@ impl FaultInjector {
             }
         }
         faults
+    }
+
+    /// Loses one disk and, after its repair, two more. One of those is replaced at its address, two new nodes join, and
+    /// the other two are removed while their shards are being restored. `wait_until_redundant` gets its deadline.
+    ///
+    /// # Panics
+    /// If a step fails.
+    pub fn lose_disks(&mut self, seed: u64, wait_until_redundant: impl Fn(Duration)) {
+        let [first, replaced, last] = [0, 1, 2].map(|step| (seed as usize % STORES + step) % STORES);
+        let [first_id, last_id] = [first, last].map(|number| self.store_ids[&ClusterNode::Store(number)].clone());
+        let wait_until_lost = |cluster: &Cluster, id: &str| {
+            let line = format!("storage node {id} (");
+            wait_until("repair knows the lost node", || {
+                let status = String::from_utf8_lossy(&cluster.torchfs(["status"]).stdout).into_owned();
+                status.lines().any(|found| found.contains(&line) && found.contains("is lost") && found.contains("left"))
+            });
+        };
+        wait_until_redundant(REPAIR_DEADLINE);
+        self.cluster.kill_store(first);
+        wait_until_lost(&self.cluster, &first_id);
+        wait_until_redundant(REPAIR_DEADLINE);
+        [replaced, last].into_iter().for_each(|number| self.cluster.kill_store(number));
+        for number in [replaced, first, last] {
+            let (data, mut addr) = (self.cluster.store_dir(number).join("new"), self.cluster.store_addr(number));
+            if number != replaced {
+                addr = addr.replace(":72", ":73");
+            }
+            let (data, metas) = (data.display().to_string(), self.cluster.meta_addrs());
+            let args = ["store", "--new", "--listen", &addr, "--meta", &metas, "--data", &data];
+            self.cluster.start_store_with(number, &args.map(str::to_owned));
+        }
+        wait_until_lost(&self.cluster, &last_id);
+        for id in [last_id, first_id] {
+            wait_until("the node is removed", || self.cluster.torchfs(["node", "rm", &id]).code == Some(0));
+        }
+        wait_until_redundant(REMOVAL_REPAIR_DEADLINE);
     }
 
     /// No other metadata node is affected at this time, so this one can be exchanged.

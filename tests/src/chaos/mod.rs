@@ -1,5 +1,6 @@
 //! Chaos runs: clients share files while processes, networks and disks of a real cluster fail. Afterwards the history of
-//! each file must be linearizable, because each open sees everything that was closed before (docs/semantics.md).
+//! each file must be linearizable, because each open sees everything that was closed before (docs/semantics.md). Before
+//! the last reads, three disks are lost for good.
 //!
 //! A new kind of fault belongs in `plan.rs` and `faults.rs`.
 
@@ -32,9 +33,6 @@ const FAULT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The same in runs of less than a minute, so that they have several faults.
 const FAULT_INTERVAL_SHORT: Duration = Duration::from_millis(2_500);
-
-/// How long the cluster may take to restore full redundancy. Generous, because the machine may be busy.
-const REPAIR_DEADLINE: Duration = Duration::from_secs(180);
 
 /// Runs a cluster with faults for this time. The seed decides the faults, and what the clients do. Prints the reason and
 /// returns `None` if this machine does not permit it.
@@ -91,12 +89,10 @@ fn run_in_network(network: &Arc<NodeNetwork>, seed: u64, duration: Duration) -> 
     for client in clients {
         operations.extend(runtime.block_on(client).expect("a client does not panic"));
     }
+    let observer = runtime.block_on(injector.cluster().client_builder().connect()).expect("all nodes run");
+    injector.lose_disks(seed, |deadline| runtime.block_on(wait_until_redundant(&observer, deadline)));
     // A new client, which knows only what the cluster tells it.
-    let reader = runtime.block_on(async {
-        let builder = injector.cluster().client_builder();
-        wait_until_redundant(&builder.connect().await.expect("all nodes run")).await;
-        connect(injector.cluster().client_builder(), CLIENTS + 1, seed, began).await
-    });
+    let reader = runtime.block_on(connect(injector.cluster().client_builder(), CLIENTS + 1, seed, began));
     let after = runtime.block_on(reader.read_files());
     Some(ChaosReport::new(seed, faults, &before, operations, &after))
 }
@@ -110,7 +106,7 @@ async fn connect(builder: ClientBuilder, number: u32, seed: u64, began: Instant)
     RegisterClient::new(builder.connect().await.expect("the cluster works"), number, seed, began)
 }
 
-async fn wait_until_redundant(client: &Client) {
+async fn wait_until_redundant(client: &Client, deadline: Duration) {
     let began = Instant::now();
     loop {
         let status = client.status().await.expect("all nodes run");
@@ -118,7 +114,7 @@ async fn wait_until_redundant(client: &Client) {
             return;
         }
         let repair = client.meta().repair_status().await;
-        assert!(began.elapsed() < REPAIR_DEADLINE, "{} stripes stay degraded: {repair:?}", status.degraded_stripes);
+        assert!(began.elapsed() < deadline, "{} stripes stay degraded: {repair:?}", status.degraded_stripes);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

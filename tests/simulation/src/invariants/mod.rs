@@ -4,7 +4,7 @@ mod failure_domains;
 pub mod one_version;
 mod readable;
 pub mod referenced_shards;
-mod repair_ends;
+pub mod repair_ends;
 
 pub use readable::{check_content, check_files};
 

@@ -21,7 +21,7 @@ pub async fn check(machines: &Machines, client: &Client) {
         }
         sleep(INTERVAL).await;
     }
-    scrub_all().await;
+    scrub_all(machines).await;
     loop {
         let bad = machines.bad_shards();
         let waiting = client.meta().repair_status().await.map(|status| status.waiting_shards);
