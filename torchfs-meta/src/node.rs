@@ -160,6 +160,10 @@ impl MetaNode {
         tasks.spawn(async move {
             stopped.run_until_cancelled(updating).await;
         });
+        let (counting, stopped) = (gauges::count_stripes(server.clone()), stop.clone());
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(counting).await;
+        });
         let disk = Arc::new(DiskMonitor::new(&config.data, PROBE_DEADLINE));
         let (monitoring, stopped) = (disk.clone(), stop.clone());
         tasks.spawn(async move {

@@ -107,6 +107,14 @@ table! {
     META_TERM: Gauge["node"] = "torchfs_meta_term", "term of Raft: grows with each election";
     META_APPLIED_INDEX: Gauge["node"] = "torchfs_meta_applied_index", "last applied entry of the Raft log";
     META_FORMAT_LEVEL: Gauge["node"] = "torchfs_meta_format_level", "format level that the cluster uses";
+    META_DEGRADED_STRIPES: Gauge["node"] = "torchfs_meta_degraded_stripes",
+        "stripes of files that have less redundancy than their profile requires";
+    META_UNAVAILABLE_STRIPES: Gauge["node"] = "torchfs_meta_unavailable_stripes",
+        "stripes that cannot be read until more storage nodes are up";
+    META_DAMAGED_STRIPES: Gauge["node"] = "torchfs_meta_damaged_stripes",
+        "stripes with more bad shards than parity that storage nodes try to restore";
+    META_LOST_STRIPES: Gauge["node"] = "torchfs_meta_lost_stripes",
+        "stripes whose content cannot be restored";
     META_PROPOSAL_SECONDS: Histogram = "torchfs_meta_proposal_seconds",
         "time from the proposal of a change until a majority has stored it and the leader has applied it";
 }

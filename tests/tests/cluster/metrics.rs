@@ -8,10 +8,10 @@ use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, fuse_or_skip, wait_un
 const FILE_BYTES: usize = 1_000_000;
 
 /// One answer of `/metrics`.
-struct MetricsPage(String);
+pub struct MetricsPage(String);
 
 impl MetricsPage {
-    fn fetch(addr: &str) -> Self {
+    pub fn fetch(addr: &str) -> Self {
         let mut stream = TcpStream::connect(addr).expect("the process serves metrics");
         let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("sends");
@@ -23,7 +23,7 @@ impl MetricsPage {
 
     /// The value of a series, which is named with its labels.
     #[track_caller]
-    fn value(&self, series: &str) -> f64 {
+    pub fn value(&self, series: &str) -> f64 {
         let value = self.0.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         value.unwrap_or_else(|| panic!("no {series} in {}", self.0)).parse().expect("a number")
     }

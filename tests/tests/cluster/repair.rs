@@ -1,5 +1,7 @@
 //! Shards of lost, drained and damaged storage nodes are stored on other nodes.
 
+mod loss;
+
 use super::versions::keep_versions;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,8 +14,7 @@ use crate::output::json::{
 };
 use crate::output::{self, NameStyle, counted, duration_text, printable, shell_quoted, size_text};
 use crate::progress::ProgressDisplay;
-pub use comparison::StorageComparison;
-use comparison::{StripeFinding, UnneededShards};
+use comparison::{StorageComparison, StripeFinding, UnneededShards};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -8,8 +8,8 @@ use crate::args::{GlobalArgs, RemotePath, RepairArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, counted, printable, size_text};
 use crate::progress::ProgressDisplay;
-use check::FileCheck;
-use std::collections::BTreeMap;
+use check::{FileCheck, confirm_loss};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -78,12 +78,18 @@ async fn wait_until_whole(
     let progress = Arc::<Progress>::default();
     progress.files_total.store(degraded.len() as u64, Relaxed);
     let _display = ProgressDisplay::of("stripes", "repairing", progress.clone(), global);
+    let mut restorable = BTreeSet::new();
     while !degraded.is_empty() {
         let ids: Vec<StripeId> = degraded.keys().copied().collect();
         for (id, mut condition) in ids.iter().zip(client.meta().stripe_conditions(&ids).await?) {
             if condition == StripeCondition::Whole {
                 // Metadata knows only what storage nodes have reported.
                 condition = check.verify(&[*id]).await?.pop().unwrap_or(condition);
+            }
+            if condition == StripeCondition::Lost {
+                // Storage nodes restore it block by block if they can.
+                condition =
+                    if restorable.insert(*id) { confirm_loss(client, *id).await? } else { StripeCondition::Degraded };
             }
             if condition == StripeCondition::Degraded {
                 continue;

@@ -16,7 +16,6 @@ use crate::args::{GlobalArgs, StatusArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, count_text, counted, json, printable, size_text, table};
 use assessment::disk_used_percent;
-use loss::LossCheck;
 use std::io::{self, IsTerminal, Write};
 use std::pin::pin;
 use std::time::Duration;
@@ -73,13 +72,13 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
     let assessment = Assessment::new(&findings);
     let lists_files = args.files && findings.health.is_some();
     if args.json {
-        let affected = if lists_files { Some(affected_files(&client, findings.loss.as_ref()).await?) } else { None };
+        let affected = if lists_files { Some(affected_files(&client).await?) } else { None };
         let status = json::StatusJson::new(&findings, &assessment, affected);
         if args.watch.is_some() { json::write_line(out, &status)? } else { json::write(out, &status)? }
     } else {
         write_text(out, &findings, &assessment)?;
         if lists_files {
-            write_affected_files(out, &client, findings.loss.as_ref()).await?;
+            write_affected_files(out, &client).await?;
         }
     }
     out.flush()?;
@@ -179,9 +178,9 @@ fn no_status(error: Error) -> CommandError {
     }
 }
 
-async fn affected_files(client: &Client, loss: Option<&LossCheck>) -> CommandResult<Vec<json::AffectedFileJson>> {
+async fn affected_files(client: &Client) -> CommandResult<Vec<json::AffectedFileJson>> {
     let mut affected = Vec::new();
-    files::for_each_affected(client, loss, |path, condition| {
+    files::for_each_affected(client, |path, condition| {
         affected.push(json::AffectedFileJson::new(path.bytes(), condition_word(condition)));
         Ok(())
     })
@@ -189,11 +188,11 @@ async fn affected_files(client: &Client, loss: Option<&LossCheck>) -> CommandRes
     Ok(affected)
 }
 
-async fn write_affected_files(out: &mut impl Write, client: &Client, loss: Option<&LossCheck>) -> CommandResult {
+async fn write_affected_files(out: &mut impl Write, client: &Client) -> CommandResult {
     writeln!(out)?;
     let names = NameStyle::for_stdout();
     let mut count = 0u64;
-    files::for_each_affected(client, loss, |path, condition| {
+    files::for_each_affected(client, |path, condition| {
         count += 1;
         write!(out, "{:<13}", condition_word(condition))?;
         out.write_all(&names.bytes(path.bytes()))?;

@@ -58,6 +58,7 @@ pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
 pub use format::format_level;
 pub use fsck::fsck;
+pub(crate) use health::{StripeCounts, stripe_counts};
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub use lock::lock_holders;
 pub use members::{last_meta_id, restore, restored_backup};

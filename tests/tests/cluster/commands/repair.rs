@@ -182,8 +182,8 @@ fn fsck_finds_altered_content_only_if_it_reads_it() {
     for index in 0..2 {
         let path = shard_file(&fixture, "/file", index);
         let mut bytes = std::fs::read(&path).expect("reads");
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
+        // In the same block of both shards. Otherwise each block could be restored.
+        bytes[50_000] ^= 1;
         std::fs::write(path, bytes).expect("alters");
     }
     fixture.ok(["fsck"]);

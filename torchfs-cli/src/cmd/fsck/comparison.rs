@@ -1,7 +1,7 @@
 //! [`StorageComparison`]: compares the shards that metadata names with those that storage nodes have. It changes
 //! nothing.
 
-use crate::cmd::repair::check::{FaultyShard, ShardFault, read_shards};
+use crate::cmd::repair::check::{FaultyShard, ShardFault, condition_by_blocks, read_shards};
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -77,6 +77,12 @@ impl<'a> StorageComparison<'a> {
             let records = self.client.meta().stripe_records(suspects.into_keys().collect()).await?;
             let records: Vec<Stripe> = records.into_iter().flatten().collect();
             findings.extend(self.compare(&records).await?);
+            for record in &records {
+                let found = findings.get_mut(&record.id).map(|finding| &mut finding.redundancy.condition);
+                if let Some(condition @ StripeCondition::Lost) = found {
+                    *condition = condition_by_blocks(self.client, record).await;
+                }
+            }
         }
         Ok(findings)
     }

@@ -3,13 +3,14 @@
 use crate::args::RemotePath;
 use crate::cmd::tree;
 use crate::exit::{CommandError, CommandResult};
+use futures::future::join_all;
 use futures::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::layout::{Extent, Stripe};
 use torchfs_core::meta::{DirEntry, FileKind, NodeState, STRIPE_CONDITIONS_MAX, StripeCondition};
-use torchfs_core::settings::SHARDS_MAX;
+use torchfs_core::settings::{BLOCK_BYTES, SHARDS_MAX};
 use torchfs_core::{Client, Error, ErrorKind, NodeId, ShardId, StripeId};
 use torchfs_transfer::Progress;
 
@@ -36,7 +37,8 @@ pub enum ShardFault {
 impl ShardFault {
     fn of(error: &Error) -> Self {
         match error.kind() {
-            ErrorKind::Corrupt => ShardFault::Damaged,
+            // A copy that is too short fails with `InvalidInput`.
+            ErrorKind::Corrupt | ErrorKind::InvalidInput => ShardFault::Damaged,
             ErrorKind::NotFound => ShardFault::Missing,
             _ => ShardFault::Unreachable,
         }
@@ -77,6 +79,43 @@ pub async fn read_shards(client: &Client, progress: &Progress, stripes: &[Stripe
         Some(FaultyShard { shard: stripe.shard(index), node, fault })
     });
     stream::iter(reads).buffer_unordered(READS).filter_map(std::future::ready).collect().await
+}
+
+/// Finds out whether a stripe with more bad shards than parity is `Lost`, `Unavailable` or only `Degraded`. All commands
+/// take their verdict from here. Readers and repair restore each block from the same block of other shards, so content
+/// is lost only where too many shards are bad at the same place. Reads the shards up to that place, and reports nothing.
+pub async fn condition_by_blocks(client: &Client, stripe: &Stripe) -> StripeCondition {
+    let parity = usize::from(stripe.shape.profile.parity);
+    let mut condition = StripeCondition::Degraded;
+    // A shard that is missing or whose node is silent is not asked for again.
+    let mut lasting = BTreeMap::<usize, ShardFault>::new();
+    for at in (0..stripe.shape.shard_bytes).step_by(BLOCK_BYTES) {
+        let shards = stripe.shape.stored_shards().filter(|index| stripe.shape.shard_len(*index) > at as usize);
+        let checks = shards.map(async |index| {
+            let fault = match lasting.get(&index) {
+                Some(fault) => *fault,
+                None => ShardFault::of(&client.stripes().check_shard(stripe, index as u8, at).await.err()?),
+            };
+            Some((index, fault))
+        });
+        let faults: Vec<(usize, ShardFault)> = join_all(checks).await.into_iter().flatten().collect();
+        if faults.iter().filter(|(_, fault)| *fault != ShardFault::Unreachable).count() > parity {
+            return StripeCondition::Lost;
+        }
+        if faults.len() > parity {
+            condition = StripeCondition::Unavailable;
+        }
+        lasting.extend(faults.into_iter().filter(|(_, fault)| *fault != ShardFault::Damaged));
+    }
+    condition
+}
+
+/// Replaces the verdict `Lost` of metadata, which knows bad shards but not their blocks, by [`condition_by_blocks`].
+pub async fn confirm_loss(client: &Client, stripe: StripeId) -> torchfs_core::Result<StripeCondition> {
+    Ok(match client.meta().stripe_records(vec![stripe]).await?.pop().flatten() {
+        Some(record) => condition_by_blocks(client, &record).await,
+        None => StripeCondition::Deleted,
+    })
 }
 
 /// Reads each shard of the added files once.

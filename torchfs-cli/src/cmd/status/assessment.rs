@@ -75,8 +75,7 @@ pub struct Assessment {
 impl Assessment {
     pub fn new(findings: &Findings) -> Self {
         let (status, health) = (&findings.status, findings.health.as_ref());
-        let (lost, unavailable) =
-            health.map_or((0, 0), |health| (findings.lost_stripes(), health.storage.unavailable_stripes));
+        let (lost, unavailable) = (findings.lost_stripes(), findings.unavailable_stripes());
         let (verdict, exit, headline) = if lost > 0 {
             (Verdict::Unreadable, Exit::DataLoss, format!("UNREADABLE: data loss in {} stripes", count_text(lost)))
         } else if unavailable > 0 {
@@ -133,7 +132,8 @@ fn restore_warning(backup: RestoredBackup) -> String {
     let created = short_time_text(backup.created);
     format!(
         "the metadata was restored from the backup of {created}: storage nodes delete nothing until `torchfs meta \
-         confirm-restore`"
+         confirm-restore`; before that, review `torchfs token ls`, because tokens that were revoked after the backup \
+         work again"
     )
 }
 
@@ -159,7 +159,7 @@ fn damage_reason(stripes: u64) -> Option<String> {
 }
 
 impl Findings {
-    /// Stripes whose content cannot be restored, because too many of their shards are missing.
+    /// Stripes whose content cannot be restored, because too many of their shards are bad at the same place.
     pub fn lost_stripes(&self) -> u64 {
         let bad = self.health.as_ref().map_or(0, |health| health.storage.lost_stripes);
         match &self.loss {
@@ -170,9 +170,16 @@ impl Findings {
         }
     }
 
-    /// Stripes with too many damaged shards, most of which can be read block by block.
+    /// Stripes that cannot be read until more storage nodes are up.
+    pub fn unavailable_stripes(&self) -> u64 {
+        let of_damaged = self.loss.as_ref().map_or(0, |loss| loss.unavailable);
+        self.health.as_ref().map_or(0, |health| health.storage.unavailable_stripes) + of_damaged
+    }
+
+    /// Stripes with too many damaged shards that can be read block by block.
     pub fn damaged_stripes(&self) -> u64 {
-        self.health.as_ref().map_or(0, |health| health.storage.lost_stripes) - self.lost_stripes()
+        let unreadable = self.lost_stripes() + self.loss.as_ref().map_or(0, |loss| loss.unavailable);
+        self.health.as_ref().map_or(0, |health| health.storage.lost_stripes).saturating_sub(unreadable)
     }
 
     /// Whether every file is readable even if all missing shards belong to one stripe.
@@ -455,13 +462,13 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_no_loss_unless_shards_are_missing() {
+    fn damage_is_no_loss_unless_reading_confirms_it() {
         let mut health = cluster(&[NodeState::Up; 6], &["leader"]);
         health.storage.lost_stripes = 3;
         health.status.degraded_stripes = 3;
         let assess = |lost: &[u64], checked| {
             let lost = lost.iter().map(|stripe| StripeId(*stripe)).collect();
-            Assessment::new(&Findings { loss: Some(LossCheck { lost, checked }), ..findings(&health) })
+            Assessment::new(&Findings { loss: Some(LossCheck { lost, unavailable: 0, checked }), ..findings(&health) })
         };
         let damaged = assess(&[], 3);
         assert_eq!((damaged.exit, damaged.verdict), (Exit::AtRisk, Verdict::AtRisk));

@@ -1,7 +1,7 @@
 //! Finds the files for `torchfs status --files`: those with incomplete stripes.
 
-use super::loss::LossCheck;
 use crate::args::RemotePath;
+use crate::cmd::repair::check::confirm_loss;
 use crate::cmd::tree;
 use crate::exit::{CommandError, CommandResult};
 use std::collections::BTreeMap;
@@ -11,17 +11,19 @@ use torchfs_core::{Client, InodeId, StripeId};
 /// Calls `found` with every file that has lost redundancy or content, directory by directory.
 pub async fn for_each_affected(
     client: &Client,
-    loss: Option<&LossCheck>,
     mut found: impl FnMut(&RemotePath, StripeCondition) -> CommandResult,
 ) -> CommandResult {
     let root = RemotePath::parse("/".as_ref()).map_err(CommandError::usage)?;
+    // Small files of many directories may share a stripe.
+    let mut confirmed = BTreeMap::new();
     tree::walk_with_extents(client, (InodeId::ROOT, root), async |directory, page| {
         let mut conditions = conditions(client, page).await?;
-        let is_damaged = |stripe| loss.is_some_and(|loss| !loss.lost.contains(stripe));
-        for (_, condition) in conditions.iter_mut().filter(|(stripe, _)| is_damaged(stripe)) {
-            if *condition == StripeCondition::Lost {
-                *condition = StripeCondition::Degraded;
-            }
+        for (stripe, condition) in conditions.iter_mut().filter(|(_, condition)| **condition == StripeCondition::Lost) {
+            *condition = match confirmed.get(stripe) {
+                Some(known) => *known,
+                None => confirm_loss(client, *stripe).await?,
+            };
+            confirmed.insert(*stripe, *condition);
         }
         let affected = |entry: &DirEntry| Some((directory.join(entry.name.as_bytes()), worst(entry, &conditions)?));
         page.entries.iter().filter_map(affected).try_for_each(|(path, condition)| found(&path, condition))

@@ -1,44 +1,48 @@
 //! Finds out whether stripes with too many bad shards are lost, or only damaged.
 //!
-//! Metadata counts damaged and missing shards together. A damaged shard still has good blocks, from which the storage nodes
-//! restore the stripe. So content is certainly lost only if too many shards are missing.
+//! Metadata knows which shards are bad, but not which of their blocks. So these stripes are read.
 
-use crate::cmd::fsck::StorageComparison;
-use crate::cmd::repair::check::ShardFault;
+use crate::cmd::repair::check::confirm_loss;
+use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{Redundancy, StripeCondition};
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::sleep;
+use torchfs_core::meta::StripeCondition;
 use torchfs_core::rpc::{Endpoint, suspect_stripes};
 use torchfs_core::{Client, Result, StripeId};
-use torchfs_transfer::Progress;
+
+/// How long stripes are read. The others are judged by those that were.
+const READING_TIME: Duration = Duration::from_secs(10);
+
+/// Stripes that are read at the same time.
+const STRIPES_AT_ONCE: usize = 8;
 
 /// The result for the stripes that were checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LossCheck {
-    /// The stripes of which too many shards are missing.
+    /// The stripes that cannot be restored.
     pub lost: BTreeSet<StripeId>,
+    /// The number of stripes that cannot be read until more nodes answer.
+    pub unavailable: u64,
     /// The number of stripes that were checked. There may be more.
     pub checked: u64,
 }
 
-/// Asks the storage nodes for the shards of stripes that may be lost. `None` if the leader runs an earlier release.
+/// Reads stripes that may be lost. `None` if none could be read in time, or if the leader runs an earlier release.
 ///
 /// # Errors
 /// If the leader does not answer.
 pub async fn check(client: &Client, endpoint: &Endpoint, leader: &str) -> Result<Option<LossCheck>> {
     let Some(suspects) = suspect_stripes(leader, endpoint).await? else { return Ok(None) };
-    let records = client.meta().stripe_records(suspects).await?;
-    let records: Vec<Stripe> = records.into_iter().flatten().collect();
-    let mut comparison = StorageComparison::connect(client, endpoint, Arc::<Progress>::default(), false).await?;
-    let findings = comparison.check(&records).await?;
-    let is_lost = |stripe: &&Stripe| {
-        let faulty = findings.get(&stripe.id).map(|finding| finding.faulty.as_slice()).unwrap_or_default();
-        let is_missing = |index| {
-            faulty.iter().any(|found| usize::from(found.shard.index) == index && found.fault == ShardFault::Missing)
-        };
-        Redundancy::of(stripe, |index| !is_missing(index), |_| true).condition == StripeCondition::Lost
-    };
-    let lost = records.iter().filter(is_lost).map(|stripe| stripe.id).collect();
-    Ok(Some(LossCheck { lost, checked: records.len() as u64 }))
+    let (mut found, is_repaired) = (LossCheck::default(), suspects.is_empty());
+    let checks =
+        stream::iter(suspects).map(async |stripe| confirm_loss(client, stripe).await.map(|found| (stripe, found)));
+    let mut checks = pin!(checks.buffer_unordered(STRIPES_AT_ONCE).take_until(sleep(READING_TIME)));
+    while let Some((stripe, condition)) = checks.try_next().await? {
+        found.checked += 1;
+        found.unavailable += u64::from(condition == StripeCondition::Unavailable);
+        found.lost.extend((condition == StripeCondition::Lost).then_some(stripe));
+    }
+    Ok((found.checked > 0 || is_repaired).then_some(found))
 }

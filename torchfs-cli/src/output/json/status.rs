@@ -162,7 +162,7 @@ impl StatusJson {
             warnings: assessment.warnings.clone(),
             storage_failures_tolerated: health.map(|health| health.storage.failures_tolerated),
             metadata_failures_tolerated: health.map(Health::meta_failures_tolerated),
-            unavailable_stripes: health.map(|health| health.storage.unavailable_stripes),
+            unavailable_stripes: health.map(|_| findings.unavailable_stripes()),
             lost_stripes: health.map(|_| findings.lost_stripes()),
             damaged_stripes: health.map(|_| findings.damaged_stripes()),
             leader: LeaderJson { id: status.leader.0, addr: leader.map(|meta| meta.addr.clone()).unwrap_or_default() },
