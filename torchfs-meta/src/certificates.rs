@@ -11,8 +11,8 @@ use std::time::Duration;
 use torchfs_protocol::meta::{InternalOp, MetaOp};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::{
-    AuthorityPem, CertificateAuthority, JoinReply, JoinRequest, NewToken, Role, SecurityOp, Subject, TokenGrant,
-    TokenId, TokenSecret,
+    AuthorityPem, CertificateAuthority, ClientAccess, JoinReply, JoinRequest, NewToken, Role, SecurityOp, Subject,
+    TokenGrant, TokenId, TokenSecret,
 };
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 use tracing::info;
@@ -130,8 +130,33 @@ impl MetadataServer {
         }
     }
 
+    /// Checks and prepares a change of tokens or access rules that needs more than the state.
+    pub(crate) async fn prepare_security_change(&self, op: &SecurityOp) -> Result<(), MetaFault> {
+        match op {
+            SecurityOp::SetPlainAccess(false) => self.require_certificates().await,
+            SecurityOp::ReplaceAuthority(authority) => self.check_replacement(authority).await,
+            SecurityOp::RevokeToken(id) => self.list_lost_token(*id).await,
+            SecurityOp::SetPlainAccess(true) | SecurityOp::CreateToken(_) => Ok(()),
+        }
+    }
+
+    /// Until a restore is confirmed, tokens from after the backup give access and have no record. This creates one that
+    /// can be revoked, and that lasts as long as their certificates.
+    async fn list_lost_token(&self, token: TokenId) -> Result<(), MetaFault> {
+        self.read_barrier().await?;
+        let is_lost = {
+            let view = self.state.view()?;
+            state::restored_backup(&*view)?.is_some() && !state::security_state(&*view)?.revoked.contains(&token)
+        };
+        if is_lost && token != TokenId::NONE {
+            self.list_token(token, Role::Client(ClientAccess::ReadOnly)).await?;
+            self.proposer.propose_internal(InternalOp::UseToken { token, key: None }).await?;
+        }
+        Ok(())
+    }
+
     /// Checks that all metadata nodes have a certificate, before connections without TLS end.
-    pub(crate) async fn require_certificates(&self) -> Result<(), MetaFault> {
+    async fn require_certificates(&self) -> Result<(), MetaFault> {
         self.read_barrier().await?;
         if self.security.authority().is_none() {
             let message = "the cluster has no certificates: start its metadata nodes without --insecure";
@@ -144,7 +169,7 @@ impl MetadataServer {
     }
 
     /// Checks that an authority replaces the present one.
-    pub(crate) async fn check_replacement(&self, AuthorityPem(text): &AuthorityPem) -> Result<(), MetaFault> {
+    async fn check_replacement(&self, AuthorityPem(text): &AuthorityPem) -> Result<(), MetaFault> {
         self.read_barrier().await?;
         let next = CertificateAuthority::from_pem(text)?;
         let present = self.security.authority();

@@ -31,7 +31,7 @@ use torchfs_protocol::meta::{
 };
 use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_protocol::rpc::{MetaFault, MetaService, Peer};
-use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityOp, SecurityState};
+use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject};
 use torchfs_protocol::{Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
 
 /// Maximum number of shards that one heartbeat reply names for deletion.
@@ -198,8 +198,7 @@ impl MetadataServer {
     /// - A storage node may not take the address of another one that runs.
     /// - A client may change only its own locks.
     /// - Before a node is removed, its stripes must be readable without it.
-    /// - Before connections without TLS end, all metadata nodes must have certificates.
-    /// - A certificate authority must replace the present one.
+    /// - Changes of access: see [`MetadataServer::prepare_security_change`].
     async fn check_admissible(&self, command: &Command) -> Result<(), MetaFault> {
         let request = &command.op;
         for op in request.ops() {
@@ -211,11 +210,8 @@ impl MetadataServer {
             {
                 self.repairs().check_assigned(*shard, *to)?;
             }
-            if let MetaOp::Security(SecurityOp::SetPlainAccess(false)) = op {
-                self.require_certificates().await?;
-            }
-            if let MetaOp::Security(SecurityOp::ReplaceAuthority(authority)) = op {
-                self.check_replacement(authority).await?;
+            if let MetaOp::Security(op) = op {
+                self.prepare_security_change(op).await?;
             }
             if let MetaOp::SetLock { lock, .. } = op
                 && lock.owner.client != command.request.client
@@ -507,6 +503,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn is_unlisted(&self, subject: &Subject) -> bool {
+        // A node that cannot read its state fails the request anyway.
+        self.state.view().and_then(|view| state::is_unlisted(&*view, subject)).unwrap_or(false)
+    }
+
+    fn leads(&self) -> bool {
+        self.consensus.leading().is_some()
+    }
+
     fn the_map_follows_a_size_that_differs_by_more_than_a_sixteenth() {
         let known = 1600;
         let told: Vec<u64> =

@@ -3,16 +3,17 @@
 use crate::config::StoreConfig;
 use crate::engine::StorageEngine;
 use crate::membership::retry_transient;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
-use torchfs_core::Result;
 use torchfs_core::blocking::blocking;
 use torchfs_core::meta::MetaSession;
-use torchfs_core::rpc::{Endpoint, Security, are_outdated, authority_at, join, renew};
-use torchfs_core::security::{Encryption, Role, SecurityState, TlsConfig, TlsCredentials};
+use torchfs_core::rpc::{Endpoint, MetaClient, Security, are_outdated, authority_at, join, renew};
+use torchfs_core::security::{Encryption, Role, SecurityState, SeenCertificates, TlsConfig, TlsCredentials, TokenId};
+use torchfs_core::{ClusterId, Result};
 use tracing::debug;
 
 /// The file in the data directory.
@@ -27,7 +28,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 pub(crate) struct NodeCertificate {
     role: Role,
     file: PathBuf,
-    metas: Vec<String>,
+    /// Knows the present metadata nodes. `None` for a node that never uses TLS.
+    meta: Option<Arc<MetaClient>>,
+    seen: SeenCertificates,
     encryption: Encryption,
     security: watch::Sender<Arc<Security>>,
 }
@@ -54,8 +57,8 @@ impl NodeCertificate {
         // With a certificate, plain connections are refused until the metadata permits them.
         let allows_plain = credentials.is_none();
         let security = watch::Sender::new(Arc::new(Security { allows_plain, ..Security::default() }));
-        let certificate =
-            NodeCertificate { role, file, metas: config.metas.clone(), encryption: config.encryption, security };
+        let (seen, encryption) = (SeenCertificates::default(), config.encryption);
+        let certificate = NodeCertificate { role, file, meta: None, seen, encryption, security };
         if let Some(credentials) = credentials {
             certificate.install(credentials).await?;
         }
@@ -67,10 +70,21 @@ impl NodeCertificate {
         NodeCertificate {
             role: Role::Store(store.identity().uuid),
             file: store.root().join(FILE),
-            metas: Vec::new(),
+            meta: None,
+            seen: SeenCertificates::default(),
             encryption: Encryption::default(),
             security: watch::Sender::new(Arc::new(Security::default())),
         }
+    }
+
+    /// Renews the certificate at the metadata nodes that this client knows.
+    pub(crate) fn renewed_at(self, meta: Arc<MetaClient>) -> Self {
+        NodeCertificate { meta: Some(meta), ..self }
+    }
+
+    /// The endpoint of the node's server, and of its connections to other storage nodes.
+    pub(crate) fn endpoint(&self, cluster: ClusterId) -> Endpoint {
+        Endpoint::of_cluster(cluster).following_security(self.security()).noting_certificates(self.seen.clone())
     }
 
     /// Whether the node has a certificate.
@@ -151,14 +165,17 @@ impl NodeCertificate {
     }
 
     async fn check(&self, meta: &MetaSession) -> Result<()> {
-        if self.metas.is_empty() {
-            return Ok(());
-        }
-        let state = meta.security().await?;
+        let Some(client) = &self.meta else { return Ok(()) };
+        // Before the request, so that its answer includes every token that was created for these peers.
+        let seen = self.seen.tokens();
+        let mut state = meta.security().await?;
+        let unlisted = unlisted_tokens(seen, &state, meta).await?;
+        state.revoked.extend(unlisted);
         self.follow(&state);
-        if !self.is_current(&state).await {
+        let metas = client.addrs();
+        if !self.is_current(&state, &metas).await {
             let endpoint = Endpoint::default().following_security(self.security());
-            self.install(renew(&self.metas, &endpoint, self.role).await?.0).await?;
+            self.install(renew(&metas, &endpoint, self.role).await?.0).await?;
         }
         Ok(())
     }
@@ -177,10 +194,24 @@ impl NodeCertificate {
 
     /// Whether the node has a certificate that is up to date and can be revoked. The tokens of certificates from an
     /// earlier release, or from the first moments of a cluster, are not listed.
-    async fn is_current(&self, state: &SecurityState) -> bool {
+    async fn is_current(&self, state: &SecurityState, metas: &[String]) -> bool {
         let Some(tls) = self.security.borrow().tls.clone() else { return false };
         let Some(credentials) = tls.credentials() else { return false };
         let token = credentials.subject().token;
-        state.tokens.iter().any(|listed| listed.id == token) && !are_outdated(credentials, &self.metas).await
+        state.tokens.iter().any(|listed| listed.id == token) && !are_outdated(credentials, metas).await
     }
+}
+
+/// The tokens of peers that have lost their access with a restore: see [`SecurityState::lists_all_access`].
+async fn unlisted_tokens(
+    mut seen: BTreeMap<TokenId, Role>,
+    state: &SecurityState,
+    meta: &MetaSession,
+) -> Result<BTreeSet<TokenId>> {
+    seen.retain(|id, _| state.lists_all_access() && state.tokens.iter().all(|listed| listed.id != *id));
+    if !seen.is_empty() {
+        let nodes = meta.map().await?.nodes;
+        seen.retain(|_, role| nodes.iter().all(|node| *role != Role::Store(node.uuid)));
+    }
+    Ok(seen.into_keys().collect())
 }

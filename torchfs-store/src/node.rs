@@ -25,10 +25,14 @@ use torchfs_core::meta::{MetaSession, MetaStore};
 use torchfs_core::rpc::{
     Endpoint, Introduction, Listener, MetaClient, PeerInfo, PeerKind, Server, StorePool, is_loopback, resolve,
 };
+use torchfs_core::security::SavedAddrs;
 use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, NodeId, Result, StripeId};
 use tracing::{info, warn};
+
+/// The file in the data directory with the addresses of the metadata nodes.
+const METADATA_NODES_FILE: &str = "metadata-nodes";
 
 /// A running storage node. Dropping it stops it without waiting; [`StoreNode::shutdown`] waits.
 #[derive(Debug)]
@@ -55,6 +59,9 @@ impl StoreNode {
     /// - `InvalidInput` if other machines cannot reach the node at its address
     /// - `Protocol` if the metadata addresses are not TorchFS of this version
     pub async fn start(config: StoreConfig, listener: impl Listener) -> Result<Self> {
+        let saved = SavedAddrs::in_file(config.data.join(METADATA_NODES_FILE), config.metas.clone());
+        let read = saved.clone();
+        let config = StoreConfig { metas: blocking(move || read.for_start()).await?, ..config };
         let addr = advertised(&config, &listener).await?;
         let store = open(&config).await?;
         let certificate = NodeCertificate::obtain(&config, &*store).await?;
@@ -77,7 +84,11 @@ impl StoreNode {
             connected => connected?,
         };
         check_cluster(&*store, meta.cluster())?;
-        Self::join(Arc::new(meta), store, addr, config, certificate, listener).await
+        let meta = Arc::new(meta);
+        let members = meta.follow_members(saved).await;
+        let node = Self::join(meta.clone(), store, addr, config, certificate.renewed_at(meta), listener).await?;
+        node.tasks.spawn(node.stop.clone().run_until_cancelled_owned(members));
+        Ok(node)
     }
 
     /// Like [`StoreNode::start`], with an existing connection to metadata. `config.metas` is not used.
@@ -141,7 +152,7 @@ impl StoreNode {
         let (horizon, horizon_seen) = watch::channel(None);
         let (addr, store) = (membership.addr.clone(), membership.store.clone());
 
-        let endpoint = Endpoint::of_cluster(registration.cluster).following_security(certificate.security());
+        let endpoint = certificate.endpoint(registration.cluster);
         let background = BackgroundTasks::new(&membership, endpoint.clone(), horizon_seen, background_bytes_per_second);
         let server = Server::new(endpoint).node(membership.number.subscribe()).store(store.clone());
         let server = server.scrub(background.scrubber.control.clone());

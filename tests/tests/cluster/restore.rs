@@ -1,6 +1,8 @@
 //! A cluster whose metadata is lost and restored from a backup. Its storage nodes delete nothing before an administrator
 //! has confirmed that.
 
+mod access;
+
 use crate::versions::keep_versions;
 use bytes::Bytes;
 use std::path::PathBuf;

@@ -72,7 +72,8 @@ Example:
   torchfs meta restore /backup/torchfs-meta /var/lib/torchfs/meta
 
 It prints the command that starts the node. Then `torchfs meta add` adds further ones. Storage nodes delete nothing \
-until `torchfs meta confirm-restore`.")]
+until `torchfs meta confirm-restore`. Review `torchfs token ls` before that: tokens that were revoked after the backup \
+work again.")]
     Restore {
         #[arg(value_name = "FILE")]
         file: PathBuf,
@@ -80,7 +81,8 @@ until `torchfs meta confirm-restore`.")]
         #[arg(value_name = "DATA_DIR")]
         data: PathBuf,
     },
-    /// Let storage nodes delete shards again after a restore. Files that were stored after the backup are then lost
+    /// Let storage nodes delete shards again after a restore. Files that were stored after the backup are then lost,
+    /// and tokens that `torchfs token ls` does not show give no access any more
     ConfirmRestore,
 }
 

@@ -88,7 +88,8 @@ fn next_step(role: TokenRole) -> &'static str {
 
 async fn list(global: &GlobalArgs, as_json: bool) -> CommandResult {
     let client = connect(global).await?;
-    let (state, map) = (client.meta().security().await?, client.meta().map().await?);
+    let (mut state, map) = (client.meta().security().await?, client.meta().map().await?);
+    state.tokens.retain(|token| token.id != TokenId::NONE);
     let mut out = output::stdout();
     if as_json {
         json::write(&mut out, &json::TokensJson::new(&state, &map))?;

@@ -130,13 +130,14 @@ struct Inner {
     /// Each [`StripeRetention`] holds a clone.
     retentions: Arc<()>,
     reporter: OpenFileReporter,
-    /// Renews the client's certificate, and reports its unfinished writes.
+    /// Renews the client's certificate, follows the metadata nodes, and reports its unfinished writes.
     _connection_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 /// What a client over the network has besides its stores.
 struct ClusterConnection {
     renewal: AbortOnDropHandle<()>,
+    members: AbortOnDropHandle<()>,
     meta: Arc<MetaClient>,
 }
 
@@ -308,8 +309,7 @@ impl ClientBuilder {
         let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
         let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
         let connect = || async {
-            let endpoint = credentials.endpoint().await?.introducing(introduction.clone());
-            let connected = MetaClient::connect(self.metas.clone(), endpoint).await;
+            let connected = credentials.connect(introduction.clone()).await;
             connected.inspect_err(|error| {
                 if self.patience.repeats_after(error) {
                     logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
@@ -321,10 +321,11 @@ impl ClientBuilder {
         if logged.is_completed() {
             tracing::warn!("the cluster answers now");
         }
-        let renewal = credentials.keep_current(CREDENTIALS_CHECK_INTERVAL).await;
         let meta = Arc::new(meta.with_patience(self.patience.clone()));
+        let members = meta.follow_members(credentials.saved_addrs(meta.cluster())).await;
+        let renewal = credentials.keep_current(CREDENTIALS_CHECK_INTERVAL).await;
         let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
-        let connection = ClusterConnection { renewal, meta: meta.clone() };
+        let connection = ClusterConnection { renewal, members, meta: meta.clone() };
         self.build(meta, stores, Some(connection)).await
     }
 
@@ -392,8 +393,8 @@ impl ClientBuilder {
             patience: self.patience,
             retentions: Arc::default(),
             reporter: OpenFileReporter::start(client.clone(), interval),
-            _connection_tasks: connection.map_or_else(Vec::new, |ClusterConnection { renewal, meta }| {
-                vec![renewal, introduction::report_unfinished_writes(client.clone(), meta)]
+            _connection_tasks: connection.map_or_else(Vec::new, |ClusterConnection { renewal, members, meta }| {
+                vec![renewal, members, introduction::report_unfinished_writes(client.clone(), meta)]
             }),
         });
         Ok(Client { inner })

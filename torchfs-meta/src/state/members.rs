@@ -4,7 +4,8 @@ use super::inode::edit_counters;
 use super::tx::{Tx, TxResult};
 use super::{format, keys};
 use crate::kv::{KvRead, WriteBatch};
-use torchfs_protocol::meta::{BACKUP_HOLD, FORMAT_LEVEL, OpReply, RestoredBackup, Timestamp};
+use crate::settings::FORMAT_LEVEL_LISTED_ACCESS;
+use torchfs_protocol::meta::{BACKUP_HOLD, FORMAT_LEVEL, RestoredBackup, Timestamp};
 use torchfs_protocol::{MetaId, NodeId, Result};
 
 /// More storage nodes than a cluster gains between two backups. Running clients may still know their numbers.
@@ -39,9 +40,13 @@ pub(super) fn backup_hold_end(tx: &Tx<'_>, now: Timestamp) -> TxResult<Timestamp
 }
 
 /// See [`InternalOp::ConfirmRestore`](torchfs_protocol::meta::InternalOp::ConfirmRestore).
-pub(super) fn confirm_restore(tx: &mut Tx<'_>) -> OpReply {
+pub(super) fn confirm_restore(tx: &mut Tx<'_>, now: Timestamp) -> TxResult<()> {
+    if tx.format_level()? >= FORMAT_LEVEL_LISTED_ACCESS && tx.get::<RestoredBackup>(&keys::restored_backup())?.is_some()
+    {
+        tx.put(keys::listed_access(), &now)?;
+    }
     tx.delete(keys::restored_backup());
-    OpReply::Done
+    Ok(())
 }
 
 /// The backup from which the state was restored, until an administrator has confirmed it.
@@ -64,5 +69,7 @@ pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Re
     use_meta_id(&mut tx, MetaId(last_id.0.saturating_add(SKIPPED_META_IDS)))?;
     edit_counters(&mut tx, |counters| counters.next_node = NodeId(counters.next_node.0.saturating_add(SKIPPED_NODES)))?;
     tx.put(keys::restored_backup(), &backup)?;
+    // Storage nodes that were added since the backup must be able to register again.
+    tx.delete(keys::listed_access());
     Ok(tx.into_batch())
 }

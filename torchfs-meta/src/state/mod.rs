@@ -65,6 +65,7 @@ pub use members::{last_meta_id, restore, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
+pub(crate) use security::is_unlisted;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{
@@ -258,7 +259,7 @@ fn run_internal(tx: &mut Tx<'_>, times: EntryTimes, op: &InternalOp) -> TxResult
         InternalOp::UseToken { token, key } => security::use_token(tx, times, *token, key.as_ref()).map(done),
         InternalOp::ShareAuthority(authority) => security::share_authority(tx, authority).map(done),
         InternalOp::UseMetaId(id) => members::use_meta_id(tx, *id).map(done),
-        InternalOp::ConfirmRestore => Ok(members::confirm_restore(tx)),
+        InternalOp::ConfirmRestore => members::confirm_restore(tx, times.wall).map(done),
         InternalOp::BeginBackup => members::begin_backup(tx, times.cluster).map(done),
     }
 }

@@ -2,12 +2,13 @@
 
 use super::EntryTimes;
 use super::keys;
+use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::BTreeSet;
 use torchfs_protocol::meta::Timestamp;
 use torchfs_protocol::security::{
-    AuthorityPem, NewToken, PublicKey, Role, SecurityOp, SecurityState, TokenId, TokenRecord, TokenSecret,
+    AuthorityPem, NewToken, PublicKey, Role, SecurityOp, SecurityState, Subject, TokenId, TokenRecord, TokenSecret,
     unknown_token,
 };
 use torchfs_protocol::{ErrorKind, Result};
@@ -73,7 +74,21 @@ fn tokens(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenRecord)>> {
 pub fn security_state(view: &dyn KvRead) -> Result<SecurityState> {
     let tx = Tx::new(view);
     let allows_plain: Option<bool> = tx.get(&keys::plain_access())?;
-    Ok(SecurityState::new(allows_plain.unwrap_or(true), tokens(&tx)?))
+    let mut state = SecurityState::new(allows_plain.unwrap_or(true), tokens(&tx)?);
+    if let Some(since) = tx.get(&keys::listed_access())? {
+        state.end_unlisted_access(since);
+    }
+    Ok(state)
+}
+
+/// Whether a certificate is refused because a confirmed restore has lost its token: see
+/// [`SecurityState::lists_all_access`].
+pub(crate) fn is_unlisted(view: &dyn KvRead, subject: &Subject) -> Result<bool> {
+    let tx = Tx::new(view);
+    Ok(subject.token != TokenId::NONE
+        && tx.get::<Timestamp>(&keys::listed_access())?.is_some()
+        && tx.get::<TokenRecord>(&keys::token(subject.token))?.is_none()
+        && !node_records(&tx)?.iter().any(|node| subject.role == Role::Store(node.uuid)))
 }
 
 pub(super) fn change(tx: &mut Tx<'_>, times: EntryTimes, op: &SecurityOp) -> TxResult<()> {

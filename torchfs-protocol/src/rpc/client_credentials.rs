@@ -1,8 +1,9 @@
 //! [`ClientCredentials`]: the certificate of a client, which it renews while it runs.
 
-use super::{Endpoint, Security, are_outdated, renew};
+use super::{Endpoint, Introduction, MetaClient, Security, are_outdated, renew};
 use crate::error::Result;
-use crate::security::{Encryption, Keyring, KnownCluster, TlsConfig, TlsCredentials};
+use crate::ids::ClusterId;
+use crate::security::{Encryption, Keyring, KnownCluster, SavedAddrs, TlsConfig, TlsCredentials};
 use crate::settings::CONNECT_DEADLINE;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,31 @@ impl ClientCredentials {
         Ok(endpoint.following_security(self.security.subscribe()))
     }
 
+    /// Connects to the cluster. If no metadata node answers at the addresses, and the keyring knows that others have
+    /// replaced them, it connects to those.
+    ///
+    /// # Errors
+    /// As [`ClientCredentials::endpoint`] and [`MetaClient::connect`].
+    pub async fn connect(&self, introduction: Option<Introduction>) -> Result<MetaClient> {
+        let endpoint = self.endpoint().await?.introducing(introduction);
+        let error = match MetaClient::connect(self.addrs.clone(), endpoint.clone()).await {
+            Err(error) if error.kind().is_transient() => error,
+            connected => return connected,
+        };
+        let Some((cluster, addrs)) = self.keyring.moved_cluster(&self.addrs)? else { return Err(error) };
+        let endpoint = endpoint.with_cluster(watch::channel(Some(cluster)).1);
+        let Ok(client) = MetaClient::connect(addrs.clone(), endpoint).await else { return Err(error) };
+        let (given, used) = (self.addrs.join(","), addrs.join(","));
+        tracing::warn!("no metadata node answers at {given}; using {used}, which are those of the same cluster now");
+        Ok(client)
+    }
+
+    /// Where this client saves the addresses of the metadata nodes.
+    #[must_use]
+    pub fn saved_addrs(&self, cluster: ClusterId) -> SavedAddrs {
+        SavedAddrs::in_keyring(self.keyring.clone(), cluster, self.addrs.clone())
+    }
+
     /// Renews old credentials now and, until the result is dropped, after each interval. Uses new ones that another
     /// process has saved.
     pub async fn keep_current(self, interval: Duration) -> AbortOnDropHandle<()> {
@@ -71,9 +97,10 @@ impl ClientCredentials {
     /// Uses the credentials in the keyring, and renews them if they are old.
     async fn update(&self) -> Result<()> {
         let Some(mut known) = self.known()? else { return Ok(()) };
-        if are_outdated(&known.credentials, &self.addrs).await {
+        let addrs = self.saved_addrs(known.credentials.subject().cluster).present()?;
+        if are_outdated(&known.credentials, &addrs).await {
             let endpoint = Endpoint::default().secured(TlsConfig::new(known.credentials.clone(), self.encryption)?);
-            (known.credentials, _) = renew(&self.addrs, &endpoint, known.credentials.subject().role).await?;
+            (known.credentials, _) = renew(&addrs, &endpoint, known.credentials.subject().role).await?;
             self.keyring.update(&known)?;
         }
         self.install(known.credentials)

@@ -9,7 +9,7 @@ use super::security_settings::Security;
 use super::{Service, Socket, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
-use crate::security::{self, AuthorityFingerprint, Role, TlsConfig, TransportMode};
+use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TransportMode};
 use crate::settings::CONNECT_DEADLINE;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -35,6 +35,7 @@ pub struct Endpoint {
     cluster: watch::Receiver<Option<ClusterId>>,
     security: watch::Receiver<Arc<Security>>,
     introduction: Option<Introduction>,
+    seen: Option<SeenCertificates>,
 }
 
 impl Default for Endpoint {
@@ -61,13 +62,19 @@ impl Endpoint {
     /// Refuses peers of other clusters as soon as the watched cluster is known.
     #[must_use]
     pub fn following(cluster: watch::Receiver<Option<ClusterId>>) -> Self {
-        Endpoint { cluster, security: watch::channel(Arc::default()).1, introduction: None }
+        Endpoint { cluster, security: watch::channel(Arc::default()).1, introduction: None, seen: None }
     }
 
     /// Introduces this process to metadata nodes, which list it for `torchfs status`. `None` leaves it out.
     #[must_use]
     pub fn introducing(self, introduction: impl Into<Option<Introduction>>) -> Self {
         Endpoint { introduction: introduction.into(), ..self }
+    }
+
+    /// Records in `seen` the certificates of the connections that a server accepts.
+    #[must_use]
+    pub fn noting_certificates(self, seen: SeenCertificates) -> Self {
+        Endpoint { seen: Some(seen), ..self }
     }
 
     /// What this process says about itself.
@@ -172,10 +179,14 @@ impl Endpoint {
         let mut peeked = ReadBuf::new(&mut first);
         timeout(CONNECT_DEADLINE, poll_fn(|cx| stream.poll_peek(cx, &mut peeked))).await.ok()?.ok()?;
         let security = Arc::clone(&self.security.borrow());
-        match &security.tls {
+        let accepted = match &security.tls {
             Some(tls) if first[0] == TLS_HANDSHAKE => accept_tls(stream, tls, offered, own).await,
             _ => accept_plain(stream, &security, offered, own).await,
+        }?;
+        if let (Some(seen), Peer::Certified(subject, _)) = (&self.seen, &accepted.peer) {
+            seen.note(subject);
         }
+        Some(accepted)
     }
 }
 

@@ -124,7 +124,9 @@ impl Endpoint {
         let mut asked: FuturesUnordered<_> =
             addrs.iter().map(|addr| async move { (addr, authority_at(addr).await) }).collect();
         let mut chosen = known.iter().find(|cluster| is_here(cluster));
+        let mut is_silent = true;
         while let Some((addr, answer)) = asked.next().await {
+            is_silent &= answer.as_ref().is_err_and(|error| error.kind().is_transient());
             match answer {
                 Ok(authority) if known.iter().any(|cluster| cluster.credentials.authority().overlaps(&authority)) => {
                     chosen = known.iter().find(|cluster| cluster.credentials.authority().overlaps(&authority));
@@ -137,6 +139,12 @@ impl Endpoint {
                     None => break,
                 },
             }
+        }
+        if chosen.is_none()
+            && is_silent
+            && let Some((moved, _)) = keyring.moved_cluster(addrs)?
+        {
+            chosen = known.iter().find(|cluster| cluster.credentials.subject().cluster == moved);
         }
         match chosen {
             Some(cluster) => {

@@ -1,31 +1,29 @@
-//! Metadata over the network: [`MetaClient`] finds the leader and follows its changes, `MetaHandler` answers at the
-//! server.
+//! Metadata over the network: [`MetaClient`] finds the leader and follows its changes.
 //!
 //! Every request may be sent several times and to several nodes. Mutations carry an id that makes them exactly-once.
 //! Other requests are safe to repeat.
 
 mod attempt_failures;
 mod cluster_search;
+mod handler;
 mod introduction;
 mod member_addrs;
 
-use super::authorization::{self, Authorizer, Peer};
+pub(super) use handler::MetaHandler;
+pub use handler::MetaService;
+
 use super::connection::Connection;
 use super::hash_support::{self, HashSupport};
-use super::peers::PeerEntry;
-use super::request_handler::RequestHandler;
 use super::{Endpoint, LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, NodeId, NodeUuid, StripeId};
+use crate::ids::ClusterId;
 use crate::meta::{
-    Allocate, Allocation, Command, FORMAT_LEVEL_HASHES, Heartbeat, HeartbeatReply, LockAction, MembersReply,
-    MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, FORMAT_LEVEL_HASHES, Heartbeat, HeartbeatReply, MembersReply, MembersRequest,
+    MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
-use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::patience::Patience;
-use crate::security::{JoinReply, JoinRequest};
-use crate::settings::{CHANGE_REPEATED_MAX, LIST_BYTES_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
+use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
 use crate::waits::WaitCause;
 use async_trait::async_trait;
 use attempt_failures::AttemptFailures;
@@ -33,7 +31,6 @@ use cluster_search::find_cluster;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -65,47 +62,6 @@ const ALLOCATE_PATIENCE: Duration = Duration::from_secs(5);
 /// Maximum number of known addresses, including those from hints.
 const NODES_MAX: usize = 64;
 
-/// The requests that a metadata node serves for clients and storage nodes: the methods of [`MetaStore`]. The node may
-/// also answer that another node leads.
-#[async_trait]
-pub trait MetaService: Debug + Send + Sync + 'static {
-    /// See [`MetaStore::apply`].
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault>;
-    /// See [`MetaStore::query`].
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault>;
-    /// See [`MetaStore::allocate`].
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault>;
-    /// See [`MetaStore::heartbeat`].
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault>;
-    /// See [`MetaStore::watch`].
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault>;
-    /// See [`MetaStore::report_open_files`]. Every node accepts reports, not only the leader. It answers with the
-    /// addresses of all metadata nodes, and the client sends the report to each of them.
-    async fn report_open_files(&self, report: OpenFilesReport) -> Result<Vec<String>, MetaFault>;
-    /// Issues a certificate to a peer that presents a token or the certificate of an administrator, or renews the
-    /// peer's own.
-    async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
-        let _ = (request, peer);
-        Err(Error::new(ErrorKind::Unsupported, "this node issues no certificates").into())
-    }
-    /// See [`MetaStore::change_members`].
-    async fn change_members(&self, _request: MembersRequest, _peer: Peer) -> Result<MembersReply, MetaFault> {
-        Err(Error::new(ErrorKind::Unsupported, "this node does not administer metadata nodes").into())
-    }
-    /// Some of the stripes with more damaged and missing shards than their parity. Their content is lost if that many
-    /// shards are missing. Damaged ones may still be readable in part.
-    async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
-        Ok(Vec::new())
-    }
-    /// The id of a storage node by its number.
-    fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
-        let _ = node;
-        None
-    }
-    /// The format level of this node's state. Every metadata node supports it.
-    fn format_level(&self) -> u32;
-}
-
 /// A client of the metadata cluster.
 #[derive(Debug)]
 pub struct MetaClient {
@@ -114,7 +70,7 @@ pub struct MetaClient {
     nodes: Mutex<NodeConnections>,
     patience: Patience,
     hash_support: HashSupport,
-    last_update: member_addrs::LastUpdate,
+    member_query: member_addrs::MemberQuery,
 }
 
 type NodeConnection = Connection<MetaRpcRequest, MetaRpcResponse>;
@@ -177,7 +133,7 @@ impl MetaClient {
             nodes: Mutex::new(NodeConnections { all, next }),
             patience: Patience::default(),
             hash_support: HashSupport::default(),
-            last_update: member_addrs::LastUpdate::default(),
+            member_query: member_addrs::MemberQuery::default(),
         };
         client.supports_hashes().await;
         Ok(client)
@@ -502,116 +458,6 @@ impl MetaStore for MetaClient {
                     AttemptOutcome::Leader(_) => {}
                 }
             }
-        }
-    }
-}
-
-/// Serves requests with a metadata node in this process.
-#[derive(Clone, Debug)]
-pub(super) struct MetaHandler {
-    pub(super) meta: Arc<dyn MetaService>,
-    pub(super) peer: Peer,
-    /// The connection among the connected peers.
-    pub(super) entry: Arc<PeerEntry>,
-}
-
-/// Whether the cluster needs the operation to stay whole, or others wait for what it releases.
-fn keeps_cluster_running(op: &MetaOp) -> bool {
-    match op {
-        MetaOp::Register { .. }
-        | MetaOp::MoveShard { .. }
-        | MetaOp::ReportShards(_)
-        | MetaOp::ReportGoodShards(_)
-        | MetaOp::ReportHashes { .. } => true,
-        MetaOp::SetLock { action, .. } => !matches!(action, LockAction::Try | LockAction::Queue),
-        _ => false,
-    }
-}
-
-#[async_trait]
-impl RequestHandler for MetaHandler {
-    type Request = MetaRpcRequest;
-    type Response = MetaRpcResponse;
-
-    fn authorize(&self, request: &MetaRpcRequest, authorizer: &Authorizer) -> Result<()> {
-        let needed = authorization::of_meta_request(request, |node| self.meta.node_uuid(node));
-        needed.into_iter().try_for_each(|permission| authorizer.require(permission))
-    }
-
-    fn is_urgent(request: &MetaRpcRequest) -> bool {
-        match request {
-            MetaRpcRequest::Heartbeat { .. }
-            | MetaRpcRequest::Watch { .. }
-            | MetaRpcRequest::ReportOpenFiles { .. }
-            | MetaRpcRequest::FormatLevel {}
-            | MetaRpcRequest::Introduce { .. }
-            | MetaRpcRequest::Peers {}
-            | MetaRpcRequest::SuspectStripes {}
-            | MetaRpcRequest::Join { .. }
-            | MetaRpcRequest::ChangeMembers { .. } => true,
-            MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => {
-                matches!(query, MetaQuery::Status | MetaQuery::Health | MetaQuery::ShardMoves(_))
-            }
-            MetaRpcRequest::Apply { command } => {
-                let ops = command.op.ops();
-                !ops.is_empty() && ops.iter().all(keeps_cluster_running)
-            }
-            MetaRpcRequest::Allocate { .. } => false,
-        }
-    }
-
-    fn is_change(request: &MetaRpcRequest) -> bool {
-        !matches!(
-            request,
-            MetaRpcRequest::Query { .. }
-                | MetaRpcRequest::QueryWithHashes { .. }
-                | MetaRpcRequest::FormatLevel {}
-                | MetaRpcRequest::Watch { .. }
-                | MetaRpcRequest::ReportOpenFiles { .. }
-                | MetaRpcRequest::Introduce { .. }
-                | MetaRpcRequest::Peers {}
-                | MetaRpcRequest::SuspectStripes {}
-        )
-    }
-
-    fn response_bytes(request: &MetaRpcRequest) -> usize {
-        let (MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query }) = request else { return 0 };
-        match query {
-            MetaQuery::List { .. } => LIST_BYTES_MAX,
-            // A file of 1 TiB has about this many extents.
-            MetaQuery::Open(_) => LIST_BYTES_MAX / 4,
-            _ => 0,
-        }
-    }
-
-    async fn handle(self, request: MetaRpcRequest) -> MetaRpcResponse {
-        let (meta, requests) = (self.meta, &*ANSWERED_REQUESTS);
-        let is_failure = |fault: &MetaFault| matches!(fault, MetaFault::Failed(error) if is_metadata_failure(error));
-        let answer = |query| requests.watch(&requests.metadata_reads, meta.query(query), is_failure);
-        match request {
-            MetaRpcRequest::Apply { command } => {
-                MetaRpcResponse::Apply(requests.watch(&requests.metadata_writes, meta.apply(command), is_failure).await)
-            }
-            MetaRpcRequest::Query { query } => {
-                MetaRpcResponse::Query(answer(query).await.map(hash_support::remove_from_answer))
-            }
-            MetaRpcRequest::QueryWithHashes { query } => MetaRpcResponse::QueryWithHashes(answer(query).await),
-            MetaRpcRequest::FormatLevel {} => MetaRpcResponse::FormatLevel(meta.format_level()),
-            MetaRpcRequest::Allocate { request } => MetaRpcResponse::Allocate(
-                requests.watch(&requests.metadata_writes, meta.allocate(request), is_failure).await,
-            ),
-            MetaRpcRequest::Heartbeat { beat } => MetaRpcResponse::Heartbeat(meta.heartbeat(beat).await),
-            MetaRpcRequest::Watch { watch } => MetaRpcResponse::Watch(meta.watch(watch).await),
-            MetaRpcRequest::ReportOpenFiles { report } => {
-                MetaRpcResponse::ReportOpenFiles(meta.report_open_files(report).await)
-            }
-            MetaRpcRequest::ChangeMembers { request } => {
-                MetaRpcResponse::ChangeMembers(meta.change_members(request, self.peer).await)
-            }
-            MetaRpcRequest::Join { request } => MetaRpcResponse::Join(meta.join(request, self.peer).await),
-            MetaRpcRequest::Introduce { info } => MetaRpcResponse::Introduce(self.entry.introduce(info)),
-            MetaRpcRequest::Peers {} => MetaRpcResponse::Peers(self.entry.list()),
-            MetaRpcRequest::SuspectStripes {} => MetaRpcResponse::SuspectStripes(meta.suspect_stripes().await),
         }
     }
 }

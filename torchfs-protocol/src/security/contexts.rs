@@ -4,7 +4,7 @@
 //! `CLUSTER.up` for each cluster of `torchfs up`. That process locks it while it runs. A cluster whose process has ended
 //! is the default only if there is no other one, or if the user has chosen it since then.
 
-use super::keyring::{ADDRS_LINE, Keyring, addrs_in};
+use super::keyring::{ADDRS_LINE, Keyring, KnownCluster, NODES_SUFFIX, addrs_in};
 use super::subject::Role;
 use crate::error::{IoContext, Result};
 use crate::ids::ClusterId;
@@ -104,6 +104,17 @@ impl Keyring {
         self.write_plain(cluster, metadata_addrs)
     }
 
+    /// Replaces the addresses of a known cluster, which keeps its place in [`Keyring::contexts`].
+    pub(super) fn move_context(&self, cluster: ClusterId, metadata_addrs: Vec<String>) -> Result<()> {
+        if let Some(known) = self.clusters()?.into_iter().find(|known| known.credentials.subject().cluster == cluster) {
+            return self.renew(&KnownCluster { metadata_addrs, ..known });
+        }
+        match self.plain_clusters()?.into_iter().find(|(_, other, _)| *other == cluster) {
+            Some((saved, ..)) => self.update_plain(cluster, &metadata_addrs, saved),
+            None => Ok(()),
+        }
+    }
+
     /// Makes a known cluster the default, also if it is stopped.
     ///
     /// # Errors
@@ -126,7 +137,7 @@ impl Keyring {
     /// # Errors
     /// Errors of the disk, which name the file.
     pub fn forget(&self, cluster: ClusterId) -> Result<()> {
-        ["pem", PLAIN, UP].into_iter().try_for_each(|suffix| self.remove(cluster, suffix))
+        ["pem", PLAIN, UP, NODES_SUFFIX].into_iter().try_for_each(|suffix| self.remove(cluster, suffix))
     }
 
     fn remove(&self, cluster: ClusterId, suffix: &str) -> Result<()> {
@@ -191,13 +202,18 @@ impl Keyring {
             if other == cluster || left.is_empty() {
                 self.remove(other, PLAIN)?;
             } else if left.len() < before {
-                self.write_plain(other, &left)?;
-                let path = self.file(other, PLAIN);
-                let keep_time = || File::options().append(true).open(&path)?.set_modified(saved);
-                keep_time().io(|| path.display().to_string())?;
+                self.update_plain(other, &left, saved)?;
             }
         }
         Ok(())
+    }
+
+    /// Replaces the addresses of a cluster without TLS, and keeps the time when it was saved.
+    fn update_plain(&self, cluster: ClusterId, addrs: &[String], saved: SystemTime) -> Result<()> {
+        self.write_plain(cluster, addrs)?;
+        let path = self.file(cluster, PLAIN);
+        let keep_time = || File::options().append(true).open(&path)?.set_modified(saved);
+        keep_time().io(|| path.display().to_string())
     }
 
     fn write_plain(&self, cluster: ClusterId, addrs: &[String]) -> Result<()> {

@@ -17,6 +17,9 @@ const VARIABLE: &str = "TORCHFS_CREDENTIALS";
 /// The line before the credentials that lists the metadata nodes.
 pub(super) const ADDRS_LINE: &str = "metadata nodes: ";
 
+/// Suffix of the file with the [present and former addresses](super::SavedAddrs) of a cluster.
+pub(super) const NODES_SUFFIX: &str = "nodes";
+
 /// A directory with credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring {
@@ -167,8 +170,14 @@ fn read(path: &Path) -> Result<KnownCluster> {
 
 /// The metadata nodes that a file lists.
 pub(super) fn addrs_in(text: &str) -> Vec<String> {
-    let addrs = text.lines().find_map(|line| line.strip_prefix(ADDRS_LINE)).unwrap_or_default();
-    addrs.split(',').filter(|addr| !addr.is_empty()).map(str::to_owned).collect()
+    addrs_after(ADDRS_LINE, text)
+}
+
+/// The addresses in the line with this beginning. Damaged ones are left out.
+pub(super) fn addrs_after(beginning: &str, text: &str) -> Vec<String> {
+    let addrs = text.lines().find_map(|line| line.strip_prefix(beginning)).unwrap_or_default();
+    let is_whole = |addr: &&str| addr.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    addrs.split(',').map(str::trim).filter(is_whole).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -141,7 +141,7 @@ pub struct SecurityState {
     pub allows_plain: bool,
     /// Tokens whose certificates are refused.
     pub revoked: BTreeSet<TokenId>,
-    /// All other tokens.
+    /// All other tokens. After a restore, also [`TokenId::NONE`]: see [`SecurityState::lists_all_access`].
     pub tokens: Vec<Token>,
     /// Machines that recently connected to the metadata leader without TLS.
     pub plain_peers: Vec<IpAddr>,
@@ -265,6 +265,22 @@ impl SecurityState {
             }
         }
         state
+    }
+
+    /// Whether certificates of tokens that are not listed are refused. This holds once a restore from a backup is
+    /// confirmed, because the backup lacks later tokens. Storage nodes in the cluster map are exempt: they list their
+    /// token by themselves.
+    ///
+    /// The list then includes [`TokenId::NONE`], the access of the metadata nodes and their users.
+    #[must_use]
+    pub fn lists_all_access(&self) -> bool {
+        self.tokens.iter().any(|token| token.id == TokenId::NONE)
+    }
+
+    /// Marks the list of tokens as [complete](SecurityState::lists_all_access) since a time.
+    pub fn end_unlisted_access(&mut self, since: Timestamp) {
+        let (id, grant) = (TokenId::NONE, TokenGrant::Admin);
+        self.tokens.push(Token { id, grant, created: since, expires: since, uses: 0, last_used: None });
     }
 }
 

@@ -1,5 +1,6 @@
 //! Metadata clusters in this process, with real TCP, Raft and disks.
 
+pub mod addresses;
 mod copied;
 mod damaged;
 mod elections;

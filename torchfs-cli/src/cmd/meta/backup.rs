@@ -1,12 +1,17 @@
 //! `torchfs meta backup`, `restore` and `confirm-restore`.
 
+use super::members;
 use crate::args::GlobalArgs;
-use crate::cmd::{blocking, connect, make_files_private};
+use crate::cmd::{blocking, connect, endpoint, make_files_private};
 use crate::exit::CommandResult;
 use crate::output::short_time_text;
 use std::path::{Path, PathBuf};
 use torchfs_core::meta::MembersRequest;
+use torchfs_core::text::shell_quoted;
 use torchfs_meta::backup::{self, RestoredNode};
+
+const REVIEW: &str = "review `torchfs token ls`: tokens that were revoked after the backup work again, until `torchfs \
+                      token revoke ID` ends them";
 
 pub async fn save(global: &GlobalArgs, file: &Path) -> CommandResult {
     let client = connect(global).await?;
@@ -31,15 +36,25 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
         note!("restored the metadata of {} (entry {})", short_time_text(backup.created), backup.entry);
         note!("start the node, with its present address:");
     }
-    println!("torchfs meta --id {id} --listen {addr} --peers {id}={addr} --data {}", data.display());
+    let (listen, peers, data) = (shell_quoted(&addr), shell_quoted(format!("{id}={addr}")), shell_quoted(&data));
+    println!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}");
     if !global.quiet {
-        others.iter().for_each(|addr| note!("then add a node: torchfs meta add {addr}"));
+        others.iter().for_each(|addr| note!("then add a node: torchfs meta add {}", shell_quoted(addr)));
         note!("storage nodes delete nothing until `torchfs meta confirm-restore`");
+        note!("before that, {REVIEW}");
+        note!("machines that were admitted after the backup need a new token once the restore is confirmed");
     }
     Ok(())
 }
 
 pub async fn confirm(global: &GlobalArgs) -> CommandResult {
-    connect(global).await?.meta().store().change_members(MembersRequest::ConfirmRestore).await?;
+    let client = connect(global).await?;
+    let (_, restored) = members::find(&client).await?;
+    let has_tokens = endpoint(global).await?.uses_tls();
+    client.meta().store().change_members(MembersRequest::ConfirmRestore).await?;
+    if restored.is_some() && has_tokens && !global.quiet {
+        note!("machines that were admitted after the backup need a new token now");
+        note!("{REVIEW}");
+    }
     Ok(())
 }

@@ -1,0 +1,70 @@
+//! After a restore from a backup is confirmed, only the tokens that `torchfs token ls` shows give access.
+
+use crate::metadata_nodes::addresses::as_user;
+use std::path::{Path, PathBuf};
+use torchfs_core::rpc::{Endpoint, StoreClient};
+use torchfs_core::security::{Encryption, JoinToken, Keyring, TlsConfig};
+use torchfs_core::shard::ShardStore;
+use torchfs_tests::{Cluster, ClusterOptions, wait_until};
+
+/// Admits a user. Returns the keyring and the id of the token.
+fn admit(cluster: &Cluster, name: &str, role: &str) -> (PathBuf, String) {
+    let (keyring, token) = (cluster.dir().join(name), cluster.torchfs(["token", "create", role]).ok());
+    as_user(&keyring, &["connect", token.trim()]).ok();
+    (keyring, token.trim().parse::<JoinToken>().expect("a token").id.to_string())
+}
+
+/// Whether a storage node lists its shards for a user that does not ask metadata first.
+fn is_served_by_storage(cluster: &Cluster, keyring: &Path) -> bool {
+    let known = Keyring::at(keyring).clusters().expect("reads").remove(0);
+    let endpoint =
+        Endpoint::default().secured(TlsConfig::new(known.credentials, Encryption::default()).expect("valid"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    runtime.block_on(async { StoreClient::new(cluster.store_addr(0), endpoint).list(None, 1).await.is_ok() })
+}
+
+fn refusal(keyring: &Path, args: &[&str]) -> String {
+    let output = as_user(keyring, args);
+    assert_ne!(output.code, Some(0), "{args:?} works");
+    output.stderr
+}
+
+#[test]
+fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
+    let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 2, ec: "1+1", ..Default::default() });
+    let (early, early_id) = admit(&cluster, "early", "client");
+    let (file, data) = (cluster.dir().join("backup"), cluster.meta_dir(0));
+    let (file, data) = (file.to_str().expect("UTF-8"), data.to_str().expect("UTF-8"));
+    cluster.torchfs(["meta", "backup", file]).ok();
+    cluster.torchfs(["token", "revoke", &early_id]).ok();
+    let ((late, late_id), (leaked, leaked_id)) =
+        (admit(&cluster, "late", "admin"), admit(&cluster, "leaked", "client"));
+
+    cluster.kill_meta(0);
+    std::fs::remove_dir_all(data).expect("loses the disk");
+    let restored = cluster.torchfs(["meta", "restore", file, data]);
+    assert!(restored.stderr.contains("review `torchfs token ls`"), "{restored:?}");
+    cluster.start_meta(0);
+    cluster.wait_until_up();
+    assert!(cluster.status()["warnings"].to_string().contains("review `torchfs token ls`"));
+    as_user(&late, &["ls", "/"]).ok();
+    cluster.torchfs(["token", "revoke", &leaked_id]).ok();
+    wait_until("it is revoked", || as_user(&leaked, &["ls", "/"]).stderr.contains("revoked"));
+
+    let confirmed = cluster.torchfs(["meta", "confirm-restore"]);
+    assert!(confirmed.stderr.contains("review `torchfs token ls`"), "{confirmed:?}");
+    let listed = cluster.torchfs(["token", "ls"]).ok();
+    assert!(listed.contains(&early_id) && !listed.contains(&late_id) && !listed.contains("00000000"), "{listed}");
+    for args in [&["ls", "/"][..], &["token", "create", "admin"]] {
+        let message = refusal(&late, args);
+        assert!(message.contains("restored from a backup that is older than token"), "{message}");
+    }
+    wait_until("storage nodes refuse it too", || !is_served_by_storage(&cluster, &late));
+    wait_until("they accept listed tokens", || is_served_by_storage(&cluster, &early));
+    cluster.torchfs(["token", "revoke", &early_id]).ok();
+    wait_until("it is revoked", || as_user(&early, &["ls", "/"]).stderr.contains("revoked"));
+
+    let (again, _) = admit(&cluster, "late", "admin");
+    as_user(&again, &["mkdir", "/directory"]).ok();
+    assert!(is_served_by_storage(&cluster, &again), "a new token works at once");
+}

@@ -1,0 +1,197 @@
+//! The server's side of metadata: `MetaHandler` passes the requests of one connection to a [`MetaService`].
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{NodeId, NodeUuid, StripeId};
+#[cfg(doc)]
+use crate::meta::MetaStore;
+use crate::meta::{
+    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, LockAction, MembersReply, MembersRequest, MetaOp,
+    MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+};
+use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
+use crate::rpc::authorization::{self, Authorizer, Peer};
+use crate::rpc::peers::PeerEntry;
+use crate::rpc::request_handler::RequestHandler;
+use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
+use crate::security::{JoinReply, JoinRequest, Subject};
+use crate::settings::LIST_BYTES_MAX;
+use async_trait::async_trait;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+/// The requests that a metadata node serves for clients and storage nodes: the methods of [`MetaStore`]. The node may
+/// also answer that another node leads.
+#[async_trait]
+pub trait MetaService: Debug + Send + Sync + 'static {
+    /// See [`MetaStore::apply`].
+    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault>;
+    /// See [`MetaStore::query`].
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault>;
+    /// See [`MetaStore::allocate`].
+    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault>;
+    /// See [`MetaStore::heartbeat`].
+    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault>;
+    /// See [`MetaStore::watch`].
+    async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault>;
+    /// See [`MetaStore::report_open_files`]. Every node accepts reports, not only the leader. It answers with the
+    /// addresses of all metadata nodes, and the client sends the report to each of them.
+    async fn report_open_files(&self, report: OpenFilesReport) -> Result<Vec<String>, MetaFault>;
+    /// Issues a certificate to a peer that presents a token or the certificate of an administrator, or renews the
+    /// peer's own.
+    async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
+        let _ = (request, peer);
+        Err(Error::new(ErrorKind::Unsupported, "this node issues no certificates").into())
+    }
+    /// See [`MetaStore::change_members`].
+    async fn change_members(&self, _request: MembersRequest, _peer: Peer) -> Result<MembersReply, MetaFault> {
+        Err(Error::new(ErrorKind::Unsupported, "this node does not administer metadata nodes").into())
+    }
+    /// Some of the stripes with more damaged and missing shards than their parity. Their content is lost if that many
+    /// shards are missing. Damaged ones may still be readable in part.
+    async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
+        Ok(Vec::new())
+    }
+    /// The id of a storage node by its number.
+    fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
+        let _ = node;
+        None
+    }
+    /// Whether a certificate is refused because its token is not listed: see
+    /// [`SecurityState::lists_all_access`](crate::security::SecurityState::lists_all_access).
+    fn is_unlisted(&self, _subject: &Subject) -> bool {
+        false
+    }
+    /// Whether this node leads, as far as it knows.
+    fn leads(&self) -> bool {
+        true
+    }
+    /// The format level of this node's state. Every metadata node supports it.
+    fn format_level(&self) -> u32;
+}
+
+/// Serves requests with a metadata node in this process.
+#[derive(Clone, Debug)]
+pub(in crate::rpc) struct MetaHandler {
+    pub(in crate::rpc) meta: Arc<dyn MetaService>,
+    pub(in crate::rpc) peer: Peer,
+    /// The connection among the connected peers.
+    pub(in crate::rpc) entry: Arc<PeerEntry>,
+}
+
+/// Whether the cluster needs the operation to stay whole, or others wait for what it releases.
+fn keeps_cluster_running(op: &MetaOp) -> bool {
+    match op {
+        MetaOp::Register { .. }
+        | MetaOp::MoveShard { .. }
+        | MetaOp::ReportShards(_)
+        | MetaOp::ReportGoodShards(_)
+        | MetaOp::ReportHashes { .. } => true,
+        MetaOp::SetLock { action, .. } => !matches!(action, LockAction::Try | LockAction::Queue),
+        _ => false,
+    }
+}
+
+/// Whether a node that does not lead may act on the request, or tell something about the cluster.
+fn is_served_by_followers(request: &MetaRpcRequest) -> bool {
+    matches!(request, MetaRpcRequest::Join { .. } | MetaRpcRequest::Peers {} | MetaRpcRequest::ReportOpenFiles { .. })
+}
+
+#[async_trait]
+impl RequestHandler for MetaHandler {
+    type Request = MetaRpcRequest;
+    type Response = MetaRpcResponse;
+
+    fn authorize(&self, request: &MetaRpcRequest, authorizer: &Authorizer) -> Result<()> {
+        if let Peer::Certified(subject, _) = &self.peer
+            && self.meta.is_unlisted(subject)
+            // A follower may not know a new token yet. It names the leader.
+            && (self.meta.leads() || is_served_by_followers(request))
+        {
+            let message = format!(
+                "the metadata was restored from a backup that is older than token {}: get a new token from an \
+                 administrator",
+                subject.token
+            );
+            return Err(Error::new(ErrorKind::PermissionDenied, message));
+        }
+        let needed = authorization::of_meta_request(request, |node| self.meta.node_uuid(node));
+        needed.into_iter().try_for_each(|permission| authorizer.require(permission))
+    }
+
+    fn is_urgent(request: &MetaRpcRequest) -> bool {
+        match request {
+            MetaRpcRequest::Heartbeat { .. }
+            | MetaRpcRequest::Watch { .. }
+            | MetaRpcRequest::ReportOpenFiles { .. }
+            | MetaRpcRequest::FormatLevel {}
+            | MetaRpcRequest::Introduce { .. }
+            | MetaRpcRequest::Peers {}
+            | MetaRpcRequest::SuspectStripes {}
+            | MetaRpcRequest::Join { .. }
+            | MetaRpcRequest::ChangeMembers { .. } => true,
+            MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => {
+                matches!(query, MetaQuery::Status | MetaQuery::Health | MetaQuery::ShardMoves(_))
+            }
+            MetaRpcRequest::Apply { command } => {
+                let ops = command.op.ops();
+                !ops.is_empty() && ops.iter().all(keeps_cluster_running)
+            }
+            MetaRpcRequest::Allocate { .. } => false,
+        }
+    }
+
+    fn is_change(request: &MetaRpcRequest) -> bool {
+        !matches!(
+            request,
+            MetaRpcRequest::Query { .. }
+                | MetaRpcRequest::QueryWithHashes { .. }
+                | MetaRpcRequest::FormatLevel {}
+                | MetaRpcRequest::Watch { .. }
+                | MetaRpcRequest::ReportOpenFiles { .. }
+                | MetaRpcRequest::Introduce { .. }
+                | MetaRpcRequest::Peers {}
+                | MetaRpcRequest::SuspectStripes {}
+        )
+    }
+
+    fn response_bytes(request: &MetaRpcRequest) -> usize {
+        let (MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query }) = request else { return 0 };
+        match query {
+            MetaQuery::List { .. } => LIST_BYTES_MAX,
+            // A file of 1 TiB has about this many extents.
+            MetaQuery::Open(_) => LIST_BYTES_MAX / 4,
+            _ => 0,
+        }
+    }
+
+    async fn handle(self, request: MetaRpcRequest) -> MetaRpcResponse {
+        let (meta, requests) = (self.meta, &*ANSWERED_REQUESTS);
+        let is_failure = |fault: &MetaFault| matches!(fault, MetaFault::Failed(error) if is_metadata_failure(error));
+        let answer = |query| requests.watch(&requests.metadata_reads, meta.query(query), is_failure);
+        match request {
+            MetaRpcRequest::Apply { command } => {
+                MetaRpcResponse::Apply(requests.watch(&requests.metadata_writes, meta.apply(command), is_failure).await)
+            }
+            MetaRpcRequest::Query { query } => {
+                MetaRpcResponse::Query(answer(query).await.map(hash_support::remove_from_answer))
+            }
+            MetaRpcRequest::QueryWithHashes { query } => MetaRpcResponse::QueryWithHashes(answer(query).await),
+            MetaRpcRequest::FormatLevel {} => MetaRpcResponse::FormatLevel(meta.format_level()),
+            MetaRpcRequest::Allocate { request } => MetaRpcResponse::Allocate(
+                requests.watch(&requests.metadata_writes, meta.allocate(request), is_failure).await,
+            ),
+            MetaRpcRequest::Heartbeat { beat } => MetaRpcResponse::Heartbeat(meta.heartbeat(beat).await),
+            MetaRpcRequest::Watch { watch } => MetaRpcResponse::Watch(meta.watch(watch).await),
+            MetaRpcRequest::ReportOpenFiles { report } => {
+                MetaRpcResponse::ReportOpenFiles(meta.report_open_files(report).await)
+            }
+            MetaRpcRequest::ChangeMembers { request } => {
+                MetaRpcResponse::ChangeMembers(meta.change_members(request, self.peer).await)
+            }
+            MetaRpcRequest::Join { request } => MetaRpcResponse::Join(meta.join(request, self.peer).await),
+            MetaRpcRequest::Introduce { info } => MetaRpcResponse::Introduce(self.entry.introduce(info)),
+            MetaRpcRequest::Peers {} => MetaRpcResponse::Peers(self.entry.list()),
+            MetaRpcRequest::SuspectStripes {} => MetaRpcResponse::SuspectStripes(meta.suspect_stripes().await),
+        }
+    }
+}
