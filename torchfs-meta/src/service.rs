@@ -37,6 +37,9 @@ use torchfs_protocol::{Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, Stri
 /// Maximum number of shards that one heartbeat reply names for deletion.
 const DELETE_MAX: usize = 512;
 
+/// A shard takes up to this much more on a disk: its header, its block hashes, and the rest of its last block.
+const SHARD_OVERHEAD_BYTES: u32 = 8 << 10;
+
 /// Maximum number of stripes that `torchfs status` checks for missing shards.
 const SUSPECTS_MAX: usize = 256;
 
@@ -417,13 +420,20 @@ impl MetaService for MetadataServer {
         node_tracker::check_request(&request)?;
         self.skip_numbers().await?;
         let term = self.read_barrier().await?;
+        // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
+        let ids = self.stripe_ids(term, request.stripes).await?;
         let records = state::nodes(&*self.state.view()?)?;
-        let is_full = self.node_tracker().for_term(term).is_full(&records, &request);
-        if is_full && self.note_refused_write().await? {
+        {
+            // One lock for both steps. Otherwise another request could take the space that this one has found.
+            let mut tracker = self.node_tracker();
+            let on_disk = Allocate { shard_bytes: request.shard_bytes + SHARD_OVERHEAD_BYTES, ..request.clone() };
+            if !tracker.for_term(term).is_full(&records, &on_disk) {
+                return Ok(tracker.allocate(&*self.policy, &records, &request, ids)?);
+            }
+        }
+        if self.note_refused_write().await? {
             return Err(Error::busy("the storage nodes are full, and the space of deleted files is being freed").into());
         }
-        let ids = self.stripe_ids(term, request.stripes).await?;
-        // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
         Ok(self.node_tracker().for_term(term).allocate(&*self.policy, &records, &request, ids)?)
     }
 
@@ -493,6 +503,15 @@ impl MetaService for MetadataServer {
         state::node_uuid(&*self.state.view().ok()?, node).ok()?
     }
 
+    fn is_unlisted(&self, subject: &Subject) -> bool {
+        // A node that cannot read its state fails the request anyway.
+        self.state.view().and_then(|view| state::is_unlisted(&*view, subject)).unwrap_or(false)
+    }
+
+    fn leads(&self) -> bool {
+        self.consensus.leading().is_some()
+    }
+
     fn format_level(&self) -> u32 {
         self.state.format_level()
     }
@@ -503,15 +522,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_unlisted(&self, subject: &Subject) -> bool {
-        // A node that cannot read its state fails the request anyway.
-        self.state.view().and_then(|view| state::is_unlisted(&*view, subject)).unwrap_or(false)
-    }
-
-    fn leads(&self) -> bool {
-        self.consensus.leading().is_some()
-    }
-
     fn the_map_follows_a_size_that_differs_by_more_than_a_sixteenth() {
         let known = 1600;
         let told: Vec<u64> =

@@ -124,12 +124,12 @@ impl MetadataServer {
             return Ok(false);
         }
         let (now, time) = (Instant::now(), self.proposer.cluster_time());
-        let (began, last_drop, last_deletion) = {
+        let (began, last_deletion) = {
             let mut progress = self.reclaim.lock();
             let shortage = progress.shortage.filter(|(_, last)| last.elapsed() < SHORTAGE_PAUSE);
             let began = shortage.map_or(now, |(first, _)| first);
             progress.shortage = Some((began, now));
-            (began, progress.last_drop, progress.last_deletion)
+            (began, progress.last_deletion)
         };
         // Garbage that stays is on nodes that are down.
         let has_garbage = state::garbage_bytes(&*self.state.view()?)? > 0;
@@ -141,7 +141,9 @@ impl MetadataServer {
             return Ok(true);
         }
         self.reclaim.lock().refused_at = Some(time);
-        Ok(is_deleting || is_within(last_drop, STEP_EFFECT_MAX) || !self.droppable(time, 1).await?.is_empty())
+        // The time of the last drop is read last, because the leader may drop all versions while they are searched.
+        let may_drop = is_deleting || !self.droppable(time, 1).await?.is_empty();
+        Ok(may_drop || is_within(self.reclaim.lock().last_drop, STEP_EFFECT_MAX))
     }
 
     /// Storage nodes delete the garbage from before this time: all of it while writes find no space.

@@ -7,10 +7,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use torchfs_core::meta::MetaOp;
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{Allocate, MetaOp};
 use torchfs_core::{Client, ErrorKind, InodeId};
 use torchfs_local::LocalCluster;
-use torchfs_tests::{Mount, Noise, exit, mounted_or_skip, run, wait_until};
+use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, exit, mounted_or_skip, run, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -160,6 +161,30 @@ async fn deleted_files_give_way_when_a_write_needs_their_space() {
     let error: torchfs_core::Error = full.await.expect_err("the cluster is full");
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
     cluster.shutdown().await.expect("stops");
+}
+
+/// Regression: both requests found space, and the second one failed because the first one had taken it. A new leader
+/// makes them overlap, because it has to reserve stripe ids first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_second_of_two_concurrent_writes_waits_for_space_too() {
+    let store_args = ["--capacity", "8M"].map(str::to_owned).to_vec();
+    let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, store_args, ..ClusterOptions::default() });
+    let client = cluster.client_builder().connect().await.expect("connects");
+    keep_versions(&client, Duration::from_secs(3600)).await;
+    client.write_file("/deleted", Noise::new(1).bytes(8 * MIB)).await.expect("fits");
+    client.unlink("/deleted").await.expect("removes");
+    cluster.kill_meta(0);
+    cluster.start_meta(0);
+    let begin = Instant::now();
+    while !client.status().await.expect("answers").stores.iter().all(|store| store.load.is_some()) {
+        assert!(begin.elapsed() < PATIENCE, "the storage nodes do not report");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let request = Allocate { profile: Profile::DEFAULT, stripes: 1, shard_bytes: 4 << 20, avoid: Vec::new() };
+    let answers = tokio::join!(client.meta().allocate(request.clone()), client.meta().allocate(request));
+    for error in [answers.0, answers.1].into_iter().filter_map(Result::err) {
+        assert!(error.is_busy(), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
