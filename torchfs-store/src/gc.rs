@@ -105,7 +105,12 @@ impl StrayShardCollector {
         let (node, mut deleted, mut silent) = (*self.number.borrow(), 0, BTreeSet::new());
         for some in shards.chunks(STRIPES_AT_ONCE) {
             // Repairs wait for the lock, so it is released after some shards.
-            let _lock = self.lock.write().await;
+            let _lock = loop {
+                let mut lock = self.lock.write().await;
+                let Some(until) = lock.get_mut().filter(|until| *until > Instant::now()) else { break lock };
+                drop(lock);
+                tokio::time::sleep_until(until).await;
+            };
             let (stripes, mut moved) = (some.iter().map(|shard| shard.stripe).collect(), Vec::new());
             for (shard, stripe) in some.iter().zip(self.meta.stripe_records(stripes).await?) {
                 let Some(stripe) = stripe else { continue };

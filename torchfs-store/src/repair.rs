@@ -6,9 +6,11 @@
 use crate::background_rate::BackgroundRate;
 use crate::engine::StorageEngine;
 use futures::StreamExt;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{RwLock, watch};
+use tokio::time::Instant;
 use torchfs_core::backoff::Backoff;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::integrity::ShardHash;
@@ -30,8 +32,9 @@ const UNCERTAIN_PAUSE: Duration = Duration::from_secs(60);
 const MOVES_AT_ONCE: usize = 4;
 
 /// Held for reading while a shard is stored and reported, and for writing while copies of moved shards are deleted.
-/// Otherwise, a shard that has just come back to this node could be deleted as an old copy.
-pub(crate) type MoveLock = Arc<RwLock<()>>;
+/// Otherwise, a shard that has just come back to this node could be deleted as an old copy. It contains the
+/// time until which a failed report may still take effect.
+pub(crate) type MoveLock = Arc<RwLock<Mutex<Option<Instant>>>>;
 
 /// Stores assigned shards.
 #[derive(Debug)]
@@ -93,7 +96,7 @@ impl ShardRepairer {
         let checksums = block_checksums(&bytes);
         // Unknown if no node could take the shard when its file was written.
         let new_hash = stripe.hash(index.into()).is_none().then(|| ShardHash::of(&bytes));
-        let _lock = self.lock.read().await;
+        let uncertain_until = self.lock.read().await;
         match self.store.put(shard, bytes.clone().into(), checksums.clone()).await {
             // The file here has other bytes with matching checksums. The hash in metadata shows which are right.
             Err(error) if error.kind() == ErrorKind::Exists && stripe.hash(index.into()).is_some() => {
@@ -105,8 +108,8 @@ impl ShardRepairer {
         let moved = self.meta.move_shard(shard, from, node).await;
         if moved.as_ref().is_err_and(|error| error.kind().is_transient()) {
             // The change may still be made, and the present node would then delete its copy. So no copy is deleted here
-            // meanwhile.
-            tokio::time::sleep(UNCERTAIN_PAUSE).await;
+            // meanwhile. Even a refusal may answer the second attempt of a request. Repair goes on.
+            *uncertain_until.lock() = Some(Instant::now() + UNCERTAIN_PAUSE);
         }
         moved?;
         if let Some(hash) = new_hash
