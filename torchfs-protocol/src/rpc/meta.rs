@@ -246,7 +246,7 @@ impl MetaClient {
         tokio::select! {
             biased;
             outcome = &mut attempt => return outcome,
-            () = sleep(PATIENCE) => {}
+            () = target.progress().silent_for(PATIENCE, Instant::now()) => {}
         }
         ask.may_be_done();
         tokio::select! {
