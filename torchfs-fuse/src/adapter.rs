@@ -13,7 +13,7 @@ pub use notifier::FuseNotifier;
 
 use crate::fs::caller::{Caller, Writer};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
-use crate::fs::signals::ExitingThreads;
+use crate::fs::signals::{ExitingThreads, Interrupts};
 use crate::fs::special::{COMMIT_ATTRIBUTE, ControlInode};
 use crate::fs::volume::{ListedEntry, SeekTarget, Volume};
 use bytes::Bytes;
@@ -22,7 +22,8 @@ use errno::logged_errno;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
     OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow,
+    WriteFlags,
 };
 use reply::{GENERATION, ListingReply, NEW_INODE_TTL, Reply, SizedXattrReply};
 use rustix::fs::{OFlags, XattrFlags};
@@ -46,6 +47,7 @@ pub struct Adapter {
     runtime: runtime::Handle,
     tasks: TaskTracker,
     exits: ExitingThreads,
+    interrupts: Interrupts,
 }
 
 /// Which files a connection to the kernel serves, and how.
@@ -61,7 +63,14 @@ pub enum AdapterMode {
 
 impl Adapter {
     pub fn new(volume: Arc<Volume>, mode: AdapterMode, tasks: TaskTracker) -> Self {
-        Adapter { volume, mode, runtime: runtime::Handle::current(), tasks, exits: ExitingThreads::default() }
+        Adapter {
+            volume,
+            mode,
+            runtime: runtime::Handle::current(),
+            tasks,
+            exits: ExitingThreads::default(),
+            interrupts: Interrupts::default(),
+        }
     }
 
     /// The inode behind a number of the kernel.
@@ -87,6 +96,11 @@ impl Filesystem for Adapter {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.configure(config);
         Ok(())
+    }
+
+    fn interrupt(&self, _request: &Request, interrupted: RequestId) -> Result<(), Errno> {
+        // After EAGAIN, fuser calls this again while the request is unanswered.
+        if self.interrupts.interrupt(interrupted.0) { Ok(()) } else { Err(Errno::EAGAIN) }
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -384,7 +398,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let action = if sleep { LockAction::Queue } else { LockAction::Try };
-        self.set_lock(caller(request), handle.0, self.lock_range(owner, pid, start, end), kind, action, reply);
+        self.set_lock(request, handle.0, self.lock_range(owner, pid, start, end), kind, action, reply);
     }
 
     fn getlk(
@@ -399,7 +413,7 @@ impl Filesystem for Adapter {
         pid: u32,
         reply: ReplyLock,
     ) {
-        self.test_lock(caller(request), handle.0, self.lock_range(owner, pid, start, end), kind, reply);
+        self.test_lock(request, handle.0, self.lock_range(owner, pid, start, end), kind, reply);
     }
 
     fn fallocate(

@@ -1,12 +1,14 @@
 //! Mounts among containers: the mount has a pid namespace of its own, or another mount namespace has a copy of it.
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use torchfs_tests::{Cluster, Mount, fuse_or_skip, mounts_below, run, write_file};
+use std::time::{Duration, Instant};
+use torchfs_tests::{Cluster, Mount, fuse_or_skip, mounts_below, run, wait_until, write_file};
 
 /// The kernel names no caller to a mount that this command starts.
 const SIDECAR: &[&str] = &["unshare", "--pid", "--fork", "--kill-child"];
@@ -71,6 +73,50 @@ pages.flush()";
         run(cluster.command(["umount"]).arg(mount.path())).ok();
         assert!(mount.wait_for_end().success());
     }
+}
+
+#[test]
+fn unseen_programs_outlast_a_pause_after_a_handled_signal_and_can_be_killed_in_an_outage() {
+    let Some(mut cluster) = cluster_or_skip() else { return };
+    let mount = Mount::start_under(&cluster, "mnt", SIDECAR, &["-o", "commit=0"]);
+    let in_flight = || mount.stats()["operations_in_flight"].as_u64().expect("a number");
+    let signal_while_it_waits = |program: &mut Child, signal| {
+        let idle = in_flight();
+        program.stdin.take().expect("is piped").write_all(b"\n").expect("goes on");
+        wait_until("it waits", || in_flight() > idle);
+        kill_process(Pid::from_child(program), signal).expect("it runs");
+    };
+    let kill = |mut program: Child| {
+        signal_while_it_waits(&mut program, Signal::KILL);
+        wait_until("the program ends", || program.try_wait().expect("it can be asked").is_some());
+    };
+    let lock = "import fcntl\nfile = open('lock', 'a')\nprint()\ninput()\nfcntl.flock(file, fcntl.LOCK_EX)";
+    let held = fs::File::create(mount.join("lock")).expect("makes");
+    held.lock().expect("is free");
+    kill(start(&[], mount.path(), lock));
+    drop(held);
+
+    let save = "import signal\nsignal.signal(15, lambda *_: None)\nfile = open('saved', 'wb', 0)\nfile.write(b'state')\n\
+                print()\ninput()\nfile.close()";
+    let mut job = start(&[], mount.path(), save);
+    (0..6).for_each(|store| cluster.freeze_store(store));
+    signal_while_it_waits(&mut job, Signal::TERM);
+    let sent = Instant::now();
+    wait_until("the signal has had its effect", || sent.elapsed() > Duration::from_secs(2));
+    (0..6).for_each(|store| cluster.thaw_store(store));
+    assert!(job.wait().expect("ends").success());
+
+    // It closes further files while it exits.
+    let script = "files = [open(f'w{number}', 'wb', 0) for number in range(3)]\nfor file in files: file.write(b'kept')\n\
+                  print()\ninput()\nfiles[0].close()";
+    let writer = start(&[], mount.path(), script);
+    (0..6).for_each(|store| cluster.kill_store(store));
+    kill(writer);
+    cluster.start_all();
+    for name in ["/w0", "/w1", "/w2"] {
+        wait_until("it is stored", || cluster.torchfs(["cat", name]).stdout == b"kept");
+    }
+    mount.unmount();
 }
 
 /// Runs a script in the root of a mount, as an ordinary user with a supplementary group.

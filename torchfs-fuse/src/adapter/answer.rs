@@ -6,7 +6,6 @@ use super::errno::logged_errno;
 use super::reply::{ErrorReply, Reply, SizedXattrReply};
 use crate::fs::caller::Caller;
 use crate::fs::kernel_cache::PermissionCheck;
-use crate::fs::signals::ending_signal;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::Volume;
 use fuser::{Errno, INodeNo};
@@ -43,13 +42,15 @@ impl Adapter {
     {
         let (call, pending) = (request.record, self.begin_record(request));
         let (volume, work) = (self.volume.clone(), work(self.volume.clone(), self.ino(INodeNo(call.ino.0))));
-        let (caller, exits) = (Caller(call.thread), self.exits.clone());
+        let (caller, exits, interrupts) = (Caller(call.thread), self.exits.clone(), self.interrupts.clone());
         let began = Instant::now();
         let mut task = Box::pin(async move {
             let mut work = pin!(measured(async {
                 waiting_for(WaitCause::Metadata, volume.client.wait()).await;
                 work.await.map_err(|error| logged_errno(call.op.name(), &error))
             }));
+            // Requests that need no waiting never poll this.
+            let signal = async { interrupts.watch(request.id, caller).ending_signal(|| volume.outage()).await };
             let result = tokio::select! {
                 biased;
                 (result, waits) = &mut work => {
@@ -59,7 +60,7 @@ impl Adapter {
                 }
                 // Polled before the signals, because a killed thread may still show its signal while it exits.
                 () = exits.overdue(caller, || volume.outage().is_some()) => None,
-                () = ending_signal(caller, || volume.outage().is_some()) => None,
+                () = signal => None,
             };
             let (is_answered, result) = (result.is_some(), result.unwrap_or(Err(Errno::EINTR)));
             OPERATION_SECONDS[&call.op].record(began.elapsed());
@@ -106,7 +107,7 @@ impl Adapter {
 
     /// Notes what a request shows of its user's groups, and begins its record. Operations on files of `.torchfs` are
     /// not recorded.
-    fn begin_record(&self, KernelRequest { record: call, uid }: KernelRequest) -> Option<PendingRecord> {
+    fn begin_record(&self, KernelRequest { record: call, uid, .. }: KernelRequest) -> Option<PendingRecord> {
         let check = match call.op {
             TracedOp::Lookup | TracedOp::Open | TracedOp::OpenWrite | TracedOp::Opendir => Some(PermissionCheck::Now),
             TracedOp::Read | TracedOp::Readdir if self.skips_open() => Some(PermissionCheck::AtOpen),

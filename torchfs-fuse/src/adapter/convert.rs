@@ -27,6 +27,8 @@ pub fn ids(request: &Request) -> (u32, u32) {
 /// What [`Adapter::answer`](super::Adapter::answer) needs of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct KernelRequest {
+    /// The number by which the kernel interrupts it.
+    pub id: u64,
     pub record: OperationRecord,
     pub uid: u32,
 }
@@ -45,7 +47,7 @@ impl KernelRequest {
 
 pub fn call(op: TracedOp, request: &Request, number: INodeNo) -> KernelRequest {
     let record = OperationRecord { thread: request.pid(), ino: InodeId(number.0), ..OperationRecord::of(op) };
-    KernelRequest { record, uid: ids(request).0 }
+    KernelRequest { id: request.request_id().0, record, uid: ids(request).0 }
 }
 
 pub fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {

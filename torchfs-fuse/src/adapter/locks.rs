@@ -1,13 +1,12 @@
 //! Answers requests for locks on files.
 //!
-//! flock(2) arrives as a request for all bytes of a file: fuser does not say which of the two calls it was. So locks of
-//! flock(2) and fcntl(2) conflict with each other, as on NFS.
+//! flock(2) arrives as a request for all bytes of a file. So locks of flock(2) and fcntl(2) conflict with each other,
+//! as on NFS.
 
 use super::Adapter;
+use super::convert::caller;
 use super::errno::logged_errno;
-use crate::fs::caller::Caller;
-use crate::fs::signals::ending_signal;
-use fuser::{Errno, LockOwner, ReplyEmpty, ReplyLock};
+use fuser::{Errno, LockOwner, ReplyEmpty, ReplyLock, Request};
 use std::pin::pin;
 use torchfs_core::meta::{FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner as Owner};
 use torchfs_core::{Error, ErrorKind, Result};
@@ -36,23 +35,23 @@ impl Adapter {
     /// Answers F_SETLK and F_SETLKW.
     pub fn set_lock(
         &self,
-        caller: Caller,
+        request: &Request,
         handle: u64,
         range: FileLock,
         kind: i32,
         action: LockAction,
         reply: ReplyEmpty,
     ) {
-        let volume = self.volume.clone();
+        let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
             let is_done = match lock_mode(kind) {
-                Ok(Some(mode)) => volume.lock(handle, FileLock { mode, ..range }, action, caller).await,
+                Ok(Some(mode)) => volume.lock(handle, FileLock { mode, ..range }, action, signals).await,
                 Ok(None) => {
                     let mut unlock = pin!(volume.unlock(handle, range));
                     let unlocked = tokio::select! {
                         biased;
                         unlocked = &mut unlock => unlocked,
-                        () = ending_signal(caller, || volume.outage().is_some()) => {
+                        () = signals.ending_signal(|| volume.outage()) => {
                             reply.error(Errno::EINTR);
                             // Failures are logged.
                             return drop(unlock.await);
@@ -73,14 +72,14 @@ impl Adapter {
     }
 
     /// Answers F_GETLK.
-    pub fn test_lock(&self, caller: Caller, handle: u64, range: FileLock, kind: i32, reply: ReplyLock) {
-        let volume = self.volume.clone();
+    pub fn test_lock(&self, request: &Request, handle: u64, range: FileLock, kind: i32, reply: ReplyLock) {
+        let (volume, signals) = (self.volume.clone(), self.interrupts.watch(request.request_id().0, caller(request)));
         let work = async move {
             let found = match lock_mode(kind) {
                 Ok(Some(mode)) => tokio::select! {
                     biased;
                     found = volume.conflicting_lock(handle, FileLock { mode, ..range }) => found,
-                    () = ending_signal(caller, || volume.outage().is_some()) => {
+                    () = signals.ending_signal(|| volume.outage()) => {
                         return reply.error(Errno::EINTR);
                     }
                 },

@@ -1,13 +1,16 @@
-//! Detects signals for threads that wait for a reply, and threads that exit. fuser does not forward FUSE_INTERRUPT of
-//! the kernel, so this reads /proc.
+//! Decides when a signal for a waiting thread ends its request, and detects threads that exit.
+//!
+//! FUSE_INTERRUPT says that a signal has arrived, but not which, and only for the first. /proc says which, but does not
+//! show every thread. See docs/decisions/0048-callers.md of the repository.
 
 use crate::fs::caller::Caller;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Signal;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use torchfs_core::client::Outage;
 
 /// Time before the first look at /proc. Faster requests cost none.
 const GRACE: Duration = Duration::from_secs(1);
@@ -15,6 +18,9 @@ const GRACE: Duration = Duration::from_secs(1);
 /// [`GRACE`] while the cluster does not answer. Threads that wait for one directory send their requests one after the
 /// other. So a signal for all of them must not take a second for each.
 const OUTAGE_GRACE: Duration = Duration::from_millis(20);
+
+/// How long an outage must last before an unknown signal ends a request. Longer than the election of a metadata leader.
+const UNSEEN_OUTAGE: Duration = Duration::from_secs(6);
 
 /// Time between two looks at /proc.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -28,40 +34,80 @@ fn bit(signal: Signal) -> u64 {
     1 << (signal.as_raw() - 1)
 }
 
-/// The signals that are pending for a thread and neither blocked nor ignored, and those of them without a handler.
-fn pending_signals(status: &str) -> (u64, u64) {
+/// Whether Ctrl-C is pending for the thread, or a signal that ends its process. `None` if /proc does not show it.
+fn has_ending_signal(thread: Caller) -> Option<bool> {
+    let status = thread.status()?;
     let mask = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field));
         line.and_then(|value| u64::from_str_radix(value.trim(), 16).ok()).unwrap_or(0)
     };
     let pending = (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !mask("SigIgn:");
-    (pending, pending & !mask("SigCgt:"))
-}
-
-/// Whether Ctrl-C is pending for the thread, or a signal that ends its process. `None` if /proc does not show it.
-fn has_ending_signal(thread: Caller) -> Option<bool> {
-    let (pending, unhandled) = pending_signals(&thread.status()?);
-    let fatal = HARMLESS.into_iter().fold(unhandled, |fatal, signal| fatal & !bit(signal));
+    let fatal = HARMLESS.into_iter().fold(pending & !mask("SigCgt:"), |fatal, signal| fatal & !bit(signal));
     Some(fatal != 0 || pending & bit(Signal::INT) != 0)
 }
 
-/// Returns when the request of a thread should fail with EINTR: after Ctrl-C or a signal that ends its process, or when
-/// the thread has ended. A thread can end during a request if the kernel reads ahead for it.
-///
-/// Other signals wait for the reply, as on a local disk. Programs handle SIGTERM in order to save their state, and few
-/// of them repeat a close(2) or rename(2).
-pub async fn ending_signal(thread: Caller, is_outage: impl Fn() -> bool) {
-    tokio::time::sleep(if is_outage() { OUTAGE_GRACE } else { GRACE }).await;
-    while !has_ending_signal(thread).unwrap_or_else(|| thread.has_ended()) {
-        tokio::time::sleep(INTERVAL).await;
+/// The requests of one connection that wait, by the kernel's number, and whether it has interrupted them.
+#[derive(Clone, Debug, Default)]
+pub struct Interrupts(Arc<Mutex<HashMap<u64, bool>>>);
+
+impl Interrupts {
+    /// Call this for FUSE_INTERRUPT. Returns false if the request does not wait yet.
+    pub fn interrupt(&self, request: u64) -> bool {
+        self.0.lock().get_mut(&request).map(|is_interrupted| *is_interrupted = true).is_some()
+    }
+
+    /// Call this when a request of this thread begins to wait.
+    pub fn watch(&self, request: u64, thread: Caller) -> SignalWatch {
+        self.0.lock().insert(request, false);
+        SignalWatch { interrupts: self.clone(), request, thread }
     }
 }
 
-/// Returns when any signal is pending for the thread.
-pub async fn any_signal(thread: Caller) {
-    tokio::time::sleep(GRACE).await;
-    while thread.status().is_none_or(|status| pending_signals(&status).0 == 0) && !thread.has_ended() {
-        tokio::time::sleep(INTERVAL).await;
+/// Watches the signals for the thread of one request.
+#[derive(Debug)]
+pub struct SignalWatch {
+    interrupts: Interrupts,
+    request: u64,
+    thread: Caller,
+}
+
+impl SignalWatch {
+    fn is_interrupted(&self) -> bool {
+        self.interrupts.0.lock().get(&self.request) == Some(&true)
+    }
+
+    /// Returns when the request should fail with EINTR: after Ctrl-C or a signal that ends the process, or when the
+    /// thread has ended. A thread can end during a request if the kernel reads ahead for it.
+    ///
+    /// Other signals wait for the reply, as on a local disk. Programs handle SIGTERM in order to save their state, and
+    /// few of them repeat a close(2) or rename(2). If /proc does not show the thread, every signal may be SIGKILL, and
+    /// counts in a long outage.
+    pub async fn ending_signal(&self, outage: impl Fn() -> Option<Outage>) {
+        let began = Instant::now();
+        let is_long = |outage| {
+            let (Outage::Metadata(lasts) | Outage::StorageNodes(lasts)) = outage;
+            // Storage nodes that hang count as an outage only after their deadline.
+            began.elapsed().max(lasts) >= UNSEEN_OUTAGE
+        };
+        let unseen_ends = || self.thread.has_ended() || (self.is_interrupted() && outage().is_some_and(is_long));
+        tokio::time::sleep(if outage().is_some() { OUTAGE_GRACE } else { GRACE }).await;
+        while !has_ending_signal(self.thread).unwrap_or_else(unseen_ends) {
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Returns when the thread has received any signal.
+    pub async fn any_signal(&self) {
+        tokio::time::sleep(GRACE).await;
+        while !self.is_interrupted() {
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+impl Drop for SignalWatch {
+    fn drop(&mut self) {
+        self.interrupts.0.lock().remove(&self.request);
     }
 }
 

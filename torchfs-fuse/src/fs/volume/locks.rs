@@ -3,8 +3,7 @@
 //! As on NFS, a lock makes the writes of its last holder visible, and unlocking commits writes.
 
 use super::Volume;
-use crate::fs::caller::Caller;
-use crate::fs::signals::{any_signal, ending_signal};
+use crate::fs::signals::SignalWatch;
 use std::sync::Arc;
 use torchfs_core::meta::{Attr, FileLock, LockAction, LockMode};
 use torchfs_core::{InodeId, Result};
@@ -17,14 +16,18 @@ impl Volume {
         handle: u64,
         lock: FileLock,
         action: LockAction,
-        caller: Caller,
+        signals: SignalWatch,
     ) -> Result<bool> {
         let ino = self.handles.file(handle)?.file.ino();
         let volume = self.clone();
         let show_latest = move |attr| async move { volume.show_latest(&attr).await };
         let signal = async {
             // On a local disk too, every signal interrupts a call that waits for a lock.
-            if action == LockAction::Queue { any_signal(caller).await } else { ending_signal(caller, || false).await }
+            if action == LockAction::Queue {
+                signals.any_signal().await
+            } else {
+                signals.ending_signal(|| self.outage()).await
+            }
         };
         self.client.locks().lock((ino, handle), lock, action, show_latest, signal).await
     }
