@@ -115,7 +115,7 @@
 //! 1. [`client`] asks [`meta`] once for the extents of the file.
 //! 2. [`layout`] converts a byte range into ranges of shards.
 //! 3. [`stripe`] fetches them over [`rpc`] from several [`shard`] stores, and restores missing ones with [`erasure`].
-//! 4. [`checksum`] and [`integrity`] verify every block.
+//! 4. [`checksum`] and [`integrity`] verify every byte.
 //! 5. [`cache`] stores the result.
 
 #![cfg_attr(
@@ -133,6 +133,8 @@ pub mod erasure;
 pub mod policy;
 #[cfg(feature = "client")]
 pub mod stripe;
+#[cfg(feature = "cache")]
+pub mod traffic;
 
 #[cfg(feature = "client")]
 pub use client::{

@@ -56,7 +56,10 @@ table! {
         "time from a request to its answer";
     CLIENT_REQUEST_FAILURES: Counter["request"] = "torchfs_client_request_failures_total",
         "requests that failed; \"file not found\" is not a failure";
-    CLIENT_READ_BYTES: Counter = "torchfs_client_read_bytes_total", "bytes received from storage nodes";
+    CLIENT_READ_BYTES: Counter = "torchfs_client_read_bytes_total", "bytes of shards and proofs in answers that a read waited for";
+    CLIENT_RECEIVED_BYTES: Counter = "torchfs_client_received_bytes_total",
+        "all bytes received from storage nodes, with answers that came too late";
+    CLIENT_USED_BYTES: Counter = "torchfs_client_used_bytes_total", "bytes of files that readers got, from the network or a cache";
     CLIENT_WRITTEN_BYTES: Counter = "torchfs_client_written_bytes_total", "bytes stored on storage nodes, with parity";
     CLIENT_CHECKSUM_FAILURES: Counter = "torchfs_client_checksum_failures_total",
         "answers of storage nodes with a wrong checksum";
@@ -69,7 +72,7 @@ table! {
     CACHE_HITS: Counter = "torchfs_cache_hits_total", "reads that did not wait for a fetch";
     CACHE_MISSES: Counter = "torchfs_cache_misses_total", "reads that waited for a fetch";
     CACHE_READ_BYTES: Counter = "torchfs_cache_read_bytes_total", "bytes that readers got from the cache's disk";
-    CACHE_FETCHED_BYTES: Counter = "torchfs_cache_fetched_bytes_total", "bytes fetched from storage nodes";
+    CACHE_FETCHED_BYTES: Counter = "torchfs_cache_fetched_bytes_total", "bytes of files fetched from storage nodes";
     CACHE_COPIED_BYTES: Counter = "torchfs_cache_copied_bytes_total", "bytes copied from caches of other mounts";
     CACHE_UNCACHED_BYTES: Counter = "torchfs_cache_uncached_bytes_total", "bytes fetched but not cached";
     CACHE_EVICTIONS: Counter = "torchfs_cache_evictions_total", "files evicted, or replaced by a newer version";

@@ -195,6 +195,10 @@ impl MetaStore for Observed<dyn MetaStore> {
 
 #[async_trait]
 impl ShardStores for Observed<dyn ShardStores> {
+    fn received_bytes(&self) -> u64 {
+        self.inner.received_bytes()
+    }
+
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
         let inner = self.inner.store(node).await?;
         Ok(Arc::new(Observed { requests: self.requests.clone(), inner }))

@@ -4,8 +4,9 @@ use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use torchfs_tests::{Mount, Noise, exit, mounted_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, wait_until};
 
 fn number(stats: &Value, pointer: &str) -> u64 {
     stats.pointer(pointer).and_then(Value::as_u64).unwrap_or_else(|| panic!("no {pointer} in {stats}"))
@@ -54,6 +55,60 @@ fn reading_again_is_a_hit_and_asks_no_storage_node() {
     assert!(inside.contains("storage reads"), "{inside}");
     let nowhere = cluster.torchfs(["stats", cluster.dir().to_str().expect("UTF-8")]).failed_with(exit::NOT_FOUND);
     assert!(nowhere.contains("in no mounted TorchFS"), "{nowhere}");
+}
+
+#[test]
+fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
+    if !fuse_or_skip() {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    // Every fourth file is read, so that no two share a proof.
+    for (size, factor_max) in [(1000, 3.0), (12_000, 1.25)] {
+        let (source, content) = (cluster.dir().join(format!("source-{size}")), Noise::new(9).bytes(400 * size));
+        fs::create_dir(&source).expect("mkdir");
+        for (number, file) in content.chunks(size).enumerate() {
+            fs::write(source.join(format!("{number:03}")), file).expect("writes");
+        }
+        cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), &format!("/{size}")]).ok();
+        let mount = Mount::start_with(&cluster, &format!("mount-{size}"), &["-o", "prefetch=none"]);
+        let read = |first: usize| {
+            for number in (0..100).map(|step| step * 37 % 100 * 4 + first) {
+                let file = fs::read(mount.join(format!("{size}/{number:03}"))).expect("reads");
+                assert!(file == content[number * size..][..size]);
+            }
+            mount.stats()
+        };
+        let stats = read(0);
+        let [received, used, spares] =
+            ["received_bytes", "used_bytes", "spare_requests"].map(|name| number(&stats, &format!("/traffic/{name}")));
+        assert_eq!((used, number(&stats, "/epochs/0/traffic/used_bytes")), (100 * size as u64, used), "{stats}");
+        // On a busy machine, some requests are late. A spare costs as much as they do.
+        let received_max = factor_max * ((100 + spares) * size as u64) as f64;
+        assert!(received > used + 100 * 64 && received as f64 <= received_max, "{stats}");
+        assert!(number(&stats, "/epochs/0/traffic/received_bytes") > used, "{stats}");
+
+        let point = mount.path().to_str().expect("UTF-8");
+        let (text, epochs) =
+            (cluster.torchfs(["stats", point]).ok(), cluster.torchfs(["stats", point, "--epochs"]).ok());
+        assert!(text.contains(" used by readers (") && text.contains(" of them won"), "{text}");
+        let used_text = if size == 1000 { "97.7 KiB" } else { "1.14 MiB" };
+        assert!(epochs.contains("received") && epochs.matches(used_text).count() >= 2, "{epochs}");
+        if size == 12_000 {
+            // Each of the two stripes loses its first shard.
+            let holds_data = |store: &usize| {
+                let is_first = |file: &PathBuf| file.to_str().is_some_and(|name| name.ends_with("-00"));
+                cluster.shard_files(*store).iter().any(is_first)
+            };
+            let stopped: Vec<usize> = (0..6).filter(holds_data).collect();
+            stopped.into_iter().for_each(|store| cluster.kill_store(store));
+            let later = read(2);
+            let [spares, won] =
+                ["/traffic/spare_requests", "/traffic/spares_won"].map(|name| grown(&stats, &later, name));
+            assert!(won > 0 && spares >= won, "{later}");
+        }
+        mount.unmount();
+    }
 }
 
 #[test]

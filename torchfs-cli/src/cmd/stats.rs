@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::CacheStats;
 use torchfs_core::latency::LatencyStats;
+use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{Error, ErrorKind};
 use torchfs_fuse::control::{MountReport, MountStats};
 
@@ -30,7 +31,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 pub async fn run(args: StatsArgs) -> CommandResult {
     let (mountpoint, report) = find(args.path).await?;
     match args.watch {
-        Some(seconds) => watch(&mountpoint, report.stats, Duration::from_secs(seconds), args.json).await,
+        Some(seconds) => watch(&mountpoint, report, Duration::from_secs(seconds), args.json).await,
         None if args.epochs => show_epochs(&mut output::stdout(), &mountpoint, report, args.json),
         None => show(&mut output::stdout(), &report, args.json),
     }
@@ -76,7 +77,7 @@ fn show(out: &mut impl Write, report: &MountReport, as_json: bool) -> CommandRes
     if as_json {
         json::write(out, report)?;
     } else {
-        write_text(out, &report.stats)?;
+        write_text(out, &report.stats, report.traffic)?;
     }
     Ok(out.flush()?)
 }
@@ -94,7 +95,7 @@ fn show_epochs(out: &mut impl Write, mountpoint: &Path, report: MountReport, as_
     Ok(out.flush()?)
 }
 
-fn write_text(out: &mut impl Write, stats: &MountStats) -> io::Result<()> {
+fn write_text(out: &mut impl Write, stats: &MountStats, traffic: Option<TrafficStats>) -> io::Result<()> {
     writeln!(out, "mounted for {} s", count_text(stats.uptime_seconds))?;
     // One operation is the request for these statistics.
     let others = stats.operations_in_flight.saturating_sub(1);
@@ -110,6 +111,9 @@ fn write_text(out: &mut impl Write, stats: &MountStats) -> io::Result<()> {
     match &stats.cache {
         Some(cache) => write_cache(out, stats, cache)?,
         None => writeln!(out, "no cache: every read goes to the cluster")?,
+    }
+    if let Some(traffic) = traffic {
+        write_traffic(out, &traffic)?;
     }
     writeln!(out)?;
     let mut requests = table(&["requests", "count", "failed", "median", "99 % within"], "<>>>>");
@@ -131,6 +135,21 @@ fn write_text(out: &mut impl Write, stats: &MountStats) -> io::Result<()> {
     }
     output::write_table(out, &requests)?;
     write_advice(out, &stats.small_files_written)
+}
+
+fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()> {
+    let (received, used) = (traffic.received_bytes, traffic.used_bytes);
+    write!(
+        out,
+        "network: {} received from storage nodes for {} used by readers",
+        size_text(received),
+        size_text(used)
+    )?;
+    if used > 0 {
+        write!(out, " ({:.2} bytes per byte)", received as f64 / used as f64)?;
+    }
+    let spares = counted(traffic.spare_requests, "spare request", "spare requests");
+    writeln!(out, "\n{spares} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
 }
 
 /// Names a faster way if many small files were written one by one, as `cp -r`, `tar` and `rsync` do.
@@ -198,7 +217,7 @@ fn rate_text(hits: u64, misses: u64) -> String {
 }
 
 /// Prints a line or a JSON object per interval until Ctrl-C.
-async fn watch(mountpoint: &Path, mut before: MountStats, interval: Duration, as_json: bool) -> CommandResult {
+async fn watch(mountpoint: &Path, mut before: MountReport, interval: Duration, as_json: bool) -> CommandResult {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
@@ -209,10 +228,10 @@ async fn watch(mountpoint: &Path, mut before: MountStats, interval: Duration, as
         if as_json {
             json::write_line(&mut out, &now)?;
         } else {
-            write_change(&mut out, line, &before, &now.stats, interval.as_secs_f64())?;
+            write_change(&mut out, line, &before, &now, interval.as_secs_f64())?;
         }
         out.flush()?;
-        before = now.stats;
+        before = now;
     }
     Ok(())
 }
@@ -220,17 +239,27 @@ async fn watch(mountpoint: &Path, mut before: MountStats, interval: Duration, as
 fn write_change(
     out: &mut impl Write,
     line: u64,
-    before: &MountStats,
-    now: &MountStats,
+    before: &MountReport,
+    now: &MountReport,
     seconds: f64,
 ) -> io::Result<()> {
     if line.is_multiple_of(LINES_PER_HEAD) {
         writeln!(
             out,
-            "{:>9} {:>14} {:>13} {:>13} {:>11} {:>11} {:>9}",
-            "opens/s", "reads", "from cache/s", "storage/s", "meta req/s", "store req/s", "in flight"
+            "{:>9} {:>14} {:>13} {:>13} {:>11} {:>11} {:>9} {:>11} {:>11}",
+            "opens/s",
+            "reads",
+            "from cache/s",
+            "storage/s",
+            "meta req/s",
+            "store req/s",
+            "in flight",
+            "received/s",
+            "used/s"
         )?;
     }
+    let traffic = now.traffic.zip(before.traffic).map(|(now, before)| now.since(&before));
+    let (before, now) = (&before.stats, &now.stats);
     let per_second = |count: u64| (count as f64 / seconds).round() as u64;
     let grown = |of: fn(&MountStats) -> u64| of(now).saturating_sub(of(before));
     let (hits, misses) = (grown(|stats| cache_of(stats).hits), grown(|stats| cache_of(stats).misses));
@@ -238,7 +267,7 @@ fn write_change(
     let of_storage = grown(|stats| cache_of(stats).storage_bytes);
     writeln!(
         out,
-        "{:>9} {:>14} {:>13} {:>13} {:>11} {:>11} {:>9}",
+        "{:>9} {:>14} {:>13} {:>13} {:>11} {:>11} {:>9} {:>11} {:>11}",
         count_text(per_second(grown(|stats| stats.opens))),
         rate_text(hits, misses),
         size_text(per_second(of_cache)),
@@ -250,6 +279,8 @@ fn write_change(
             stats.requests.storage_reads.requests + stats.requests.storage_writes.requests
         }))),
         now.requests.in_flight,
+        traffic.map_or("-".to_owned(), |traffic| size_text(per_second(traffic.received_bytes))),
+        traffic.map_or("-".to_owned(), |traffic| size_text(per_second(traffic.used_bytes))),
     )
 }
 
@@ -280,7 +311,7 @@ mod tests {
 
     fn shown(stats: &MountStats) -> String {
         let mut out = Vec::new();
-        write_text(&mut out, stats).expect("writes to memory");
+        write_text(&mut out, stats, None).expect("writes to memory");
         String::from_utf8(out).expect("text")
     }
 

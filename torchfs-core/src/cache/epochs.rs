@@ -3,12 +3,14 @@
 //! An epoch is the order that was announced with its name and number. Of files that no announced order contains, an epoch
 //! begins when they are opened again.
 
+use super::Cache;
 use super::epoch_detector::{EpochDetector, EpochSign};
 use super::readers::{AnsweredRequest, Bottleneck, ReaderTime, Readers};
 use crate::ids::InodeId;
 use crate::latency::Latency;
 use crate::metrics::CACHE_PREFETCHES_LATE;
 use crate::policy::OrderName;
+use crate::traffic::TrafficStats;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -29,6 +31,9 @@ pub struct EpochRow {
     /// Its statistics.
     #[serde(flatten)]
     pub stats: EpochStats,
+    /// What the client received and used during the epoch. `None` for a cache without a client.
+    #[serde(default)]
+    pub traffic: Option<TrafficStats>,
 }
 
 /// The name of an epoch's order, and its number. Files outside of announced orders have neither.
@@ -54,7 +59,7 @@ pub struct EpochStats {
     pub late: u64,
     /// Prefetched files that were evicted before they were opened.
     pub wasted: u64,
-    /// Bytes fetched from storage.
+    /// Bytes of files fetched from storage. [`EpochRow::traffic`] has the bytes on the network.
     pub storage_bytes: u64,
     /// Total time that readers waited for storage, in microseconds.
     pub stall_us: u64,
@@ -88,6 +93,8 @@ pub(super) struct Epochs {
     all: VecDeque<EpochRecord>,
     /// Bytes fetched before any file was opened. They count for the first epoch.
     early_bytes: u64,
+    /// The part of the client's traffic that was counted for epochs.
+    counted_traffic: TrafficStats,
     /// How many epochs have started.
     begun: u64,
     /// The sequence number of the epoch from which a file was last opened.
@@ -104,6 +111,7 @@ struct EpochRecord {
     sequence: u64,
     name: Option<OrderName>,
     stats: EpochStats,
+    traffic: Option<TrafficStats>,
     /// Its order was withdrawn. A new order with the same number is another epoch.
     is_forgotten: bool,
     /// It has no announced order, and may still belong to the one before.
@@ -116,10 +124,12 @@ impl EpochRecord {
     /// Statistics of this epoch and a later part of it.
     fn stats(&self, later: Option<&EpochRecord>) -> EpochRow {
         let (mut stats, stalls) = (self.stats, Latency::default());
+        let mut traffic = self.traffic;
         stalls.merge(&self.stalls);
         if let Some(later) = later {
             stats.add(&later.stats, later.began.duration_since(self.began));
             stalls.merge(&later.stalls);
+            add_traffic(&mut traffic, later.traffic);
         }
         let stalls = stalls.stats();
         let stats = EpochStats {
@@ -129,7 +139,21 @@ impl EpochRecord {
             bottleneck: stats.reader_time.bottleneck(),
             ..stats
         };
-        EpochRow { name: self.name.clone(), stats }
+        EpochRow { name: self.name.clone(), stats, traffic }
+    }
+}
+
+fn add_traffic(sum: &mut Option<TrafficStats>, part: Option<TrafficStats>) {
+    if let Some(part) = part {
+        *sum.get_or_insert_default() += part;
+    }
+}
+
+impl Cache {
+    /// Counts what a client has added to its `total` for the latest epoch. Call it before each open, which may begin
+    /// another epoch, and before the statistics are read.
+    pub(crate) fn note_traffic(&self, total: TrafficStats) {
+        self.shared.index().epochs.note_traffic(total);
     }
 }
 
@@ -200,6 +224,7 @@ impl Epochs {
         let earlier = &mut self.all[before];
         earlier.stats.add(&later.stats, later.began.duration_since(earlier.began));
         earlier.stalls.merge(&later.stalls);
+        add_traffic(&mut earlier.traffic, later.traffic);
     }
 
     /// The epoch without an announced order before another one.
@@ -230,6 +255,15 @@ impl Epochs {
         match self.latest() {
             Some(epoch) => epoch.stats.storage_bytes += bytes,
             None => self.early_bytes += bytes,
+        }
+    }
+
+    /// Traffic before the first open counts for the first epoch.
+    fn note_traffic(&mut self, total: TrafficStats) {
+        let added = total.since(&self.counted_traffic);
+        if let Some(epoch) = self.latest() {
+            add_traffic(&mut epoch.traffic, Some(added));
+            self.counted_traffic += added;
         }
     }
 
@@ -294,6 +328,7 @@ impl Epochs {
             sequence: self.begun - 1,
             name: name.cloned(),
             stats: EpochStats { epoch, unannounced, entries, storage_bytes, ..EpochStats::default() },
+            traffic: None,
             is_forgotten: false,
             is_doubtful: false,
             began: Instant::now(),
@@ -347,6 +382,25 @@ mod tests {
         assert_eq!(read(&[5, 1, 2]), [(0, 5), (1, 5)]);
         assert_eq!(read(&[2, 6, 7, 8, 9]), [(0, 5), (1, 10)], "mostly other files");
         assert_eq!(read(&[1, 2, 3, 4, 5, 6, 7, 8, 9]), [(0, 5), (1, 10), (2, 9)]);
+    }
+
+    #[test]
+    fn traffic_counts_for_the_epoch_in_which_it_happens() {
+        let (mut epochs, mut total) =
+            (Epochs::default(), TrafficStats { received_bytes: 100, ..TrafficStats::default() });
+        // The second epoch seems to end twice.
+        for file in [1, 2, 3, 4, 5, 3, 4, 5, 1, 2, 2, 6, 7, 8, 9, 1] {
+            epochs.note_traffic(total);
+            epochs.opened((None, None), InodeId(file), |_| 0, Availability::Missing);
+            total += TrafficStats { received_bytes: 3, used_bytes: 2, spare_requests: 1, spares_won: 1 };
+        }
+        epochs.note_traffic(total);
+        let of =
+            |row: EpochRow| (row.stats.opens, row.traffic.map(|traffic| (traffic.received_bytes, traffic.used_bytes)));
+        assert_eq!(
+            epochs.stats().into_iter().map(of).collect::<Vec<_>>(),
+            [(5, Some((115, 10))), (11, Some((33, 22)))]
+        );
     }
 
     #[test]

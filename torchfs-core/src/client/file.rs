@@ -86,6 +86,7 @@ impl File {
             let key = FileKey { ino: base.attr.ino, version: base.attr.version };
             self.client.inner.catalogs.note_version(key);
             let file = DataFile { key, bytes: base.attr.size };
+            cache.note_traffic(self.client.traffic());
             self.reader.cache_entry(key, || cache.opened(file).map(Arc::new));
         }
     }
@@ -166,7 +167,7 @@ impl File {
             }
             state.latest.clone()
         };
-        self.cache_entry(&base)?.with_content(use_content)
+        self.cache_entry(&base)?.with_content(use_content).inspect(|_| self.client.stripes().note_used(base.attr.size))
     }
 
     /// Whether there are uncommitted changes.

@@ -57,7 +57,9 @@ impl File {
                 }
             }
         };
-        self.client.inner.patience.repeat(WaitCause::Storage, attempt).await
+        let bytes = self.client.inner.patience.repeat(WaitCause::Storage, attempt).await?;
+        self.client.stripes().note_used(bytes.len() as u64);
+        Ok(bytes)
     }
 
     /// Reads written bytes from where they are staged, committed ones from the cache or from storage.

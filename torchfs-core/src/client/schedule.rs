@@ -379,7 +379,7 @@ impl Client {
     /// one of an order](super::File::next_announced). It does not count as an open.
     #[must_use]
     pub fn with_content<T>(&self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        self.inner.cache.as_ref()?.with_content(file, use_content)
+        self.inner.cache.as_ref()?.with_content(file, use_content).inspect(|_| self.stripes().note_used(file.bytes))
     }
 
     /// Removes all announced orders. Cached files stay in the cache.

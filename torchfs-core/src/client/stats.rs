@@ -6,6 +6,7 @@ use crate::error::Result;
 use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
 use crate::policy::prefetch::Prefetch;
+use crate::traffic::TrafficStats;
 
 impl Client {
     /// Counters of the cache; `None` without a cache.
@@ -26,10 +27,18 @@ impl Client {
         self.inner.cache.as_ref().map(Cache::epochs)
     }
 
-    /// As [`Client::epochs`], with the names of their orders.
+    /// As [`Client::epochs`], with the names of their orders and their traffic.
     #[must_use]
     pub fn epoch_rows(&self) -> Option<Vec<EpochRow>> {
-        self.inner.cache.as_ref().map(Cache::epoch_rows)
+        let cache = self.inner.cache.as_ref()?;
+        cache.note_traffic(self.traffic());
+        Some(cache.epoch_rows())
+    }
+
+    /// What this client has received from storage nodes, and what its readers have got.
+    #[must_use]
+    pub fn traffic(&self) -> TrafficStats {
+        self.inner.stripes.traffic()
     }
 
     /// Records an answered request of this client. [`EpochStats::reader_time`] is computed from these records.

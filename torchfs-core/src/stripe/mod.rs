@@ -52,9 +52,10 @@ use crate::blocking::spawn_blocking;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe};
 use crate::meta::MetaSession;
-use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, InstanceCounter};
+use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, CLIENT_USED_BYTES, InstanceCounter};
 use crate::settings::SHARD_BYTES_MAX;
 use crate::shard::ShardStores;
+use crate::traffic::TrafficStats;
 use bytes::{Bytes, BytesMut};
 use flow::{FlowControl, SMALL_REQUEST_BYTES};
 use proof_fallback::ProofFallback;
@@ -93,6 +94,8 @@ struct StripeIoState {
     spare_requests: InstanceCounter,
     /// Those whose answer a read used.
     spares_won: InstanceCounter,
+    /// Bytes of files that the readers above got.
+    used_bytes: InstanceCounter,
 }
 
 /// One read of [`StripeIo::read_many`].
@@ -117,9 +120,34 @@ impl StripeIo {
         let stores = ProofFallback::around(stores);
         let spare_requests = InstanceCounter::new(&CLIENT_SPARE_REQUESTS);
         let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
-        let shared =
-            StripeIoState { meta, stores, reads, sends, relocated, reporter, writes, spare_requests, spares_won };
+        let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
+        let shared = StripeIoState {
+            meta,
+            stores,
+            reads,
+            sends,
+            relocated,
+            reporter,
+            writes,
+            spare_requests,
+            spares_won,
+            used_bytes,
+        };
         StripeIo { shared: Arc::new(shared) }
+    }
+
+    /// Counts bytes of files that a reader got.
+    pub(crate) fn note_used(&self, bytes: u64) {
+        self.shared.used_bytes.add(bytes);
+    }
+
+    pub(crate) fn traffic(&self) -> TrafficStats {
+        TrafficStats {
+            received_bytes: self.shared.stores.received_bytes(),
+            used_bytes: self.shared.used_bytes.get(),
+            spare_requests: self.shared.spare_requests.get(),
+            spares_won: self.shared.spares_won.get(),
+        }
     }
 
     /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.

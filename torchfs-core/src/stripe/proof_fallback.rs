@@ -40,6 +40,10 @@ impl ProofFallback {
 
 #[async_trait]
 impl ShardStores for ProofFallback {
+    fn received_bytes(&self) -> u64 {
+        self.stores.received_bytes()
+    }
+
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
         let inner = self.stores.store(node).await?;
         Ok(Arc::new(ProvingStore { inner, node, without_proofs: self.without_proofs.clone() }))

@@ -7,6 +7,7 @@ use torchfs_core::cache::{CacheStats, EpochRow, EpochStats};
 use torchfs_core::client::Outage;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::observe::RequestStats;
+use torchfs_core::traffic::TrafficStats;
 
 /// Counters since the mount began. The JSON may get new fields, but no field changes its meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,11 +58,14 @@ pub struct MountReport {
     pub stats: MountStats,
     /// The epochs of `stats`, with the names of their orders.
     pub epochs: Vec<EpochRow>,
+    /// The cost of reads on the network. `None` from a mount of an earlier release.
+    pub traffic: Option<TrafficStats>,
 }
 
 impl MountReport {
-    pub(crate) fn new(stats: MountStats, epochs: Vec<EpochRow>) -> MountReport {
-        MountReport { stats: MountStats { epochs: epochs.iter().map(|row| row.stats).collect(), ..stats }, epochs }
+    pub(crate) fn new(stats: MountStats, epochs: Vec<EpochRow>, traffic: TrafficStats) -> MountReport {
+        let stats = MountStats { epochs: epochs.iter().map(|row| row.stats).collect(), ..stats };
+        MountReport { stats, epochs, traffic: Some(traffic) }
     }
 
     pub(crate) fn text(&self) -> String {
@@ -73,6 +77,7 @@ impl Serialize for MountReport {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         let mut fields = serde_json::to_value(&self.stats).map_err(ser::Error::custom)?;
         fields["epochs"] = serde_json::to_value(&self.epochs).map_err(ser::Error::custom)?;
+        fields["traffic"] = serde_json::to_value(self.traffic).map_err(ser::Error::custom)?;
         fields.serialize(out)
     }
 }
@@ -82,7 +87,8 @@ impl<'de> Deserialize<'de> for MountReport {
         let fields = Value::deserialize(input)?;
         let stats = MountStats::deserialize(&fields).map_err(de::Error::custom)?;
         let epochs: Option<_> = Deserialize::deserialize(&fields["epochs"]).map_err(de::Error::custom)?;
-        Ok(MountReport { stats, epochs: epochs.unwrap_or_default() })
+        let traffic = Deserialize::deserialize(&fields["traffic"]).map_err(de::Error::custom)?;
+        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic })
     }
 }
 

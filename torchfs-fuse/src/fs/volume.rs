@@ -157,7 +157,7 @@ impl Volume {
             small_files_written: self.small_files_written.stats(),
             waits: self.outage().map(OutageStats::from),
         };
-        MountReport::new(stats, self.client.epoch_rows().unwrap_or_default())
+        MountReport::new(stats, self.client.epoch_rows().unwrap_or_default(), self.client.traffic())
     }
 
     /// Opens a file in `.torchfs`.

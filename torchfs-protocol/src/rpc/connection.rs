@@ -12,6 +12,7 @@ use super::{Endpoint, Service};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
+use crate::metrics::InstanceCounter;
 use crate::settings::CONNECTION_REQUESTS_MAX;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
@@ -141,6 +142,11 @@ where
     /// Refuses the peer if it is another storage node.
     pub(super) fn of_node(self, number: NodeId, uuid: NodeUuid) -> Self {
         Connection { node: Some((number, uuid)), ..self }
+    }
+
+    /// Adds all bytes from the peer to a counter.
+    pub(super) fn counting(self, received_bytes: Arc<InstanceCounter>) -> Self {
+        Connection { progress: ConnectionProgress::counting(received_bytes), ..self }
     }
 
     /// `host:port`.

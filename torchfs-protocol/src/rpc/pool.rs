@@ -5,6 +5,7 @@ use super::{Endpoint, StoreClient};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::meta::{ClusterMap, MetaQuery, MetaStore, NodeState, QueryReply};
+use crate::metrics::{CLIENT_RECEIVED_BYTES, InstanceCounter};
 use crate::settings::CONNECT_DEADLINE;
 use crate::shard::{ShardStore, ShardStores};
 use async_trait::async_trait;
@@ -29,6 +30,7 @@ pub struct StorePool {
     /// Allows one refresh at a time. Callers that wait for it use its result.
     refreshing: Semaphore,
     known: Mutex<KnownNodes>,
+    received_bytes: Arc<InstanceCounter>,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +49,8 @@ impl StorePool {
     /// Creates a pool for the nodes that `meta` knows.
     #[must_use]
     pub fn new(meta: Arc<dyn MetaStore>, endpoint: Endpoint) -> Self {
-        StorePool { meta, endpoint, refreshing: Semaphore::new(1), known: Mutex::default() }
+        let received_bytes = Arc::new(InstanceCounter::new(&CLIENT_RECEIVED_BYTES));
+        StorePool { meta, endpoint, refreshing: Semaphore::new(1), known: Mutex::default(), received_bytes }
     }
 
     fn member(&self, node: NodeId) -> Option<(NodeState, Arc<StoreClient>)> {
@@ -78,7 +81,10 @@ impl StorePool {
             let same = before.remove(&record.id).filter(|member| member.client.addr() == record.addr);
             let client = match same {
                 Some(member) => member.client,
-                None => Arc::new(StoreClient::new(&record.addr, self.endpoint.clone()).of_node(&record)),
+                None => {
+                    let client = StoreClient::new(&record.addr, self.endpoint.clone());
+                    Arc::new(client.of_node(&record).counting(&self.received_bytes))
+                }
             };
             known.nodes.insert(record.id, KnownNode { state: record.state, client });
         }
@@ -93,6 +99,10 @@ fn unreachable(node: NodeId, error: Error) -> Error {
 
 #[async_trait]
 impl ShardStores for StorePool {
+    fn received_bytes(&self) -> u64 {
+        self.received_bytes.get()
+    }
+
     fn last_progress(&self, node: NodeId) -> Option<Instant> {
         self.member(node)?.1.last_progress()
     }

@@ -9,6 +9,7 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ShardId;
 use crate::meta::NodeRecord;
+use crate::metrics::InstanceCounter;
 use crate::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
 use crate::shard::{ScrubControl, ScrubRequest, ScrubStatus, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use async_trait::async_trait;
@@ -65,6 +66,12 @@ impl StoreClient {
     #[must_use]
     pub fn of_node(self, node: &NodeRecord) -> Self {
         let [connection, uploads] = [self.connection, self.uploads].map(|each| each.of_node(node.id, node.uuid));
+        StoreClient { connection, uploads }
+    }
+
+    /// Adds all bytes from the node to a counter.
+    pub(super) fn counting(self, received_bytes: &Arc<InstanceCounter>) -> Self {
+        let [connection, uploads] = [self.connection, self.uploads].map(|each| each.counting(received_bytes.clone()));
         StoreClient { connection, uploads }
     }
 

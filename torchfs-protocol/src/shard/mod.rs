@@ -113,6 +113,11 @@ pub trait ShardStores: Debug + Send + Sync + 'static {
     /// not take longer than [`CONNECT_DEADLINE`](crate::settings::CONNECT_DEADLINE).
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>>;
 
+    /// The bytes that have arrived from all nodes, also in answers that nobody waited for any more. 0 without a network.
+    fn received_bytes(&self) -> u64 {
+        0
+    }
+
     /// When bytes last moved to or from the node. A request to a node that makes progress does not fail for its duration.
     /// `None` if that is unknown: then only answers count.
     fn last_progress(&self, _node: NodeId) -> Option<tokio::time::Instant> {

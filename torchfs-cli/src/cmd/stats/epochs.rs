@@ -3,6 +3,7 @@
 use crate::output::{self, count_text, micros_text, printable, size_text, table};
 use std::io::{self, Write};
 use torchfs_core::cache::{Bottleneck, EpochRow, EpochStats};
+use torchfs_core::traffic::TrafficStats;
 
 /// Readers that wait for less than this part of their time count as not waiting.
 const IDLE_PART: f64 = 0.01;
@@ -31,7 +32,7 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     write_rows(out, &orders)?;
     writeln!(out)?;
     let latest = orders.iter().rev().take(VERDICTS_MAX).rev();
-    let last: Vec<_> = latest.filter_map(|(name, epochs)| Some((name, last_whole(epochs)?))).collect();
+    let last: Vec<_> = latest.filter_map(|(name, epochs, _)| Some((name, last_whole(epochs)?))).collect();
     let opens_max = last.iter().map(|(_, epoch)| epoch.opens).max().unwrap_or(0);
     for (name, epoch) in last.into_iter().filter(|(_, epoch)| epoch.opens >= opens_max / NEGLIGIBLE_PART) {
         let name = name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
@@ -41,6 +42,7 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
         }
     }
     writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
+    writeln!(out, "From storage counts bytes of files; received counts all that storage nodes sent for them.")?;
     writeln!(out, "File access is the time to open and read files that are on this machine.")?;
     if rows.iter().any(|row| row.stats.epoch.is_none()) {
         writeln!(out, "An epoch in brackets has no announced order.")?;
@@ -51,17 +53,18 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     Ok(())
 }
 
-/// The printable name of an order, if it has one, and its epochs.
-type OrderEpochs = (Option<String>, Vec<EpochStats>);
+/// The printable name of an order, if it has one, its epochs, and the traffic of each.
+type OrderEpochs = (Option<String>, Vec<EpochStats>, Vec<Option<TrafficStats>>);
 
 /// Groups the epochs by name. The order that began an epoch last is the last.
 fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs> {
     let mut orders: Vec<OrderEpochs> = Vec::new();
     for row in rows {
         let name = row.name.as_ref().map(|name| printable(name.as_str().as_bytes()));
-        let known = orders.iter().position(|(other, _)| *other == name);
-        let mut order = known.map_or((name, Vec::new()), |at| orders.remove(at));
+        let known = orders.iter().position(|(other, ..)| *other == name);
+        let mut order = known.map_or((name, Vec::new(), Vec::new()), |at| orders.remove(at));
         order.1.push(row.stats);
+        order.2.push(row.traffic);
         orders.push(order);
     }
     orders
@@ -97,15 +100,21 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
         "missed",
         "wasted",
         "from storage",
+        "received",
+        "used",
+        "spares/won",
         "storage wait",
         "metadata wait",
         "file access",
         "computed",
         "took",
     ];
-    let first = usize::from(orders.iter().all(|(name, _)| name.is_none()));
-    let mut rows = table(&head[first..], &"<>>>>>>>>>>>>"[first..]);
-    for (name, epoch) in orders.iter().flat_map(|(name, epochs)| epochs.iter().map(move |epoch| (name, epoch))) {
+    let first = usize::from(orders.iter().all(|(name, ..)| name.is_none()));
+    let mut rows = table(&head[first..], &"<>>>>>>>>>>>>>>>"[first..]);
+    let all =
+        orders.iter().flat_map(|(name, epochs, traffic)| epochs.iter().zip(traffic).map(move |each| (name, each)));
+    for (name, (epoch, traffic)) in all {
+        let of_traffic = |text: fn(TrafficStats) -> String| traffic.map_or("-".to_owned(), text);
         let cells = [
             name.clone().unwrap_or_else(|| "-".to_owned()),
             number_text(epoch),
@@ -115,6 +124,9 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
             count_text(epoch.misses),
             count_text(epoch.wasted),
             size_text(epoch.storage_bytes),
+            of_traffic(|traffic| size_text(traffic.received_bytes)),
+            of_traffic(|traffic| size_text(traffic.used_bytes)),
+            of_traffic(|traffic| format!("{}/{}", count_text(traffic.spare_requests), count_text(traffic.spares_won))),
             micros_text(epoch.reader_time.storage_us),
             micros_text(epoch.reader_time.metadata_us),
             micros_text(epoch.reader_time.mount_us),

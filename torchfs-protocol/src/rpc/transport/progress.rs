@@ -3,6 +3,7 @@
 //! Received bytes count. Sent bytes count only after the socket was full, because it accepts the first ones also for a
 //! peer that hangs.
 
+use crate::metrics::InstanceCounter;
 use parking_lot::Mutex;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,11 +18,19 @@ const STEP_BYTES: u64 = 16 * 1024;
 
 /// The time of the last progress. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(in crate::rpc) struct ConnectionProgress(Arc<Mutex<Option<Instant>>>);
+pub(in crate::rpc) struct ConnectionProgress {
+    last: Arc<Mutex<Option<Instant>>>,
+    received_bytes: Option<Arc<InstanceCounter>>,
+}
 
 impl ConnectionProgress {
+    /// Also adds all received bytes to a counter.
+    pub(in crate::rpc) fn counting(received_bytes: Arc<InstanceCounter>) -> Self {
+        ConnectionProgress { last: Arc::default(), received_bytes: Some(received_bytes) }
+    }
+
     pub(in crate::rpc) fn last(&self) -> Option<Instant> {
-        *self.0.lock()
+        *self.last.lock()
     }
 
     /// Returns when there was no progress for `silence`, counted from `since` at the earliest.
@@ -40,7 +49,7 @@ impl ConnectionProgress {
         let steps = *total_bytes / STEP_BYTES;
         *total_bytes += bytes as u64;
         if *total_bytes / STEP_BYTES > steps {
-            *self.0.lock() = Some(Instant::now());
+            *self.last.lock() = Some(Instant::now());
         }
     }
 }
@@ -73,7 +82,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ProgressStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let (this, before) = (self.get_mut(), buffer.filled().len());
         let read = Pin::new(&mut this.stream).poll_read(cx, buffer);
-        this.progress.add(&mut this.received_bytes, buffer.filled().len() - before);
+        let bytes = buffer.filled().len() - before;
+        this.progress.add(&mut this.received_bytes, bytes);
+        if let Some(counter) = &this.progress.received_bytes {
+            counter.add(bytes as u64);
+        }
         read
     }
 }
