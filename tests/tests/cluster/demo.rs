@@ -53,6 +53,15 @@ fn assert_verified(demo: CommandOutput) -> String {
     assert!(text.contains("files/s") && text.contains("MB/s"), "a table: {text}");
     assert!(text.contains("120 of 120"), "every file is verified: {text}");
     assert!(text.contains("local disk") && text.contains("100 %"), "it compares itself: {text}");
+    // The dataset has 4.7 MiB.
+    let received = |name: &str| {
+        let row = text.lines().find(|line| line.contains(name)).unwrap_or_else(|| panic!("no '{name}' in {text}"));
+        row.split_once('%').and_then(|(_, rest)| rest.strip_suffix("120 of 120")).expect("columns").trim().to_owned()
+    };
+    for cold in ["1. empty cache, no order", "2. empty cache, announced order", "4. the same, three nodes stopped"] {
+        assert!(received(cold).ends_with("MiB"), "{text}");
+    }
+    assert!(!received("3. from the cache").ends_with("MiB"), "{text}");
     text
 }
 

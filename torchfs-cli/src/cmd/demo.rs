@@ -1,10 +1,11 @@
-//! `torchfs demo`: starts a cluster, copies a dataset, mounts it and reads three epochs, with node failures in the
-//! second. Compares every byte with the source, and the speed with that of the local disk. Always removes its files.
+//! `torchfs demo`: starts a cluster, copies a dataset, mounts it and reads four epochs: without and with an announced
+//! order, from the cache, and with node failures. Each has a baseline and is verified. Always removes its files.
 
 mod access;
 mod dataset;
 mod epoch;
 mod images;
+mod page_cache;
 mod png;
 mod report;
 mod stop;
@@ -15,7 +16,8 @@ use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use access::DatasetAccess;
 use dataset::DemoDataset;
-use epoch::{DemoEpoch, NodeFailures};
+use epoch::{DemoEpoch, EpochKind};
+use page_cache::drop_pages;
 use report::DemoReport;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -31,10 +33,9 @@ use torchfs_transfer::{TreeOptions, put_tree};
 
 const METAS: usize = 3;
 const STORES: usize = 6;
-const EPOCHS: usize = 3;
 
-/// The epoch with node failures.
-const FAILING_EPOCH: usize = 2;
+/// The data of all nodes, in the temporary directory.
+const CLUSTER_DIRECTORY: &str = "cluster";
 
 /// The storage nodes that are stopped: as many as 4+2 tolerates.
 const STORES_STOPPED: [usize; 2] = [2, 5];
@@ -90,10 +91,11 @@ async fn in_directory(global: &GlobalArgs, args: &DemoArgs, directory: &Path, st
     let dataset = DemoDataset::find_or_make(args.dir.as_deref(), directory, stop).await?;
     println!("dataset   {}", dataset.description());
     check_space(directory, dataset.bytes)?;
+    let dataset = dataset.with_hashes(stop).await?;
     let started = Instant::now();
     // Not cancelled: nodes that are dropped while they start could still create files in the directory that is being
     // removed.
-    let cluster = LocalCluster::builder().metas(METAS).stores(STORES).data_dir(directory.join("cluster"));
+    let cluster = LocalCluster::builder().metas(METAS).stores(STORES).data_dir(directory.join(CLUSTER_DIRECTORY));
     let cluster = Box::pin(cluster.start()).await?;
     println!(
         "cluster   {METAS} metadata and {STORES} storage nodes on 127.0.0.1, started in {:.1} s",
@@ -112,27 +114,43 @@ async fn on_cluster(
     stop: &StopFlag,
 ) -> CommandResult {
     stop.or(ingest(global, cluster, dataset)).await?;
+    let run = async |number, access: &Arc<DatasetAccess>, kind| {
+        Box::pin(DemoEpoch::new(number, dataset, access.clone(), stop).run(global, cluster, kind)).await
+    };
+    // Like the first baseline, an epoch with an empty cache finds nothing in memory.
+    let cold_access = async |number| {
+        drop_pages(directory.join(CLUSTER_DIRECTORY)).await?;
+        Box::pin(DatasetAccess::open(cluster, directory, number, dataset.bytes)).await.map(Arc::new)
+    };
+
     let source = Arc::new(DatasetAccess::Source(dataset.root.clone()));
-    let local = DemoEpoch::new(0, dataset, source, stop);
-    let mut report = DemoReport::new(Box::pin(local.run(global, cluster, NodeFailures::None)).await?);
-    for number in 1..=EPOCHS {
-        let access = Arc::new(DatasetAccess::open(cluster, directory, number).await?);
-        if number == 1 {
-            println!("reading   {}", access.description());
-        }
-        let failures = if number == FAILING_EPOCH { NodeFailures::TwoStoresAndTheLeader } else { NodeFailures::None };
-        let epoch = DemoEpoch::new(number, dataset, access.clone(), stop);
-        let result = Box::pin(epoch.run(global, cluster, failures)).await;
-        let closed = access.close().await;
-        report.add(result?);
-        closed?;
-        if number == FAILING_EPOCH {
-            bring_back(cluster).await?;
-        }
-    }
+    drop_pages(dataset.root.clone()).await?;
+    let local_from_disk = run(1, &source, EpochKind::Unannounced).await?;
+    let local_from_memory = run(3, &source, EpochKind::Unannounced).await?;
+
+    let access = cold_access(1).await?;
+    println!("reading   {}", access.description());
+    let unannounced = closing(&access, run(1, &access, EpochKind::Unannounced).await).await?;
+
+    let access = cold_access(2).await?;
+    let both =
+        async { Ok((run(2, &access, EpochKind::Announced).await?, run(3, &access, EpochKind::Unannounced).await?)) };
+    let (announced, cached) = closing(&access, both.await).await?;
+
+    let access = cold_access(4).await?;
+    let with_failures = closing(&access, run(4, &access, EpochKind::WithFailures).await).await?;
+    bring_back(cluster).await?;
+
+    let report = DemoReport { local_from_disk, local_from_memory, unannounced, announced, cached, with_failures };
     let status = cluster.client().await?.status().await?;
     report.print(&status, dataset)?;
     report.verdict()
+}
+
+/// Closes the access, whatever the outcome of its epochs is.
+async fn closing<T>(access: &DatasetAccess, outcome: CommandResult<T>) -> CommandResult<T> {
+    let closed = access.close().await;
+    outcome.and_then(|result| closed.map(|()| result))
 }
 
 async fn ingest(global: &GlobalArgs, cluster: &LocalCluster, dataset: &DemoDataset) -> CommandResult {

@@ -8,6 +8,7 @@ use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
+use torchfs_core::blocking::blocking;
 use torchfs_core::cache::Cache;
 use torchfs_core::{Client, IoContext, Result};
 use torchfs_fuse::{MountOptions, MountSession, mount};
@@ -15,10 +16,13 @@ use torchfs_local::LocalCluster;
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 
-/// Access for one epoch. Each epoch gets a new one with an empty cache.
+/// The cache is this much larger than the files, so that all of them stay in it.
+const CACHE_SPARE_BYTES: u64 = 1 << 30;
+
+/// A way to the files. Each one through TorchFS begins with an empty cache.
 #[derive(Debug)]
 pub enum DatasetAccess {
-    Mount { mounted: MountSession, cache: PathBuf },
+    Mount { mounted: MountSession, client: Client },
     Library { client: Client, runtime: Handle, because: String },
     Source(PathBuf),
 }
@@ -31,23 +35,30 @@ pub enum DatasetFile {
 }
 
 impl DatasetAccess {
-    /// Mounts below `directory` if this machine supports it.
-    pub async fn open(cluster: &LocalCluster, directory: &Path, epoch: usize) -> CommandResult<DatasetAccess> {
-        let runtime = Handle::current();
-        if !Path::new(FUSE_DEVICE).exists() {
-            let because = format!("there is no {FUSE_DEVICE}");
-            return Ok(DatasetAccess::Library { client: cluster.client().await?, runtime, because });
-        }
+    /// Mounts below `directory` if this machine supports it. `bytes` is the size of the dataset.
+    pub async fn open(cluster: &LocalCluster, directory: &Path, epoch: u64, bytes: u64) -> CommandResult<Self> {
         let (mountpoint, cache) = (directory.join("mount"), directory.join(format!("cache-{epoch}")));
         for dir in [&mountpoint, &cache] {
             fs::create_dir_all(dir).io(|| format!("create {}", dir.display()))?;
         }
-        let client = cluster.client_builder().cache(Cache::builder(&cache));
-        match mount(client.connect().await?, &mountpoint, MountOptions::default()) {
-            Ok(mounted) => Ok(DatasetAccess::Mount { mounted, cache }),
-            Err(error) => {
-                Ok(DatasetAccess::Library { client: cluster.client().await?, runtime, because: error.to_string() })
-            }
+        let cache = Cache::builder(cache).max_bytes(2 * bytes + CACHE_SPARE_BYTES);
+        let client = cluster.client_builder().cache(cache).connect().await?;
+        let mounted = match Path::new(FUSE_DEVICE).exists() {
+            true => mount(client.clone(), &mountpoint, MountOptions { read_only: true, ..MountOptions::default() })
+                .map_err(|error| error.to_string()),
+            false => Err(format!("there is no {FUSE_DEVICE}")),
+        };
+        Ok(match mounted {
+            Ok(mounted) => DatasetAccess::Mount { mounted, client },
+            Err(because) => DatasetAccess::Library { client, runtime: Handle::current(), because },
+        })
+    }
+
+    /// The client that reads the files, unless they are read without TorchFS.
+    pub fn client(&self) -> Option<&Client> {
+        match self {
+            DatasetAccess::Mount { client, .. } | DatasetAccess::Library { client, .. } => Some(client),
+            DatasetAccess::Source(_) => None,
         }
     }
 
@@ -55,14 +66,9 @@ impl DatasetAccess {
     pub fn description(&self) -> String {
         match self {
             DatasetAccess::Mount { mounted, .. } => {
-                format!(
-                    "through a mount on {}, a new one with an empty cache for each epoch",
-                    mounted.mountpoint().display()
-                )
+                format!("through a mount on {}, read-only", mounted.mountpoint().display())
             }
-            DatasetAccess::Library { because, .. } => {
-                format!("through the library without a cache, not through a mount: {because}")
-            }
+            DatasetAccess::Library { because, .. } => format!("through the library, not through a mount: {because}"),
             DatasetAccess::Source(root) => format!("without TorchFS, from {}", root.display()),
         }
     }
@@ -71,13 +77,9 @@ impl DatasetAccess {
     pub fn reader(&self, path: &Path) -> Result<DatasetFile> {
         match self {
             DatasetAccess::Mount { mounted, .. } => {
-                let path = mounted.mountpoint().join(DATASET_PATH.trim_start_matches('/')).join(path);
-                Ok(DatasetFile::Local(fs::File::open(&path).io(|| path.display().to_string())?))
+                DatasetFile::open_local(&mounted.mountpoint().join(DATASET_PATH.trim_start_matches('/')).join(path))
             }
-            DatasetAccess::Source(root) => {
-                let path = root.join(path);
-                Ok(DatasetFile::Local(fs::File::open(&path).io(|| path.display().to_string())?))
-            }
+            DatasetAccess::Source(root) => DatasetFile::open_local(&root.join(path)),
             DatasetAccess::Library { client, runtime, .. } => {
                 let path = Path::new(DATASET_PATH).join(path);
                 let file = runtime.block_on(client.open(path.as_os_str().as_bytes()))?;
@@ -88,17 +90,22 @@ impl DatasetAccess {
 
     /// Unmounts and deletes the cache.
     pub async fn close(&self) -> CommandResult {
-        if let DatasetAccess::Mount { mounted, cache } = self {
+        if let DatasetAccess::Mount { mounted, .. } = self {
             mounted.unmount().await?;
-            let cache = cache.clone();
-            let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(cache)).await;
-            removed.unwrap_or_else(|error| Err(std::io::Error::other(error))).io(|| "remove the cache")?;
+        }
+        if let Some(cache) = self.client().and_then(Client::cache_dir).map(Path::to_owned) {
+            blocking(move || fs::remove_dir_all(cache).io(|| "remove the cache")).await?;
         }
         Ok(())
     }
 }
 
 impl DatasetFile {
+    /// Opens a file through the kernel. Blocks.
+    pub fn open_local(path: &Path) -> Result<DatasetFile> {
+        Ok(DatasetFile::Local(fs::File::open(path).io(|| path.display().to_string())?))
+    }
+
     /// Fills `buffer` with the next bytes. Returns less only at the end of the file. Blocks.
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         match self {

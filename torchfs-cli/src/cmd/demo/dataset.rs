@@ -1,12 +1,17 @@
 //! The files of the demo: a directory of the user, or generated images.
 
+use super::access::DatasetFile;
 use super::images;
 use super::stop::StopFlag;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{count_text, size_text};
 use std::io;
 use std::path::{Path, PathBuf};
-use torchfs_core::IoContext;
+use torchfs_core::integrity::ShardHash;
+use torchfs_core::{Context, IoContext};
+
+/// Bytes per hash.
+pub const PIECE_BYTES: usize = 1 << 20;
 
 /// A directory of files. The demo only reads it.
 #[derive(Debug)]
@@ -19,10 +24,13 @@ pub struct DemoDataset {
 }
 
 /// A file of the dataset.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug)]
 pub struct FileEntry {
     pub path: PathBuf,
     pub bytes: u64,
+    /// BLAKE3 of each piece. The last piece is short or empty, so a longer file differs too. With them, an epoch does not
+    /// read the source.
+    pub hashes: Vec<ShardHash>,
 }
 
 impl DemoDataset {
@@ -55,7 +63,7 @@ impl DemoDataset {
         }
         let mut files = Vec::new();
         scan_below(&root, &mut files).io(|| format!("read {}", root.display()))?;
-        files.sort_unstable();
+        files.sort_unstable_by(|one, other| one.path.cmp(&other.path));
         if files.is_empty() {
             return Err(CommandError::usage(format!("{} has no files", root.display())));
         }
@@ -68,11 +76,37 @@ impl DemoDataset {
         Ok(DemoDataset { root, files, bytes, made })
     }
 
+    /// Reads all files for their hashes.
+    pub async fn with_hashes(mut self, stop: &StopFlag) -> CommandResult<DemoDataset> {
+        let stop = stop.clone();
+        let work = move || {
+            let mut buffer = vec![0; PIECE_BYTES];
+            for file in &mut self.files {
+                file.hashes = hashes(&self.root.join(&file.path), &mut buffer, &stop)?;
+            }
+            Ok(self)
+        };
+        let hashed = tokio::task::spawn_blocking(work).await;
+        hashed.unwrap_or_else(|error| Err(CommandError::new(Exit::Failed, error.to_string())))
+    }
+
     /// Describes the dataset in one line.
     pub fn description(&self) -> String {
         let what = if self.made { "generated for this demo".to_owned() } else { self.root.display().to_string() };
         format!("{} files, {} ({what})", count_text(self.files.len() as u64), size_text(self.bytes))
     }
+}
+
+fn hashes(path: &Path, buffer: &mut [u8], stop: &StopFlag) -> CommandResult<Vec<ShardHash>> {
+    let (mut file, mut hashes) = (DatasetFile::open_local(path)?, Vec::new());
+    while !stop.is_set() {
+        let read = file.read(buffer).context(|| path.display().to_string())?;
+        hashes.push(ShardHash::of(&buffer[..read]));
+        if read < buffer.len() {
+            return Ok(hashes);
+        }
+    }
+    Err(CommandError::silent(Exit::Interrupted))
 }
 
 /// Does not follow links, so there are no loops or duplicates.
@@ -85,7 +119,7 @@ fn scan_below(root: &Path, files: &mut Vec<FileEntry>) -> io::Result<()> {
             if metadata.is_dir() {
                 directories.push(entry.path());
             } else if metadata.is_file() {
-                files.push(FileEntry { path: entry.path(), bytes: metadata.len() });
+                files.push(FileEntry { path: entry.path(), bytes: metadata.len(), hashes: Vec::new() });
             }
         }
     }

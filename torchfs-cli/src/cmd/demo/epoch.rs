@@ -1,91 +1,95 @@
-//! One epoch: several threads read every file once in random order and compare it with the source.
+//! One epoch: several threads read every file once in random order and compare it with the hashes of the source.
 
-use super::STORES_STOPPED;
 use super::access::DatasetAccess;
-use super::dataset::{DemoDataset, FileEntry};
+use super::dataset::{DemoDataset, FileEntry, PIECE_BYTES};
 use super::stop::StopFlag;
+use super::{DATASET_PATH, STORES_STOPPED};
 use crate::args::GlobalArgs;
 use crate::exit::{CommandError, CommandResult, Exit};
+use crate::output::counted;
 use crate::progress::ProgressDisplay;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use std::fs;
-use std::io::Read;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use torchfs_core::{Error, ErrorKind, IoContext, Result};
+use torchfs_core::integrity::ShardHash;
+use torchfs_core::traffic::TrafficStats;
+use torchfs_core::{Client, EpochOrder, Error, ErrorKind, PathList, Result};
 use torchfs_local::LocalCluster;
 use torchfs_transfer::Progress;
 
 /// Number of reader threads, like the workers of a data loader.
 const READERS: usize = 8;
 
-/// Bytes per comparison.
-const CHUNK_BYTES: usize = 1 << 20;
-
 /// Nodes fail after 1 / `FAILURE_AFTER` of the files, so that most of the epoch runs without them.
-const FAILURE_AFTER: usize = 20;
+const FAILURE_AFTER: usize = 50;
 
-/// The node failures during an epoch.
+/// What happens in an epoch besides the reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeFailures {
-    None,
-    TwoStoresAndTheLeader,
+pub enum EpochKind {
+    Unannounced,
+    Announced,
+    /// Announced, and two storage nodes and the metadata leader are stopped.
+    WithFailures,
 }
 
 /// The result of an epoch.
 #[derive(Debug)]
 pub struct EpochResult {
-    /// From 1. 0 is the same reads on the local disk.
-    pub number: usize,
+    /// With the time to announce the order.
     pub seconds: f64,
     /// Files that are equal to the source.
     pub verified: u64,
     /// Their bytes.
     pub bytes: u64,
+    /// The longest time for the open or one read of a file.
+    pub longest_wait: Duration,
+    /// `None` without TorchFS.
+    pub traffic: Option<TrafficStats>,
     /// The stopped nodes, and when they were stopped.
-    pub stopped: String,
+    pub stopped: Option<String>,
     /// Files that could not be read or differ from the source.
-    pub failed: Vec<(String, Error)>,
+    pub failed: Vec<Error>,
 }
 
 /// State shared by the reader threads.
 #[derive(Debug)]
 pub struct DemoEpoch {
-    number: usize,
-    root: PathBuf,
+    number: u64,
     order: Vec<FileEntry>,
     access: Arc<DatasetAccess>,
     stop: StopFlag,
     next: AtomicUsize,
     progress: Arc<Progress>,
+    longest_wait_us: AtomicU64,
     failure_due: Notify,
-    failed: Mutex<Vec<(String, Error)>>,
+    failed: Mutex<Vec<Error>>,
 }
 
 impl DemoEpoch {
-    /// Creates an epoch with its own random order of all files. Number 0 reads the local disk.
-    pub fn new(number: usize, dataset: &DemoDataset, access: Arc<DatasetAccess>, stop: &StopFlag) -> Arc<DemoEpoch> {
+    /// Creates an epoch with its own random order of all files.
+    pub fn new(number: u64, dataset: &DemoDataset, access: Arc<DatasetAccess>, stop: &StopFlag) -> Arc<DemoEpoch> {
         let mut order = dataset.files.clone();
-        order.shuffle(&mut StdRng::seed_from_u64(number as u64));
+        order.shuffle(&mut StdRng::seed_from_u64(number));
         let progress = Arc::new(Progress::default());
         progress.files_total.store(order.len() as u64, Relaxed);
         progress.bytes_total.store(dataset.bytes, Relaxed);
         Arc::new(DemoEpoch {
             number,
-            root: dataset.root.clone(),
             order,
             access,
             stop: stop.clone(),
             next: AtomicUsize::new(0),
             progress,
+            longest_wait_us: AtomicU64::new(0),
             failure_due: Notify::new(),
             failed: Mutex::default(),
         })
@@ -96,21 +100,21 @@ impl DemoEpoch {
         self: Arc<Self>,
         global: &GlobalArgs,
         cluster: &LocalCluster,
-        failures: NodeFailures,
+        kind: EpochKind,
     ) -> CommandResult<EpochResult> {
         let leader = cluster.leader().await?;
-        let name = if self.number == 0 { "local disk".to_owned() } else { format!("epoch {}", self.number) };
-        let bar = ProgressDisplay::start(&name, self.progress.clone(), global);
-        let started = Instant::now();
+        let bar = ProgressDisplay::start(&self.name(), self.progress.clone(), global);
+        let client = self.access.client();
+        let (before, started) = (client.map(Client::traffic), Instant::now());
+        if let Some(client) = client.filter(|_| kind != EpochKind::Unannounced) {
+            self.stop.or(self.announce(client)).await?;
+        }
         let mut readers = JoinSet::new();
         for _ in 0..READERS {
             let epoch = self.clone();
             readers.spawn_blocking(move || epoch.read_files());
         }
-        let stopped = match failures {
-            NodeFailures::None => Ok("none".to_owned()),
-            NodeFailures::TwoStoresAndTheLeader => self.fail_nodes(cluster, leader).await,
-        };
+        let stopped = if kind == EpochKind::WithFailures { Some(self.fail_nodes(cluster, leader).await) } else { None };
         while readers.join_next().await.is_some() {}
         let seconds = started.elapsed().as_secs_f64();
         drop(bar);
@@ -118,13 +122,25 @@ impl DemoEpoch {
             return Err(CommandError::silent(Exit::Interrupted));
         }
         Ok(EpochResult {
-            number: self.number,
             seconds,
             verified: self.progress.files.load(Relaxed),
             bytes: self.progress.bytes.load(Relaxed),
-            stopped: stopped?,
+            longest_wait: Duration::from_micros(self.longest_wait_us.load(Relaxed)),
+            traffic: client.zip(before).map(|(client, before)| client.traffic().since(&before)),
+            stopped: stopped.transpose()?,
             failed: std::mem::take(&mut self.failed.lock()),
         })
+    }
+
+    fn name(&self) -> String {
+        if self.access.client().is_some() { format!("epoch {}", self.number) } else { "local disk".to_owned() }
+    }
+
+    async fn announce(&self, client: &Client) -> CommandResult {
+        let path = |file: &FileEntry| Path::new(DATASET_PATH).join(&file.path).into_os_string().into_vec();
+        let paths: PathList = self.order.iter().map(path).collect();
+        client.announce(EpochOrder::paths(self.number, paths).with_workers(READERS, 1)).await?;
+        Ok(())
     }
 
     async fn fail_nodes(&self, cluster: &LocalCluster, leader: usize) -> CommandResult<String> {
@@ -133,14 +149,14 @@ impl DemoEpoch {
             cluster.stop_store(store)?;
         }
         cluster.stop_meta(leader)?;
-        let read = self.progress.files.load(Relaxed);
+        let read = counted(self.progress.files.load(Relaxed), "file", "files");
         let [first, second] = STORES_STOPPED;
-        Ok(format!("store-{first}, store-{second} and the leader meta-{leader}, after {read} files"))
+        Ok(format!("store-{first}, store-{second} and the leader meta-{leader}, after {read} of epoch {}", self.number))
     }
 
     /// A reader thread: takes the next file until there are none.
     fn read_files(&self) {
-        let mut buffers = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+        let mut buffer = vec![0; PIECE_BYTES];
         loop {
             let at = self.next.fetch_add(1, Relaxed);
             // Also when stopping, because `fail_nodes` waits for this.
@@ -150,47 +166,35 @@ impl DemoEpoch {
             let Some(file) = self.order.get(at).filter(|_| !self.stop.is_set()) else {
                 return self.failure_due.notify_one();
             };
-            match self.compare(file, &mut buffers) {
+            match self.compare(file, &mut buffer) {
                 Ok(()) => {
                     self.progress.files.fetch_add(1, Relaxed);
                 }
                 Err(error) => {
-                    let failure = (file.path.display().to_string(), error);
+                    let failure = error.context(format!("{}: {}", self.name(), file.path.display()));
                     self.failed.lock().push(failure);
                 }
             }
         }
     }
 
-    fn compare(&self, file: &FileEntry, (expected, actual): &mut (Vec<u8>, Vec<u8>)) -> Result<()> {
-        let mut source = fs::File::open(self.root.join(&file.path)).io(|| "open the source")?;
-        let mut reader = self.access.reader(&file.path)?;
-        let mut offset = 0;
-        while !self.stop.is_set() {
-            let wanted = read_full(&mut source, expected)?;
-            // In the last round, both reads must return nothing.
-            let read = reader.read(actual)?;
-            if expected[..wanted] != actual[..read] {
-                let message = format!("differs from the source in the MiB at {offset}");
+    fn compare(&self, file: &FileEntry, buffer: &mut [u8]) -> Result<()> {
+        let mut reader = self.timed(|| self.access.reader(&file.path))?;
+        for (number, expected) in file.hashes.iter().enumerate().take_while(|_| !self.stop.is_set()) {
+            let read = self.timed(|| reader.read(buffer))?;
+            if ShardHash::of(&buffer[..read]) != *expected {
+                let message = format!("differs from the source in the MiB at {}", number * PIECE_BYTES);
                 return Err(Error::new(ErrorKind::Corrupt, message));
             }
-            if wanted == 0 {
-                break;
-            }
-            offset += wanted as u64;
-            self.progress.bytes.fetch_add(wanted as u64, Relaxed);
+            self.progress.bytes.fetch_add(read as u64, Relaxed);
         }
         Ok(())
     }
-}
 
-fn read_full(source: &mut fs::File, buffer: &mut [u8]) -> Result<usize> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match source.read(&mut buffer[filled..]).io(|| "read the source")? {
-            0 => break,
-            bytes => filled += bytes,
-        }
+    fn timed<T>(&self, wait: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = wait();
+        self.longest_wait_us.fetch_max(began.elapsed().as_micros() as u64, Relaxed);
+        result
     }
-    Ok(filled)
 }
