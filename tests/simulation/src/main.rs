@@ -5,17 +5,21 @@
 //!
 //! ```text
 //! torchfs-simulation --seed N [--operations N] [--bug]
+//! torchfs-simulation --seed N --bandwidth
 //! ```
 //!
 //! It prints violated invariants and a hash of all events. `--bug` plants a bug that a simulation must find. With
-//! `RUST_LOG=torchfs_simulation=info`, it prints all faults.
+//! `RUST_LOG=torchfs_simulation=info`, it prints all faults. `--bandwidth` transfers a large file over limited links
+//! instead, without faults.
 
+mod bandwidth;
 mod cluster;
 mod committed;
 mod disk;
 mod faults;
 mod invariants;
 mod kv;
+mod links;
 mod lost_disks;
 mod model;
 mod network;
@@ -51,9 +55,14 @@ fn option(name: &str) -> Option<u64> {
     arguments.nth(1).map(|value| value.parse().unwrap_or_else(|_| panic!("{name} needs a number")))
 }
 
+/// Whether the command line has a flag.
+fn flag(name: &str) -> bool {
+    std::env::args().any(|argument| argument == name)
+}
+
 fn main() -> ExitCode {
     let seed = option("--seed").expect("--seed N is missing");
-    let operations = option("--operations").unwrap_or(500);
+    let operations = if flag("--bandwidth") { 0 } else { option("--operations").unwrap_or(500) };
     // Before anything uses a random number, such as the hash function of a map.
     mad_turmoil::rand::set_rng(rand_0_10::rngs::StdRng::seed_from_u64(seed));
     let filter = tracing_subscriber::EnvFilter::from_default_env();
@@ -63,7 +72,7 @@ fn main() -> ExitCode {
     let base = if memory.is_dir() { memory } else { std::env::temp_dir() };
     let directory = base.join(format!("torchfs-simulation-{:010}", std::process::id()));
     std::fs::create_dir_all(&directory).expect("a directory for small files");
-    let machines = Machines::new(directory.clone(), operations, std::env::args().any(|argument| argument == "--bug"));
+    let machines = Machines::new(directory.clone(), operations, flag("--bug"));
     torchfs_core::blocking::use_tasks();
     torchfs_core::rpc::set_dialer(SimulatedDialer(machines.connections.clone()));
     let clocks = mad_turmoil::time::SimClocksGuard::init();
@@ -95,6 +104,10 @@ fn simulate(machines: &Arc<Machines>, seed: u64) -> Duration {
         .tcp_capacity(1 << 16)
         .build();
     start_nodes(&mut sim, machines);
+    if flag("--bandwidth") {
+        bandwidth::check(&mut sim, machines, seed, |sim| run(sim, machines, |_| {}));
+        return sim.elapsed();
+    }
     for client in 0..CLIENTS {
         let (machines, seed) = (machines.clone(), seed.wrapping_mul(1000) + client as u64);
         sim.client(client_ip(client), async move {

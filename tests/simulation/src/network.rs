@@ -1,5 +1,7 @@
 //! Connections over the network of turmoil.
 
+use crate::STEP;
+use crate::links::{SimulatedLinks, TURN_BYTES};
 use crate::trace::Trace;
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -10,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
 use torchfs_core::rpc::{Dialer, Listener, Socket};
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -20,6 +23,8 @@ pub struct SimulatedDialer(pub Arc<Connections>);
 /// All connections. The kernel of either machine may end one.
 #[derive(Debug, Default)]
 pub struct Connections {
+    /// The bandwidth of the machines.
+    pub links: Arc<SimulatedLinks>,
     trace: Arc<Trace>,
     open: Mutex<Vec<Weak<ConnectionEnd>>>,
 }
@@ -36,7 +41,7 @@ impl Connections {
     /// Creates the list. `trace` gets an event for every message.
     #[must_use]
     pub fn new(trace: Arc<Trace>) -> Self {
-        Connections { trace, open: Mutex::default() }
+        Connections { trace, ..Connections::default() }
     }
 
     /// Ends all connections between two machines.
@@ -54,7 +59,13 @@ impl Connections {
         let machines = [stream.local_addr()?.ip(), stream.peer_addr()?.ip()];
         let end = Arc::new(ConnectionEnd { machines, is_reset: AtomicBool::new(false), wakers: Mutex::default() });
         self.open.lock().push(Arc::downgrade(&end));
-        Ok(Box::new(SimulatedSocket { stream, trace: self.trace.clone(), end }))
+        Ok(Box::new(SimulatedSocket {
+            stream,
+            trace: self.trace.clone(),
+            end,
+            links: self.links.clone(),
+            next_turn: None,
+        }))
     }
 }
 
@@ -81,6 +92,9 @@ struct SimulatedSocket {
     stream: TcpStream,
     trace: Arc<Trace>,
     end: Arc<ConnectionEnd>,
+    links: Arc<SimulatedLinks>,
+    /// Ends when a limited link has carried what was written.
+    next_turn: Option<Pin<Box<Sleep>>>,
 }
 
 impl SimulatedListener {
@@ -132,7 +146,14 @@ impl AsyncRead for SimulatedSocket {
 impl AsyncWrite for SimulatedSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.end.check(1, cx)?;
-        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        if let Some(turn) = &mut self.next_turn {
+            ready!(turn.as_mut().poll(cx));
+        }
+        let len = if self.links.is_limited(self.end.machines) { bytes.len().min(TURN_BYTES) } else { bytes.len() };
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &bytes[..len]))?;
+        // One step early, so that the link is not idle until this machine runs again.
+        let wait = self.links.carry(self.end.machines, written).checked_sub(STEP);
+        self.next_turn = wait.map(|wait| Box::pin(sleep(wait)));
         // Not the bytes: metadata nodes tell each other how full the real disk is.
         self.trace.add(&written.to_le_bytes());
         Poll::Ready(Ok(written))
