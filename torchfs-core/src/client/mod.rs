@@ -34,6 +34,7 @@ mod staging;
 mod staging_room;
 mod stats;
 mod unnamed;
+mod upload_limit;
 mod versions;
 mod warm;
 mod whole;
@@ -81,11 +82,11 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
+use upload_limit::UploadLimit;
 
-/// Memory for uploads of all files together, in units of [`UPLOAD_UNIT_BYTES`].
-const UPLOAD_UNITS_MAX: usize = 64;
+/// Memory for uploads of all files together, in units of [`UPLOAD_UNIT_BYTES`]. It grows with the window of writes.
+const UPLOAD_UNITS_MIN: usize = 64;
 
 /// A stripe takes at least one unit.
 const UPLOAD_UNIT_BYTES: u64 = 1024 * 1024;
@@ -112,7 +113,7 @@ struct Inner {
     owner: (u32, u32),
     umask: u32,
     staging: Arc<Staging>,
-    uploads: Arc<Semaphore>,
+    uploads: UploadLimit,
     open: Mutex<OpenFiles>,
     cache: Option<Cache>,
     read_buffers: Arc<ReadBuffers>,
@@ -382,7 +383,7 @@ impl ClientBuilder {
             umask: self.umask.unwrap_or(UMASK_DEFAULT) & 0o777,
             staging,
             read_buffers: cache.as_ref().map_or_else(without_cache, Cache::read_buffers),
-            uploads: Arc::new(Semaphore::new(UPLOAD_UNITS_MAX)),
+            uploads: UploadLimit::new(UPLOAD_UNITS_MIN),
             open: Mutex::default(),
             catalogs,
             _prefetcher: prefetcher,

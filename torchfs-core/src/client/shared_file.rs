@@ -5,6 +5,7 @@ use super::content::{CommittedVersion, Origin};
 use super::overlay::{FilePiece, Overlay, PieceSource};
 use super::recover::RecoveryCopy;
 use super::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};
+use super::upload_limit::UploadLimit;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
 use crate::layout::Profile;
@@ -19,8 +20,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Stripes of one file that are encoded and sent in the background at a time.
-const FILE_UPLOADS_MAX: usize = 2;
+/// Stripes of one file that are encoded and sent in the background at a time, until writes meet more nodes.
+const FILE_UPLOADS_MIN: usize = 2;
 
 /// An inode that this client has open.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ pub(super) struct SharedFile {
     pub path: OnceLock<String>,
     /// Serialises commits.
     pub commit_turn: Semaphore,
-    pub uploads: Arc<Semaphore>,
+    pub uploads: UploadLimit,
     state: Mutex<OpenFileState>,
 }
 
@@ -152,7 +153,7 @@ impl SharedFile {
             name: OnceLock::new(),
             path: OnceLock::new(),
             commit_turn: Semaphore::new(1),
-            uploads: Arc::new(Semaphore::new(FILE_UPLOADS_MAX)),
+            uploads: UploadLimit::new(FILE_UPLOADS_MIN),
             state: Mutex::new(OpenFileState {
                 overlay: Overlay::default(),
                 change: SizeChange::default(),

@@ -12,7 +12,6 @@ use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use bytes::{Bytes, BytesMut};
 use std::sync::{Arc, Weak};
-use tokio::sync::Semaphore;
 
 /// Writes are staged in pieces of at most this size, so that the space of a long write is released gradually.
 const PIECE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -70,11 +69,12 @@ impl File {
             if self.open.state().full_stripe(at, profile.stripe_bytes_max()).is_none() {
                 return;
             }
-            let permits = (
-                self.open.uploads.clone().acquire_owned().await,
-                self.client.upload_permit(profile.stripe_bytes_max()).await,
-            );
-            let (Ok(of_file), Some(of_client)) = permits else { return };
+            let window_bytes = self.client.stripes().write_window_bytes(profile);
+            self.open.uploads.grow_to((window_bytes / profile.stripe_bytes_max()) as usize);
+            self.client.inner.uploads.grow_to((window_bytes / UPLOAD_UNIT_BYTES) as usize);
+            let permits =
+                (self.open.uploads.acquire(1).await, self.client.upload_permit(profile.stripe_bytes_max()).await);
+            let (Some(of_file), Some(of_client)) = permits else { return };
             let mut state = self.open.state();
             let Some(range) = state.full_stripe(at, profile.stripe_bytes_max()) else { return };
             let upload = state.next_upload();
@@ -181,8 +181,7 @@ impl super::Client {
 
     /// Permission to hold a stripe of `bytes` bytes in memory during its upload.
     pub(super) async fn upload_permit(&self, bytes: u64) -> Option<tokio::sync::OwnedSemaphorePermit> {
-        let permits: Arc<Semaphore> = self.inner.uploads.clone();
         let units = bytes.div_ceil(UPLOAD_UNIT_BYTES).clamp(1, UPLOAD_UNITS_PER_STRIPE_MAX);
-        permits.acquire_many_owned(units as u32).await.ok()
+        self.inner.uploads.acquire(units as u32).await
     }
 }
