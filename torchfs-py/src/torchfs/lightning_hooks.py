@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from torchfs.loaders import Role, Training, torch_loader
+from torchfs.resumable import is_resumable, resume_lightning
 
 
 class LightningHooks:
@@ -20,6 +21,11 @@ class LightningHooks:
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._training = Training(partial(_role_of, weakref.ref(trainer)))
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        # Among several loaders, this raises an error: one count of batches cannot be corrected for all of them.
+        if trainer.ckpt_path is not None and any(map(is_resumable, trainer.fit_loop._combined_loader.flattened)):
+            resume_lightning(trainer)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._end()

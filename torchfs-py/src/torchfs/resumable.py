@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import weakref
 from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any
@@ -11,6 +12,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
+
+# The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
+_resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class ResumableSampler(DistributedSampler):
@@ -161,26 +165,36 @@ class _SamplerPass:
         self._samples = sampler._begin()
 
 
+def is_resumable(loader: Any) -> bool:
+    """Whether `loader` saves and loads the state of a ResumableSampler."""
+    return isinstance(getattr(loader, "sampler", None), ResumableSampler) and hasattr(loader, "load_state_dict")
+
+
 def resume_lightning(trainer: Any) -> None:
     """Makes a resumed Lightning Trainer read exactly the rest of the epoch. Call it in `on_train_start`.
 
+    `AnnounceCallback` calls it by itself. Further calls change nothing.
     Lightning restores its count of batches, which ends the epoch too early or too late with another number of ranks.
     Raises TypeError unless the training loader is a StatefulDataLoader with a ResumableSampler.
     """
     loader, loop = trainer.train_dataloader, trainer.fit_loop
-    sampler = getattr(loader, "sampler", None)
-    if not isinstance(sampler, ResumableSampler) or not hasattr(loader, "load_state_dict"):
-        raise TypeError("the training loader must be a StatefulDataLoader with sampler=ResumableSampler(...)")
-    if trainer.ckpt_path is None:
+    if not is_resumable(loader):
+        raise TypeError("the training loader must be a single StatefulDataLoader with sampler=ResumableSampler(...)")
+    sampler = loader.sampler
+    if trainer.ckpt_path is None or loop._data_fetcher in _resumed_fetchers:
         return
+    _resumed_fetchers.add(loop._data_fetcher)
     batches, partial = divmod(len(sampler._places()), loader.batch_size or 1)
     done = len(loader) - batches - (partial > 0 and not loader.drop_last)
+    epoch, limit = loop.epoch_progress.current.processed, trainer.num_training_batches
+    if limit < len(loader):
+        # Lightning notices `limit_train_batches` only when a batch reaches it exactly.
+        done = min(done, limit - 1 if sampler.epoch == epoch else limit)
     progress = loop.epoch_loop.batch_progress.current
     # A checkpoint is saved before its batch counts as completed.
     incomplete = progress.processed - progress.completed
     progress.ready = progress.started = progress.processed = done
     progress.completed = done - incomplete
-    epoch = loop.epoch_progress.current.processed
     if sampler.epoch != epoch:
         # The checkpoint is from the end of an epoch, and Lightning has started the loader before it sets the next one.
         sampler.set_epoch(epoch)
