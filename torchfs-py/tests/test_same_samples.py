@@ -7,6 +7,7 @@ import random
 import types
 
 import numpy
+import pandas
 import pytest
 import torch
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, DistributedSampler, RandomSampler, Sampler, Subset
@@ -93,6 +94,17 @@ class Shuffling(Dataset):
         return self.indices
 
 
+def shuffled_by_class(sampler):
+    for indices in sampler.helper.by_class.values():
+        random.shuffle(indices)
+    return itertools.chain(*sampler.helper.by_class.values())
+
+
+def shuffled_column(sampler):
+    sampler.helper["sample"] = numpy.random.permutation(sampler.helper["sample"])
+    return sampler.helper["sample"]
+
+
 def with_helper(helper, order):
     sampler = Own(order)
     sampler.helper = helper
@@ -112,6 +124,14 @@ SAMPLERS = {
     "a method of the dataset": lambda: with_helper(
         ConcatDataset([Subset(Shuffling(), [0])]), lambda sampler: sampler.helper.datasets[0].dataset.reshuffle()
     ),
+    "lists in a dictionary of the dataset": lambda: with_helper(
+        types.SimpleNamespace(by_class={label: list(range(label, COUNT, 3)) for label in range(3)}), shuffled_by_class
+    ),
+    "state in a helper of a helper": lambda: with_helper(
+        types.SimpleNamespace(deep=types.SimpleNamespace(random=random.Random(1))),
+        lambda sampler: sampler.helper.deep.random.sample(range(COUNT), COUNT),
+    ),
+    "a table of pandas": lambda: with_helper(pandas.DataFrame({"sample": range(COUNT)}), shuffled_column),
     "its own iterator": OwnIterator,
 }
 
@@ -147,6 +167,12 @@ def test_samplers_that_cannot_be_known_ahead_yield_the_same(make, warning, mount
         assert training(lambda: ScheduledSampler(make(), data, mount=mount)) == training(make)
 
 
+def test_keys_that_are_no_indices_are_shown(data):
+    batches = [[(0, 224)], [(1, 256)]]
+    with pytest.warns(RuntimeWarning, match=r"yields \[\(0, 224\)\], which is no index"):
+        assert list(ScheduledSampler(batches, data)) == batches
+
+
 def test_a_sampler_that_talks_to_other_ranks_runs_once(data):
     calls = []
 
@@ -173,9 +199,11 @@ def test_a_sampler_sees_what_the_training_tells_it_during_the_epoch(mount, data)
 
 def test_state_that_cannot_be_restored_is_an_error(mount, data):
     hidden = types.SimpleNamespace(deep=types.SimpleNamespace(passes=itertools.count()))
-    sampler = with_helper(hidden, lambda own: numpy.roll(range(COUNT), next(own.helper.deep.passes)))
-    with pytest.raises(RuntimeError, match="would change its samples"):
+    sampler = with_helper(hidden, lambda own: numpy.roll(range(COUNT), next(vars(own.helper)["deep"].passes)))
+    with pytest.raises(RuntimeError, match=r"Own keeps state .* would change its samples"):
         next(iter(ScheduledSampler(sampler, data, mount=mount)))
+    with pytest.raises(RuntimeError, match="Own keeps state"):
+        next(iter(torchfs.announce(DataLoader(data, 4, sampler=sampler))))
 
 
 def test_samplers_without_a_seed_are_announced_if_they_return_a_list(mount, data):

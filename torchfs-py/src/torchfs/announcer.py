@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Callable, Optional
 
 from torchfs.named_plan import NamedPlan
-from torchfs.notices import quietly, warn
+from torchfs.notices import name_of, quietly, warn
 from torchfs.plan import Order
 from torchfs.ranks import read_here, side_by_side
 from torchfs.rehearsal import Draw, Rehearsal, advanced, draw, epoch_in, items_of, peek
@@ -177,7 +177,7 @@ class _Pass:
 
     def __init__(self, announcer: Announcer, sampler: Any, reading: Reading) -> None:
         self._announcer, self._sampler, self._reading = announcer, sampler, reading
-        self._name = sampler.__class__.__name__
+        self._name = name_of(sampler)
         self._rehearsal: Rehearsal | None = None
         # Why there is no rehearsal. An iterator over a list needs none.
         self._obstacle: Exception | None = None
@@ -231,7 +231,10 @@ class _Pass:
                 "keep that state in attributes of the sampler, or do not announce it"
             )
         self._announcer.rehearses = False
-        self._obstacle = ValueError(f"{self._name} does not repeat its order: give its generator a seed")
+        self._obstacle = ValueError(
+            f"{self._name} does not repeat its order: give its generator a seed. If it has one, it keeps state that TorchFS "
+            "cannot restore, and the trial run has changed its samples: do not announce it"
+        )
 
     def _attempt(self, work: Callable[..., Any], *arguments: Any) -> Any:
         try:

@@ -18,6 +18,16 @@ def package_of(module: str | None) -> str:
     return (module or "").partition(".")[0]
 
 
+def name_of(sampler: Any) -> str:
+    """The class of the sampler that the program has made. Loaders and frameworks put their batch samplers around it."""
+    while package_of(sampler.__class__.__module__) in LIBRARIES:
+        inner = getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))
+        if inner is None or inner is sampler:
+            break
+        sampler = inner
+    return sampler.__class__.__name__
+
+
 def quietly(work: Callable[..., _Result], *arguments: Any) -> _Result | None:
     """The result of `work`, or None and a warning if it fails."""
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import reprlib
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import islice, repeat
@@ -28,11 +29,14 @@ class Draw:
         self.starts = array("q", [0])
         self.batch_size: int | None = None
         for item in items:
-            if type(item) is int or not (isinstance(item, (list, tuple, range)) or getattr(item, "ndim", False)):
-                self.indices.append(index(item))
-            else:
-                self.indices.extend(map(index, item))
-                self.batch_size = self.batch_size or len(item)
+            try:
+                if type(item) is int or not (isinstance(item, (list, tuple, range)) or getattr(item, "ndim", False)):
+                    self.indices.append(index(item))
+                else:
+                    self.indices.extend(map(index, item))
+                    self.batch_size = self.batch_size or len(item)
+            except TypeError:
+                raise TypeError(f"the sampler yields {reprlib.repr(item)}, which is no index or batch of indices") from None
             self.starts.append(len(self.indices))
             if self.starts[-1] >= _SAMPLES_MAX:
                 break

@@ -23,8 +23,8 @@ from typing import Any, Callable
 import torch
 from torch.utils.data import Dataset, Sampler
 
-from torchfs.notices import LIBRARIES, package_of
-from torchfs.standin import StandIn, own_attributes
+from torchfs.notices import LIBRARIES, name_of, package_of
+from torchfs.standin import StandIn, own_attributes, unwrapped
 
 _CONTAINERS = (list, tuple, dict, set, deque, array, bytearray)
 _CONSTANTS = frozenset({int, float, bool, str, bytes, range, type(None)})
@@ -58,15 +58,19 @@ class Rollback:
         self._undo: list[Callable[[], object]] = []
         # With the objects, so that no other object gets the same id.
         self._seen: dict[int, Any] = {}
+        # The containers among them whose items are not saved.
+        self._shallow: set[int] = set()
         self._names: set[str] = set()
-        self._name = sampler.__class__.__name__
+        self._name = name_of(sampler)
         self._globals = _global_generators()
         # The classes of datasets and other helpers, and modules. Only their functions that are named can run.
         self._helpers: dict[Any, None] = {}
+        # The attributes of these helpers. Only those that are named are saved with all that they hold.
+        self._attributes: list[dict[str, Any]] = []
         self._save(sampler)
-        while called := [each for each in self._named_functions() if id(each) not in self._seen]:
-            for function in called:
-                self._save(function)
+        while named := [each for each in chain(self._named_functions(), self._named_attributes()) if self._is_new(each)]:
+            for each in named:
+                self._save(each)
         for name in sorted(self._names):
             if name == "broadcast" or name.startswith(_COLLECTIVES):
                 raise IrreversibleError(f"{self._name} calls {name}, which involves other ranks")
@@ -88,25 +92,34 @@ class Rollback:
         """Whether the real run may differ although all was restored: by a fresh seed, or by the draws of another thread."""
         return not self._names or not self._names.isdisjoint(_ENTROPY) or self.drew_globally()
 
+    def _is_new(self, value: Any) -> bool:
+        value = unwrapped(value)
+        return type(value) not in _CONSTANTS and (id(value) not in self._seen or id(value) in self._shallow)
+
     def _save(self, value: Any, *, nested: bool = True) -> None:
         """Saves a sampler or something that it holds. Without `nested`, that is only generators, containers and arrays."""
         while isinstance(value, StandIn):
             self._save_container(own_attributes(value), nested=False)
             value = value._stands_for
-        if type(value) in _CONSTANTS or id(value) in self._seen:
+        if not self._is_new(value) or (not nested and id(value) in self._shallow):
             return
         if isinstance(value, (type, ModuleType)):
-            self._helpers[value] = None
+            self._seen[id(value)], self._helpers[value] = value, None
             return
         if not (nested or _accessors(value) or _is_array(value) or isinstance(value, _CONTAINERS)):
             return
         self._seen[id(value)] = value
+        self._shallow.discard(id(value))
         if accessors := _accessors(value):
             self._undo.append(_GeneratorState(*accessors).restore)
         elif _is_array(value):
             self._save_array(value)
         elif isinstance(value, _CONTAINERS):
+            if not nested:
+                self._shallow.add(id(value))
             self._save_container(value, nested=nested)
+        elif _is_table(value):
+            self._save_table(value)
         elif isinstance(value, FunctionType):
             self._save_function(value)
         elif isinstance(value, MethodType):
@@ -125,6 +138,7 @@ class Rollback:
         if not _is_sampler(value):
             # A dataset or another helper. Its own helpers can be a whole trainer.
             self._helpers.update(dict.fromkeys(classes))
+            self._attributes.append(attributes)
             for each in list(attributes.values()):
                 self._save(each, nested=_holds_datasets(each) or (_is_sampler(each) and not isinstance(each, Iterator)))
         elif not classes:
@@ -137,6 +151,10 @@ class Rollback:
                 self._save(each)
             for each in classes:
                 self._save_class(each, value)
+
+    def _named_attributes(self) -> Iterator[Any]:
+        """The attributes of helpers that the saved code may use, such as the lists of each class in a dataset."""
+        return (attributes[name] for attributes in self._attributes for name in self._names & attributes.keys())
 
     def _named_functions(self) -> Iterator[FunctionType]:
         """The functions of the program's own helpers that the saved code may call."""
@@ -195,6 +213,11 @@ class Rollback:
         elif values.nbytes <= _ARRAY_BYTES_MAX and values.flags.writeable and type(values).__name__ != "memmap":
             self._undo.append(partial(values.__setitem__, ..., values.copy()))
 
+    def _save_table(self, table: Any) -> None:
+        if table.size * 8 <= _ARRAY_BYTES_MAX:
+            saved = table.copy()
+            self._undo.append(lambda: table.equals(saved) or table.__init__(saved))
+
 
 class _GeneratorState:
     """The state of a generator of random numbers at one moment."""
@@ -242,6 +265,11 @@ def _is_known(module: str | None) -> bool:
 def _is_array(value: Any) -> bool:
     numpy = sys.modules.get("numpy")
     return torch.is_tensor(value) or (numpy is not None and isinstance(value, numpy.ndarray))
+
+
+def _is_table(value: Any) -> bool:
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and isinstance(value, (pandas.DataFrame, pandas.Series))
 
 
 def _is_sampler(value: Any) -> bool:
