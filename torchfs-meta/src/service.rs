@@ -32,6 +32,7 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_protocol::rpc::{MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject};
+use torchfs_protocol::shard::space_is_being_freed;
 use torchfs_protocol::{Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
 
 /// Maximum number of shards that one heartbeat reply names for deletion.
@@ -432,7 +433,7 @@ impl MetaService for MetadataServer {
             }
         }
         if self.note_refused_write().await? {
-            return Err(Error::busy("the storage nodes are full, and the space of deleted files is being freed").into());
+            return Err(space_is_being_freed().into());
         }
         Ok(self.node_tracker().for_term(term).allocate(&*self.policy, &records, &request, ids)?)
     }

@@ -24,6 +24,7 @@ use crate::meta::{
 };
 use crate::patience::Patience;
 use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
+use crate::shard::space_is_being_freed;
 use crate::waits::WaitCause;
 use async_trait::async_trait;
 use attempt_failures::AttemptFailures;
@@ -408,7 +409,11 @@ impl MetaStore for MetaClient {
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
         let make = || MetaRpcRequest::Allocate { request: request.clone() };
-        self.ask_once(&make, taking!(Allocate), ALLOCATE_PATIENCE).await
+        self.ask_once(&make, taking!(Allocate), ALLOCATE_PATIENCE).await.map_err(|error| {
+            // The encoding of an error does not say whether it is busy, and writers wait longer for those.
+            let busy = space_is_being_freed();
+            if error.to_string() == busy.to_string() { busy } else { error }
+        })
     }
 
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {

@@ -18,6 +18,13 @@ pub fn node_is_full(used_bytes: u64, capacity_bytes: u64) -> Error {
     Error::new(ErrorKind::NoSpace, format!("full, {used:.1} of {capacity:.1} MiB used"))
 }
 
+/// The leader's answer to a write that should wait for space. Clients recognise it by its text, which therefore never
+/// changes.
+#[must_use]
+pub fn space_is_being_freed() -> Error {
+    Error::busy("the storage nodes are full, and the space of deleted files is being freed")
+}
+
 /// The error for a stripe without space: why each node has not stored a shard.
 #[must_use]
 pub fn no_space(nodes: impl IntoIterator<Item = (NodeId, Error)>) -> Error {

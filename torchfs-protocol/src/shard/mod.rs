@@ -13,7 +13,7 @@ pub mod memory;
 mod proven;
 mod scrub;
 
-pub use full::{no_space, node_is_full};
+pub use full::{no_space, node_is_full, space_is_being_freed};
 pub use proven::error_of_proven_read;
 pub use scrub::{ScrubControl, ScrubRequest, ScrubStatus};
 
