@@ -11,8 +11,7 @@ const FILE_BYTES: usize = 256 << 20;
 
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Stripes in transit, readahead, and a margin. The mount takes 60 to 100 MiB. It took 170 to 300 MiB while the
-/// allocator kept freed memory.
+/// Stripes in transit, 24 MiB of readahead, and a margin. An allocator that keeps freed memory takes 170 to 300 MiB.
 const RESIDENT_BYTES_MAX: u64 = 144 << 20;
 
 #[test]
@@ -33,7 +32,7 @@ fn a_mount_gives_memory_back_that_large_files_took() {
     drop(file);
     assert_small("writing", &written);
 
-    let read = Mount::start(&cluster, "read");
+    let read = Mount::start_with(&cluster, "read", &["-o", "read_buffers=24M"]);
     let mut file = fs::File::open(read.join("large")).expect("opens");
     let mut piece = vec![0; PIECE_BYTES];
     for number in 0..FILE_BYTES / PIECE_BYTES {
