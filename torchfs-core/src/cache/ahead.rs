@@ -195,6 +195,7 @@ impl Cache {
 
     /// Records that the reader of a name begins an epoch. What it has left of earlier epochs is removed.
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        self.shared.index().residency.begin_epoch(name, epoch);
         let is_left = |earlier: &EpochProgress| earlier.epoch < epoch && earlier.read < earlier.entries;
         if self.named_progress().iter().any(|(other, earlier)| other == name && is_left(earlier)) {
             self.change_orders(|index| index.residency.forget_named(name, |earlier| earlier < epoch));

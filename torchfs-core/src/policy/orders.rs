@@ -130,6 +130,13 @@ impl OrderSet {
         Ok(())
     }
 
+    /// As [`Timeline::begin`].
+    pub fn begin(&mut self, name: &OrderName, epoch: u64) {
+        if let Some(at) = self.find(Some(name)) {
+            self.orders[at].planner.begin(epoch);
+        }
+    }
+
     /// Removes epochs of an order, and its name with the last one. The next use of any file may change.
     pub fn forget(&mut self, name: Option<&OrderName>, is_forgotten: impl Fn(u64) -> bool) {
         if let Some(at) = self.find(name) {

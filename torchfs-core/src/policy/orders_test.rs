@@ -150,6 +150,17 @@ fn an_epoch_that_ends_early_is_removed_and_the_last_epoch_takes_the_name_with_it
 }
 
 #[test]
+fn a_rank_that_has_not_begun_its_next_epoch_takes_no_opens_of_another() {
+    let mut rig = OrdersRig::new();
+    rig.announce("early", 0, &[0, 1, 2]);
+    rig.cache.begin_epoch(&name("early"), 0);
+    rig.announce("early", 1, &[5, 4, 3]);
+    rig.announce("late", 0, &[3, 4, 5]);
+    rig.read(&[0, 1, 2, 5, 4, 3]);
+    assert_eq!((rig.progress("early"), rig.progress("late")), (vec![(0, 3), (1, 0)], vec![(0, 3)]));
+}
+
+#[test]
 fn each_worker_has_its_next_shard_even_if_it_opens_shards_twice() {
     let mut rig = OrdersRig::with_sizes(|_| 30);
     let epochs = [shuffled(0..28, 1), shuffled(0..28, 2)];

@@ -61,6 +61,11 @@ impl PrefetchPlanner {
         self.timeline.announce(schedule)
     }
 
+    /// As [`Timeline::begin`].
+    pub fn begin(&mut self, epoch: u64) {
+        self.timeline.begin(epoch);
+    }
+
     /// Removes the orders of some epochs. The next use of any file may change.
     pub fn forget(&mut self, is_forgotten: impl Fn(u64) -> bool) {
         self.timeline.forget(is_forgotten);

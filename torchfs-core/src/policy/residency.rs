@@ -348,6 +348,11 @@ impl<C> ResidencyEngine<C> {
         self.orders.forget(None, is_forgotten);
     }
 
+    /// Records that the reader of a name begins an epoch.
+    pub(crate) fn begin_epoch(&mut self, name: &OrderName, epoch: u64) {
+        self.orders.begin(name, epoch);
+    }
+
     /// As [`ResidencyEngine::forget_epochs`], for the epochs of a name.
     pub fn forget_named(&mut self, name: &OrderName, is_forgotten: impl Fn(u64) -> bool) {
         self.orders.forget(Some(name), is_forgotten);

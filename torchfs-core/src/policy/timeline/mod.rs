@@ -80,6 +80,8 @@ pub struct Timeline {
     revision: u64,
     /// Whether its orders stay although no reader follows them.
     is_lasting: bool,
+    /// The epoch that the reader has last declared to begin.
+    begun: Option<u64>,
 }
 
 /// The places from one cursor to the next: see [`Timeline::reader_spans`].
@@ -115,6 +117,11 @@ impl Timeline {
     /// A timeline whose orders stay until they are read or removed.
     pub(super) fn lasting() -> Timeline {
         Timeline { is_lasting: true, ..Timeline::default() }
+    }
+
+    /// Records that the reader begins an epoch, so that it does not read later ones yet.
+    pub(super) fn begin(&mut self, epoch: u64) {
+        self.begun = Some(epoch);
     }
 
     /// Adds an epoch. It replaces earlier epochs with the same or a higher number: the reader starts over.
@@ -219,7 +226,11 @@ impl Timeline {
             NextUse::Read => u64::MAX,
             NextUse::At(place) => {
                 let cursors = self.cursors.iter().filter(|cursor| cursor.run > 1).map(|cursor| cursor.next);
-                cursors.chain([self.low, self.reached]).map(|next| next.abs_diff(place)).min()?
+                let distance = cursors.chain([self.low, self.reached]).map(|next| next.abs_diff(place)).min()?;
+                // A rank that waits for the others at the end of an epoch must not take their last opens.
+                let epoch = self.epoch_at(place)?;
+                let is_ahead = epoch.read == 0 && self.begun.is_some_and(|begun| begun < epoch.schedule.epoch());
+                if is_ahead { distance + ENTRIES_MAX as u64 } else { distance }
             }
         };
         let is_in_order = self.epochs.back().is_some_and(|epoch| epoch.schedule.loader_entries() <= 2);
