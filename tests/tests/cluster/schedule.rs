@@ -255,3 +255,16 @@ fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
     drop(held);
     wait_until("the held order is gone", || progress(&mount) == json!([["stays", 0, 0]]));
 }
+
+#[test]
+fn files_that_were_read_leave_the_small_cache_of_a_read_only_mount() {
+    let Some((cluster, _writable)) = mounted_or_skip() else { return };
+    let contents = make(&cluster);
+    let mount = Mount::start_with(&cluster, "small", &["-o", "ro", "--cache-size", "1MiB"]);
+    fs::write(schedule(&mount), order_text(r#"{"name": "train"}"#, 0..FILES)).expect("announced");
+    for (number, content) in contents.iter().enumerate() {
+        assert!(&fs::read(mount.join("data").join(name(number))).expect("reads") == content, "{}", name(number));
+    }
+    let cache = &mount.stats()["cache"];
+    assert!(cache["ahead_files"].as_u64().expect("a number") > FILES as u64 / 2, "the cache holds 64: {cache}");
+}

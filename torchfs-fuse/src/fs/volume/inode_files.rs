@@ -197,7 +197,12 @@ impl Volume {
                     {
                         self.files.announced_read.send_replace(Some(AnnouncedRead { ino, next }));
                     }
-                    file.read_at(bytes.start, (bytes.end - bytes.start) as usize).await
+                    let data = file.read_at(bytes.start, (bytes.end - bytes.start) as usize).await;
+                    // The kernel reports no close. Files that were read to their end must not fill a small cache.
+                    if bytes.end >= file.attr().size {
+                        file.release_cache_entry();
+                    }
+                    data
                 }
                 Err(error) => Err(error),
             };
