@@ -127,7 +127,8 @@ async fn samples_fetch_their_own_pages_and_are_cached() {
     }
 }
 
-#[tokio::test]
+/// The clock is paused: a reader that waits opens its window, and then other parts may arrive first and be kept.
+#[tokio::test(start_paused = true)]
 async fn each_pass_over_a_file_larger_than_the_cache_finds_what_fits() {
     let rig = PartsRig::new(16 * MIB);
     for pass in 0..3 {
