@@ -232,12 +232,26 @@ fn a_metadata_node_with_a_full_disk_goes_on_with_deletions() {
     let Some(disk) = SmallDisk::mount(&root.path().join("disk"), 128) else { return };
     let meta_root = Some((1, root.path().join("disk")));
     let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, meta_root, ..ClusterOptions::default() });
-    let (made, _) = make_directories(&cluster, 0, 5);
-    wait_for_reserves(&cluster, 1);
-    disk.fill();
-    let (made, failure) = make_directories(&cluster, made, 40);
-    assert_eq!(failure, None, "two of three nodes have room");
-    wait_until("the node starts again", || cluster.log("meta-1").contains("the node starts on its reserve"));
+    let (mut made, _) = make_directories(&cluster, 0, 5);
+    let count = |line: &str| cluster.log("meta-1").matches(line).count();
+    let has_restarted = || count("the node starts on its reserve") > 0;
+    // The node may notice the full disk and compact its log before a write fails. Then the disk is filled again.
+    for attempt in 0..5 {
+        if attempt > 0 {
+            disk.free();
+        }
+        wait_for_reserves(&cluster, 1);
+        let compactions = count("were compacted");
+        disk.fill();
+        let failure;
+        (made, failure) = make_directories(&cluster, made, 40);
+        assert_eq!(failure, None, "two of three nodes have room");
+        wait_until("the node starts again or compacts", || has_restarted() || count("were compacted") > compactions);
+        if has_restarted() {
+            break;
+        }
+    }
+    assert!(has_restarted(), "no write has failed");
 
     // The full node is now needed for a majority.
     cluster.kill_meta(1);
