@@ -69,7 +69,7 @@ impl File {
             if self.open.state().full_stripe(at, profile.stripe_bytes_max()).is_none() {
                 return;
             }
-            let window_bytes = self.client.stripes().write_window_bytes(profile);
+            let window_bytes = self.client.stripes().upload_window_bytes(profile);
             self.open.uploads.grow_to((window_bytes / profile.stripe_bytes_max()) as usize);
             self.client.inner.uploads.grow_to((window_bytes / UPLOAD_UNIT_BYTES) as usize);
             let permits =

@@ -173,6 +173,11 @@ impl FlowControl {
         in_use.map(|flow| (2 * flow.window.delay_bytes()).max(2 * SHARD_BYTES_MAX as u64)).sum()
     }
 
+    pub(super) fn nodes_in_use(&self) -> usize {
+        let now = Instant::now();
+        self.state.lock().nodes.values().filter(|flow| now < flow.last_request + IN_USE).count()
+    }
+
     pub(super) fn is_always_late(&self, node: NodeId) -> bool {
         self.state.lock().nodes.get(&node).is_some_and(|flow| flow.latency.is_always_late())
     }

@@ -156,6 +156,13 @@ impl StripeIo {
         self.shared.reads.busy_bytes().clamp(READ_WINDOW_BYTES.start, READ_WINDOW_BYTES.end)
     }
 
+    /// The part of [`StripeIo::write_window_bytes`] that gives each node two shards. It leaves out what delay adds, which
+    /// on a busy machine takes memory without gain.
+    pub(crate) fn upload_window_bytes(&self, profile: Profile) -> u64 {
+        let stripes = 2 * self.shared.sends.nodes_in_use() / profile.shards().max(1);
+        self.write_window_bytes(profile).min(stripes as u64 * profile.stripe_bytes_max())
+    }
+
     /// Bytes of content that a writer should have in flight to keep all nodes busy. It grows as writes meet more nodes.
     #[must_use]
     pub fn write_window_bytes(&self, profile: Profile) -> u64 {
