@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::shard::{ShardRead, ShardStore};
@@ -49,7 +49,11 @@ impl LoopDisk {
     }
 
     fn unmount(&self) {
-        assert!(run("umount", &[text(&self.mount_point)]), "unmounts");
+        // A child of another test has the descriptors of this one until it runs its program.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while !run("umount", &[text(&self.mount_point)]) {
+            assert!(Instant::now() < deadline, "unmounts");
+        }
     }
 }
 
