@@ -155,6 +155,7 @@ async fn after_a_power_cut_acknowledged_shards_are_there_and_others_whole_or_abs
 /// Small shards are acknowledged when the journal has them. By the time of the cut every segment has been used many
 /// times. Recent shards are replayed; earlier ones must be durable in `data/`.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn after_a_power_cut_acknowledged_small_shards_are_there() {
     let Some(disk) = LoopDisk::new(512 << 20) else { return };
     let store = open(&disk);

@@ -81,6 +81,7 @@ pub fn create_mixed_tree(root: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn a_tree_with_every_kind_of_entry_is_copied_exactly() {
     let local = tempfile::tempdir().unwrap();
     let (source, back) = (local.path().join("source"), local.path().join("back"));
@@ -230,6 +231,7 @@ async fn a_replaced_file_is_always_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn nodes_that_fail_midway_end_the_copy_and_the_old_files_stay() {
     let local = tempfile::tempdir().unwrap();
     let (old, new, back) = (local.path().join("old"), local.path().join("new"), local.path().join("back"));

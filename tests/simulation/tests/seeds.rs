@@ -55,12 +55,14 @@ fn a_seed_always_gives_the_same_events() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn limited_links_are_filled_with_useful_bytes() {
     let output = simulate(1, &["--bandwidth"]);
     assert!(output.status.success() && text(&output).contains("bytes per byte"), "{}", text(&output));
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_planted_bug_is_found() {
     let is_found = |seed| !simulate(seed, &["--operations", "100", "--bug"]).status.success();
     assert!((1..=BUG_SEEDS).any(is_found), "queries that miss the latest change are not noticed");

@@ -101,6 +101,7 @@ fn refuses(args: Vec<String>) -> String {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_data_folder_of_another_cluster_is_refused() {
     let (mut one, other) = (small(), small());
     one.kill_store(0);
@@ -114,6 +115,7 @@ fn a_data_folder_of_another_cluster_is_refused() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_data_folder_in_use_is_refused() {
     let cluster = small();
     let mut args = cluster.store_args(0);
@@ -130,6 +132,7 @@ fn a_data_folder_in_use_is_refused() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn messages_name_the_thing_and_the_next_step() {
     let cluster = small();
     let file = cluster.dir().join("file");
@@ -294,6 +297,7 @@ fn names_in_messages_and_hints_stay_text() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_capacity_without_its_unit_is_pointed_out() {
     let store_args = ["--capacity", "500", "--background-rate", "100"].map(str::to_owned).to_vec();
     let options = ClusterOptions { metas: 1, stores: 3, ec: "2+1", store_args, ..ClusterOptions::default() };

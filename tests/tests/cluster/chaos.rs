@@ -14,6 +14,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn files_stay_linearizable_while_nodes_networks_and_disks_fail() {
     let seed = setting("TORCHFS_CHAOS_SEED", rand::random::<u32>().into());
     println!("TORCHFS_CHAOS_SEED={seed}");

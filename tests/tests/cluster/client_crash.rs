@@ -22,6 +22,7 @@ fn kill_in_the_middle_of_put(cluster: &Cluster, source: &std::path::Path, target
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_put_leaves_nothing_or_the_old_version() {
     let cluster = Cluster::start();
     let big = cluster.dir().join("big");
@@ -41,6 +42,7 @@ fn a_killed_put_leaves_nothing_or_the_old_version() {
 
 /// Ctrl-C and SIGTERM leave nothing behind. After SIGKILL, the cluster deletes the leftovers a day later.
 #[test]
+#[ignore = "long tier"]
 fn an_interrupted_put_gives_back_what_it_has_stored() {
     let cluster = Cluster::start();
     let shards = || (0..6).map(|store| cluster.shard_files(store).len()).sum::<usize>();
@@ -68,6 +70,7 @@ fn writes_into(process: &std::process::Child, dir: &std::path::Path) -> bool {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_get_leaves_nothing_behind() {
     let cluster = Cluster::start();
     let (big, out) = (cluster.dir().join("big"), cluster.dir().join("out"));
@@ -109,6 +112,7 @@ fn regression_05_what_fsync_acknowledged_needs_neither_the_client_nor_its_cache(
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_mount_leaves_the_old_version() {
     if !fuse_or_skip() {
         return;
@@ -135,6 +139,7 @@ fn a_killed_mount_leaves_the_old_version() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_mount_leaves_the_log_of_a_program_that_was_still_writing() {
     if !fuse_or_skip() {
         return;
@@ -162,6 +167,7 @@ fn a_killed_mount_leaves_the_log_of_a_program_that_was_still_writing() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn put_from_standard_input_is_whole_or_absent() {
     let cluster = Cluster::start();
     let content = Noise::new(3).bytes(18 << 20);

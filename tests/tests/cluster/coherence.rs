@@ -119,6 +119,7 @@ fn regression_23_changes_of_one_mount_show_on_the_other_before_its_caches_expire
 
 /// To invalidate a name, the kernel waits for requests on its directory. Neither mount may wait for that.
 #[test]
+#[ignore = "long tier"]
 fn mounts_that_change_and_list_the_same_directory_do_not_block_each_other() {
     let Some(pair) = TwoMounts::start() else { return };
     let work = |at: fn(&TwoMounts, &str) -> PathBuf, own: char, others: char| {
@@ -152,6 +153,7 @@ fn mounts_that_change_and_list_the_same_directory_do_not_block_each_other() {
 
 /// Writes of this mount survive while another mount changes the same file.
 #[test]
+#[ignore = "long tier"]
 fn an_open_file_keeps_its_writes_while_another_mount_changes_it() {
     let Some(pair) = TwoMounts::start() else { return };
     fs::write(pair.one("shared"), vec![b'.'; 200_000]).expect("writes");

@@ -63,6 +63,7 @@ fn epochs(schedule: &Value) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn ordinary_users_reach_only_files_that_they_may_read_and_learn_no_private_names() {
     let Some((_cluster, mount)) = mounted_for_all() else { return };
     for (user, files) in [(ROOT, 4), (ANNA, 2), (BERT, 1)] {

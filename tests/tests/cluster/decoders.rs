@@ -49,6 +49,7 @@ fn read_schedule(bytes: &[u8]) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn no_bytes_from_a_stranger_crash_a_process() {
     for (name, decode) in DECODERS {
         Corpus::read(name).fuzz(decode);

@@ -52,6 +52,7 @@ fn bytes(seed: usize, len: usize) -> Bytes {
 
 /// Like a temporary file that is used for an hour, and a shard of a dataset that is replaced while a program maps it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_file_without_a_name_can_be_read_and_written_for_as_long_as_it_is_open() {
     let cluster = LocalCluster::builder().metas(3).meta_settings(SETTINGS()).start().await.expect("starts");
     let (one, two) = (client(&cluster).await, client(&cluster).await);
@@ -95,6 +96,7 @@ async fn abandoned(client: &Client, ids: Range<u64>) -> Vec<StripeId> {
 /// Like a training log that is written for days without fsync. Regression: metadata abandoned its stripes after a day,
 /// and storage nodes deleted them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_file_that_is_open_for_more_than_a_day_without_fsync_keeps_every_byte() {
     let cluster = LocalCluster::builder().metas(1).meta_settings(SETTINGS()).start().await.expect("starts");
     let (one, two) = (client(&cluster).await, client(&cluster).await);

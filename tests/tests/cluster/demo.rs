@@ -74,6 +74,7 @@ fn the_demo_verifies_a_folder_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_demo_reads_through_the_library_where_there_is_no_fuse() {
     // An empty /dev in a mount namespace of its own.
     let hide = ["unshare", "-m", "sh", "-c", "mount -t tmpfs tmpfs /dev && exec \"$@\"", "sh"];
@@ -100,6 +101,7 @@ fn interrupt(fixture: &DemoFixture, is_time: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_interrupted_demo_cleans_up() {
     let fixture = DemoFixture::new();
     let has_begun = || std::fs::read_dir(fixture.temporary()).expect("lists").next().is_some();

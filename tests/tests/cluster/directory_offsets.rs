@@ -32,6 +32,7 @@ fn make(cluster: &Cluster) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_listing_that_continues_after_deletions_skips_no_entry() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let (names, path) = (make(&cluster), mount.join("d"));
@@ -56,6 +57,7 @@ fn a_listing_that_continues_after_deletions_skips_no_entry() {
 
 /// Like `rm -r` and Go's `RemoveAll`: they read some entries, delete them, and continue to read.
 #[test]
+#[ignore = "long tier"]
 fn a_directory_can_be_emptied_while_it_is_listed() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     make(&cluster);

@@ -174,17 +174,20 @@ async fn train(files: usize, file_bytes: usize, requests_per_file_max: f64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn announced_epochs_hit_fetch_the_least_and_ask_metadata_nothing() {
     // So few files that each node holds only one or two of each prefetch batch.
     train(400, 64 * 1024, 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn small_files_of_an_announced_epoch_are_fetched_many_at_a_time() {
     train(6000, 8 * 1024, 0.05).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn regression_27_epochs_end_while_nodes_are_killed_and_hang() {
     let mut cluster = Cluster::start();
     let trainer = Trainer::new(&cluster, 400, 64 * 1024, 25).await;

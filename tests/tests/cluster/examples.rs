@@ -16,6 +16,7 @@ fn example(name: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_loader_with_a_store_of_its_own_has_its_files_before_it_opens_them() {
     let text = run(&mut Command::new(example("embed_loader"))).ok();
     let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());

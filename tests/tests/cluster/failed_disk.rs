@@ -3,6 +3,7 @@
 use torchfs_tests::{Cluster, ClusterOptions, Noise, SmallDisk, exit, wait_until, write_file};
 
 #[test]
+#[ignore = "long tier"]
 fn storage_nodes_whose_disks_fail_or_hang_are_down_and_status_says_why() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(failing) = SmallDisk::mount(&root.path().join("store-0"), 64) else { return };
@@ -39,6 +40,7 @@ fn storage_nodes_whose_disks_fail_or_hang_are_down_and_status_says_why() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_idle_metadata_node_whose_disk_fails_ends() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(&root.path().join("disk"), 128) else { return };

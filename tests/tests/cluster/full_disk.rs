@@ -18,6 +18,7 @@ fn says_what_is_full(text: &str) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_full_storage_disk_is_no_space_and_nothing_is_lost() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(_disk) = SmallDisk::mount(&root.path().join("disk"), 96) else { return };
@@ -80,6 +81,7 @@ fn a_capacity_is_a_limit() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_get_onto_a_full_local_disk_says_that_this_disk_is_full() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(_disk) = SmallDisk::mount(&root.path().join("disk"), 8) else { return };
@@ -104,6 +106,7 @@ fn mount_with_small_cache(megabytes: u64) -> Option<(Cluster, SmallDisk, Mount)>
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_cache_that_fills_its_disk_makes_room_for_what_is_written() {
     let Some((cluster, disk, mount)) = mount_with_small_cache(128) else { return };
     let content = Noise::new(1).bytes(24 << 20);
@@ -132,6 +135,7 @@ fn a_cache_that_fills_its_disk_makes_room_for_what_is_written() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn open_shards_and_other_writers_do_not_make_a_checkpoint_fail() {
     let Some((cluster, disk, mount)) = mount_with_small_cache(48) else { return };
     let (shard, source) = (Noise::new(1).bytes(12 << 20), cluster.dir().join("source"));
@@ -161,6 +165,7 @@ fn open_shards_and_other_writers_do_not_make_a_checkpoint_fail() {
 
 /// As on a local file system, data written before the disk became full is kept.
 #[test]
+#[ignore = "long tier"]
 fn a_write_that_finds_no_room_leaves_what_was_written_before_it() {
     let Some((cluster, disk, mount)) = mount_with_small_cache(48) else { return };
     disk.fill();
@@ -227,6 +232,7 @@ fn wait_until_refused(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_metadata_node_with_a_full_disk_goes_on_with_deletions() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(&root.path().join("disk"), 128) else { return };
@@ -266,6 +272,7 @@ fn a_metadata_node_with_a_full_disk_goes_on_with_deletions() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn full_disks_of_all_metadata_nodes_leave_room_for_deletions() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(&root.path().join("disk"), 384) else { return };
@@ -315,6 +322,7 @@ async fn fill_with_attributes(session: &MetaSession) -> Vec<Name> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn deleted_metadata_gives_its_disk_space_back() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(_disk) = SmallDisk::mount(&root.path().join("disk"), 160) else { return };

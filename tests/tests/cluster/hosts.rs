@@ -48,6 +48,7 @@ impl Drop for WrappedNode {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
+#[ignore = "long tier"]
 fn processors_without_avx2_write_and_restore_the_same_shards() {
     if !installed_or_skip("qemu-x86_64") {
         return;
@@ -74,6 +75,7 @@ fn processors_without_avx2_write_and_restore_the_same_shards() {
 
 /// ENOSYS is the answer of Linux before 5.6, and EPERM that of old seccomp profiles.
 #[test]
+#[ignore = "long tier"]
 fn shards_are_read_and_replayed_without_new_system_calls() {
     if !installed_or_skip("strace") {
         return;
@@ -114,6 +116,7 @@ fn descriptor_limits(node: &WrappedNode) -> Vec<String> {
 
 /// Regression: a metadata node with more clients than descriptors ended, and blamed its disk.
 #[test]
+#[ignore = "long tier"]
 fn nodes_raise_their_limit_and_keep_descriptors_for_their_disks() {
     let mut cluster = small();
     cluster.kill_all();
@@ -194,6 +197,7 @@ kill $!
 "#;
 
 #[test]
+#[ignore = "long tier"]
 fn a_dead_name_server_and_a_silent_address_only_delay_connections() {
     // This checks the permission and the programs.
     if NodeNetwork::create(&[ClusterNode::Meta(0)]).is_none() {

@@ -58,6 +58,7 @@ fn wait_for_content(file: &File, content: &[u8], round: usize) {
 
 /// `tail -f`, TensorBoard and read-only databases need this.
 #[test]
+#[ignore = "long tier"]
 fn open_files_show_what_another_machine_commits() {
     let Some((cluster, one)) = mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
@@ -128,6 +129,7 @@ impl Mapping {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn mapped_files_show_what_is_written_here_and_elsewhere() {
     let Some((cluster, one)) = mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
@@ -151,6 +153,7 @@ fn mapped_files_show_what_is_written_here_and_elsewhere() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn tail_shows_lines_that_are_appended_to_a_large_file_at_rest() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let path = mount.join("metrics.csv");
@@ -175,6 +178,7 @@ fn tail_shows_lines_that_are_appended_to_a_large_file_at_rest() {
 
 /// Like `docker run -v /data/model.bin:/model.bin`, which mounts a file into a container.
 #[test]
+#[ignore = "long tier"]
 fn a_file_that_is_mounted_elsewhere_stays_the_file() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: only root may mount a file");
@@ -266,6 +270,7 @@ impl Listing {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_listing_that_was_begun_earlier_brings_nothing_back() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     let listing = Listing::begin(&mount, "unlink");
@@ -297,6 +302,7 @@ fn a_listing_that_was_begun_earlier_brings_nothing_back() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_listing_that_was_begun_earlier_does_not_shorten_files_that_were_written_since() {
     let Some((cluster, one)) = mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
@@ -320,6 +326,7 @@ fn a_listing_that_was_begun_earlier_does_not_shorten_files_that_were_written_sin
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_later_open_does_not_show_data_that_close_could_not_store() {
     let Some((mut cluster, one)) = soft_mounted_or_skip() else { return };
     let (old, new) = (Noise::new(1).bytes(20_000), Noise::new(2).bytes(20_000));

@@ -58,6 +58,7 @@ fn a_second_walk_over_everything_asks_metadata_nothing() {
 /// One mount writes numbers, and the other reads them. An open returns the last closed number or a later one.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "threads of the test's own, no runtime's")]
+#[ignore = "long tier"]
 fn an_open_sees_what_was_closed_elsewhere_while_leaders_are_killed_and_hang() {
     let Some((mut cluster, one)) = mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
@@ -124,6 +125,7 @@ fn an_open_sees_what_was_closed_elsewhere_while_leaders_are_killed_and_hang() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_that_hangs_holds_others_up_once() {
     if !fuse_or_skip() {
         return;

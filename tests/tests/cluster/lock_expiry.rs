@@ -38,6 +38,7 @@ async fn wait_for_lock(client: &Client, ino: InodeId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_silent_client_loses_its_locks_and_one_that_watches_keeps_them_when_the_leader_changes() {
     let settings = MetaSettings { lock_expiry: EXPIRY, ..MetaSettings::default() };
     let cluster = LocalCluster::builder().metas(3).meta_settings(settings).start().await.expect("starts");

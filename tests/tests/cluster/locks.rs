@@ -104,6 +104,7 @@ fn numbered_file(mount: &Mount, name: &str) {
 
 /// Each program reads, adds one and writes under the lock, and never closes the file.
 #[test]
+#[ignore = "long tier"]
 fn programs_that_count_under_a_lock_lose_no_number() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
@@ -122,6 +123,7 @@ fn programs_that_count_under_a_lock_lose_no_number() {
 
 /// A reader that takes an outdated size for the end of the file would miss bytes that other programs wrote.
 #[test]
+#[ignore = "long tier"]
 fn programs_that_extend_a_file_under_a_lock_read_all_of_it() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
@@ -137,6 +139,7 @@ fn programs_that_extend_a_file_under_a_lock_read_all_of_it() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_signal_ends_a_program_that_unlocks_during_an_outage() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     numbered_file(&mount, "file");
@@ -188,6 +191,7 @@ fn locks_exclude_what_conflicts_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_program_that_waits_sees_what_the_holder_wrote_and_the_leader_may_change() {
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
@@ -212,6 +216,7 @@ fn a_program_that_waits_sees_what_the_holder_wrote_and_the_leader_may_change() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_signal_ends_a_program_that_waits_for_a_lock_and_no_lock_stays_behind() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
@@ -239,6 +244,7 @@ fn a_signal_ends_a_program_that_waits_for_a_lock_and_no_lock_stays_behind() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn machines_that_are_lost_lose_their_locks_and_cannot_write_to_the_file_any_more() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let (mut killed, frozen) = (Mount::start(&cluster, "killed"), Mount::start(&cluster, "frozen"));
@@ -270,6 +276,7 @@ fn machines_that_are_lost_lose_their_locks_and_cannot_write_to_the_file_any_more
 }
 
 #[test]
+#[ignore = "long tier"]
 fn local_locks_hold_on_one_machine_only() {
     if !fuse_or_skip() {
         return;

@@ -15,6 +15,7 @@ const PIECE_BYTES: usize = 4 << 20;
 const RESIDENT_BYTES_MAX: u64 = 144 << 20;
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_gives_memory_back_that_large_files_took() {
     if !fuse_or_skip() {
         return;
@@ -53,6 +54,7 @@ const SHARDS: usize = 300;
 const SHARD_BYTES: usize = 256 << 10;
 
 #[test]
+#[ignore = "long tier"]
 fn open_shards_leave_descriptors_for_a_checkpoint_and_stay_cached() {
     if !fuse_or_skip() {
         return;

@@ -18,11 +18,13 @@ fn names(cluster: &Cluster, dir: &str) -> BTreeSet<String> {
 /// Clients create numbered directories while leaders are killed. Every acknowledged directory exists. A request that
 /// was applied twice would fail with "exists", since each client uses its own names.
 #[test]
+#[ignore = "long tier"]
 fn killed_leaders_lose_nothing_and_double_nothing() {
     create_directories_while_leaders_end(Cluster::kill_meta);
 }
 
 #[test]
+#[ignore = "long tier"]
 fn leaders_that_get_sigterm_lose_nothing_and_double_nothing() {
     create_directories_while_leaders_end(|cluster, leader| assert_eq!(cluster.terminate_meta(leader), Some(0)));
 }
@@ -110,6 +112,7 @@ fn regressions_10_and_11_everything_is_there_after_all_nodes_were_killed() {
 
 /// Without a majority no request succeeds, and the client fails in bounded time instead of hanging.
 #[test]
+#[ignore = "long tier"]
 fn without_a_majority_the_client_gives_up_with_a_clear_error() {
     let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
     cluster.kill_meta(0);
@@ -127,6 +130,7 @@ fn without_a_majority_the_client_gives_up_with_a_clear_error() {
 
 /// When the leader resumes, it has not yet read the heartbeats that arrived meanwhile.
 #[test]
+#[ignore = "long tier"]
 fn a_leader_that_stood_still_marks_no_storage_node_as_down() {
     let cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() });
     let before = cluster.status()["map_version"].clone();
@@ -140,6 +144,7 @@ fn a_leader_that_stood_still_marks_no_storage_node_as_down() {
 
 /// Caches identify files by number, and survive a restored backup that lacks some of these files.
 #[test]
+#[ignore = "long tier"]
 fn files_made_after_a_restoration_are_not_taken_for_those_that_it_lost() {
     if !fuse_or_skip() {
         return;

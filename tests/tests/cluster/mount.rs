@@ -37,6 +37,7 @@ fn shell(directory: &Path, script: &str) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn cp_tar_find_and_rsync_like_tools_keep_everything() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
@@ -61,6 +62,7 @@ fn cp_tar_find_and_rsync_like_tools_keep_everything() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn git_clones_and_checks() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     shell(
@@ -78,6 +80,7 @@ fn git_clones_and_checks() {
 /// Does what `torchvision.datasets.ImageFolder` does. Regression: directories were marked as files, so it found
 /// nothing.
 #[test]
+#[ignore = "long tier"]
 fn regression_18_python_walks_and_reads_a_dataset() {
     if !fuse_or_skip() {
         return;
@@ -107,6 +110,7 @@ assert len(a) == 240 and a == b, (len(a), len(b))
 
 /// Checkpoint writers write a temporary file and rename it over the old one.
 #[test]
+#[ignore = "long tier"]
 fn regression_19_rename_over_an_existing_name_replaces_it_atomically() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     let (temporary, name) = (mount.join("model.tmp"), mount.join("model"));
@@ -132,6 +136,7 @@ fn regression_19_rename_over_an_existing_name_replaces_it_atomically() {
 
 /// Regression: errno was EINPROGRESS for "exists", and 0 for failures.
 #[test]
+#[ignore = "long tier"]
 fn regression_22_errno_says_what_is_wrong() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     fs::create_dir(mount.join("d")).expect("mkdir");
@@ -148,6 +153,7 @@ fn regression_22_errno_says_what_is_wrong() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn files_are_written_at_any_place_and_cut_both_ways() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let mut model = Noise::new(6).bytes(20_000_000);
@@ -182,6 +188,7 @@ fn files_are_written_at_any_place_and_cut_both_ways() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn closing_one_handle_does_not_publish_what_another_is_writing() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let mut first = fs::File::create(mount.join("file")).expect("creates");
@@ -199,6 +206,7 @@ fn closing_one_handle_does_not_publish_what_another_is_writing() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn closing_a_file_that_was_only_cut_publishes_the_cut() {
     if !fuse_or_skip() {
         return;
@@ -217,6 +225,7 @@ fn closing_a_file_that_was_only_cut_publishes_the_cut() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_program_that_runs_is_not_opened_for_writing() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     let script = "
@@ -245,6 +254,7 @@ assert os.stat('program').st_size == 0
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_child_that_closes_what_it_inherited_does_not_publish_it() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let mut file = fs::File::create(mount.join("file")).expect("creates");
@@ -266,6 +276,7 @@ fn a_child_that_closes_what_it_inherited_does_not_publish_it() {
 
 /// Regression: the upload began after close had returned, so its failure was never reported.
 #[test]
+#[ignore = "long tier"]
 fn regression_06_close_reports_what_could_not_be_stored() {
     let Some((mut cluster, mount)) = soft_mounted_or_skip() else { return };
     fs::write(mount.join("f"), b"the old version").expect("writes");
@@ -310,6 +321,7 @@ E
 }
 
 #[test]
+#[ignore = "long tier"]
 fn times_before_1970_keep_their_fraction() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
@@ -339,6 +351,7 @@ for path, time in [('file', -1_500_000_000), ('old', -86_400_123_456_789), ('jus
 
 /// The results are those of xattr(7), ext4 and tmpfs.
 #[test]
+#[ignore = "long tier"]
 fn names_of_extended_attributes_follow_the_rules() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     let script = "
@@ -377,6 +390,7 @@ assert answer(os.setxattr, 'user.absent', b'x', os.XATTR_REPLACE) == errno.ENODA
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_a_mount_does_not_offer_is_refused_quietly() {
     if !fuse_or_skip() {
         return;
@@ -402,6 +416,7 @@ assert select.select([file], [file], [], 10)[:2] == ([file], [file])
 }
 
 #[test]
+#[ignore = "long tier"]
 fn holes_are_kept_punched_and_found() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     shell(
@@ -429,6 +444,7 @@ E",
 
 /// Regression: renaming or removing files of an earlier mount broke listings and the next mount.
 #[test]
+#[ignore = "long tier"]
 fn regression_17_what_was_there_before_a_mount_is_renamed_and_removed() {
     if !fuse_or_skip() {
         return;
@@ -453,6 +469,7 @@ fn regression_17_what_was_there_before_a_mount_is_renamed_and_removed() {
 
 /// Regression: each file started six threads.
 #[test]
+#[ignore = "long tier"]
 fn regression_28_reading_files_starts_no_threads_for_each() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
@@ -484,6 +501,7 @@ fn what_one_client_writes_another_reads() {
 /// The kernel appends at the size that it knows, and stops reading there. Both sizes must be those of the opened
 /// version.
 #[test]
+#[ignore = "long tier"]
 fn an_open_right_after_another_client_s_commit_sees_all_of_it() {
     let Some((cluster, one)) = mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
@@ -517,6 +535,7 @@ fn an_open_right_after_another_client_s_commit_sees_all_of_it() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_new_version_is_pure_for_readers_of_the_old_one() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
@@ -542,6 +561,7 @@ fn a_new_version_is_pure_for_readers_of_the_old_one() {
 
 /// No data is transferred: the copy works without storage nodes and takes no space.
 #[test]
+#[ignore = "long tier"]
 fn copy_file_range_shares_what_is_stored() {
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
     let content = Noise::new(9).bytes(5_000_000);

@@ -66,6 +66,7 @@ fn a_client_with_read_only_access_mounts_read_only() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_uses_a_new_token_after_the_old_one_was_revoked() {
     let Some(mount) = RemoteMount::start_or_skip(&["client"]) else { return };
     let tokens = mount.cluster.torchfs(["token", "ls", "--json"]).ok();

@@ -58,6 +58,7 @@ fn an_entry_of_fstab_is_mounted_once_and_found_by_its_type() {
 
 /// Without a link in /sbin, mount(8) calls the helper of libfuse, which calls `torchfs` with a default `PATH`.
 #[test]
+#[ignore = "long tier"]
 fn an_entry_of_fstab_is_mounted_without_a_helper_of_its_own() {
     if !Path::new("/sbin/mount.fuse3").exists() {
         println!("skipped: no mount.fuse3");
@@ -78,6 +79,7 @@ fn an_entry_of_fstab_is_mounted_without_a_helper_of_its_own() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_remount_takes_effect_and_keeps_the_other_options() {
     let Some(cluster) = cluster_or_skip() else { return };
     let script = r#"
@@ -105,6 +107,7 @@ fn a_remount_takes_effect_and_keeps_the_other_options() {
 
 /// fusermount3 mounts for ordinary users.
 #[test]
+#[ignore = "long tier"]
 fn a_mount_of_an_ordinary_user_has_the_same_type_and_source() {
     let Some(cluster) = cluster_or_skip() else { return };
     fs::create_dir(cluster.dir().join("device")).expect("makes");

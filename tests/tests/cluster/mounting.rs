@@ -11,6 +11,7 @@ use torchfs_tests::{
 
 /// Regression: mounting loaded the whole namespace with one request per entry, and unmounting hung.
 #[test]
+#[ignore = "long tier"]
 fn regressions_24_and_25_mounting_is_quick_and_unmounting_ends_the_process() {
     if !fuse_or_skip() {
         return;
@@ -51,6 +52,7 @@ fn a_background_mount_is_usable_when_the_command_returns() {
 
 /// For an fstab(5) entry of type fuse.torchfs, mount(8) calls `/sbin/mount.fuse.torchfs SOURCE MOUNTPOINT -o OPTIONS`.
 #[test]
+#[ignore = "long tier"]
 fn a_mount_helper_mounts_read_only() {
     if !fuse_or_skip() {
         return;
@@ -75,6 +77,7 @@ fn a_mount_helper_mounts_read_only() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_kernel_reads_far_ahead_only_while_files_are_read_in_sequence() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     for name in ["first", "second"] {
@@ -98,6 +101,7 @@ fn the_kernel_reads_far_ahead_only_while_files_are_read_in_sequence() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn mounting_where_something_is_mounted_says_so_and_does_not_hang() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let again = || run(cluster.command(["mount", "--cache-dir", "again"]).arg(mount.path()).current_dir(cluster.dir()));
@@ -115,6 +119,7 @@ fn mounting_where_something_is_mounted_says_so_and_does_not_hang() {
 
 /// A mount that has replaced this one at its mountpoint is left alone.
 #[test]
+#[ignore = "long tier"]
 fn an_unmount_takes_only_its_own_mount() {
     let Some((cluster, mut mount)) = mounted_or_skip() else { return };
     let file = fs::File::create(mount.join("f")).expect("creates");
@@ -130,6 +135,7 @@ fn an_unmount_takes_only_its_own_mount() {
 
 /// Otherwise programs would continue to write into the directory below.
 #[test]
+#[ignore = "long tier"]
 fn ending_the_process_of_a_detached_mount_leaves_its_successor_mounted() {
     let Some((cluster, mut mount)) = mounted_or_skip() else { return };
     let file = fs::File::create(mount.join("f")).expect("creates");
@@ -148,6 +154,7 @@ fn ending_the_process_of_a_detached_mount_leaves_its_successor_mounted() {
 
 /// In this case the kernel reports an aborted connection instead of a missing one.
 #[test]
+#[ignore = "long tier"]
 fn a_mount_ends_well_while_much_is_being_closed() {
     let Some((cluster, mut mount)) = mounted_or_skip() else { return };
     let point = mount.path().to_owned();
@@ -163,6 +170,7 @@ fn a_mount_ends_well_while_much_is_being_closed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn umount_waits_for_the_process_and_refuses_what_is_in_use() {
     let Some((cluster, mut mount)) = mounted_or_skip() else { return };
     let point = mount.path().to_owned();
@@ -191,6 +199,7 @@ fn umount_waits_for_the_process_and_refuses_what_is_in_use() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_a_killed_mount_leaves_is_cleaned_by_umount_and_by_the_next_mount() {
     let Some((cluster, mut mount)) = mounted_or_skip() else { return };
     let point = mount.path().to_owned();
@@ -215,6 +224,7 @@ fn what_a_killed_mount_leaves_is_cleaned_by_umount_and_by_the_next_mount() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_copy_of_a_directory_into_itself_through_a_mount_ends() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     fs::create_dir_all(mount.join("data/copy/data")).expect("makes");
@@ -237,6 +247,7 @@ fn a_copy_of_a_directory_into_itself_through_a_mount_ends() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_that_is_refused_leaves_nothing_in_the_directory_of_others() {
     if !fuse_or_skip() {
         return;
@@ -253,6 +264,7 @@ fn a_mount_that_is_refused_leaves_nothing_in_the_directory_of_others() {
 
 /// Regression: the process waited for its own mount. Programs that wrote files hung.
 #[test]
+#[ignore = "long tier"]
 fn a_cache_directory_inside_the_mountpoint_is_refused() {
     if !fuse_or_skip() {
         return;

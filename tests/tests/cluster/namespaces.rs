@@ -39,6 +39,7 @@ fn finish(mut program: Child) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_child_of_an_unseen_writer_publishes_nothing() {
     let Some(cluster) = cluster_or_skip() else { return };
     let stored = || cluster.torchfs(["cat", "/file"]).stdout;
@@ -76,6 +77,7 @@ pages.flush()";
 }
 
 #[test]
+#[ignore = "long tier"]
 fn unseen_programs_outlast_a_pause_after_a_handled_signal_and_can_be_killed_in_an_outage() {
     let Some(mut cluster) = cluster_or_skip() else { return };
     let mount = Mount::start_under(&cluster, "mnt", SIDECAR, &["-o", "commit=0"]);
@@ -127,6 +129,7 @@ fn shell_as(uid: u32, group: u32, mount: &Mount, script: &str) -> String {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn unseen_users_announce_the_files_of_their_groups_and_their_writes_remove_setuid() {
     let Some(cluster) = cluster_or_skip() else { return };
     let writable = Mount::start_under(&cluster, "writable", SIDECAR, &[]);
@@ -151,6 +154,7 @@ fn unseen_users_announce_the_files_of_their_groups_and_their_writes_remove_setui
 }
 
 #[test]
+#[ignore = "long tier"]
 fn umount_commits_everything_and_names_what_still_holds_the_mount() {
     let Some(cluster) = cluster_or_skip() else { return };
     for wrapper in [&[], SIDECAR] {
@@ -176,6 +180,7 @@ fn umount_commits_everything_and_names_what_still_holds_the_mount() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_read_only_mount_that_outlives_its_mountpoint_leaves_the_control_files_of_the_next() {
     let Some(cluster) = cluster_or_skip() else { return };
     let mut first = Mount::start_with(&cluster, "mnt", &["-o", "ro"]);

@@ -35,6 +35,7 @@ fn places(cluster: &Cluster) -> BTreeMap<String, String> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_copied_folder_does_not_run_beside_its_original() {
     let cluster = small();
     let before = places(&cluster);
@@ -49,6 +50,7 @@ fn a_copied_folder_does_not_run_beside_its_original() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_node_starts_at_another_address() {
     let mut cluster = small();
     let content = Noise::new(1).bytes(3 << 20);
@@ -65,6 +67,7 @@ fn a_killed_node_starts_at_another_address() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_node_whose_place_was_taken_while_it_hung_ends() {
     let mut cluster = small();
     let copy = copied(&cluster, &cluster.store_dir(0));
@@ -92,6 +95,7 @@ fn names(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_copied_metadata_folder_does_not_run_beside_its_original() {
     let cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
     cluster.torchfs(["mkdir", "/before"]).ok();
@@ -108,6 +112,7 @@ fn a_copied_metadata_folder_does_not_run_beside_its_original() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_metadata_node_whose_place_was_taken_while_it_hung_ends_and_catches_up() {
     let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
     cluster.torchfs(["mkdir", "/before"]).ok();

@@ -51,6 +51,7 @@ fn shell(directory: &Path, script: &str) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn copies_of_a_file_that_is_open_for_writing_have_all_bytes_and_no_zeros_instead() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     fs::write(cluster.dir().join("noise"), Noise::new(5).bytes(BYTES)).expect("writes");
@@ -77,6 +78,7 @@ E",
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_open_file_without_a_name_shows_no_holes_either() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     fs::write(cluster.dir().join("noise"), Noise::new(5).bytes(BYTES)).expect("writes");
@@ -93,6 +95,7 @@ fn an_open_file_without_a_name_shows_no_holes_either() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn holes_are_back_when_the_last_writer_is_gone() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     let path = mount.join("f");
@@ -118,6 +121,7 @@ fn holes_are_back_when_the_last_writer_is_gone() {
 /// git(1) stores the times from fstat(2) before it closes a file. If they change later, git takes the file for
 /// modified.
 #[test]
+#[ignore = "long tier"]
 fn a_fresh_clone_is_not_modified_as_a_close_moves_no_times() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
@@ -138,6 +142,7 @@ fn a_fresh_clone_is_not_modified_as_a_close_moves_no_times() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_chmod_of_an_open_file_is_seen_elsewhere_before_it_is_closed() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let path = mount.join("log");
@@ -187,6 +192,7 @@ fn a_log_that_stays_open_is_followed_on_another_machine() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_program_that_maps_a_file_does_not_publish_it_half_written_by_starting_another() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     fs::write(mount.join("map"), "old old old").expect("writes");

@@ -160,6 +160,7 @@ impl OperatedCluster {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn every_command_of_the_operations_page_works() {
     let cluster = Cluster::start_with(ClusterOptions { ec: "2+1", ..ClusterOptions::default() });
     cluster.torchfs(["mkdir", "/data"]).ok();

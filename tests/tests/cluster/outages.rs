@@ -57,6 +57,7 @@ fn time_to_end(mut program: Child, signal: rustix::process::Signal) -> Duration 
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() {
     if !fuse_or_skip() {
         return;
@@ -120,6 +121,7 @@ fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() 
 }
 
 #[test]
+#[ignore = "long tier"]
 fn signals_end_programs_that_wait_and_what_they_wrote_is_stored_later() {
     use rustix::process::Signal;
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
@@ -160,6 +162,7 @@ os.close(os.dup(file))\"";
 
 /// A job that is preempted handles the signal, and saves its state.
 #[test]
+#[ignore = "long tier"]
 fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
     use rustix::process::{Pid, Signal, kill_process};
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
@@ -204,6 +207,7 @@ fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_soft_mount_returns_errors_in_time() {
     if !fuse_or_skip() {
         return;
@@ -240,6 +244,7 @@ fn walk(dir: &Path, source: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn cached_files_are_listed_opened_and_read_without_metadata() {
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
@@ -267,6 +272,7 @@ fn cached_files_are_listed_opened_and_read_without_metadata() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_unmount_without_a_cluster_keeps_what_is_not_stored() {
     if !fuse_or_skip() {
         return;
@@ -302,6 +308,7 @@ time.sleep(1000)\"";
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_without_a_cluster_waits_for_it() {
     if !fuse_or_skip() {
         return;

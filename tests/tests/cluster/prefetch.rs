@@ -104,6 +104,7 @@ fn assert_foreseen(mount: &Mount, contents: &[Vec<u8>]) -> Vec<CacheCounts> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     mount.unmount();
@@ -124,6 +125,7 @@ fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_reader_in_no_order_costs_no_more_than_without_prefetch() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     mount.unmount();

@@ -64,6 +64,7 @@ fn names(directory: &Path) -> Vec<String> {
 
 /// Size and time stay the same, so the kernel notices the change only if the mount invalidates the pages.
 #[test]
+#[ignore = "long tier"]
 fn a_change_is_visible_when_the_writer_has_closed_the_file() {
     const ROUNDS: u8 = 60;
     let Some(pair) = MountPair::start_or_skip() else { return };
@@ -84,6 +85,7 @@ fn a_change_is_visible_when_the_writer_has_closed_the_file() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn names_and_listings_follow_what_another_machine_does() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     let (writer, reader) = (&pair.writer, &pair.reader);
@@ -110,6 +112,7 @@ fn names_and_listings_follow_what_another_machine_does() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_listing_that_goes_on_after_deletions_names_each_file_once() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     fs::create_dir(pair.writer.join("dir")).expect("makes");
@@ -134,6 +137,7 @@ fn a_listing_that_goes_on_after_deletions_names_each_file_once() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn files_that_are_deleted_or_replaced_stay_readable_while_they_are_open() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     let content = Noise::new(1).bytes(3_000_000);
@@ -157,6 +161,7 @@ fn files_that_are_deleted_or_replaced_stay_readable_while_they_are_open() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn mappings_and_tail_follow_a_file_that_another_machine_writes() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     let (here, there) = pair.file("mapped", &[b'a'; 300_000]);
@@ -196,12 +201,14 @@ fn mappings_and_tail_follow_a_file_that_another_machine_writes() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn after_an_outage_it_shows_what_changed_meanwhile() {
     MountPair::start_or_skip().into_iter().for_each(change_during_an_outage);
 }
 
 /// Such a kernel cannot drop all names at once, so they must expire.
 #[test]
+#[ignore = "long tier"]
 fn before_linux_6_16_names_are_requested_again_and_follow_changes() {
     let Some(pair) = MountPair::start_under(&["env", "TORCHFS_ASSUME_LINUX=5.15"]) else { return };
     let (here, there) = pair.file("cached", b"content");
@@ -246,6 +253,7 @@ fn change_during_an_outage(mut pair: MountPair) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn old_answers_that_it_gave_during_an_outage_do_not_last() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     let (here, there) = pair.file("file", b"before");
@@ -265,6 +273,7 @@ fn cat(path: &Path) -> Child {
 
 /// The kernel has locked the pages that the reader waits for.
 #[test]
+#[ignore = "long tier"]
 fn a_reader_that_waits_for_storage_delays_no_change_and_can_be_interrupted() {
     let Some(mut pair) = MountPair::start_or_skip() else { return };
     let source = pair.cluster.dir().join("source");
@@ -332,6 +341,7 @@ fn orders_warming_and_pins_work_and_writes_do_not() {
 
 /// The mount stores the files of an order in the page cache before they are read.
 #[test]
+#[ignore = "long tier"]
 fn files_that_change_while_an_order_is_read_show_their_new_content() {
     const FILES: usize = 400;
     const EPOCHS: u64 = 6;
@@ -387,6 +397,7 @@ fn files_that_change_while_an_order_is_read_show_their_new_content() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn holes_are_found_and_fsync_succeeds() {
     use rustix::fs::{SeekFrom, seek};
     const MIB: u64 = 1 << 20;
@@ -411,6 +422,7 @@ fn holes_are_found_and_fsync_succeeds() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn locks_hold_among_the_programs_of_the_machine() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     let (here, there) = pair.file("file", b"locked");
@@ -427,6 +439,7 @@ fn locks_hold_among_the_programs_of_the_machine() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_unmount_ends_both_mounts_and_what_a_killed_process_leaves_is_cleaned_away() {
     let Some(mut pair) = MountPair::start_or_skip() else { return };
     let control = fs::read_link(pair.reader.join(".torchfs")).expect("is a link");

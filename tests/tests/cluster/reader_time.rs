@@ -37,6 +37,7 @@ fn first_epoch(cluster: &Cluster, mount: &Mount) -> (Value, String) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_reader_that_computes_nothing_is_not_called_compute_bound() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let files = store_and_announce(&cluster, &mount);
@@ -50,6 +51,7 @@ fn a_reader_that_computes_nothing_is_not_called_compute_bound() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn time_without_metadata_is_waiting_and_has_its_cause() {
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
     let files = store_and_announce(&cluster, &mount);
@@ -77,6 +79,7 @@ fn time_without_metadata_is_waiting_and_has_its_cause() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_order_of_many_small_files_is_announced_and_read_with_few_requests() {
     if !fuse_or_skip() {
         return;

@@ -25,6 +25,7 @@ fn fail_to_copy(source: &Path, target: &Path) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_close_could_not_store_is_told_by_umount_and_stored_by_recover() {
     let Some((mut cluster, mut mount)) = soft_mounted_or_skip() else { return };
     let cache = cluster.dir().join("mnt-cache");
@@ -104,6 +105,7 @@ fn it_outlives_a_killed_mount_and_a_mount_without_failures_ends_well() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn each_process_that_shares_a_descriptor_is_told_that_its_writes_are_lost() {
     let Some((mut cluster, mount)) = soft_mounted_or_skip() else { return };
     (0..5).for_each(|store| cluster.kill_store(store));

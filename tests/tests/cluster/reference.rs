@@ -424,6 +424,7 @@ fn check(cases: u32, run: impl Fn(Vec<(usize, Operation)>)) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_library_behaves_like_a_local_directory() {
     let cluster = TestCluster::start();
     let client = cluster.client();
@@ -439,6 +440,7 @@ fn the_library_behaves_like_a_local_directory() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn two_mounts_behave_like_one_local_directory() {
     if !Path::new("/dev/fuse").exists() {
         assert!(std::env::var_os("TORCHFS_REQUIRE_FUSE").is_none(), "/dev/fuse is required here and missing");

@@ -95,6 +95,7 @@ async fn wait_for_status(client: &Client, what: &str, condition: impl Fn(&Repair
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn after_each_repair_the_cluster_survives_two_more_failures() {
     let (cluster, client) = cluster(10).await;
     let files = write_files(&client).await;
@@ -115,6 +116,7 @@ async fn after_each_repair_the_cluster_survives_two_more_failures() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn without_a_spare_node_the_status_says_so_until_the_node_returns() {
     let (cluster, client) = cluster(6).await;
     let files = write_files(&client).await;
@@ -144,6 +146,7 @@ async fn a_drained_node_loses_all_its_shards_and_gets_no_new_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn rebalancing_fills_new_nodes_and_ends() {
     let data = tempfile::tempdir().expect("temp directory");
     let start = async |stores| {
@@ -192,6 +195,7 @@ async fn damaged_shards_are_restored_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn wrong_reports_of_damage_move_nothing() {
     let (cluster, client) = cluster(7).await;
     let files = write_files(&client).await;
@@ -210,6 +214,7 @@ async fn wrong_reports_of_damage_move_nothing() {
 
 /// Regression: the refused command had already deleted the earlier versions with shards on the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_refused_removal_of_a_node_deletes_no_earlier_version() {
     // Deleted files count as closed before a stopped node counts as down.
     let settings = MetaSettings { open_files_expiry: Duration::from_secs(1), ..MetaSettings::default() };
@@ -231,6 +236,7 @@ async fn a_refused_removal_of_a_node_deletes_no_earlier_version() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_new_leader_completes_short_stripes_and_moves_earlier_versions() {
     let cluster = LocalCluster::builder().metas(3).stores(7).start().await.expect("starts");
     let client = cluster.client().await.expect("connects");

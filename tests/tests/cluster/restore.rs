@@ -103,6 +103,7 @@ async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
 
 /// Regression: the file was lost, because the backup named only the former nodes of its shards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn shards_are_found_on_nodes_that_were_added_after_the_backup() {
     let data = tempfile::tempdir().expect("temp directory");
     let start = async |stores| {
@@ -141,6 +142,7 @@ async fn shards_are_found_on_nodes_that_were_added_after_the_backup() {
 
 /// Regression: the files were lost, because the backup named only their stripes from before the compaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn files_that_were_compacted_after_the_backup_are_whole() {
     let cluster = LocalCluster::builder().metas(1).stores(6).meta_settings(SETTINGS()).start().await.expect("starts");
     let client = cluster.client().await.expect("connects");

@@ -33,6 +33,7 @@ async fn create_token(admin: &Client, addrs: Vec<String>) -> JoinToken {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_revoked_client_cannot_read_from_storage_nodes() {
     let cluster = LocalCluster::builder().metas(1).start().await.expect("starts");
     let admin = cluster.client().await.expect("connects");

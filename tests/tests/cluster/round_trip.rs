@@ -9,6 +9,7 @@ use torchfs_tests::{
 
 /// Regression: files above about 396 MB were lost. The exit code was 0, and nothing was stored.
 #[test]
+#[ignore = "long tier"]
 fn regression_01_a_file_of_450_mb_arrives_whole() {
     let cluster = Cluster::start();
     let source = cluster.dir().join("source");
@@ -47,6 +48,7 @@ fn larger_than_the_cache(cluster: &Cluster, source: &std::path::Path) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn small_files_are_packed_and_come_back() {
     let cluster = Cluster::start();
     let source = cluster.dir().join("source");
@@ -67,6 +69,7 @@ fn small_files_are_packed_and_come_back() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn removed_files_are_not_counted_any_more() {
     let cluster = Cluster::start();
     let source = cluster.dir().join("source");
@@ -80,6 +83,7 @@ fn removed_files_are_not_counted_any_more() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_folder_can_have_a_profile_of_its_own() {
     let cluster = Cluster::start();
     let source = cluster.dir().join("source");

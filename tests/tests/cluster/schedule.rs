@@ -76,6 +76,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_is_wrong_with_a_text_is_the_result_of_its_close_and_can_be_read() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     make(&cluster);
@@ -141,6 +142,7 @@ fn read_and_drop(path: &Path) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
@@ -235,6 +237,7 @@ fn named_orders_advance_independently_and_have_their_own_statistics() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     make(&cluster);

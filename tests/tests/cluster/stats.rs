@@ -58,6 +58,7 @@ fn reading_again_is_a_hit_and_asks_no_storage_node() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
     if !fuse_or_skip() {
         return;
@@ -112,6 +113,7 @@ fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn mounts_that_share_a_cache_folder_fetch_a_file_once_between_them() {
     let Some((cluster, one)) = mounted_or_skip() else { return };
     let shared = format!("cache_dir={}", cluster.dir().join("mnt-cache").display());
@@ -138,6 +140,7 @@ fn mounts_that_share_a_cache_folder_fetch_a_file_once_between_them() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_folder_is_in_no_listing_and_cannot_be_changed() {
     let Some((_cluster, mount)) = mounted_or_skip() else { return };
     let names = |path: &str| {
@@ -165,6 +168,7 @@ fn the_folder_is_in_no_listing_and_cannot_be_changed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_whose_cluster_is_gone_says_so_of_itself() {
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
     let point = mount.path().to_str().expect("UTF-8").to_owned();

@@ -30,6 +30,7 @@ fn status(cluster: &Cluster) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_first_line_of_status_follows_the_nodes_that_fail() {
     let mut cluster = small();
     let (code, text) = status(&cluster);
@@ -82,6 +83,7 @@ fn lost_shards_are_told_as_data_loss_and_not_as_a_deletion() {
 /// Regression: storage nodes whose disk of shards was not mounted started with an empty directory, and status was
 /// HEALTHY. After readers had noticed, status stayed "data loss", even when the disks were back.
 #[test]
+#[ignore = "long tier"]
 fn shards_on_disks_that_are_not_mounted_are_missed_and_count_again_when_they_are_back() {
     let mut cluster = small();
     put(&cluster, "/file");
@@ -118,6 +120,7 @@ fn shards_on_disks_that_are_not_mounted_are_missed_and_count_again_when_they_are
 }
 
 #[test]
+#[ignore = "long tier"]
 fn status_lists_releases_clients_and_their_unfinished_writes() {
     if !fuse_or_skip() {
         return;
@@ -144,6 +147,7 @@ fn status_lists_releases_clients_and_their_unfinished_writes() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn status_repeats_itself_also_while_the_cluster_is_down() {
     let mut cluster = small();
     let mut watch = cluster.command(["status", "--watch=1"]).stdout(Stdio::piped()).spawn().expect("starts");
@@ -158,6 +162,7 @@ fn status_repeats_itself_also_while_the_cluster_is_down() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_metadata_node_that_waits_for_the_others_says_so() {
     let mut cluster = Cluster::start();
     cluster.kill_all();
@@ -187,6 +192,7 @@ fn lose_sector(journal: &Path) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_metadata_majority_with_damaged_disks_is_told_with_the_way_out() {
     let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
     (0..20).for_each(|number| drop(cluster.torchfs(["mkdir", &format!("/{number}")]).ok()));
@@ -204,6 +210,7 @@ fn a_metadata_majority_with_damaged_disks_is_told_with_the_way_out() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_node_that_is_gone_for_good_can_be_removed_and_does_not_come_back_unnoticed() {
     // No other node can take the shards.
     let mut cluster = small();
@@ -260,6 +267,7 @@ async fn write_many_stripes(cluster: &Cluster, path: &str) {
 /// Regression: the removal was refused because the node was up again, although its shards had already been removed from
 /// all stripes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_storage_node_that_comes_back_while_it_is_removed_costs_no_redundancy() {
     let mut cluster =
         Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "1+1", ..ClusterOptions::default() });

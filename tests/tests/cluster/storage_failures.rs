@@ -51,6 +51,7 @@ fn two_of_six_killed_reads_are_exact_and_writes_are_recorded_as_degraded() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn three_of_six_killed_is_a_clear_error_and_never_wrong_bytes() {
     let mut cluster = Cluster::start();
     let source = dataset(&cluster);
@@ -79,6 +80,7 @@ fn three_of_six_killed_is_a_clear_error_and_never_wrong_bytes() {
 
 /// Regression: writes with too few nodes were reported as successful, and the content was wrong afterwards.
 #[test]
+#[ignore = "long tier"]
 fn regression_02_a_write_with_too_few_nodes_fails_and_keeps_the_old_version() {
     let mut cluster = Cluster::start();
     let old = cluster.dir().join("old");
@@ -96,6 +98,7 @@ fn regression_02_a_write_with_too_few_nodes_fails_and_keeps_the_old_version() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_hung_node_holds_up_neither_reads_nor_writes() {
     let cluster = Cluster::start();
     let source = dataset(&cluster);
@@ -108,6 +111,7 @@ fn a_hung_node_holds_up_neither_reads_nor_writes() {
 
 /// Nodes that hang count as up for some seconds. Data acknowledged in this time must still survive the loss of a node.
 #[test]
+#[ignore = "long tier"]
 fn with_three_of_six_hung_writes_fail_clearly_and_with_two_they_are_degraded() {
     let cluster = Cluster::start();
     let (old, new) = (cluster.dir().join("old"), cluster.dir().join("new"));
@@ -142,6 +146,7 @@ fn with_three_of_six_hung_writes_fail_clearly_and_with_two_they_are_degraded() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn regression_08_damage_on_disk_is_read_around_and_reported() {
     let cluster = Cluster::start();
     let source = dataset(&cluster);
@@ -169,6 +174,7 @@ fn regression_08_damage_on_disk_is_read_around_and_reported() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_deleted_shard_file_is_read_around_and_reported() {
     let cluster = Cluster::start();
     let source = dataset(&cluster);
@@ -182,6 +188,7 @@ fn a_deleted_shard_file_is_read_around_and_reported() {
 
 /// Regression: reads returned uninitialised memory.
 #[test]
+#[ignore = "long tier"]
 fn regression_03_the_mount_answers_eio_with_too_few_nodes_and_recovers() {
     let Some((mut cluster, mount)) = soft_mounted_or_skip() else { return };
     let content = Noise::new(5).bytes(20 << 20);

@@ -11,6 +11,7 @@ fn ino(path: impl AsRef<Path>) -> u64 {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mounted_directory_is_a_root_like_any_other() {
     let Some((cluster, whole)) = mounted_or_skip() else { return };
     write_file(&whole.join("data/inner/f"), b"content");

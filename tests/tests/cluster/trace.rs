@@ -97,6 +97,7 @@ fn what_is_read_on_a_mount_is_recorded_and_replayed_elsewhere() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_is_recorded_by_one_at_a_time_and_not_into_itself() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let refused = |file: &Path, code: i32, said: &str| {
@@ -122,6 +123,7 @@ fn a_mount_is_recorded_by_one_at_a_time_and_not_into_itself() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn unmounting_ends_a_recording() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     for (name, args) in [("plain", vec!["umount"]), ("lazy", vec!["umount", "--lazy"])] {
@@ -137,6 +139,7 @@ fn unmounting_ends_a_recording() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn reads_of_cached_files_are_seen_while_they_are_recorded() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let source = cluster.dir().join("source");

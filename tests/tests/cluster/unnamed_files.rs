@@ -41,6 +41,7 @@ fn an_unnamed_file_appears_whole_when_it_gets_a_name() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_unnamed_file_is_gone_when_it_is_closed() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let mut file = create_unnamed(mount.path());

@@ -116,6 +116,7 @@ impl BusyClient {
 
 /// The order of docs/upgrading.md. Until the last metadata node is upgraded, the cluster works like the first release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_running_cluster_is_upgraded_node_by_node() {
     let options = ClusterOptions { stores: 4, ec: "2+1", fixture: Some(FIXTURE), ..ClusterOptions::default() };
     let first_release = ["--format-level", "1"].map(str::to_owned).to_vec();

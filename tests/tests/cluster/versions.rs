@@ -23,6 +23,7 @@ const SAVE: &str = "import sys, time; file = open(sys.argv[1], 'wb'); file.write
                     print('written', flush=True); time.sleep(1000)";
 
 #[test]
+#[ignore = "long tier"]
 fn one_command_restores_a_checkpoint_that_a_killed_program_has_truncated() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
@@ -71,6 +72,7 @@ fn diff(one: &Path, other: &Path) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_removed_tree_comes_back_whole() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     wait_until("versions are kept", || cluster.torchfs(["policy", "set", "/", "--keep-deleted", "2h"]).code == Some(0));
@@ -108,6 +110,7 @@ fn a_removed_tree_comes_back_whole() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_log_that_is_still_written_can_be_restored() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     wait_until("versions are kept", || cluster.torchfs(["policy", "set", "/", "--keep-deleted", "2h"]).code == Some(0));
@@ -133,6 +136,7 @@ pub async fn keep_versions(client: &Client, retention: Duration) {
 
 /// Three times as much is written and deleted as the cluster can hold.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn deleted_files_give_way_when_a_write_needs_their_space() {
     let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(40 * MIB as u64);
     let cluster = builder.start().await.expect("starts");
@@ -166,6 +170,7 @@ async fn deleted_files_give_way_when_a_write_needs_their_space() {
 /// Regression: both requests found space, and the second one failed because the first one had taken it. A new leader
 /// makes them overlap, because it has to reserve stripe ids first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn the_second_of_two_concurrent_writes_waits_for_space_too() {
     let store_args = ["--capacity", "8M"].map(str::to_owned).to_vec();
     let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, store_args, ..ClusterOptions::default() });
@@ -188,6 +193,7 @@ async fn the_second_of_two_concurrent_writes_waits_for_space_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn without_a_retention_deleted_and_overwritten_content_gives_way_too() {
     let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(12 * MIB as u64);
     let cluster = builder.start().await.expect("starts");
@@ -205,6 +211,7 @@ async fn without_a_retention_deleted_and_overwritten_content_gives_way_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_write_waits_for_a_purged_file() {
     let builder = LocalCluster::builder().metas(1).stores(6).store_capacity(12 * MIB as u64);
     let cluster = builder.start().await.expect("starts");
@@ -221,6 +228,7 @@ async fn a_write_waits_for_a_purged_file() {
 
 /// The cluster is younger than the grace period, and than the interval between reports of open files.
 #[test]
+#[ignore = "long tier"]
 fn rm_now_frees_the_space_except_that_of_open_files() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     fs::create_dir_all(mount.join("all/scratch")).expect("creates");

@@ -78,6 +78,7 @@ fn what_was_warmed_is_read_with_all_storage_nodes_gone() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_was_interrupted_goes_on_and_fetches_only_the_rest() {
     const LARGE_BYTES: usize = 2 << 20;
     let Some((cluster, mount)) = mounted_or_skip() else { return };
@@ -104,6 +105,7 @@ fn what_was_interrupted_goes_on_and_fetches_only_the_rest() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_cache_that_is_too_small_takes_what_comes_first_in_the_order_and_says_so() {
     if !fuse_or_skip() {
         return;
@@ -138,6 +140,7 @@ fn a_cache_that_is_too_small_takes_what_comes_first_in_the_order_and_says_so() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_file_that_another_client_replaced_is_brought_anew() {
     let Some((mut cluster, mount)) = mounted_or_skip() else { return };
     make(&cluster, FILES, FILE_BYTES);
@@ -155,6 +158,7 @@ fn a_file_that_another_client_replaced_is_brought_anew() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_cannot_be_warmed_is_named() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     make(&cluster, 8, 100);
@@ -193,6 +197,7 @@ fn what_cannot_be_warmed_is_named() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_that_ends_does_not_wait_for_what_is_warmed() {
     let Some((cluster, mut mount)) = mounted_or_skip() else { return };
     make(&cluster, 60, 2 << 20);
@@ -224,6 +229,7 @@ fn read_others(mount: &Mount, contents: &[Vec<u8>]) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_is_pinned_stays_under_pressure_and_over_a_remount_until_it_is_unpinned() {
     if !fuse_or_skip() {
         return;
@@ -288,6 +294,7 @@ fn what_is_pinned_stays_under_pressure_and_over_a_remount_until_it_is_unpinned()
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_cannot_be_pinned_is_named() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     make(&cluster, 8, 100);

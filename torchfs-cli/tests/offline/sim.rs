@@ -18,6 +18,7 @@ fn ok(words: &[&str], stdin: &[u8]) -> String {
 
 /// The paper reports 92.2, 99, 98.7 and 98.5 % for files read in directory order with fifo.
 #[test]
+#[ignore = "long tier"]
 fn one_command_reproduces_the_figures_of_the_paper() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let script = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../benches/figures/run.sh");
@@ -47,6 +48,7 @@ fn one_command_reproduces_the_figures_of_the_paper() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn table_json_and_plot_state_the_order() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let plot = directory.path().join("hits.svg");

@@ -172,6 +172,7 @@ async fn a_file_that_changes_all_the_time_evicts_no_others() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_sequential_reader_of_a_large_file_causes_few_fetches() {
     let rig = CacheRig::new(256 * MIB);
     let source = Arc::new(Source { ino: 1, ..Source::default() });

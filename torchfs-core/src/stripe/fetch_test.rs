@@ -28,6 +28,7 @@ async fn any_m_shards_may_be_in_any_trouble() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn more_than_m_losses_are_an_error_and_never_other_bytes() {
     for trouble in Trouble::ALL {
         for lost in subsets(6, 4).into_iter().filter(|lost| lost.len() > 2) {

@@ -155,6 +155,7 @@ fn stripes(count: u64) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn a_large_read_fills_the_links_of_all_nodes_at_any_rate_and_delay() {
     for (rate, delay_ms, count) in [(0.01 * MB, 0, 2), (2.5 * MB, 1, 2), (12.5 * MB, 20, 6), (10.0 * MB, 150, 16)] {
         let links = LinkRig::new(rate, Duration::from_millis(delay_ms)).await;

@@ -42,6 +42,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for SuiteStores {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn openrafts_storage_suite_passes() {
     Suite::test_all(SuiteStores).await.expect("the suite passes");
 }

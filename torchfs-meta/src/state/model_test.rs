@@ -487,6 +487,7 @@ proptest! {
 
 /// Ensures that the steps of the two tests above have effects of every kind.
 #[test]
+#[ignore = "long tier"]
 fn random_operations_often_succeed_and_often_fail() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;

@@ -69,6 +69,7 @@ async fn half_frames_of_silent_peers_do_not_keep_others_out_for_long() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn frames_beyond_the_limit_arrive_one_by_one_without_disconnects() {
     let node = start(100, MIB).await;
     let clients: Vec<StoreClient> =

@@ -89,6 +89,7 @@ fn assert_with(holds: bool, what: &str, settings: SimulationSettings) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
+    #[ignore = "long tier"]
     fn announced_random_orders_are_read_from_the_cache_and_fetched_hardly_more_than_once(
         seed in 0u64..1000,
         percent in prop::sample::select(&CACHE_PERCENTS[..]),
@@ -104,6 +105,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn unannounced_workers_are_detected() {
     for (workers, batch) in [(2, 32), (4, 16), (3, 5)] {
         let shuffled = Workload::shuffled(&equal(), 4, 5).expect("a workload").interleaved(workers, batch);
@@ -119,6 +121,7 @@ fn unannounced_workers_are_detected() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn every_eviction_policy_reaches_the_bound_when_the_order_is_announced() {
     let workload = Workload::shuffled(&equal(), 3, 11).expect("a workload");
     for eviction in EvictionKind::ALL {
@@ -149,6 +152,7 @@ fn keeping_what_is_needed_soonest_is_the_optimum_when_the_next_epoch_is_known() 
 
 /// The case of the paper: its hit rates are 92.2, 99, 98.7 and 98.5 % with 5, 25, 50 and 75 % of the files cached.
 #[test]
+#[ignore = "long tier"]
 fn readers_in_order_are_served_without_hints() {
     let workload = Workload::sequential(&equal(), 3).expect("a workload");
     for percent in CACHE_PERCENTS {
@@ -171,6 +175,7 @@ fn readers_in_order_are_served_without_hints() {
 
 /// Prefetching must not make random orders without announcements worse.
 #[test]
+#[ignore = "long tier"]
 fn random_orders_without_hints_are_no_worse_than_without_prefetch() {
     let shuffled = Workload::shuffled(&equal(), 4, 3).expect("a workload");
     let by_chunks: Vec<Vec<u32>> = (0..4).map(|epoch| chunked(20, epoch)).collect();

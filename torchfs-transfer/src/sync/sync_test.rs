@@ -63,6 +63,7 @@ fn exact_sync() -> SyncOptions {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn a_tree_with_every_kind_of_entry_is_synchronized_once() {
     let fixture = SyncFixture::new().await;
     create_mixed_tree(&fixture.path("source"));

@@ -83,6 +83,7 @@ fn a_policy_is_inherited_until_it_is_set() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_storage_node_is_listed_and_revoked_by_its_own_token() {
     let fixture = CliFixture::start();
     let tokens = || json(&fixture.ok(["token", "ls", "--json"]));
@@ -98,6 +99,7 @@ fn a_storage_node_is_listed_and_revoked_by_its_own_token() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_certificate_authority_is_rotated() {
     let fixture = CliFixture::start();
     let old = fixture.path("old credentials");
@@ -133,6 +135,7 @@ fn without_credentials(words: &[&str]) -> Command {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn missing_wrong_and_unreachable_clusters_have_different_errors() {
     let none = failed(run(&mut without_credentials(&["ls"])), 2);
     assert!(none.contains("no cluster is given") && none.contains("`torchfs connect TOKEN`"), "{none}");
@@ -157,6 +160,7 @@ fn missing_wrong_and_unreachable_clusters_have_different_errors() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_hint_for_a_stopped_default_cluster_lists_the_others() {
     let home = tempfile::tempdir().expect("temporary directory");
     for (id, addr, age) in [(1, "127.0.0.1:1", 60), (2, "127.0.0.1:2", 30)] {
@@ -178,6 +182,7 @@ fn the_hint_for_a_stopped_default_cluster_lists_the_others() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_storage_node_that_waits_for_long_advises_to_check_the_address() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let mut store = torchfs(["store", "--listen", "127.0.0.1:0", "--meta", "127.0.0.1:1", "--data"]);
@@ -295,6 +300,7 @@ pub fn ports() -> String {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn up_restarts_with_all_files() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let data = directory.path().join("data");

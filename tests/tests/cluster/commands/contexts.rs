@@ -16,6 +16,7 @@ fn shell(credentials: &Path, words: &[&str]) -> Command {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_cluster_of_torchfs_up_is_the_default_while_it_runs() {
     let first = CliFixture::start();
     first.ok(["mkdir", "/first"]);
@@ -80,6 +81,7 @@ fn only_a_new_metadata_node_changes_the_default() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_cluster_is_chosen_by_its_address() {
     let cluster = CliFixture::start();
     let home = cluster.path("home");

@@ -58,6 +58,7 @@ fn an_existing_directory_is_no_pattern() {
 
 /// The entries of a directory arrive in pages of 4,096.
 #[test]
+#[ignore = "long tier"]
 fn a_pattern_finds_all_matches_in_a_large_directory() {
     let fixture = CliFixture::start();
     let source = fixture.path("source");
@@ -102,6 +103,7 @@ fn a_hint_names_a_cluster_that_is_not_the_default() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn sizes_are_printed_as_by_coreutils() {
     let fixture = CliFixture::start();
     fixture.ok(["mkdir", "-p", "/d/a/b", "/d/c"]);
@@ -128,6 +130,7 @@ fn run_in(cluster: &Cluster, directory: &Path, words: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn paths_in_a_mount_mean_the_files_that_programs_find_there() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let point = mount.path().to_str().expect("UTF-8");
@@ -166,6 +169,7 @@ fn paths_in_a_mount_mean_the_files_that_programs_find_there() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_mount_of_a_directory_shows_its_files() {
     let Some((cluster, _mount)) = mounted_or_skip() else { return };
     cluster.torchfs(["mkdir", "-p", "/team/runs/a"]).ok();
@@ -180,6 +184,7 @@ fn a_mount_of_a_directory_shows_its_files() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn files_are_warmed_by_pattern() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     for name in ["a1", "a2", "b1"] {
@@ -196,6 +201,7 @@ fn files_are_warmed_by_pattern() {
 
 /// Regression: a cluster that was mounted below the target of a sync from the same cluster lost all its files.
 #[test]
+#[ignore = "long tier"]
 fn a_sync_deletes_nothing_on_other_mounts() {
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     for directory in ["docs", "important"] {

@@ -60,6 +60,7 @@ fn other_users_cannot_read_cluster_and_cache_files() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_directory_of_another_user_is_refused_unless_they_called_sudo() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: only root may give files to another user");

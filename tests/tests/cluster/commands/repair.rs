@@ -65,6 +65,7 @@ fn wait_for_status(fixture: &CliFixture, text: &str) -> String {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn status_shows_what_repair_waits_for() {
     let fixture = start(3, Duration::from_secs(8));
     let healthy = fixture.ok(["status"]);
@@ -81,6 +82,7 @@ fn status_shows_what_repair_waits_for() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_drained_node_can_be_stopped_and_removed() {
     let fixture = start(4, NEVER);
     let node = holders(&fixture, "/file")[0];
@@ -107,6 +109,7 @@ fn a_drained_node_can_be_stopped_and_removed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_node_keeps_its_shards_if_draining_is_cancelled_or_impossible() {
     let fixture = start(3, NEVER);
     let warned = fixture.run(["node", "drain", "1"]);
@@ -119,6 +122,7 @@ fn a_node_keeps_its_shards_if_draining_is_cancelled_or_impossible() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn repair_restores_damaged_and_missing_shards_and_names_files_that_it_cannot_repair() {
     let fixture = start(4, NEVER);
     put(&fixture, "/lost");
@@ -138,6 +142,7 @@ fn repair_restores_damaged_and_missing_shards_and_names_files_that_it_cannot_rep
 }
 
 #[test]
+#[ignore = "long tier"]
 fn repair_does_not_wait_for_a_node_that_is_down() {
     let fixture = start(4, NEVER);
     let node = holders(&fixture, "/file")[1];
@@ -196,6 +201,7 @@ fn fsck_finds_altered_content_only_if_it_reads_it() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn fsck_checks_the_metadata_of_a_stopped_node() {
     let fixture = start(3, NEVER);
     let directory = fixture.cluster.data_dir().join("meta-1");
@@ -206,6 +212,7 @@ fn fsck_checks_the_metadata_of_a_stopped_node() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn fsck_names_files_with_shards_on_a_lost_node() {
     let fixture = start(4, NEVER);
     let node = holders(&fixture, "/file")[1];
@@ -245,6 +252,7 @@ fn storage_nodes_verify_all_shards_on_request() {
 
 /// Regression: the command waited for ever.
 #[test]
+#[ignore = "long tier"]
 fn rebalance_returns_if_there_is_nothing_to_move() {
     let fixture = start(3, NEVER);
     wait_until("the format level is reached", || fixture.run(["rebalance", "--cancel"]).code == Some(0));

@@ -108,6 +108,7 @@ fn interrupt(command: &mut Command, signal: Signal, after: Duration) -> (Option<
 }
 
 #[test]
+#[ignore = "long tier"]
 fn interrupted_runs_are_continued() {
     let fixture = CliFixture::start();
     let source = fixture.path("images");
@@ -142,6 +143,7 @@ fn run_proposed(fixture: &CliFixture, message: &str) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_interrupted_put_or_get_names_the_command_that_continues() {
     let fixture = CliFixture::start();
     let source = fixture.path("many images");

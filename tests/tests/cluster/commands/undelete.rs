@@ -14,6 +14,7 @@ fn write(fixture: &CliFixture, path: &str, content: &str) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_long_retention_holds_below_a_deleted_scratch_directory() {
     let fixture = start();
     fixture.ok(["mkdir", "-p", "/scratch/run/kept"]);
@@ -41,6 +42,7 @@ fn a_file_comes_back_after_its_directory_was_deleted_and_created_again() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn removing_one_version_removes_no_other() {
     let fixture = start();
     for content in ["good", "bad"] {
@@ -61,6 +63,7 @@ fn removing_one_version_removes_no_other() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn patterns_match_deleted_files_and_a_deleted_name_is_no_pattern() {
     let fixture = start();
     for (path, content) in [("/a[1]", "odd"), ("/a1", "old"), ("/a1", "new"), ("/a2", "two")] {

@@ -73,11 +73,13 @@ fn replace_all_metadata_nodes(meta_args: &[&str], admit: impl Fn(&Cluster, &str)
 }
 
 #[test]
+#[ignore = "long tier"]
 fn with_certificates() {
     replace_all_metadata_nodes(&[], |cluster, role| cluster.torchfs(["token", "create", role]).ok());
 }
 
 #[test]
+#[ignore = "long tier"]
 fn without_certificates() {
     replace_all_metadata_nodes(&["--insecure"], |cluster, _| cluster.meta_addrs());
 }

@@ -96,6 +96,7 @@ async fn roles(cluster: &MetadataCluster) -> (MetaId, MetaId, MetaId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_copy_of_any_node_does_not_run_beside_its_original() {
     let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -135,6 +136,7 @@ async fn a_second_node_with_an_empty_directory_does_not_run_beside_the_first() {
 /// Two nodes have a name. One of them is rolled back to an earlier state, the other is stopped. The third node never
 /// had the name, and must not lead together with the node that has forgotten it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_backup_in_place_of_what_was_newer_does_not_vote() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -169,6 +171,7 @@ async fn a_backup_in_place_of_what_was_newer_does_not_vote() {
 
 /// A disk that was rolled back to an older image looks like the same directory, but its peers know a later start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_disk_that_was_set_back_does_not_vote() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -204,6 +207,7 @@ async fn a_disk_that_was_set_back_does_not_vote() {
 
 /// Two processes claim to be the same node, and each of two peers reaches a different one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -248,6 +252,7 @@ async fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
 
 /// A cluster that was moved to other disks: all directories are copies, and two are older than the third.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_cluster_of_copies_goes_on_from_the_one_that_has_most() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -289,6 +294,7 @@ fn move_to_other_disks(cluster: &MetadataCluster, ids: &[MetaId]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_cluster_works_after_two_of_three_directories_were_moved_to_other_disks() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
@@ -308,6 +314,7 @@ async fn a_cluster_works_after_two_of_three_directories_were_moved_to_other_disk
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_cluster_of_copies_works_although_one_of_them_is_damaged() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
@@ -328,6 +335,7 @@ async fn a_cluster_of_copies_works_although_one_of_them_is_damaged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_majority_starts_without_the_others_and_those_come_back_later() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
@@ -353,6 +361,7 @@ async fn a_majority_starts_without_the_others_and_those_come_back_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_single_node_goes_on_from_a_copy() {
     let mut cluster = MetadataCluster::start(1, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;

@@ -85,22 +85,26 @@ async fn survives(lose: impl Fn(&Path), expected: Option<&str>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn directories_survive_a_lost_sector_of_the_raft_log() {
     survives_lost_sectors(&["log/0.jnl"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn directories_survive_lost_sectors_of_the_raft_log_and_the_state() {
     survives_lost_sectors(&["log/0.jnl", "state/0.jnl"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn directories_survive_a_lost_sector_of_the_state() {
     survives_lost_sectors(&["state/0.jnl"]).await;
 }
 
 /// A disk is not mounted, or a directory is only half restored. Only the file `node` shows that the node has voted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn directories_survive_the_loss_of_the_raft_log_and_the_state() {
     let lose = |data: &Path| {
         let remove = |store| std::fs::remove_dir_all(data.join(store)).expect("removes");
@@ -111,6 +115,7 @@ async fn directories_survive_the_loss_of_the_raft_log_and_the_state() {
 
 /// Two logs are damaged. One of them was damaged after more directories were created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_has() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let worse = cluster.leader().await;
@@ -156,6 +161,7 @@ async fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_h
 /// Two of three logs are damaged, and the third node did not lead. It cannot know whether it has every change, until an
 /// operator decides to continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_cluster_without_an_undamaged_majority_waits_for_the_operator() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     make_directories(&cluster).await;
@@ -185,6 +191,7 @@ async fn a_cluster_without_an_undamaged_majority_waits_for_the_operator() {
 
 /// Otherwise the node would count as new and found an empty cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_damaged_single_node_does_not_begin_anew() {
     let mut cluster = MetadataCluster::start(1, MetaSettings::default()).await;
     make_directories(&cluster).await;

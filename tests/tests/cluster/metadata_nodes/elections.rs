@@ -59,6 +59,7 @@ async fn a_new_cluster_elects_a_leader_and_applies() {
 
 /// A leader that continued after a restart would not know which of its last entries are committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn the_last_directory_is_listed_right_after_all_nodes_were_restarted() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     for round in 0..3 {
@@ -74,6 +75,7 @@ async fn the_last_directory_is_listed_right_after_all_nodes_were_restarted() {
 
 /// Regression: after a clean restart of all nodes, the namespace of the prototype was empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_is_there_after_all_nodes_were_restarted() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let all: Vec<_> = cluster.peers.keys().copied().collect();
@@ -177,6 +179,7 @@ async fn every_outcome_reaches_the_caller() {
 /// One operation collects at most 256 inodes. At one operation per minute, the space of a large directory would be free
 /// only after hours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_that_is_old_enough_is_collected_at_once() {
     let now = MetaSettings::default().format_level;
     // This also works while one metadata node runs an earlier release.
@@ -221,6 +224,7 @@ async fn collects_everything(format_level: u32) {
 /// Regression: a script that ran the command line more than once a second made the metadata grow without limit, because
 /// only 64 clients were forgotten per minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn clients_that_fell_silent_are_forgotten_however_many_there_are() {
     const CLIENTS: usize = 1000;
     let (client_expiry, collect_interval) = (Duration::from_secs(1), Duration::from_secs(6));
@@ -245,6 +249,7 @@ async fn clients_that_fell_silent_are_forgotten_however_many_there_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_command_that_comes_again_is_answered_as_before_also_by_another_leader() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let client = cluster.client().await;
@@ -259,6 +264,7 @@ async fn a_command_that_comes_again_is_answered_as_before_also_by_another_leader
 /// Followers receive a snapshot if the entries that they lack are purged. In the end, all replicas are equal byte for
 /// byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn replicas_are_equal_byte_by_byte_also_one_restored_by_snapshot() {
     let compaction = Compaction { entries: 100, keep: 10 };
     let mut cluster = MetadataCluster::start(3, MetaSettings { compaction, ..MetaSettings::default() }).await;
@@ -308,6 +314,7 @@ async fn random_work(session: &MetaSession, count: u64) {
 /// Eight clients create numbered directories while the leader is stopped repeatedly. No directory is lost or created
 /// twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn nothing_is_lost_or_doubled_when_leaders_stop() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let enough = Arc::new(AtomicBool::new(false));
@@ -391,6 +398,7 @@ async fn format_level_of_all(cluster: &MetadataCluster, level: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn three_nodes_conform() {
     // The nodes that the suite registers do not run.
     let settings = MetaSettings { node_down_after: Duration::from_secs(3600), ..MetaSettings::default() };
@@ -455,6 +463,7 @@ async fn silent_clients_are_forgotten_sooner_when_their_answers_take_much_room()
 /// Regression: a metadata node that was downgraded to the previous release voted and led. Its state differed from then
 /// on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_upgraded_again() {
     let latest = MetaSettings::default();
     let mut cluster = MetadataCluster::start(3, latest).await;

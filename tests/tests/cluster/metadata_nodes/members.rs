@@ -93,6 +93,7 @@ fn write(session: MetaSession, is_over: Arc<AtomicBool>) -> tokio::task::JoinHan
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_dead_node_is_replaced_while_clients_write() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));

@@ -236,6 +236,7 @@ async fn upgraded() -> MetadataCluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn an_upgraded_cluster_gets_certificates_and_then_ends_plain_access() {
     let mut cluster = upgraded().await;
     let ids: Vec<MetaId> = cluster.peers.keys().copied().collect();
@@ -277,6 +278,7 @@ async fn an_upgraded_cluster_gets_certificates_and_then_ends_plain_access() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_leaked_authority_is_replaced_while_clients_continue() {
     let (mut cluster, first) = start(3).await;
     let admin = founded(&cluster, &first).await;

@@ -43,6 +43,7 @@ async fn roles(cluster: &MetadataCluster) -> (MetaId, MetaId, MetaId) {
 /// Two nodes have a name. One of them is wiped, the other is killed. The third node never had the name, and must not
 /// lead together with the wiped one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_wiped_node_does_not_elect_a_leader_that_lacks_an_acknowledged_name() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -72,6 +73,7 @@ async fn a_wiped_node_does_not_elect_a_leader_that_lacks_an_acknowledged_name() 
 /// A leader continues with a follower that has lost all its data. The follower catches up by the log or by a snapshot,
 /// and then votes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_wiped_node_catches_up_and_then_counts_again() {
     let compaction = Compaction { entries: 100, keep: 10 };
     let mut cluster = MetadataCluster::start(3, MetaSettings { compaction, ..MetaSettings::default() }).await;
@@ -112,6 +114,7 @@ async fn wait_for_state(session: &MetaSession, id: MetaId, state: &str) {
 
 /// The wiped node needs an answer from every peer, and one of them is stopped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_wiped_node_is_shown_as_joining_until_it_votes() {
     let mut cluster = MetadataCluster::start(5, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -212,6 +215,7 @@ async fn a_cluster_that_lost_two_of_three_disks_goes_on_when_the_operator_says_s
 
 /// After a power failure no metadata disk is mounted, while a mount continues to run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_running_mount_keeps_empty_directories_from_becoming_another_cluster() {
     let settings = MetaSettings { founding_delay: Duration::from_secs(2), ..MetaSettings::default() };
     let mut cluster = MetadataCluster::start(3, settings).await;

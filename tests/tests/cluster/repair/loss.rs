@@ -29,6 +29,7 @@ fn damage(cluster: &Cluster, offsets: [u64; 3]) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn damage_at_the_same_place_is_a_loss_everywhere() {
     let addr = format!("127.98.{}.{}:9101", std::process::id() / 250 % 250, 1 + std::process::id() % 250);
     let (cluster, _) = cluster_with_file(Some(&addr));
@@ -51,6 +52,7 @@ fn damage_at_the_same_place_is_a_loss_everywhere() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn damage_at_different_places_is_a_loss_nowhere() {
     let (cluster, content) = cluster_with_file(None);
     damage(&cluster, [100_000, 200_000, 300_000]);

@@ -30,6 +30,7 @@ fn refusal(keyring: &Path, args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 2, ec: "1+1", ..Default::default() });
     let (early, early_id) = admit(&cluster, "early", "client");

@@ -93,6 +93,7 @@ impl ShardStores for WordStores {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_file_of_more_than_400_mb_is_stored_whole() {
     const LEN: u64 = 432 * MIB;
     let rig = ClientRig::over(Arc::new(WordStores::default())).await;

@@ -31,6 +31,7 @@ async fn directories_files_and_links_by_path() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_directory_of_any_size_is_listed_page_by_page() {
     const FILES: usize = 2 * LIST_ENTRIES_MAX + 1;
     let rig = ClientRig::new().await;
