@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from agents import private_agent
 from cluster import BINARY, MOUNTS, Cluster
 
 from torchfs import Mount, listing
@@ -56,12 +57,28 @@ def mount(tmp_path):
 
 
 @pytest.fixture(scope="session")
-def cluster(tmp_path_factory):
-    if not BINARY or not MOUNTS:
-        pytest.skip("no real mount: TORCHFS names no binary, or there is no /dev/fuse")
+def nodes(tmp_path_factory):
+    if not BINARY:
+        pytest.skip("no real cluster: TORCHFS names no binary")
     started = Cluster(tmp_path_factory.mktemp("cluster"))
     yield started
     started.stop()
+
+
+@pytest.fixture(scope="session")
+def cluster(request):
+    if not BINARY or not MOUNTS:
+        pytest.skip("no real mount: TORCHFS names no binary, or there is no /dev/fuse")
+    return request.getfixturevalue("nodes")
+
+
+@pytest.fixture(scope="session")
+def agent(nodes):
+    """The agent that URLs use from now on, also in child processes. Its cluster accepts writes."""
+    nodes.run("put", __file__, "/ready", tries=60)
+    nodes.run("rm", "/ready")
+    with private_agent(nodes) as shared:
+        yield shared
 
 
 @pytest.fixture
