@@ -1,0 +1,176 @@
+"""Runs the sections of the benchmark, prints their tables, and writes them into the documents. Started by benches/run."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import machine
+from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-found,unused-ignore]
+
+HERE = Path(__file__).resolve().parent
+# The rows of the section `mounts` that the project's README repeats.
+HEADLINE_ROWS = ("import images", "cold epoch, 4 readers, announced", "warm epoch, read-only", "write a checkpoint", "unpack")
+LINKS = ["--seconds", "8", "--files", "10000"]
+TINY_LINKS = ["--seconds", "0.3", "--files", "200", "client:6:20", "crowd:6:2:2", "delay:6:20:20", "small:1000"]
+# The only network is loopback. When the shell ends, the kernel ends all processes and removes all mounts of a section.
+ISOLATED = [
+    *("unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"),
+    *("sh", "-c", 'ip link set lo up && mount -t tmpfs tmpfs /dev/shm && "$@"; exit $?', "sh"),
+]
+
+
+@dataclass(frozen=True)
+class Section:
+    """A program that prints Markdown. It finds torchfs in $TORCHFS, and keeps its files in $TMPDIR and /dev/shm."""
+
+    summary: str
+    deadline_seconds: int
+
+
+SECTIONS = {
+    "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 420),
+    "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
+    "copies": Section("put, get and sync against cp", 150),
+    "python": Section("the Python package without a mount against a mount", 300),
+    "links": Section("limited links against plain TCP", 540),
+    "hits": Section("simulated hit rates of the policies", 90),
+}
+
+
+def arguments() -> argparse.Namespace:
+    sections = "".join(f"  {name:8}{section.summary}\n" for name, section in SECTIONS.items())
+    parser = argparse.ArgumentParser(
+        prog="benches/run",
+        description="Prints the tables of benches/README.md. Takes about ten minutes; run nothing else meanwhile.",
+        epilog=f"sections:\n{sections}\n"
+        "environment:\n"
+        "  TORCHFS the program to measure; default: cargo builds it\n"
+        "  WEED    the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
+        "  PYTHON  the Python of the section `python`; default: that of torchfs-py/environment\n"
+        "  TMPDIR  a directory on the disk to measure, with 15 GB free\n\n"
+        "Requires root, /dev/fuse, /dev/net/tun, iproute2 and 3 GB of memory for /dev/shm.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help="default: all")
+    parser.add_argument("--write", action="store_true", help="put the tables into benches/README.md and README.md")
+    parser.add_argument("--tiny", action="store_true", help="try the benchmark itself; the figures mean nothing")
+    options = parser.parse_args()
+    if unknown := [name for name in options.sections if name not in SECTIONS]:
+        parser.error(f"no section {', '.join(unknown)}: choose from {', '.join(SECTIONS)}")
+    if options.write and options.tiny:
+        parser.error("the figures of --tiny do not belong in the documents")
+    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
+        parser.error("needs root and /dev/fuse")
+    if missing := [program for program in ("unshare", "ip", "tc") if not shutil.which(program)]:
+        parser.error(f"{', '.join(missing)} not found: install util-linux and iproute2")
+    if (given := os.environ.get("TORCHFS")) and not shutil.which(given):
+        parser.error(f"TORCHFS is {given}, which is no program")
+    return options
+
+
+def torchfs_program() -> str:
+    if given := os.environ.get("TORCHFS"):
+        return os.path.abspath(shutil.which(given) or given)
+    if subprocess.run(["cargo", "build", "--release", "-p", "torchfs-cli"], cwd=REPOSITORY, check=False).returncode:
+        sys.exit("cargo could not build torchfs")
+    return str(REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "release/torchfs")
+
+
+def weed_program() -> str:
+    """Returns an empty text if SeaweedFS cannot be installed. The section then measures the others, and fails."""
+    installed = CACHE / "seaweedfs/bin/weed"
+    if found := os.environ.get("WEED") or shutil.which("weed"):
+        return os.path.abspath(shutil.which(found) or found)
+    conda = shutil.which("micromamba") or shutil.which("mamba") or shutil.which("conda")
+    if conda and not installed.exists():
+        print(f"installing SeaweedFS into {installed.parents[1]}", file=sys.stderr)
+        create = [conda, "create", "--quiet", "--yes", "--prefix", installed.parents[1], "--override-channels"]
+        subprocess.run([*create, "--channel", "conda-forge", "seaweedfs"], stdout=sys.stderr, timeout=900, check=False)
+    return str(installed) if installed.exists() else ""
+
+
+def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
+    """Installs what a section needs, while there is a network. Returns its command."""
+    tiny = ["--tiny"] if is_tiny else []
+    if name == "links":
+        return [str(HERE.parent / "links/run.sh"), "--binary", torchfs, *(TINY_LINKS if is_tiny else LINKS)]
+    if name == "python":
+        python = subprocess.check_output([REPOSITORY / "torchfs-py/environment"], text=True).strip()
+        return ["env", f"PYTHON={python}", str(HERE.parent / "python/run.sh"), *tiny]
+    weed = ["--weed", weed_program()] if name == "mounts" else []
+    return [sys.executable, str(HERE / f"{name}.py"), *weed, *tiny]
+
+
+def run_section(name: str, torchfs: str, is_tiny: bool) -> tuple[str, str]:
+    """Returns what the section has printed, and why it failed or an empty text."""
+    deadline = SECTIONS[name].deadline_seconds
+    directory = tempfile.mkdtemp(prefix="bench-")
+    with tempfile.TemporaryFile("w+") as output:
+        # The clusters and credentials of the user stay untouched.
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("TORCHFS_")}
+        environment.update(TORCHFS=torchfs, TMPDIR=directory, TORCHFS_CREDENTIALS=f"{directory}/credentials")
+        try:
+            command = [*ISOLATED, *prepare(name, torchfs, is_tiny)]
+            code = subprocess.run(command, stdout=output, env=environment, timeout=deadline, check=False).returncode
+            failure = f"exit code {code}" if code else ""
+        except subprocess.TimeoutExpired as error:
+            failure = f"not done after {error.timeout} s"
+        except (OSError, subprocess.CalledProcessError) as error:
+            failure = f"could not be prepared: {error}"
+        finally:
+            # The processes of a section that was killed may still be ending.
+            shutil.rmtree(directory, ignore_errors=True)
+        output.seek(0)
+        return output.read().strip(), failure
+
+
+def write_part(document: Path, name: str, text: str) -> None:
+    """Replaces what stands between `<!-- begin NAME -->` and `<!-- end NAME -->`."""
+    begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
+    content, count = re.subn(f"(?s){begin}.*?{end}", lambda _: f"{begin}\n\n{text}\n\n{end}", document.read_text())
+    if count != 1:
+        sys.exit(f"{document} must have one part between {begin} and {end}")
+    document.write_text(content)
+
+
+def headline(mounts: str) -> str:
+    rows = [line for line in mounts.splitlines() if line.startswith("|")]
+    return "\n".join(rows[:2] + [row for start in HEADLINE_ROWS for row in rows if row.startswith(f"| {start}")])
+
+
+def main() -> None:
+    options = arguments()
+    end_with_all()
+    torchfs, results, failed = torchfs_program(), HERE.parent / "README.md", []
+    command = shlex.join(["benches/run", *sys.argv[1:]])
+    description = machine.describe(torchfs)
+    print(f"Command: `{command}`\n\n{description}", flush=True)
+    if options.write:
+        write_part(results, "machine", description)
+    for name in options.sections or SECTIONS:
+        began = time.monotonic()
+        text, failure = run_section(name, torchfs, options.tiny)
+        if failure:
+            failed.append(name)
+            text = f"{text}\n\n**This section failed: {failure}.**".strip()
+        print(f"\n## {name}\n\n{text}", flush=True)
+        print(f"{name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
+        if options.write:
+            write_part(results, name, text)
+            if name == "mounts" and not failure:
+                write_part(REPOSITORY / "README.md", "headline", headline(text))
+    sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
+
+
+if __name__ == "__main__":
+    main()
