@@ -1,0 +1,169 @@
+"""json_fields.py PROGRAM [LIST]: the JSON fields of all commands and control files, with their types.
+
+Without LIST, it prints them, a line for each source. With LIST, it fails if a field of that list is missing or has another
+type. It needs /dev/fuse.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from processes import DEADLINE_SECONDS, Cluster, json_values, wait_until
+
+TYPES = {bool: "bool", int: "integer", float: "float", str: "string", list: "array", dict: "object"}
+
+# Programs branch on the values of these fields, so the value stands for the type.
+WORDS = {"type", "verdict", "end", "action", "kind", "condition", "fault"}
+
+
+def fields(value: Any, path: str = "") -> Iterator[str]:
+    """Each path, and each path with its type. A null has no type."""
+    yield path or "."
+    if value is not None:
+        is_word = path.rpartition(".")[2] in WORDS or path == ".state"
+        yield f"{path or '.'}:{value.replace(' ', '_') if is_word else TYPES[type(value)]}"
+    if isinstance(value, dict):
+        for name, inner in value.items():
+            yield from fields(inner, f"{path}.{name}")
+    # Whether there are warnings depends on the machine.
+    elif isinstance(value, list) and path != ".warnings":
+        for inner in value:
+            yield from fields(inner, f"{path}[]")
+
+
+class Observer:
+    """Prints fields, or compares them with a list."""
+
+    def __init__(self, cluster: Cluster, listed: str | None) -> None:
+        self.cluster = cluster
+        lines = Path(listed).read_text().splitlines() if listed else []
+        self.expected = {source: set(names.split()) for source, names in (line.split(": ") for line in lines)}
+        self.is_recording = listed is None
+
+    def observe(self, source: str, read: Callable[[], list[Any]]) -> None:
+        """Repeats `read` while fields are missing, because the cluster reports some things a moment later."""
+        found = {field for value in read() for field in fields(value)}
+        if self.is_recording:
+            if not found:
+                raise SystemExit(f"{source} gives no JSON")
+            typed = {field.partition(":")[0] for field in found if ":" in field}
+            print(f"{source}:", *sorted(found - typed))
+            return
+        expected, deadline = self.expected.pop(source), time.monotonic() + DEADLINE_SECONDS / 2
+        while missing := expected - found:
+            if time.monotonic() > deadline:
+                raise SystemExit(f"{source} lacks {' '.join(sorted(missing))}")
+            time.sleep(0.2)
+            found |= {field for value in read() for field in fields(value)}
+
+    def command(self, words: str, *args: object, when: str = "") -> None:
+        self.observe(f"{words} {when}".strip(), lambda: self.cluster.json(*words.split(), *args))
+
+    def file(self, name: str) -> None:
+        self.observe(name, lambda: json_values((self.cluster.mountpoint / name).read_text()))
+
+    def request(self, action: str, path: str | None) -> None:
+        def last_answer() -> list[Any]:
+            with open(self.cluster.mountpoint / ".torchfs/control", "r+b", buffering=0) as control:
+                control.write(json.dumps({"do": action} if path is None else {"do": action, "path": path}).encode() + b"\n")
+                return json_values(control.read().decode())[-1:]
+
+        self.observe(f".torchfs/control {action} {path or ''}".strip(), last_answer)
+
+
+def observe_files(cluster: Cluster, observer: Observer) -> None:
+    source = cluster.directory / "source"
+    (source / "below").mkdir(parents=True)
+    for name in ["a", "b", os.fsdecode(b"not UTF-8 \xff")]:
+        # Large enough to have a shard on each node.
+        (source / name).write_text("content " * 50_000)
+    (source / "link").symlink_to("a")
+    observer.command("sync --dry-run", source, "//data")
+    observer.command("sync", source, "//data")
+    cluster.run("put", source / "a", "/deleted")
+    cluster.run("rm", "/deleted")
+    cluster.run("mkdir", "/cold")
+    cluster.run("put", source / "a", "/cold/file")
+    observer.command("versions", "/deleted")
+    observer.command("ls", "/data")
+    observer.command("stat", "/data", "/data/a", "/data/link")
+    observer.command("du", "/data")
+    observer.command("df")
+    cluster.run("token", "create", "client")
+    for words in ["token ls", "node ls", "meta ls", "connect --list", "fsck", "sim --files 20"]:
+        observer.command(words)
+
+
+def observe_mount(cluster: Cluster, observer: Observer) -> None:
+    point, trace = cluster.mountpoint, cluster.directory / "trace"
+    (point / ".torchfs/schedule").write_text('{"epoch": 0}\ndata/a\ndata/b\ndata/a\ndata/missing\n')
+    observer.file(".torchfs/schedule")
+
+    def read_files() -> int:
+        return sum(len(path.read_bytes()) for path in (point / "data").iterdir() if path.is_file())
+
+    def is_recorded() -> bool:
+        return read_files() > 0 and any(summary["files_opened"] >= 3 for summary in cluster.json("trace", "summary", trace))
+
+    cluster.spawn("trace", "trace", "record", point, trace)
+    wait_until("opens are recorded", is_recorded)
+    cluster.processes["trace"].send_signal(signal.SIGINT)
+    cluster.processes.pop("trace").wait(DEADLINE_SECONDS)
+    observer.command("trace summary", trace)
+    observer.command("trace replay --speed max", trace, point)
+
+    (point / "written").write_text("content")
+    observer.file(".torchfs/stats")
+    for words in ["stats", "stats --epochs"]:
+        observer.command(words, point)
+    for words in ["warm", "warm --check", "pin", "pin --list"]:
+        observer.command(words, point / "data")
+    for action, path in [("warm", "data"), ("check", "data"), ("pin", "data/a"), ("pins", None), ("warm", "missing")]:
+        observer.request(action, path)
+    observer.request("unpin", "data/a")
+    observer.command("status")
+
+
+def observe_failures(cluster: Cluster, observer: Observer) -> None:
+    cluster.kill("store-0")
+    wait_until("a storage node is down", lambda: cluster.stores_in("down") == 1)
+    for words in ["status --files", "fsck", "node ls"]:
+        observer.command(words, when="with a node down")
+
+    cluster.kill("store-1", "store-2")
+    cluster.processes["reader"] = subprocess.Popen(["cat", cluster.mountpoint / "cold/file"], stdout=subprocess.DEVNULL)
+    wait_until("the mount waits", lambda: cluster.json("stats", cluster.mountpoint)[0]["waits"])
+    observer.command("stats", cluster.mountpoint, when="in an outage")
+    cluster.kill("mount", "reader")
+
+    # A new mount replaces the dead one.
+    cluster.mount("-o", "soft,timeo=1")
+    try:
+        (cluster.mountpoint / "unsaved").write_text("content")
+    except OSError:
+        observer.command("recover list", "--cache-dir", cluster.cache)
+
+
+def main(program: str, listed: str | None = None) -> None:
+    with tempfile.TemporaryDirectory() as directory, Cluster(program, Path(directory), metas=1, stores=3) as cluster:
+        observer = Observer(cluster, listed)
+        cluster.start()
+        observe_files(cluster, observer)
+        cluster.mount()
+        observe_mount(cluster, observer)
+        observe_failures(cluster, observer)
+        if observer.expected:
+            raise SystemExit(f"not observed: {', '.join(observer.expected)}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,52 @@
+"""list_python.py: prints the public names of the installed package `torchfs` with their parameters, a JSON array a line.
+
+torchfs-py/tests/test_release_names.py compares them with the present package.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import inspect
+import json
+import pkgutil
+from collections.abc import Iterator
+from types import ModuleType
+
+import torchfs
+
+
+def defined_names(module: ModuleType) -> Iterator[str]:
+    """The names that a module exports or defines, without those that it only imports."""
+    yield from getattr(module, "__all__", [])
+    for node in ast.parse(inspect.getsource(module)).body:
+        if isinstance(node, (ast.FunctionDef, ast.ClassDef)):
+            yield node.name
+        elif isinstance(node, ast.Assign):
+            yield from (target.id for target in node.targets if isinstance(target, ast.Name))
+
+
+def is_public(name: str) -> bool:
+    return not name.startswith("_") or name in ("__version__", "__len__", "__iter__", "__getitem__", "__enter__", "__exit__")
+
+
+def describe(module: str, name: str, value: object) -> None:
+    has_signature = inspect.isroutine(value) or inspect.isclass(value) and not issubclass(value, BaseException)
+    parameters = inspect.signature(value).parameters.values() if has_signature else None
+    listed = parameters and [[p.name, p.kind.name, None if p.default is p.empty else repr(p.default)] for p in parameters]
+    print(json.dumps([module, name, list(listed) if has_signature else None]))
+
+
+def main() -> None:
+    names = ["torchfs", *(f"torchfs.{found.name}" for found in pkgutil.iter_modules(torchfs.__path__))]
+    for module in map(importlib.import_module, names):
+        for name in sorted(filter(is_public, set(defined_names(module)))):
+            value = getattr(module, name)
+            describe(module.__name__, name, value)
+            if inspect.isclass(value) and value.__module__ == module.__name__:
+                for member in sorted(filter(is_public, vars(value))):
+                    describe(module.__name__, f"{name}.{member}", getattr(value, member))
+
+
+if __name__ == "__main__":
+    main()

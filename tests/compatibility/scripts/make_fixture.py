@@ -1,0 +1,121 @@
+"""make_fixture.py PROGRAM STEM: lets a release write a cluster and a cache into STEM.tar.gz, and lists the files in STEM.txt.
+
+It needs root and /dev/fuse. tests/tests/cluster/upgrade.rs opens the result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from processes import Cluster, wait_until
+
+KINDS = {stat.S_IFREG: "File", stat.S_IFDIR: "Directory", stat.S_IFLNK: "Symlink", stat.S_IFIFO: "Fifo"}
+
+
+def content(label: str, length: int) -> bytes:
+    """Bytes that compress well, and differ in each block of 64 KiB."""
+    blocks = (f"{label} {block:04} ".encode().ljust(32, b".") * 2048 for block in range(length // 65536 + 1))
+    return b"".join(blocks)[:length]
+
+
+def crc32c(data: bytes) -> int:
+    table = list(range(256))
+    for _ in range(8):
+        table = [entry >> 1 ^ (0x82F63B78 if entry & 1 else 0) for entry in table]
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc = table[(crc ^ byte) & 0xFF] ^ crc >> 8
+    return crc ^ 0xFFFFFFFF
+
+
+def listing(root: Path) -> str:
+    """What `list_tree` in upgrade.rs returns for the same files."""
+    lines, directories = [], [root]
+    while directories:
+        for path in sorted(directories.pop().iterdir()):
+            found = path.lstat()
+            kind, (seconds, nanos) = KINDS[stat.S_IFMT(found.st_mode)], divmod(found.st_mtime_ns, 10**9)
+            line = f"/{path.relative_to(root)}: {kind} {stat.S_IMODE(found.st_mode):o} {found.st_nlink}"
+            line += f" {found.st_uid}:{found.st_gid} {found.st_size} {seconds}.{nanos:09}"
+            if kind == "File":
+                line += f" {crc32c(path.read_bytes()):08x}"
+            elif kind == "Symlink":
+                line += f" {os.readlink(path)}"
+            elif kind == "Directory":
+                directories.append(path)
+            if os.listxattr(path, follow_symlinks=False):
+                line += f" user.label={os.getxattr(path, 'user.label').decode()}"
+            lines.append(line + "\n")
+    return "".join(lines)
+
+
+def write_files(cluster: Cluster) -> None:
+    # `put` packs small files into shared stripes.
+    images = cluster.directory / "images"
+    for number in range(12):
+        path = images / "ab"[number % 2] / f"{number:02}.bin"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content(path.name, 200 + 333 * number))
+    cluster.run("mkdir", "/data", "/scratch", "/wide", "/wide/below", "/kept", "/kept/below")
+    cluster.run("put", "-r", images, "/data/images")
+    shutil.rmtree(images)
+    cluster.run("policy", "set", "/wide", "--ec", "2+2")
+    cluster.run("policy", "set", "/kept", "--keep-deleted", "3650d")
+    cluster.run("token", "create", "client", "--read-only", "--days", "3650")
+
+    data, root = cluster.mountpoint / "data", cluster.mountpoint
+    (data / "large.bin").write_bytes(content("large", 10_240_000))
+    (data / "empty").touch()
+    (data / "with space and é").write_text("an odd name")
+    os.link(data / "large.bin", data / "hard")
+    os.symlink("images/a/00.bin", data / "link")
+    os.mkfifo(data / "fifo")
+    os.setxattr(data / "images/b/01.bin", "user.label", b"cat")
+    os.setxattr(data / "images", "user.label", b"pets")
+    os.chown(data / "images/a/02.bin", 1000, 100)
+    os.chmod(data / "images/a/02.bin", 0o4750)
+    os.utime(data / "images/a/04.bin", (981173106, 981173106))
+    os.rename(data / "images/b/03.bin", root / "scratch/moved")
+    with open(root / "scratch/sparse", "wb") as sparse:
+        sparse.seek(300_000)
+        sparse.write(b"!")
+    for line in ["one\n", "two\n"]:
+        with open(root / "scratch/log", "a") as log:
+            log.write(line)
+    (root / "wide/below/file").write_bytes(content("wide", 200_000))
+    (root / "kept/below/replaced").write_text("the first version")
+    (root / "kept/below/replaced").write_text("the second version")
+    (root / "kept/below/deleted").write_text("a deleted file")
+    (root / "kept/below/deleted").unlink()
+
+
+def main(program: str, stem: str) -> None:
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = Path(temporary)
+        with Cluster(program, directory, metas=3, stores=4) as cluster:
+            cluster.start()
+            cluster.mount("-o", "soft,timeo=2")
+            write_files(cluster)
+            cluster.run("pin", cluster.mountpoint / "data/images")
+            cluster.run("warm", cluster.mountpoint / "data/large.bin")
+            with contextlib.suppress(OSError), open(cluster.mountpoint / "scratch/unsaved", "w") as unsaved:
+                Path(f"{stem}.txt").write_text(listing(cluster.mountpoint))
+                cluster.kill(*(f"store-{number}" for number in range(4)))
+                unsaved.write("not stored anywhere" * 1000)
+            wait_until("the write is kept", lambda: cluster.json("recover", "list", "--cache-dir", cluster.cache) != [[]])
+            cluster.unmount()
+        # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
+        left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount"]
+        options = [f"--exclude={pattern}" for pattern in left_out]
+        subprocess.run(["tar", "--sort=name", *options, "-czSf", f"{stem}.tar.gz", "-C", directory, "."], check=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,95 @@
+"""A cluster of processes of any release, with the directory layout of `Cluster` in tests/src."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+DEADLINE_SECONDS = 120
+
+
+def wait_until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"waited in vain until {what}")
+        time.sleep(0.1)
+
+
+class Cluster:
+    """Metadata nodes, storage nodes with 2+1, and a mount. All end with the `with` block."""
+
+    def __init__(self, program: str, directory: Path, metas: int, stores: int) -> None:
+        self.program, self.directory, self.metas, self.stores = program, directory, metas, stores
+        self.mountpoint, self.cache = directory / "mount", directory / "mount-cache"
+        # No cluster of tests/src has such an address.
+        self.host = f"127.251.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
+        addrs = ",".join(f"{self.host}:{7100 + number}" for number in range(metas))
+        self.env = {**os.environ, "TORCHFS_META": addrs, "TORCHFS_CREDENTIALS": str(directory / "credentials")}
+        self.mountpoint.mkdir()
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill(*self.processes)
+        self.run("umount", "--lazy", self.mountpoint, check=False)
+
+    def start(self) -> None:
+        peers = ",".join(f"{number + 1}={self.host}:{7100 + number}" for number in range(self.metas))
+        for number in range(self.metas):
+            name, addr = f"meta-{number + 1}", f"{self.host}:{7100 + number}"
+            options = ["--id", number + 1, "--peers", peers, "--ec", "2+1"]
+            self.spawn(name, "meta", "--listen", addr, "--data", self.directory / name, *options)
+        for number in range(self.stores):
+            name = f"store-{number}"
+            self.spawn(name, "store", "--listen", f"{self.host}:{7200 + number}", "--data", self.directory / name)
+        wait_until("all storage nodes are up", lambda: self.stores_in("up") == self.stores)
+
+    def stores_in(self, state: str) -> int:
+        return sum(store["state"] == state for status in self.json("status") for store in status["stores"])
+
+    def mount(self, *options: str) -> None:
+        self.spawn("mount", "mount", self.mountpoint, "--cache-dir", self.cache, *options)
+        wait_until("the mount is there", lambda: os.path.exists(self.mountpoint / ".torchfs/stats"))
+
+    def unmount(self) -> None:
+        # The command fails if writes were not stored.
+        self.run("umount", self.mountpoint, check=False)
+        self.processes["mount"].wait(DEADLINE_SECONDS)
+
+    def spawn(self, name: str, *args: object) -> None:
+        with open(self.directory / f"{name}.log", "ab") as log:
+            self.processes[name] = subprocess.Popen([self.program, *map(str, args)], env=self.env, stdout=log, stderr=log)
+
+    def kill(self, *names: str) -> None:
+        for name in names:
+            self.processes[name].kill()
+        for name in names:
+            self.processes.pop(name).wait()
+
+    def run(self, *args: object, check: bool = True) -> str:
+        words = [self.program, *map(str, args)]
+        done = subprocess.run(words, env=self.env, capture_output=True, text=True, errors="replace", timeout=DEADLINE_SECONDS)
+        if check and done.returncode != 0:
+            raise SystemExit(f"{words} failed: {done.stderr}")
+        return done.stdout
+
+    def json(self, *args: object) -> list[Any]:
+        """The values that a command prints with `--json`, whatever its exit code."""
+        return json_values(self.run(*args, "--json", check=False))
+
+
+def json_values(text: str) -> list[Any]:
+    values = []
+    while text := text.lstrip():
+        value, end = json.JSONDecoder().raw_decode(text)
+        values.append(value)
+        text = text[end:]
+    return values
