@@ -24,13 +24,14 @@ pub use mount_options::{MountOption, translate_mount_helper};
 pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
 pub use sync::{SyncArgs, SyncPaths};
+pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
 pub use units::{ByteSize, CacheSize, KeepTime, TimeSpan};
-pub use values::{RemotePath, address};
+pub use values::address;
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
 
 use crate::exit::EXIT_CODES;
-use clap::{Arg, Args, Command, Parser, Subcommand};
+use clap::{Arg, Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -54,6 +55,16 @@ pub struct Cli {
     pub command: CliCommand,
 }
 
+impl Cli {
+    /// Parses a command line, and notes the name of its command.
+    pub fn from_words(words: Vec<OsString>) -> Result<Cli, clap::Error> {
+        let matches = Cli::command().try_get_matches_from(words)?;
+        let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+        cli.global.command = matches.subcommand_name().unwrap_or_default().to_owned();
+        Ok(cli)
+    }
+}
+
 /// Flags of every command.
 #[derive(Clone, Debug, Args)]
 pub struct GlobalArgs {
@@ -72,9 +83,9 @@ pub struct GlobalArgs {
     /// Log level for stderr: error, warn, info, debug, trace, or a filter as in RUST_LOG
     #[arg(long, value_name = "LEVEL", global = true)]
     pub log: Option<String>,
-    /// The command, for `torchfs status`
+    /// The name of the command, for messages and for `torchfs status`
     #[arg(skip)]
-    pub command: &'static str,
+    pub command: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -178,51 +189,6 @@ fn without_cluster() -> Arg {
 }
 
 impl CliCommand {
-    /// The name on the command line.
-    pub fn name(&self) -> &'static str {
-        match self {
-            CliCommand::Up(_) => "up",
-            CliCommand::Meta(_) => "meta",
-            CliCommand::Store(_) => "store",
-            CliCommand::Mount(_) => "mount",
-            CliCommand::Umount(_) => "umount",
-            CliCommand::Recover(_) => "recover",
-            CliCommand::Stats(_) => "stats",
-            CliCommand::Warm(_) => "warm",
-            CliCommand::Pin(_) => "pin",
-            CliCommand::Unpin(_) => "unpin",
-            CliCommand::Put(_) => "put",
-            CliCommand::Get(_) => "get",
-            CliCommand::Sync(_) => "sync",
-            CliCommand::Ls(_) => "ls",
-            CliCommand::Cat(_) => "cat",
-            CliCommand::Stat(_) => "stat",
-            CliCommand::Mkdir(_) => "mkdir",
-            CliCommand::Mv(_) => "mv",
-            CliCommand::Rm(_) => "rm",
-            CliCommand::Versions(_) => "versions",
-            CliCommand::Undelete(_) => "undelete",
-            CliCommand::Du(_) => "du",
-            CliCommand::Df(_) => "df",
-            CliCommand::Ln(_) => "ln",
-            CliCommand::Status(_) => "status",
-            CliCommand::Node(_) => "node",
-            CliCommand::Fsck(_) => "fsck",
-            CliCommand::Repair(_) => "repair",
-            CliCommand::Scrub(_) => "scrub",
-            CliCommand::Rebalance(_) => "rebalance",
-            CliCommand::Compact(_) => "compact",
-            CliCommand::Token(_) => "token",
-            CliCommand::Connect(_) => "connect",
-            CliCommand::Tls(_) => "tls",
-            CliCommand::Policy(_) => "policy",
-            CliCommand::Sim(_) => "sim",
-            CliCommand::Trace(_) => "trace",
-            CliCommand::Demo(_) => "demo",
-            CliCommand::Completions(_) => "completions",
-        }
-    }
-
     /// Whether the command is a server, which logs more by default.
     pub fn is_server(&self) -> bool {
         match self {
@@ -379,7 +345,7 @@ pub struct MountArgs {
     /// An existing directory
     pub mountpoint: PathBuf,
     /// Mount this directory of the file system instead of its root
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = values::remote_path())]
     pub subdir: Option<RemotePath>,
     /// Directory for cached files [default: below /var/cache/torchfs for root, else below ~/.cache/torchfs]. Mounts that
     /// share it copy files from each other; each has its own size limit

@@ -4,12 +4,10 @@ use super::values::{address, peers};
 use super::*;
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use torchfs_core::MetaId;
 
 fn parse(words: &[&str]) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(std::iter::once(&"torchfs").chain(words))
+    Cli::from_words(std::iter::once(&"torchfs").chain(words).map(OsString::from).collect())
 }
 
 fn command(words: &[&str]) -> CliCommand {
@@ -167,7 +165,7 @@ fn all_commands_accept_their_flags() {
         &["completions", "zsh"],
     ];
     for words in lines {
-        assert_eq!(command(words).name(), words[0]);
+        assert_eq!(parse(words).expect("parses").global.command, words[0]);
     }
 }
 
@@ -215,7 +213,7 @@ fn invalid_command_lines_are_rejected() {
 #[test]
 fn the_short_flag_for_sizes_is_the_one_of_coreutils() {
     for words in [&["ls", "-lah"][..], &["du", "-sh", "/a"], &["df", "-h"], &["du", "-h", "--max-depth=1"]] {
-        assert_eq!(command(words).name(), words[0]);
+        assert_eq!(parse(words).expect("parses").global.command, words[0]);
     }
     for name in ["ls", "du", "df"] {
         assert_eq!(parse(&[name, "--help"]).expect_err("help").kind(), ErrorKind::DisplayHelp);
@@ -268,22 +266,6 @@ fn peers_have_unique_numbers() {
         assert!(peers(bad).is_err(), "{bad}");
     }
     assert!(address("[::1]:7100").is_ok());
-}
-
-#[test]
-fn remote_paths_keep_their_bytes() {
-    let odd = RemotePath::parse(OsStr::from_bytes(b"/a\xff\n b//")).expect("parses");
-    assert_eq!(odd.bytes(), b"/a\xff\n b");
-    assert!(odd.has_trailing_slash());
-    assert_eq!(odd.file_name(), Some(OsStr::from_bytes(b"a\xff\n b")));
-    assert_eq!(odd.parent().bytes(), b"/");
-    assert_eq!(odd.join(b"x").bytes(), b"/a\xff\n b/x");
-
-    assert_eq!(RemotePath::parse(OsStr::new("//a/b")).expect("parses").bytes(), b"/a/b");
-    let root = RemotePath::parse(OsStr::new("///")).expect("parses");
-    assert_eq!((root.bytes(), root.file_name()), (&b"/"[..], None));
-    assert_eq!(root.join(b"x").bytes(), b"/x");
-    assert!(RemotePath::parse(OsStr::new("")).is_err());
 }
 
 #[test]

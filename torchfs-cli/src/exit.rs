@@ -5,6 +5,7 @@ use crate::output::{printable, without_tokens};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
+use torchfs_core::messages::split_hint;
 use torchfs_core::{Error, ErrorKind};
 
 /// The exit codes. Scripts rely on them: a number never gets a new meaning.
@@ -174,10 +175,10 @@ impl CommandError {
 
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
-        let exit = Exit::from(error.kind());
+        let (message, hint) = split_hint(&error);
         // Text from a server may contain control characters.
-        let message = printable(error.to_string().as_bytes());
-        CommandError { hint: next_step(&error).map(str::to_owned), ..CommandError::new(exit, message) }
+        let failure = CommandError::new(error.kind().into(), printable(message.as_bytes()));
+        CommandError { hint: hint.or(next_step(&error)).map(str::to_owned), ..failure }
     }
 }
 

@@ -17,22 +17,21 @@ mod progress;
 mod signal;
 mod summary;
 
-use clap::Parser;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
     memory::return_freed_memory();
     let words: Vec<_> = std::env::args_os().collect();
-    let cli = match args::Cli::try_parse_from(args::translate_mount_helper(&words).unwrap_or(words)) {
+    let cli = match args::Cli::from_words(args::translate_mount_helper(&words).unwrap_or(words)) {
         Ok(cli) => cli,
         Err(error) => return args::report_refusal(error),
     };
     if let Err(error) = torchfs_core::descriptors::raise_limit() {
         note!("torchfs: warning: {error}");
     }
-    let command = cli.command.name();
+    let command = cli.global.command.clone();
     match cmd::run(cli) {
         Ok(()) => exit::Exit::Ok.into(),
-        Err(failure) => failure.report(command),
+        Err(failure) => failure.report(&command),
     }
 }

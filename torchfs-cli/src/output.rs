@@ -3,12 +3,12 @@
 pub mod json;
 pub mod plot;
 
+pub use torchfs_core::messages::{count_text, counted, duration_text, short_time_text, size_text, time_text};
 pub use torchfs_core::text::{printable, shell_quoted_bytes as shell_quoted};
 
 use comfy_table::{CellAlignment, Table, presets};
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
-use std::time::Duration;
-use torchfs_core::meta::{FileKind, Timestamp};
+use torchfs_core::meta::FileKind;
 
 /// Buffered stdout.
 pub fn stdout() -> BufWriter<StdoutLock<'static>> {
@@ -104,30 +104,6 @@ pub fn kind_text(kind: FileKind) -> &'static str {
     }
 }
 
-/// `532 B`, `12.3 MiB`: three digits and a binary unit.
-pub fn size_text(bytes: u64) -> String {
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64;
-    let mut unit = "B";
-    for next in ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"] {
-        if value < 999.5 {
-            break;
-        }
-        value /= 1024.0;
-        unit = next;
-    }
-    let decimals = if value < 9.995 {
-        2
-    } else if value < 99.95 {
-        1
-    } else {
-        0
-    };
-    format!("{value:.decimals$} {unit}")
-}
-
 /// `532`, `1.3K`, `12M`: rounded up and without a space, as `ls -h` and `du -h` print sizes and `sort -h` reads them.
 pub fn short_size_text(bytes: u64) -> String {
     let (mut unit, mut letters) = (1u64, ["K", "M", "G", "T", "P", "E"].into_iter());
@@ -154,62 +130,6 @@ pub fn micros_text(micros: u64) -> String {
         1000..1_000_000 => format!("{:.1} ms", micros as f64 / 1e3),
         _ => format!("{:.1} s", micros as f64 / 1e6),
     }
-}
-
-/// `42 s`, `9 min`, `2 h 01 min`. Rounded up, so that unfinished work never shows 0 s.
-pub fn duration_text(duration: Duration) -> String {
-    match duration.as_secs_f64().ceil() as u64 {
-        seconds @ 0..=89 => format!("{seconds} s"),
-        seconds @ 90..=5399 => format!("{} min", (seconds + 30) / 60),
-        seconds => format!("{} h {:02} min", seconds / 3600, seconds / 60 % 60),
-    }
-}
-
-/// `1,234,567`.
-pub fn count_text(count: u64) -> String {
-    let digits = count.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// `1 miss`, `1,234 misses`.
-pub fn counted(count: u64, one: &str, many: &str) -> String {
-    format!("{} {}", count_text(count), if count == 1 { one } else { many })
-}
-
-/// `2026-11-22T01:02:03Z` in UTC, with nanoseconds if they are not zero.
-pub fn time_text(time: Timestamp) -> String {
-    let (year, month, day) = civil_date(time.seconds.div_euclid(86_400));
-    let second = time.seconds.rem_euclid(86_400);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    let nanos = if time.nanos == 0 { String::new() } else { format!(".{:09}", time.nanos) };
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{nanos}Z")
-}
-
-/// `2026-11-22 01:02`, for listings.
-pub fn short_time_text(time: Timestamp) -> String {
-    let text = time_text(Timestamp { nanos: 0, ..time });
-    let minutes = text.len() - ":00Z".len();
-    text[..minutes].replace('T', " ")
-}
-
-/// The proleptic Gregorian date of a day counted from 1970-01-01, by 400-year cycles that start on a 1 March.
-fn civil_date(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let cycle = days.div_euclid(146_097);
-    let day = days.rem_euclid(146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day_of_year = day - (365 * year + year / 4 - year / 100);
-    let march_month = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * march_month + 2) / 5 + 1;
-    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
-    (cycle * 400 + year + i64::from(month <= 2), month, day_of_month)
 }
 
 /// Creates a table without borders. `alignments` has `<` (left) or `>` (right) for each column.

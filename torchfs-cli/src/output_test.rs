@@ -4,9 +4,11 @@ use super::json::{EntryJson, SpaceJson, StatJson, StatusJson};
 use super::*;
 use crate::cmd::status::{Assessment, Findings, Peers};
 use serde_json::{Value, json, to_value};
+use std::time::Duration;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
-    self, Attr, Content, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus, RetainedTotals, StoreStatus,
+    self, Attr, Content, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus, RetainedTotals,
+    StoreStatus, Timestamp,
 };
 use torchfs_core::{ClusterId, InodeId, MapVersion, MetaId, NodeId, NodeUuid, StripeId, Version};
 

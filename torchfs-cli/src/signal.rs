@@ -41,8 +41,10 @@ impl StopSignals {
     ///
     /// # Errors
     /// Those of `work`, and [`Exit::Interrupted`].
-    pub async fn or_interrupted(&mut self, work: impl Future<Output = CommandResult>) -> CommandResult {
-        self.before(work).await.unwrap_or_else(|| Err(CommandError::silent(Exit::Interrupted)))
+    pub fn or_interrupted(&mut self, work: impl Future<Output = CommandResult>) -> impl Future<Output = CommandResult> {
+        // The futures of commands are large.
+        let work = Box::pin(work);
+        async { self.before(work).await.unwrap_or_else(|| Err(CommandError::silent(Exit::Interrupted))) }
     }
 }
 

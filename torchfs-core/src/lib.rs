@@ -6,7 +6,8 @@
 //!
 //! ```no_run
 //! # async fn example() -> torchfs_core::Result<()> {
-//! let client = torchfs_core::Client::connect(["meta1:7100", "meta2:7100"]).await?;
+//! // The cluster that the commands use. `Client::connect(["meta1:7100", "meta2:7100"])` names one.
+//! let client = torchfs_core::Client::connect_default().await?;
 //! println!("{} bytes are stored", client.fs_stat().await?.used_bytes);
 //! # Ok(())
 //! # }
@@ -127,10 +128,17 @@
 pub mod cache;
 #[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "client")]
+pub mod config;
 #[cfg(feature = "erasure")]
 pub mod erasure;
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod messages;
 #[cfg(feature = "cache")]
 pub mod policy;
+#[cfg(feature = "client")]
+mod remote_path;
 #[cfg(feature = "client")]
 pub mod stripe;
 #[cfg(feature = "cache")]
@@ -141,6 +149,8 @@ pub use client::{
     AnnouncedOrder, Client, ClientBuilder, EpochOrder, File, FileReader, FileWriter, OpenMode, OpenOptions, PathList,
     PeriodicCommits, Pin, WarmOrder, Warming,
 };
+#[cfg(feature = "client")]
+pub use remote_path::RemotePath;
 #[doc(inline)]
 pub use torchfs_protocol::{
     ClientId, ClusterId, Context, Error, ErrorKind, FileKey, InodeId, IoContext, MapVersion, MetaId, NodeId, NodeUuid,

@@ -1,9 +1,9 @@
 //! Finds in /proc the process that serves a mount, and the processes whose mount namespaces have a copy of it.
 
-use crate::mount_table::{MountInfo, mounts_of};
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use torchfs_core::config::mount_table::{MountInfo, mounts_of};
 
 /// The name of the thread that runs as long as the kernel's connection lasts.
 pub const SESSION_THREAD: &str = "torchfs-mount";

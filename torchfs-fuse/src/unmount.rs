@@ -7,7 +7,6 @@ use crate::fs::special::{
     CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, RECORDED_ATTRIBUTE,
 };
 use crate::mount_process::{MountHolder, Process, holders_of};
-use crate::mount_table::{MountInfo, mountpoints, topmost_mount};
 use rustix::fs::{getxattr, syncfs};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
@@ -20,6 +19,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_core::config::mount_table::{MountInfo, mountpoints, topmost_mount};
 use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
 use xxhash_rust::xxh3::xxh3_64;

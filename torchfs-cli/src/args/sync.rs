@@ -77,7 +77,7 @@ impl SyncPaths {
             (false, false) => (is_absolute(source), is_absolute(target)),
             marked => marked,
         };
-        let remote = |path| RemotePath::parse(path).map_err(|message| (message, String::new()));
+        let remote = |path| RemotePath::parse(path).map_err(|error| (error.to_string(), String::new()));
         match is_remote {
             (true, false) => Ok(SyncPaths::Down { source: remote(source)?, target: target.into() }),
             (false, true) => Ok(SyncPaths::Up { source: source.into(), target: remote(target)? }),

@@ -1,13 +1,10 @@
-//! Values of arguments: [`RemotePath`], addresses, and the metadata nodes of `--peers`.
+//! Values of arguments: paths, addresses, and the metadata nodes of `--peers`.
 
 use super::Peers;
-use clap::builder::{OsStringValueParser, TypedValueParser, ValueParserFactory};
-use std::ffi::{OsStr, OsString};
-use std::fmt;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use torchfs_core::MetaId;
+use torchfs_core::{MetaId, RemotePath};
 
 /// Accepts only paths of SVG files.
 pub fn svg_file() -> impl TypedValueParser<Value = PathBuf> {
@@ -20,7 +17,7 @@ pub fn svg_file() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// The explanation of paths in `torchfs --help`. `cmd::paths` implements it.
+/// The explanation of paths in `torchfs --help`. `config::locate` and `Client::glob` implement it.
 pub const PATH_RULES: &str = "\
 Paths:
   /runs/a            a path in TorchFS, also if /runs/a exists on this machine
@@ -31,87 +28,9 @@ Paths:
                      quotes keep the shell from matching local files. If a file
                      has this very name, only that one is meant";
 
-/// A path in TorchFS. It begins with `/` and may contain any other bytes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RemotePath {
-    path: Vec<u8>,
-    has_trailing_slash: bool,
-}
-
-impl RemotePath {
-    /// Parses a path. Remembers a `/` at the end, which marks a directory.
-    ///
-    /// # Errors
-    /// A message for the user.
-    pub fn parse(text: &OsStr) -> Result<RemotePath, String> {
-        let mut bytes = text.as_bytes();
-        while bytes.starts_with(b"//") {
-            bytes = &bytes[1..];
-        }
-        if bytes.first() != Some(&b'/') {
-            let text = text.to_string_lossy();
-            return Err(format!("a path in TorchFS begins with '/': write /{text}"));
-        }
-        let end = bytes.iter().rposition(|&byte| byte != b'/').map_or(1, |at| at + 1);
-        Ok(RemotePath { path: bytes[..end].to_vec(), has_trailing_slash: bytes.len() > end || end == 1 })
-    }
-
-    /// Creates a path from bytes that begin with `/`.
-    pub fn from_bytes(path: Vec<u8>) -> RemotePath {
-        RemotePath { path, has_trailing_slash: false }
-    }
-
-    /// The same path, given with or without a `/` at the end.
-    pub fn with_trailing_slash(self, has_trailing_slash: bool) -> RemotePath {
-        RemotePath { has_trailing_slash, ..self }
-    }
-
-    /// The path without a `/` at the end.
-    pub fn bytes(&self) -> &[u8] {
-        &self.path
-    }
-
-    /// Whether the path was given with a `/` at the end.
-    pub fn has_trailing_slash(&self) -> bool {
-        self.has_trailing_slash
-    }
-
-    /// The last component, unless it is empty, `.` or `..`.
-    pub fn file_name(&self) -> Option<&OsStr> {
-        let name = self.path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
-        (!matches!(name, b"" | b"." | b"..")).then(|| OsStr::from_bytes(name))
-    }
-
-    /// The part before the last `/`.
-    pub fn parent(&self) -> RemotePath {
-        let end = self.path.iter().rposition(|&byte| byte == b'/').unwrap_or(0).max(1);
-        RemotePath::from_bytes(self.path[..end].to_vec())
-    }
-
-    /// The path of an entry in this directory.
-    pub fn join(&self, name: &[u8]) -> RemotePath {
-        let mut path = self.path.clone();
-        if path != b"/" {
-            path.push(b'/');
-        }
-        path.extend_from_slice(name);
-        RemotePath::from_bytes(path)
-    }
-}
-
-/// For messages: replaces invalid UTF-8 and escapes control characters.
-impl fmt::Display for RemotePath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&crate::output::printable(&self.path))
-    }
-}
-
-impl ValueParserFactory for RemotePath {
-    type Parser = clap::builder::ValueParser;
-
-    fn value_parser() -> Self::Parser {
-        OsStringValueParser::new().try_map(|text: OsString| RemotePath::parse(&text)).into()
-    }
+/// Accepts paths that begin with `/`.
+pub fn remote_path() -> impl TypedValueParser<Value = RemotePath> {
+    OsStringValueParser::new().try_map(|text| RemotePath::parse(&text))
 }
 
 /// Parses `1=ADDR,2=ADDR,...`.

@@ -1,10 +1,11 @@
-//! Chooses the cluster of a command: `--meta`, else `TORCHFS_META`, else the default of this user.
+//! The cluster of a command, and the hints if there is none or if it does not answer.
 
 use crate::args::{GlobalArgs, address};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::shell_quoted;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::OnceLock;
+use torchfs_core::config;
 use torchfs_core::security::{ClusterContext, Keyring};
 
 /// How hints begin a command, if the cluster of this command is not the one that `torchfs` alone uses.
@@ -12,7 +13,7 @@ static PROGRAM: OnceLock<String> = OnceLock::new();
 
 /// Notes the cluster of this command, so that commands in hints use it too.
 pub fn note_cluster(global: &GlobalArgs) {
-    let default = metas(&GlobalArgs { meta: Vec::new(), ..global.clone() }).unwrap_or_default();
+    let default = config::metadata_addrs(&[]).unwrap_or_default();
     let used = given_metas(global);
     if !used.is_empty() && !used.iter().any(|addr| default.contains(addr)) {
         PROGRAM.get_or_init(|| format!("torchfs --meta {}", shell_quoted(used.join(",").as_bytes())));
@@ -26,27 +27,15 @@ pub fn program() -> &'static str {
 
 /// The metadata addresses from `--meta` or the environment, else those of the default cluster.
 pub fn metas(global: &GlobalArgs) -> CommandResult<Vec<String>> {
-    let metas = given_metas(global);
-    if metas.is_empty() {
-        let hint = "`torchfs up --data DIR` starts one here, and `torchfs connect TOKEN` gives access to another; for a \
-                    cluster without TLS, use `torchfs connect HOST:PORT,...`";
-        let default = Keyring::of_user()?.contexts()?.into_iter().next();
-        let default = default.ok_or_else(|| CommandError::usage("no cluster is given").hint(hint))?;
-        return Ok(default.metadata_addrs);
+    for addr in given_metas(global) {
+        address(&addr).map_err(|message| CommandError::usage(format!("--meta: {message}")))?;
     }
-    for addr in &metas {
-        address(addr).map_err(|message| CommandError::usage(format!("--meta: {message}")))?;
-    }
-    Ok(metas)
+    Ok(config::metadata_addrs(&global.meta)?)
 }
 
 /// The metadata addresses from `--meta` or the environment.
 pub fn given_metas(global: &GlobalArgs) -> Vec<String> {
-    let mut given = global.meta.join(",");
-    if given.is_empty() {
-        given = std::env::var("TORCHFS_META").unwrap_or_default();
-    }
-    given.split(',').map(|addr| addr.trim().to_owned()).filter(|addr| !addr.is_empty()).collect()
+    config::named_addrs(&global.meta)
 }
 
 /// What to do if the cluster does not answer. If the user did not name it, another one may be meant.

@@ -1,6 +1,6 @@
 //! `torchfs connect`: gets access to a cluster, chooses the default cluster, and lists the known ones.
 
-use super::clusters::{given_metas, metas, start};
+use super::clusters::{metas, start};
 use super::{cannot_connect, connect};
 use crate::args::{ConnectArgs, ConnectTarget, GlobalArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -9,11 +9,11 @@ use futures::future::join_all;
 use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::ErrorKind;
 use torchfs_core::rpc::{self, Endpoint, authority_at};
 use torchfs_core::security::{
     AuthorityFingerprint, ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role,
 };
+use torchfs_core::{ErrorKind, config};
 
 /// Deadline for the answer of a cluster in the list.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ async fn choose(global: &GlobalArgs, keyring: &Keyring, addrs: Vec<String>) -> C
 fn say_default(global: &GlobalArgs, keyring: &Keyring) -> CommandResult {
     let Some(default) = keyring.contexts()?.into_iter().next().filter(|_| !global.quiet) else { return Ok(()) };
     note!("cluster {} at {} is the default now{}", default.cluster, default.metadata_addrs.join(","), start(&default));
-    let shell = given_metas(&GlobalArgs { meta: Vec::new(), ..global.clone() });
+    let shell = config::named_addrs(&[]);
     if !shell.is_empty() && shell != default.metadata_addrs {
         note!("  hint: this shell uses another one until you `unset TORCHFS_META`");
     }

@@ -1,7 +1,6 @@
 //! The commands, one file each, and what they share: runtime, logging, connecting to the cluster, and target paths as
 //! in cp(1).
 
-mod cache_dir;
 mod cat;
 mod clusters;
 mod compact;
@@ -76,8 +75,7 @@ const NULL_DEVICE: (u32, u32) = (1, 3);
 ///
 /// # Errors
 /// The failure of the command.
-pub fn run(mut cli: Cli) -> CommandResult {
-    cli.global.command = cli.command.name();
+pub fn run(cli: Cli) -> CommandResult {
     start_logging(&cli)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().io(|| "start the runtime")?;
     let outcome = runtime.block_on(Box::pin(dispatch(cli)));
@@ -102,53 +100,34 @@ async fn dispatch(cli: Cli) -> CommandResult {
         CliCommand::Warm(args) => warm::run(global, args, &mut stop).await,
         CliCommand::Trace(args) => trace::run(global, args, &mut stop).await,
         CliCommand::Completions(args) => completions::run(args),
+        // A signal drops these.
         CliCommand::Umount(args) => stop.or_interrupted(umount::run(args)).await,
         CliCommand::Sim(args) => stop.or_interrupted(sim::run(global, *args)).await,
-        command => stop.or_interrupted(Box::pin(file_command(global, command))).await,
-    }
-}
-
-async fn file_command(global: &GlobalArgs, command: CliCommand) -> CommandResult {
-    match command {
-        CliCommand::Recover(args) => recover::run(global, args).await,
-        CliCommand::Stats(args) => stats::run(args).await,
-        CliCommand::Pin(args) => pin::run(global, args).await,
-        CliCommand::Unpin(args) => pin::unpin(args).await,
-        CliCommand::Ls(args) => ls::run(global, args).await,
-        CliCommand::Cat(args) => cat::run(global, args).await,
-        CliCommand::Stat(args) => stat::run(global, args).await,
-        CliCommand::Mkdir(args) => mkdir::run(global, args).await,
-        CliCommand::Mv(args) => mv::run(global, args).await,
-        CliCommand::Versions(args) => versions::run(global, args).await,
-        CliCommand::Undelete(args) => undelete::run(global, args).await,
-        CliCommand::Du(args) => du::run(global, args).await,
-        CliCommand::Df(args) => df::run(global, args).await,
-        CliCommand::Ln(args) => ln::run(global, args).await,
-        CliCommand::Status(args) => status::run(global, args).await,
-        CliCommand::Node(args) => node::run(global, args).await,
-        CliCommand::Repair(args) => repair::run(global, args).await,
-        CliCommand::Fsck(args) => fsck::run(global, args).await,
-        CliCommand::Scrub(args) => scrub::run(global, args).await,
-        CliCommand::Rebalance(args) => rebalance::run(global, args).await,
-        CliCommand::Compact(args) => compact::run(global, args).await,
-        CliCommand::Token(args) => token::run(global, args).await,
-        CliCommand::Connect(args) => connect::run(global, args).await,
-        CliCommand::Tls(args) => tls::run(global, args).await,
-        CliCommand::Policy(args) => policy::run(global, args).await,
-        CliCommand::Up(_)
-        | CliCommand::Meta(_)
-        | CliCommand::Store(_)
-        | CliCommand::Demo(_)
-        | CliCommand::Completions(_) => Ok(()),
-        CliCommand::Put(_)
-        | CliCommand::Get(_)
-        | CliCommand::Sync(_)
-        | CliCommand::Rm(_)
-        | CliCommand::Warm(_)
-        | CliCommand::Mount(_)
-        | CliCommand::Umount(_)
-        | CliCommand::Sim(_)
-        | CliCommand::Trace(_) => Ok(()),
+        CliCommand::Recover(args) => stop.or_interrupted(recover::run(global, args)).await,
+        CliCommand::Stats(args) => stop.or_interrupted(stats::run(args)).await,
+        CliCommand::Pin(args) => stop.or_interrupted(pin::run(global, args)).await,
+        CliCommand::Unpin(args) => stop.or_interrupted(pin::unpin(args)).await,
+        CliCommand::Ls(args) => stop.or_interrupted(ls::run(global, args)).await,
+        CliCommand::Cat(args) => stop.or_interrupted(cat::run(global, args)).await,
+        CliCommand::Stat(args) => stop.or_interrupted(stat::run(global, args)).await,
+        CliCommand::Mkdir(args) => stop.or_interrupted(mkdir::run(global, args)).await,
+        CliCommand::Mv(args) => stop.or_interrupted(mv::run(global, args)).await,
+        CliCommand::Versions(args) => stop.or_interrupted(versions::run(global, args)).await,
+        CliCommand::Undelete(args) => stop.or_interrupted(undelete::run(global, args)).await,
+        CliCommand::Du(args) => stop.or_interrupted(du::run(global, args)).await,
+        CliCommand::Df(args) => stop.or_interrupted(df::run(global, args)).await,
+        CliCommand::Ln(args) => stop.or_interrupted(ln::run(global, args)).await,
+        CliCommand::Status(args) => stop.or_interrupted(status::run(global, args)).await,
+        CliCommand::Node(args) => stop.or_interrupted(node::run(global, args)).await,
+        CliCommand::Repair(args) => stop.or_interrupted(repair::run(global, args)).await,
+        CliCommand::Fsck(args) => stop.or_interrupted(fsck::run(global, args)).await,
+        CliCommand::Scrub(args) => stop.or_interrupted(scrub::run(global, args)).await,
+        CliCommand::Rebalance(args) => stop.or_interrupted(rebalance::run(global, args)).await,
+        CliCommand::Compact(args) => stop.or_interrupted(compact::run(global, args)).await,
+        CliCommand::Token(args) => stop.or_interrupted(token::run(global, args)).await,
+        CliCommand::Connect(args) => stop.or_interrupted(connect::run(global, args)).await,
+        CliCommand::Tls(args) => stop.or_interrupted(tls::run(global, args)).await,
+        CliCommand::Policy(args) => stop.or_interrupted(policy::run(global, args)).await,
     }
 }
 
@@ -216,7 +195,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> CommandResult<T> + S
 async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
     let metas = metas(global)?;
     let client = Client::builder().metadata_addrs(metas).umask(umask()).encryption(global.encryption);
-    let client = match global.command {
+    let client = match global.command.as_str() {
         "status" => client.unlisted(),
         command => client.listed_as(PeerKind::Program(format!("torchfs {command}"))),
     };

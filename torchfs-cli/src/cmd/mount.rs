@@ -5,7 +5,6 @@ mod log_file;
 
 pub use log_file::LogFile;
 
-use super::cache_dir::default_cache_dir;
 use super::compact::run_daily;
 use super::recover::check_unsaved_writes;
 use super::{CLEANUP_DEADLINE, blocking, cannot_connect, endpoint, make_files_private, metas, metrics};
@@ -21,7 +20,7 @@ use torchfs_core::cache::{Cache, check_entries};
 use torchfs_core::private_dir::make_private;
 use torchfs_core::rpc::PeerKind;
 use torchfs_core::security::{ClientAccess, Role};
-use torchfs_core::{Client, Context, ErrorKind, IoContext};
+use torchfs_core::{Client, Context, ErrorKind, IoContext, config};
 use torchfs_fuse::{MountOptions, MountSession, RemountOptions, clear_mountpoint, mount, mount_ahead, remount};
 
 /// After this time without an answer of the cluster, the file system is mounted without it.
@@ -187,7 +186,7 @@ fn no_mountpoint(args: &MountArgs, error: torchfs_core::Error) -> CommandError {
 fn cache_dir(args: &MountArgs, mountpoint: &Path) -> CommandResult<PathBuf> {
     let dir = match args.cache_dir() {
         Some(dir) => std::path::absolute(dir).io(|| dir.display().to_string())?,
-        None => default_cache_dir(mountpoint)?,
+        None => config::cache_dir(mountpoint)?,
     };
     // On its own mount, the process would wait for itself.
     let existing = dir.ancestors().find_map(|parent| parent.canonicalize().ok());

@@ -1,8 +1,4 @@
 //! Decides which file a path on the command line means, for all commands. `torchfs --help` explains the rules.
-//!
-//! - A path that begins with `/` is a path in TorchFS, unless it is below a mountpoint of TorchFS on this machine.
-//! - Every other path, and one below a mountpoint, is the file that programs find there.
-//! - A path that begins with `//` is always a path in TorchFS.
 
 mod expansion;
 mod mounted;
@@ -16,26 +12,18 @@ use super::{blocking, connect, stat_if_exists};
 use crate::args::{GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
-use mounted::{path_without_links, real_path};
+use mounted::explain_mount_error;
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
-use torchfs_core::Client;
-use torchfs_fuse::{MountedDirectory, mount_of};
+use torchfs_core::config::local_path::{path_without_links, real_path};
+use torchfs_core::config::{self, LocatedPath, mount_of};
+use torchfs_core::{Client, ErrorKind};
 
 /// Deadline for finding a path in a mount. The mount waits for the cluster for longer.
 const DEADLINE: Duration = Duration::from_secs(20);
-
-/// A path on the command line, and the mount that it leads through.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct LocatedPath {
-    path: RemotePath,
-    mount: Option<MountedDirectory>,
-    /// The path in TorchFS that the same text could mean.
-    alternative: Option<RemotePath>,
-}
 
 /// The paths in TorchFS that arguments mean, and their cluster.
 pub struct RemotePaths {
@@ -60,8 +48,8 @@ impl RemotePaths {
         let global = GlobalArgs { meta, ..global.clone() };
         note_cluster(&global);
         let client = connect(&global).await?;
-        for located in &located {
-            check_meaning(&client, located).await?;
+        for (arg, located) in args.iter().zip(&located) {
+            check_meaning(&client, arg.as_ref(), located).await?;
         }
         Ok(RemotePaths { client, global, paths: located.into_iter().map(|located| located.path).collect() })
     }
@@ -152,34 +140,13 @@ async fn within_deadline<T>(finding: impl Future<Output = CommandResult<T>>) -> 
     tokio::time::timeout(DEADLINE, finding).await.unwrap_or_else(hangs)
 }
 
-/// Finds out what an argument means. Accesses local paths only.
+/// [`config::locate`], with hints for errors of the mount.
 fn locate(arg: &OsStr) -> CommandResult<LocatedPath> {
-    let (bytes, local) = (arg.as_bytes(), Path::new(arg));
-    let plain = |path| Ok(LocatedPath { path, mount: None, alternative: None });
-    let alternative = RemotePath::parse(arg).ok();
-    if let Some(path) = &alternative
-        && (bytes.starts_with(b"//") || mount_of(local)?.is_none())
-    {
-        return plain(path.clone());
-    }
-    if bytes.is_empty() {
-        return Err(CommandError::usage("a path is empty"));
-    }
-    let shown = || printable(bytes);
-    let real = path_without_links(local).map_err(|error| mount_error(local, "find it", error).context(shown()))?;
-    let Some(mount) = mount_of(&real)? else {
-        return Err(match alternative {
-            Some(_) => CommandError::usage("leads out of the mount").context(shown()),
-            None => {
-                let message = format!("'{}' is in no mounted TorchFS", shown());
-                let hint = format!("a path in TorchFS begins with '/': write /{}", shown());
-                CommandError::usage(message).hint(hint)
-            }
-        });
-    };
-    let has_trailing_slash = bytes.ends_with(b"/");
-    let path = RemotePath::from_bytes(mount.path_in_cluster(&real)).with_trailing_slash(has_trailing_slash);
-    Ok(LocatedPath { path, mount: Some(mount), alternative })
+    config::locate(arg).map_err(|error| match error.kind() {
+        // The message has the path as its subject.
+        ErrorKind::InvalidInput if Path::new(arg).is_relative() => error.into(),
+        _ => explain_mount_error(Path::new(arg), error).context(printable(arg.as_bytes())),
+    })
 }
 
 /// The metadata nodes of the cluster with all paths. Each path names one: that of its mount, or the default.
@@ -205,8 +172,10 @@ fn cluster_of(global: &GlobalArgs, located: &[LocatedPath]) -> CommandResult<Vec
 }
 
 /// Refuses a path below a mountpoint if TorchFS has a directory with the path of the mountpoint.
-async fn check_meaning(client: &Client, located: &LocatedPath) -> CommandResult {
-    let LocatedPath { path, mount: Some(mount), alternative: Some(other) } = located else { return Ok(()) };
+async fn check_meaning(client: &Client, arg: &OsStr, located: &LocatedPath) -> CommandResult {
+    let (LocatedPath { path, mount: Some(mount), .. }, Ok(other)) = (located, RemotePath::parse(arg)) else {
+        return Ok(());
+    };
     let mountpoint = RemotePath::from_bytes(mount.point.as_os_str().as_bytes().to_vec());
     if path.bytes() == other.bytes() || stat_if_exists(client, &mountpoint).await?.is_none() {
         return Ok(());

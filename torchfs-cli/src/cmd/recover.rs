@@ -1,6 +1,5 @@
 //! `torchfs recover`: writes to a mount that could not be stored in the cluster.
 
-use super::cache_dir::default_cache_root;
 use super::paths::{check_parent, find_path};
 use super::{blocking, connect};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
@@ -13,7 +12,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite, damaged_records, unsaved_writes};
 use torchfs_core::text::shell_quoted;
-use torchfs_core::{Error, ErrorKind, IoContext};
+use torchfs_core::{Error, ErrorKind, IoContext, config};
 use torchfs_fuse::cache_dirs;
 
 /// Maximum number of ranges in a message.
@@ -50,7 +49,7 @@ impl UnsavedWrites {
             found.places.push(dir);
             return Ok(found);
         }
-        let root = default_cache_root()?;
+        let root = config::cache_root()?;
         let what = || format!("list {}", root.display());
         match std::fs::read_dir(&root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -10,8 +10,9 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_core::Error;
+use torchfs_core::config::local_path::real_path;
+use torchfs_core::config::{MountedDirectory, mount_of, mounted_directories};
 use torchfs_core::text::shell_quoted;
-use torchfs_fuse::{MountedDirectory, mount_of, mounted_directories};
 
 /// A path in a mount on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,34 +167,19 @@ fn below(mountpoint: PathBuf, real: &Path) -> CommandResult<MountPath> {
     Ok(MountPath { path: format!("/{path}"), mountpoint })
 }
 
-/// The absolute path of a file that need not exist, with links followed.
-pub fn real_path(path: &Path) -> io::Result<PathBuf> {
-    match (path.canonicalize(), path.parent(), path.file_name()) {
-        (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
-            let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-            Ok(real_path(parent)?.join(name))
-        }
-        (real, _, _) => real,
-    }
-}
-
-/// The absolute path of a file that need not exist. A link is followed only if it is not the last component.
-pub fn path_without_links(path: &Path) -> io::Result<PathBuf> {
-    match (path.parent(), path.file_name()) {
-        (Some(parent), Some(name)) => {
-            Ok(real_path(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })?.join(name))
-        }
-        _ => path.canonicalize(),
-    }
-}
-
 /// The failure for an I/O error of a mount, with a hint for a killed mount or an unreachable cluster.
 pub fn mount_error(path: &Path, what: &str, error: io::Error) -> CommandError {
-    match error.raw_os_error() {
+    explain_mount_error(path, Error::io(what, error))
+}
+
+/// As [`mount_error`], for an error of the library.
+pub fn explain_mount_error(path: &Path, error: Error) -> CommandError {
+    match error.os_error() {
         Some(libc::ENOTCONN) => killed_mount_error(path),
-        Some(libc::EIO) => CommandError::from(Error::io(what, error))
-            .hint("the cluster may be down: check `torchfs status` and the log of the mount"),
-        _ => CommandError::from(Error::io(what, error)),
+        Some(libc::EIO) => {
+            CommandError::from(error).hint("the cluster may be down: check `torchfs status` and the log of the mount")
+        }
+        _ => error.into(),
     }
 }
 
@@ -221,18 +207,5 @@ mod tests {
         let text = text_of(libc::EIO);
         assert!(text.contains("ask: Input/output error") && text.contains("`torchfs status`"), "{text}");
         assert!(!text_of(libc::EACCES).contains('`'), "no hint for other errors");
-    }
-
-    #[test]
-    fn only_links_on_the_way_are_followed() {
-        let home = tempfile::tempdir().expect("a directory");
-        let root = home.path().canonicalize().expect("exists");
-        std::fs::create_dir(root.join("d")).expect("mkdir");
-        std::os::unix::fs::symlink("d", root.join("l")).expect("link");
-        let real = |path: &str| path_without_links(&root.join(path)).expect("found");
-        assert_eq!(real("l"), root.join("l"));
-        assert_eq!(real("l/x/y"), root.join("d/x/y"));
-        assert_eq!(real("l/.."), root);
-        assert_eq!(real("d/../l/x"), root.join("d/x"));
     }
 }

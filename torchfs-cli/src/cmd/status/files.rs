@@ -3,7 +3,7 @@
 use crate::args::RemotePath;
 use crate::cmd::repair::check::confirm_loss;
 use crate::cmd::tree;
-use crate::exit::{CommandError, CommandResult};
+use crate::exit::CommandResult;
 use std::collections::BTreeMap;
 use torchfs_core::meta::{DirEntry, Listing, StripeCondition};
 use torchfs_core::{Client, InodeId, StripeId};
@@ -13,7 +13,7 @@ pub async fn for_each_affected(
     client: &Client,
     mut found: impl FnMut(&RemotePath, StripeCondition) -> CommandResult,
 ) -> CommandResult {
-    let root = RemotePath::parse("/".as_ref()).map_err(CommandError::usage)?;
+    let root = RemotePath::parse("/".as_ref())?;
     // Small files of many directories may share a stripe.
     let mut confirmed = BTreeMap::new();
     tree::walk_with_extents(client, (InodeId::ROOT, root), async |directory, page| {

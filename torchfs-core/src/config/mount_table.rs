@@ -1,12 +1,12 @@
 //! The mounts of this machine, from proc_pid_mountinfo(5).
 
+use crate::error::{IoContext, Result};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use torchfs_core::{IoContext, Result};
 
 /// File system type of TorchFS mounts.
-pub const TYPE: &str = "fuse.torchfs";
+const TYPE: &str = "fuse.torchfs";
 
 /// File system type and source of mounts that earlier releases made as root.
 const OLD_TYPE_AND_SOURCE: (&str, &[u8]) = ("fuse", b"torchfs");
@@ -16,11 +16,14 @@ const OLD_TYPE_AND_SOURCE: (&str, &[u8]) = ("fuse", b"torchfs");
 pub struct MountInfo {
     /// Unique among the mounts of all namespaces.
     pub id: u64,
+    /// `MAJOR:MINOR`.
     pub device: String,
     /// The mounted directory, from the root of the file system. Another one than `/` for bind mounts.
     root: Vec<u8>,
+    /// The mountpoint.
     pub point: PathBuf,
     options: String,
+    /// The type of the file system.
     pub kind: String,
     source: Vec<u8>,
 }
@@ -38,6 +41,7 @@ impl MountInfo {
         Some(MountInfo { id, device, root, point, options, kind, source: unescaped(words.next()?) })
     }
 
+    /// Whether it is a mount of TorchFS.
     pub fn is_torchfs(&self) -> bool {
         self.kind == TYPE || (self.kind.as_str(), self.source.as_slice()) == OLD_TYPE_AND_SOURCE
     }

@@ -1,22 +1,30 @@
 //! Default locations of the caches of mounts.
 
-use crate::exit::{CommandError, CommandResult};
+use crate::error::{Error, ErrorKind, Result};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// The default cache directory of a mountpoint.
-pub fn default_cache_dir(mountpoint: &Path) -> CommandResult<PathBuf> {
-    Ok(default_cache_root()?.join(directory_name(mountpoint)))
+///
+/// # Errors
+/// As [`cache_root`].
+pub fn cache_dir(mountpoint: &Path) -> Result<PathBuf> {
+    Ok(cache_root()?.join(directory_name(mountpoint)))
 }
 
-/// The parent of the default cache directories of this user.
-pub fn default_cache_root() -> CommandResult<PathBuf> {
+/// The parent of the default cache directories of this user: `/var/cache/torchfs` for root, else
+/// `$XDG_CACHE_HOME/torchfs` or `~/.cache/torchfs`.
+///
+/// # Errors
+/// `InvalidInput` if the user has no home directory.
+pub fn cache_root() -> Result<PathBuf> {
     if rustix::process::geteuid().is_root() {
         return Ok("/var/cache/torchfs".into());
     }
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
-    let cache = cache.ok_or_else(|| CommandError::usage("no home directory for the cache: set --cache-dir"))?;
+    let cache =
+        cache.ok_or_else(|| Error::new(ErrorKind::InvalidInput, "no home directory for the cache: set --cache-dir"))?;
     Ok(cache.join("torchfs"))
 }
 
