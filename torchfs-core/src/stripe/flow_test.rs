@@ -1,106 +1,22 @@
 //! Reads and writes over links of limited bandwidth fill them, send nothing twice, and do not fail for being slow.
 
+use super::links_test::LinkedStores;
 use super::rig_test::StripeRig;
 use super::{StripeIo, StripeRead};
-use crate::error::Result;
-use crate::ids::{NodeId, ShardId};
+use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::MetaSession;
-use crate::rpc::Payload;
 use crate::shard::fault::Fault;
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use crate::waits::ReadPriority;
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 const STRIPE_BYTES: u32 = 16 << 20;
 const MB: f64 = 1e6;
-
-/// A link that carries one message after the other. A cancelled one is carried too.
-#[derive(Debug)]
-struct SimulatedLink {
-    bytes_per_second: f64,
-    delay: Duration,
-    free_at: Instant,
-    carried_bytes: u64,
-}
-
-/// A node behind its link.
-#[derive(Debug)]
-struct LinkedStore {
-    inner: Arc<dyn ShardStore>,
-    link: Arc<Mutex<SimulatedLink>>,
-}
-
-impl LinkedStore {
-    async fn carry(&self, bytes: usize) {
-        let arrival = {
-            let mut link = self.link.lock();
-            let took = Duration::from_secs_f64(bytes as f64 / link.bytes_per_second);
-            link.free_at = link.free_at.max(Instant::now()) + took;
-            link.carried_bytes += bytes as u64;
-            link.free_at + link.delay
-        };
-        sleep_until(arrival).await;
-    }
-}
-
-#[async_trait]
-impl ShardStore for LinkedStore {
-    async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        self.carry(data.len()).await;
-        self.inner.put(shard, data, checksums).await
-    }
-
-    async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
-        let answer = self.inner.get(read).await?;
-        self.carry(answer.data.len()).await;
-        Ok(answer)
-    }
-
-    async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
-        let answers = self.inner.get_many(reads).await?;
-        self.carry(answers.iter().flatten().map(|answer| answer.data.len()).sum()).await;
-        Ok(answers)
-    }
-
-    async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
-        self.inner.delete(shards).await
-    }
-
-    async fn stat(&self, shard: ShardId) -> Result<ShardStat> {
-        self.inner.stat(shard).await
-    }
-
-    async fn list(&self, after: Option<ShardId>, limit: u32) -> Result<Vec<ShardStat>> {
-        self.inner.list(after, limit).await
-    }
-}
-
-/// The nodes of a rig behind links.
-#[derive(Debug)]
-struct LinkedStores {
-    inner: Arc<dyn ShardStores>,
-    links: Vec<Arc<Mutex<SimulatedLink>>>,
-}
-
-#[async_trait]
-impl ShardStores for LinkedStores {
-    async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
-        let link = self.links[node.0 as usize - 1].clone();
-        Ok(Arc::new(LinkedStore { inner: self.inner.store(node).await?, link }))
-    }
-
-    fn last_progress(&self, node: NodeId) -> Option<Instant> {
-        Some(self.links[node.0 as usize - 1].lock().free_at.min(Instant::now()))
-    }
-}
 
 /// One full stripe on six nodes with equal links.
 struct LinkRig {
@@ -114,9 +30,7 @@ impl LinkRig {
     async fn new(bytes_per_second: f64, delay: Duration) -> Self {
         let rig = StripeRig::new(6);
         let (stripe, content) = rig.write(Profile::DEFAULT, STRIPE_BYTES as usize, 1).await;
-        let link = |_| SimulatedLink { bytes_per_second, delay, free_at: Instant::now(), carried_bytes: 0 };
-        let links = (0..6).map(link).map(Mutex::new).map(Arc::new).collect();
-        LinkRig { stores: Arc::new(LinkedStores { inner: rig.stores.clone(), links }), rig, stripe, content }
+        LinkRig { stores: LinkedStores::new(&rig, bytes_per_second, delay), rig, stripe, content }
     }
 
     fn client(&self) -> StripeIo {
@@ -141,7 +55,7 @@ impl LinkRig {
 
     /// Runs work that needs `bytes`, and returns its bytes per second. The links must carry hardly more.
     async fn rate(&self, bytes: u64, work: impl Future) -> f64 {
-        let carried = || self.stores.links.iter().map(|link| link.lock().carried_bytes).sum::<u64>();
+        let carried = || self.stores.carried_bytes();
         let (began, before) = (Instant::now(), carried());
         work.await;
         let per_byte = (carried() - before) as f64 / bytes as f64;
@@ -189,7 +103,7 @@ async fn a_hung_or_slow_node_costs_a_large_read_only_its_own_link() {
         let links = LinkRig::new(12.5 * MB, Duration::from_millis(1)).await;
         match is_hung {
             true => links.rig.set(2, Some(Fault::Hang)),
-            false => links.stores.links[1].lock().bytes_per_second = 0.1 * MB,
+            false => links.stores.set_rate(NodeId(2), 0.1 * MB),
         }
         let io = links.client();
         links.read_stripes(&io, 4).await;
@@ -203,7 +117,7 @@ async fn small_files_bypass_a_slow_node_among_fast_ones() {
     let links = LinkRig::new(100.0 * MB, Duration::from_millis(1)).await;
     let io = links.client();
     links.read_files(&io).await;
-    links.stores.links[1].lock().bytes_per_second = 0.5 * MB;
+    links.stores.set_rate(NodeId(2), 0.5 * MB);
     let began = Instant::now();
     for _ in 0..4 {
         links.read_files(&io).await;

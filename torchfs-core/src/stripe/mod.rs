@@ -38,6 +38,8 @@ mod fetch_test;
 #[cfg(test)]
 mod flow_test;
 #[cfg(test)]
+mod links_test;
+#[cfg(test)]
 mod many_test;
 #[cfg(test)]
 mod proof_test;

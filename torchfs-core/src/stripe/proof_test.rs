@@ -1,62 +1,22 @@
 //! Small reads receive few bytes, and are verified whatever release the node runs.
 
+use super::links_test::LinkedStores;
 use super::rig_test::{StripeRig, Trouble};
 use super::{StripeIo, StripeRead};
-use crate::error::Result;
-use crate::ids::{NodeId, ShardId};
+use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe};
 use crate::meta::MetaSession;
-use crate::rpc::Payload;
-use crate::shard::memory::{MemoryStore, MemoryStores};
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
-use async_trait::async_trait;
+use crate::shard::memory::MemoryStore;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-
-/// Counts the bytes in the answers of a store.
-#[derive(Debug)]
-struct MeteredStore {
-    inner: Arc<dyn ShardStore>,
-    bytes: Arc<AtomicUsize>,
-}
-
-#[async_trait]
-impl ShardStore for MeteredStore {
-    async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
-        self.get_many(vec![read]).await?.remove(0)
-    }
-
-    async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
-        let answers = self.inner.get_many(reads).await?;
-        self.bytes.fetch_add(answers.iter().flatten().map(|answer| answer.data.len()).sum(), Ordering::Relaxed);
-        Ok(answers)
-    }
-
-    async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        self.inner.put(shard, data, checksums).await
-    }
-
-    async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
-        self.inner.delete(shards).await
-    }
-
-    async fn stat(&self, shard: ShardId) -> Result<ShardStat> {
-        self.inner.stat(shard).await
-    }
-
-    async fn list(&self, after: Option<ShardId>, limit: u32) -> Result<Vec<ShardStat>> {
-        self.inner.list(after, limit).await
-    }
-}
 
 /// One stripe on six nodes, and a reader whose received bytes are counted.
 struct MeteredStripe {
     rig: StripeRig,
     io: StripeIo,
-    received: Arc<AtomicUsize>,
+    links: Arc<LinkedStores>,
     stripe: Arc<Stripe>,
     content: Bytes,
 }
@@ -65,13 +25,9 @@ impl MeteredStripe {
     async fn new(len: usize) -> Self {
         let rig = StripeRig::new(6);
         let (stripe, content) = rig.write(Profile::DEFAULT, len, 1).await;
-        let (stores, received) = (MemoryStores::default(), Arc::<AtomicUsize>::default());
-        for node in (1..=6).map(NodeId) {
-            let inner = rig.stores.store(node).await.expect("up");
-            stores.insert(node, Arc::new(MeteredStore { inner, bytes: received.clone() }));
-        }
-        let io = StripeIo::new(MetaSession::new(rig.meta.clone()), Arc::new(stores));
-        MeteredStripe { rig, io, received, stripe, content }
+        let links = LinkedStores::new(&rig, f64::INFINITY, Duration::ZERO);
+        let io = StripeIo::new(MetaSession::new(rig.meta.clone()), links.clone());
+        MeteredStripe { rig, io, links, stripe, content }
     }
 
     fn on_all_nodes(&self, change: impl Fn(&MemoryStore)) {
@@ -79,17 +35,18 @@ impl MeteredStripe {
     }
 
     /// Reads the ranges one by one, then as a batch. Returns the most bytes that one of the two received.
-    async fn read(&self, ranges: &[Range<u32>]) -> usize {
+    async fn read(&self, ranges: &[Range<u32>]) -> u64 {
+        let before = self.links.carried_bytes();
         let expected = |range: &Range<u32>| self.content.slice(range.start as usize..range.end as usize);
         for range in ranges {
             assert!(self.io.read(&self.stripe, range.clone()).await.expect("read") == expected(range), "{range:?}");
         }
-        let singly = self.received.swap(0, Ordering::Relaxed);
+        let between = self.links.carried_bytes();
         let reads = ranges.iter().map(|range| StripeRead { stripe: self.stripe.clone(), range: range.clone() });
         for (range, answer) in ranges.iter().zip(self.io.read_many(reads.collect()).await) {
             assert!(answer.expect("read") == expected(range), "{range:?}");
         }
-        singly.max(self.received.swap(0, Ordering::Relaxed))
+        (between - before).max(self.links.carried_bytes() - between)
     }
 }
 
@@ -97,7 +54,7 @@ fn scattered(count: u32, len: u32, step: u32) -> Vec<Range<u32>> {
     (0..count).map(|number| number * step..number * step + len).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn small_reads_receive_little_more_than_their_size() {
     let metered = MeteredStripe::new(16 << 20).await;
     for (len, step, factor) in [(1000, 161_000, 2.6), (12_000, 156_000, 1.15), (4096, 39 * 4096, 1.1)] {
