@@ -1,5 +1,7 @@
 //! Files beyond the cache: readers fetch little more than they read, parts are cached and evicted, and memory and
 //! descriptors are bounded.
+//!
+//! Tests that count bytes pause the clock: a reader that has waited opens its window, and fetches more.
 
 use super::*;
 use crate::policy::{Dataset, Schedule};
@@ -108,7 +110,7 @@ impl PartsRig {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn samples_fetch_their_own_pages_and_are_cached() {
     for shard_bytes in [2 * MIB, 1 << 40] {
         let rig = PartsRig::new(8 * MIB);
@@ -127,7 +129,6 @@ async fn samples_fetch_their_own_pages_and_are_cached() {
     }
 }
 
-/// The clock is paused: a reader that waits opens its window, and then other parts may arrive first and be kept.
 #[tokio::test(start_paused = true)]
 async fn each_pass_over_a_file_larger_than_the_cache_finds_what_fits() {
     let rig = PartsRig::new(16 * MIB);
@@ -139,7 +140,7 @@ async fn each_pass_over_a_file_larger_than_the_cache_finds_what_fits() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_is_read_now_replaces_old_parts_of_open_files() {
     let rig = PartsRig::new(16 * MIB);
     let (idle, busy) = (rig.open(1, 16 * MIB), rig.open(2, 1 << 30));
@@ -160,7 +161,7 @@ async fn what_is_read_now_replaces_old_parts_of_open_files() {
     idle.scan(0..16 * MIB).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn readahead_is_used_although_a_pin_fills_the_cache() {
     let rig = PartsRig::new(8 * MIB);
     rig.cache.pin_files(&Dataset::new(vec![DataFile { key: FileKey::new(1, 1), bytes: 8 * MIB }]).expect("files"));
@@ -174,7 +175,7 @@ async fn readahead_is_used_although_a_pin_fills_the_cache() {
     assert_eq!(rig.cache.stats().used_bytes, 7 * MIB);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_open_shards_share_the_budget() {
     let rig = PartsRig::with_buffers(8 * MIB, 16 * MIB);
     let shards: Vec<_> = (0..20).map(|ino| rig.open(ino, 64 * MIB)).collect();
@@ -221,7 +222,7 @@ async fn an_idle_reader_gives_its_buffers_to_a_busy_one() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn open_files_give_way_to_writers_and_announced_orders() {
     let rig = PartsRig::new(16 * MIB);
     let open = rig.open(1, 16 * MIB);
@@ -237,7 +238,7 @@ async fn open_files_give_way_to_writers_and_announced_orders() {
     open.scan(0..16 * MIB).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_lost_a_part_is_not_complete_after_a_restart() {
     let rig = PartsRig::new(32 * MIB);
     let shards = [rig.open(1, 8 * MIB), rig.open(2, 8 * MIB)];
