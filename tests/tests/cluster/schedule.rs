@@ -261,13 +261,29 @@ fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
 
 #[test]
 fn files_that_were_read_leave_the_small_cache_of_a_read_only_mount() {
+    const CACHED_FILES: usize = 64;
     let Some((cluster, _writable)) = mounted_or_skip() else { return };
     let contents = make(&cluster);
-    let mount = Mount::start_with(&cluster, "small", &["-o", "ro", "--cache-size", "1MiB"]);
-    fs::write(schedule(&mount), order_text(r#"{"name": "train"}"#, 0..FILES)).expect("announced");
-    for (number, content) in contents.iter().enumerate() {
-        assert!(&fs::read(mount.join("data").join(name(number))).expect("reads") == content, "{}", name(number));
-    }
-    let cache = &mount.stats()["cache"];
-    assert!(cache["ahead_files"].as_u64().expect("a number") > FILES as u64 / 2, "the cache holds 64: {cache}");
+    let mount = Mount::start_with(&cluster, "small", &["-o", "ro", "--cache-size", "1MiB", "--prefetch", "schedule"]);
+    let path = |number| mount.join("data").join(name(number));
+    let read = |number: usize| assert!(fs::read(path(number)).expect("reads") == contents[number], "{}", name(number));
+    let cache = |field: &str| mount.stats()["cache"][field].as_u64().expect("a number");
+    // The mount closes idle files after some seconds, which frees their room too. Reads of their ends keep them open.
+    let read_ends = || {
+        for number in 0..CACHED_FILES {
+            let file = File::open(path(number)).expect("opens");
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("advises");
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("advises");
+            file.read_exact_at(&mut [0], FILE_BYTES as u64 - 1).expect("reads");
+        }
+    };
+    (0..CACHED_FILES).for_each(read);
+    wait_until("the cache is full", || cache("used_bytes") == cache("limit_bytes"));
+    read_ends();
+    fs::write(schedule(&mount), order_text(r#"{"name": "train"}"#, CACHED_FILES..FILES)).expect("announced");
+    wait_until("announced files replace those that were read", || {
+        read_ends();
+        cache("ahead_files") > 0
+    });
+    (CACHED_FILES..FILES).for_each(read);
 }
