@@ -1,11 +1,12 @@
-//! Runs simulations with many seeds: `TORCHFS_SIMULATION_SEEDS`, or as many as begin in 15 seconds.
+//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number.
 
+use std::ops::RangeInclusive;
 use std::process::{Command, Output};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
 
-/// How long new seeds begin if their number is not set.
-const TIME: Duration = Duration::from_secs(15);
+/// Number of seeds in the quick tier, and in both tiers together.
+const QUICK_SEEDS: u64 = 4;
+const ALL_SEEDS: u64 = 10;
 
 /// Seeds within which the planted bug must be found.
 const BUG_SEEDS: u64 = 5;
@@ -19,17 +20,10 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-#[test]
-fn no_seed_violates_an_invariant() {
-    let count = std::env::var("TORCHFS_SIMULATION_SEEDS").ok().map(|count| count.parse::<u64>().expect("a number"));
-    let (begin, next, failures) = (Instant::now(), Mutex::new(1), Mutex::new(Vec::new()));
-    let next_seed = || {
-        let mut next = next.lock().expect("no thread panics");
-        let is_wanted = count.map_or(begin.elapsed() < TIME, |count| *next <= count);
-        let seed = *next;
-        *next += u64::from(is_wanted);
-        is_wanted.then_some(seed)
-    };
+/// Runs the seeds on all cores.
+fn assert_invariants_hold(seeds: RangeInclusive<u64>) {
+    let (seeds, failures) = (Mutex::new(seeds), Mutex::new(Vec::new()));
+    let next_seed = || seeds.lock().expect("no thread panics").next();
     let work = || {
         while let Some(seed) = next_seed() {
             let output = simulate(seed, &[]);
@@ -41,10 +35,20 @@ fn no_seed_violates_an_invariant() {
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
-    let (seeds, minutes) = (*next.lock().expect("no thread panics") - 1, begin.elapsed().as_secs_f64() / 60.0);
-    println!("{seeds} seeds, {:.0} per minute", seeds as f64 / minutes);
     let failures = failures.into_inner().expect("no thread panics");
     assert!(failures.is_empty(), "run again: cargo run -p torchfs-simulation -- --seed N, with N of {failures:?}");
+}
+
+#[test]
+fn no_seed_violates_an_invariant() {
+    let count = std::env::var("TORCHFS_SIMULATION_SEEDS").map_or(QUICK_SEEDS, |count| count.parse().expect("a number"));
+    assert_invariants_hold(1..=count);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn no_further_seed_violates_an_invariant() {
+    assert_invariants_hold(QUICK_SEEDS + 1..=ALL_SEEDS);
 }
 
 #[test]

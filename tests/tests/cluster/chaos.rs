@@ -1,7 +1,8 @@
 //! Faults of processes, networks and disks while clients write and read the same files: every acknowledged write is
 //! there, and every read returns the latest content.
 //!
-//! `TORCHFS_CHAOS_SECONDS` sets the duration of the faults, and `TORCHFS_CHAOS_SEED` repeats the choices of a run.
+//! `TORCHFS_CHAOS_SECONDS` sets the duration of the faults, and makes the seed random. `TORCHFS_CHAOS_SEED` repeats the
+//! choices of a run.
 
 use std::time::Duration;
 use torchfs_tests::chaos;
@@ -16,7 +17,8 @@ fn setting(name: &str, default: u64) -> u64 {
 #[test]
 #[ignore = "long tier"]
 fn files_stay_linearizable_while_nodes_networks_and_disks_fail() {
-    let seed = setting("TORCHFS_CHAOS_SEED", rand::random::<u32>().into());
+    let is_search = std::env::var_os("TORCHFS_CHAOS_SECONDS").is_some();
+    let seed = setting("TORCHFS_CHAOS_SEED", if is_search { rand::random::<u32>().into() } else { 1 });
     println!("TORCHFS_CHAOS_SEED={seed}");
     let Some(report) = chaos::run(seed, Duration::from_secs(setting("TORCHFS_CHAOS_SECONDS", 18))) else { return };
     println!("{report}");

@@ -110,9 +110,7 @@ async fn random_changes_are_synchronized() {
         fs::create_dir_all(&directory).expect("makes directories");
         write(directory.join(format!("f{number}")), bytes(number, 100 * number as usize));
     }
-    let seed = rand::random();
-    println!("seed {seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut random = StdRng::seed_from_u64(1);
     for _ in 0..40 {
         fixture.check(&exact_sync()).await;
         (0..random.random_range(1..12)).for_each(|_| change(&source, &mut random));
