@@ -33,6 +33,7 @@ mod open_files;
 mod operations;
 mod outages;
 mod prefetch;
+mod python;
 mod races;
 mod read_only;
 mod reader_time;
