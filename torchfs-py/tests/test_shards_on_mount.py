@@ -2,9 +2,11 @@
 
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
+from cluster import wait_for_fetches
 from programs import run_ranks
 from shard_files import SAMPLES, write_shards
 
@@ -32,13 +34,14 @@ def local(cluster, tmp_path_factory):
     return folder
 
 
-def decode(sample):
+def decode_paced(mount, sample):
     time.sleep(0.02)
+    wait_for_fetches(mount)
     return {"x": torch.ones(1)}
 
 
 def sharded(paths):
-    kind = Path(paths[0]).suffix
+    kind, decode = Path(paths[0]).suffix, partial(decode_paced, torchfs.find_mount(paths[0]))
     if kind == ".tar":
         return wds.WebDataset(paths, shardshuffle=100, detshuffle=True, nodesplitter=wds.split_by_node).map(decode)
     # Without features, the first file is read to find them.
@@ -96,5 +99,5 @@ def test_only_the_first_shard_of_each_worker_is_a_miss(cluster, local, tmp_path,
     assert Counter(row["epoch"] for row in rows) == dict.fromkeys(range(EPOCHS), WORKERS), rows
     for row in rows:
         assert row["opens"] == row["entries"] == SHARDS // WORKERS, row
-        # On a busy machine, a fetch may be late. Most are not.
+        # The first shard of an epoch may be late.
         assert row["misses"] <= 1 and row["hits"] > row["opens"] // 2 and row["wasted"] == 0, row

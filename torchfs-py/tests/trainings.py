@@ -10,6 +10,7 @@ import lightning.pytorch
 import pytorch_lightning
 import torch
 import torch.distributed as dist
+from cluster import wait_for_fetches
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import Trainer, TrainingArguments
@@ -36,6 +37,7 @@ class Setting:
     batch: int = 4
     # Validation runs after this many steps. 0 means never.
     validate_every: int = 0
+    # The time that a step computes. It then lasts until the mount has what it began to fetch.
     step_seconds: float = 0
 
     def __str__(self):
@@ -82,7 +84,9 @@ class Run:
             orders = torchfs.find_mount(self.data.paths[0]).announced()["epochs"]
             self.orders = [each for each in orders if f"(pid {os.getpid()}" in (each.get("name") or "")]
         (self.steps if training else self.validated).append((labels.tolist(), torch.rand(1).item()))
-        time.sleep(self.setting.step_seconds)
+        if self.setting.step_seconds:
+            time.sleep(self.setting.step_seconds)
+            wait_for_fetches(torchfs.find_mount(self.data.paths[0]))
 
     def sampler(self):
         kind, count = self.setting.sampler.split()[0], len(self.data)
