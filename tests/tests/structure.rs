@@ -113,6 +113,16 @@ fn rust_files() -> BTreeMap<String, String> {
     found.iter().map(|path| (relative(path), std::fs::read_to_string(path).expect("readable"))).collect()
 }
 
+/// `.ci/run` runs all ignored tests as the long tier, so the attribute cannot switch a test off.
+#[test]
+fn only_tests_of_the_long_tier_are_ignored() {
+    for (path, text) in rust_files() {
+        for line in text.lines().map(str::trim).filter(|line| line.starts_with("#[ignore")) {
+            assert_eq!(line, r#"#[ignore = "long tier"]"#, "{path}");
+        }
+    }
+}
+
 #[test]
 fn functions_are_short() {
     let mut lengths = Vec::new();
