@@ -229,6 +229,14 @@ impl Default for ClusterOptions {
     }
 }
 
+impl ClusterOptions {
+    /// One metadata node and three storage nodes with 2+1.
+    #[must_use]
+    pub fn small() -> Self {
+        ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() }
+    }
+}
+
 /// A running cluster. Its processes are killed when it is dropped.
 #[derive(Debug)]
 pub struct Cluster {
@@ -249,6 +257,15 @@ impl Cluster {
     #[must_use]
     pub fn start() -> Self {
         Cluster::start_with(ClusterOptions::default())
+    }
+
+    /// Starts a [small](ClusterOptions::small) cluster, which suffices for most tests that inject no fault.
+    ///
+    /// # Panics
+    /// If the cluster does not start.
+    #[must_use]
+    pub fn start_small() -> Self {
+        Cluster::start_with(ClusterOptions::small())
     }
 
     /// Starts a cluster, and waits until it accepts writes.

@@ -15,6 +15,6 @@ pub use cluster::{
     CREDENTIALS, Cluster, ClusterOptions, CommandOutput, binary, command, exit, run, run_with_input, wait_until,
 };
 pub use content::{Noise, assert_same_tree, write_file, write_small_files};
-pub use mount::{Mount, fuse_or_skip, mounted_or_skip, mounts_below, soft_mounted_or_skip};
+pub use mount::{Mount, fuse_or_skip, mounted_or_skip, mounts_below, small_mounted_or_skip, soft_mounted_or_skip};
 pub use network::{ClusterNode, NodeNetwork, PacketLoss};
 pub use small_disk::{HangingDisk, SmallDisk};

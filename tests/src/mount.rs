@@ -22,21 +22,25 @@ pub fn fuse_or_skip() -> bool {
 /// Mounts a new cluster on `mnt`, if this machine can mount; see [`fuse_or_skip`].
 #[must_use]
 pub fn mounted_or_skip() -> Option<(Cluster, Mount)> {
-    fuse_or_skip().then(|| {
-        let cluster = Cluster::start();
-        let mount = Mount::start(&cluster, "mnt");
-        (cluster, mount)
-    })
+    mount_new(Cluster::start, &[])
+}
+
+/// Like [`mounted_or_skip`], with a [small cluster](Cluster::start_small).
+#[must_use]
+pub fn small_mounted_or_skip() -> Option<(Cluster, Mount)> {
+    mount_new(Cluster::start_small, &[])
 }
 
 /// Like [`mounted_or_skip`], with a mount that returns errors after some seconds instead of waiting for the cluster.
 #[must_use]
 pub fn soft_mounted_or_skip() -> Option<(Cluster, Mount)> {
-    fuse_or_skip().then(|| {
-        let cluster = Cluster::start();
-        let mount = Mount::start_with(&cluster, "mnt", &["-o", "soft,timeo=5"]);
-        (cluster, mount)
-    })
+    mount_new(Cluster::start, &["-o", "soft,timeo=5"])
+}
+
+fn mount_new(start: fn() -> Cluster, args: &[&str]) -> Option<(Cluster, Mount)> {
+    let cluster = fuse_or_skip().then(start)?;
+    let mount = Mount::start_with(&cluster, "mnt", args);
+    Some((cluster, mount))
 }
 
 /// A `torchfs mount` process. Unmounted and killed when dropped.

@@ -7,10 +7,6 @@ use std::path::Path;
 use std::process::Stdio;
 use torchfs_tests::{CREDENTIALS, Cluster, ClusterOptions, command, exit, run, wait_until, write_file};
 
-fn small() -> Cluster {
-    Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() })
-}
-
 fn torchfs(args: &[&str]) -> torchfs_tests::CommandOutput {
     let no_credentials = tempfile::tempdir().expect("temp directory");
     run(command().env(CREDENTIALS, no_credentials.path()).args(args))
@@ -55,7 +51,7 @@ fn a_port_that_is_not_torchfs_is_told_apart() {
 
 #[test]
 fn a_storage_node_is_not_a_metadata_node() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let text = cluster.torchfs(["--meta", &cluster.store_addr(0), "ls", "/"]);
     assert_ne!(text.code, Some(0));
     assert!(text.stderr.contains("storage node"), "{}", text.stderr);
@@ -63,7 +59,7 @@ fn a_storage_node_is_not_a_metadata_node() {
 
 #[test]
 fn files_and_folders_are_not_confused() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let file = cluster.dir().join("file");
     write_file(&file, b"x");
     let file = file.to_str().expect("UTF-8");
@@ -82,7 +78,7 @@ fn files_and_folders_are_not_confused() {
 
 #[test]
 fn regression_21_a_folder_that_is_not_empty_stays() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let file = cluster.dir().join("file");
     write_file(&file, b"x");
     cluster.torchfs(["mkdir", "-p", "/a/b"]).ok();
@@ -103,7 +99,7 @@ fn refuses(args: Vec<String>) -> String {
 #[test]
 #[ignore = "long tier"]
 fn a_data_folder_of_another_cluster_is_refused() {
-    let (mut one, other) = (small(), small());
+    let (mut one, other) = (Cluster::start_small(), Cluster::start_small());
     one.kill_store(0);
     let mut args = other.store_args(0);
     let data = args.iter().position(|arg| arg == "--data").expect("has --data") + 1;
@@ -117,7 +113,7 @@ fn a_data_folder_of_another_cluster_is_refused() {
 #[test]
 #[ignore = "long tier"]
 fn a_data_folder_in_use_is_refused() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let mut args = cluster.store_args(0);
     let listen = args.iter().position(|arg| arg == "--listen").expect("has --listen") + 1;
     args[listen] = cluster.store_addr(40);
@@ -134,7 +130,7 @@ fn a_data_folder_in_use_is_refused() {
 #[test]
 #[ignore = "long tier"]
 fn messages_name_the_thing_and_the_next_step() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let file = cluster.dir().join("file");
     write_file(&file, b"x");
     let file = file.to_str().expect("UTF-8");
@@ -162,7 +158,7 @@ fn messages_name_the_thing_and_the_next_step() {
 /// `get` names the file that cannot be read, not only the destination.
 #[test]
 fn a_file_that_is_lost_is_named() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
     write_file(&source.join("below/lost"), &[7; 3_000_000]);
     write_file(&source.join("kept"), b"x");
@@ -213,7 +209,7 @@ fn up_leaves_nothing_behind_when_it_cannot_start_and_is_quiet_when_asked() {
 
 #[test]
 fn a_data_folder_of_another_format_is_refused() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     cluster.kill_store(1);
     let identity = fs::read_dir(cluster.store_dir(1)).expect("readable").flatten().map(|entry| entry.path());
     let identity = identity.filter(|path| path.is_file() && fs::metadata(path).is_ok_and(|found| found.len() > 8));
@@ -229,7 +225,7 @@ fn a_data_folder_of_another_format_is_refused() {
 
 #[test]
 fn a_metadata_folder_of_another_node_is_refused() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     cluster.kill_meta(0);
     let mut args = cluster.meta_args(0);
     let id = args.iter().position(|arg| arg == "--id").expect("has --id") + 1;
@@ -256,7 +252,7 @@ fn a_damaged_record_hides_no_other_from_recover() {
 
 #[test]
 fn pasted_tokens_work_and_no_error_repeats_one() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let token = cluster.torchfs(["token", "create", "client"]).ok().trim().to_owned();
     let (secret, cut) = (&token[9..41], &token[..token.len() - 1]);
     for pasted in [format!("{token} "), format!(" {token}."), format!("{token}\r")] {
@@ -284,7 +280,7 @@ fn pasted_tokens_work_and_no_error_repeats_one() {
 
 #[test]
 fn names_in_messages_and_hints_stay_text() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     cluster.torchfs(["mkdir", "/a;echo b"]).ok();
     let text = cluster.torchfs(["ln", "/a;echo b", "/l $x"]).failed_with(exit::WRONG_KIND);
     assert!(text.contains("torchfs ln -s '/a;echo b' '/l $x'"), "{text}");
@@ -300,7 +296,7 @@ fn names_in_messages_and_hints_stay_text() {
 #[ignore = "long tier"]
 fn a_capacity_without_its_unit_is_pointed_out() {
     let store_args = ["--capacity", "500", "--background-rate", "100"].map(str::to_owned).to_vec();
-    let options = ClusterOptions { metas: 1, stores: 3, ec: "2+1", store_args, ..ClusterOptions::default() };
+    let options = ClusterOptions { store_args, ..ClusterOptions::small() };
     let cluster = Cluster::start_with(options);
     let log = cluster.log("store-0");
     assert!(log.contains("--capacity is 500 B") && log.contains("--background-rate is 100 B"), "{log}");

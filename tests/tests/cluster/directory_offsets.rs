@@ -4,7 +4,7 @@ use rustix::fs::{Dir, Mode, OFlags, open};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use torchfs_tests::{Cluster, Mount, mounted_or_skip, write_file};
+use torchfs_tests::{Cluster, Mount, small_mounted_or_skip, write_file};
 
 /// More entries than metadata lists at a time.
 const FILES: usize = 1300;
@@ -34,7 +34,7 @@ fn make(cluster: &Cluster) -> BTreeSet<String> {
 #[test]
 #[ignore = "long tier"]
 fn a_listing_that_continues_after_deletions_skips_no_entry() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let (names, path) = (make(&cluster), mount.join("d"));
     let mut dir = open_dir(&path);
     let begun = next(&mut dir, FILES / 2);
@@ -59,7 +59,7 @@ fn a_listing_that_continues_after_deletions_skips_no_entry() {
 #[test]
 #[ignore = "long tier"]
 fn a_directory_can_be_emptied_while_it_is_listed() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster);
     let path = mount.join("d");
     let mut dir = open_dir(&path);

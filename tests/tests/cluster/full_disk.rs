@@ -85,7 +85,7 @@ fn a_capacity_is_a_limit() {
 fn a_get_onto_a_full_local_disk_says_that_this_disk_is_full() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(_disk) = SmallDisk::mount(&root.path().join("disk"), 8) else { return };
-    let cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() });
+    let cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
     write_file(&source, &Noise::new(1).bytes(16 << 20));
     cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/big"]).ok();

@@ -8,10 +8,6 @@ use torchfs_tests::{
     CREDENTIALS, Cluster, ClusterNode, ClusterOptions, NodeNetwork, Noise, binary, run, wait_until, write_file,
 };
 
-fn small() -> Cluster {
-    Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() })
-}
-
 /// Whether a program is installed. Otherwise prints that the test is skipped.
 fn installed_or_skip(program: &str) -> bool {
     let is_installed = Command::new(program).arg("--version").output().is_ok();
@@ -80,7 +76,7 @@ fn shards_are_read_and_replayed_without_new_system_calls() {
     if !installed_or_skip("strace") {
         return;
     }
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     (0..3).for_each(|number| cluster.kill_store(number));
     for (errno, bytes) in [("ENOSYS", 3000), ("EPERM", 1_200_000)] {
         cluster.wait_for_stores("down", 3);
@@ -118,7 +114,7 @@ fn descriptor_limits(node: &WrappedNode) -> Vec<String> {
 #[test]
 #[ignore = "long tier"]
 fn nodes_raise_their_limit_and_keep_descriptors_for_their_disks() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     cluster.kill_all();
     let limited = ["prlimit", "--nofile=64:128"];
     let meta = WrappedNode::start(&cluster, &limited, cluster.meta_args(0));

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
-use torchfs_tests::{Mount, Noise, mounted_or_skip, soft_mounted_or_skip, wait_until};
+use torchfs_tests::{Mount, Noise, small_mounted_or_skip, soft_mounted_or_skip, wait_until};
 
 /// Reads with read(2) without a preceding fstat(2).
 fn read_plainly(path: &Path) -> Vec<u8> {
@@ -60,7 +60,7 @@ fn wait_for_content(file: &File, content: &[u8], round: usize) {
 #[test]
 #[ignore = "long tier"]
 fn open_files_show_what_another_machine_commits() {
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     let (before, more) = (Noise::new(1).bytes(2_100_001), Noise::new(2).bytes(65_536));
     for round in 0..12 {
@@ -131,7 +131,7 @@ impl Mapping {
 #[test]
 #[ignore = "long tier"]
 fn mapped_files_show_what_is_written_here_and_elsewhere() {
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     let (here, there) = (one.join("file"), two.join("file"));
     fs::write(&here, vec![b'a'; 3_000_000]).expect("writes");
@@ -155,7 +155,7 @@ fn mapped_files_show_what_is_written_here_and_elsewhere() {
 #[test]
 #[ignore = "long tier"]
 fn tail_shows_lines_that_are_appended_to_a_large_file_at_rest() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let path = mount.join("metrics.csv");
     fs::write(&path, b"epoch,loss\n".repeat(200_000)).expect("writes");
     let hour_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
@@ -184,7 +184,7 @@ fn a_file_that_is_mounted_elsewhere_stays_the_file() {
         println!("skipped: only root may mount a file");
         return;
     }
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     let (here, there, inside) = (one.join("model.bin"), two.join("model.bin"), cluster.dir().join("inside"));
     fs::write(&here, vec![b'a'; 3_000_000]).expect("writes");
@@ -208,7 +208,7 @@ fn a_file_that_is_mounted_elsewhere_stays_the_file() {
 /// Several readers notice a new version at the same time. Each gets it with the right size.
 #[test]
 fn an_open_after_a_change_has_the_new_version() {
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     let (here, there) = (one.join("file"), two.join("file"));
     fs::write(&here, [0; 5000]).expect("writes");
@@ -272,7 +272,7 @@ impl Listing {
 #[test]
 #[ignore = "long tier"]
 fn a_listing_that_was_begun_earlier_brings_nothing_back() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     let listing = Listing::begin(&mount, "unlink");
     let path = listing.path(AT);
     fs::remove_file(&path).expect("removes");
@@ -304,7 +304,7 @@ fn a_listing_that_was_begun_earlier_brings_nothing_back() {
 #[test]
 #[ignore = "long tier"]
 fn a_listing_that_was_begun_earlier_does_not_shorten_files_that_were_written_since() {
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     for writes_elsewhere in [false, true] {
         let listing = Listing::begin(&one, if writes_elsewhere { "elsewhere" } else { "here" });

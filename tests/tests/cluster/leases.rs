@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use torchfs_tests::{Mount, fuse_or_skip, mounted_or_skip, wait_until, write_small_files};
+use torchfs_tests::{Mount, fuse_or_skip, mounted_or_skip, small_mounted_or_skip, wait_until, write_small_files};
 
 /// Longer than the kernel keeps names and attributes.
 const KERNEL_FORGETS: Duration = Duration::from_millis(1100);
@@ -33,7 +33,7 @@ fn walk(dir: &Path) -> usize {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a thread of the test's own, no runtime's")]
 fn a_second_walk_over_everything_asks_metadata_nothing() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     write_small_files(&source, 6, 50, 5000);
     cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
@@ -130,7 +130,7 @@ fn a_mount_that_hangs_holds_others_up_once() {
     if !fuse_or_skip() {
         return;
     }
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     fs::create_dir(one.join("before")).expect("mkdir");
     assert!(two.join("before").is_dir());

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
-use torchfs_tests::{Cluster, Mount, fuse_or_skip, mounted_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, fuse_or_skip, mounted_or_skip, small_mounted_or_skip, wait_until};
 
 /// Longer than the cluster keeps the locks of a lost machine.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -106,7 +106,7 @@ fn numbered_file(mount: &Mount, name: &str) {
 #[test]
 #[ignore = "long tier"]
 fn programs_that_count_under_a_lock_lose_no_number() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     for kind in KINDS {
         numbered_file(&mount, kind);
@@ -125,7 +125,7 @@ fn programs_that_count_under_a_lock_lose_no_number() {
 #[test]
 #[ignore = "long tier"]
 fn programs_that_extend_a_file_under_a_lock_read_all_of_it() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     numbered_file(&mount, "file");
     let mut programs: Vec<Program> =
@@ -161,7 +161,7 @@ fn a_signal_ends_a_program_that_unlocks_during_an_outage() {
 
 #[test]
 fn locks_exclude_what_conflicts_and_nothing_else() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     for (on, kind) in [&mount, &other].into_iter().flat_map(|on| KINDS.map(|kind| (on, kind))) {
         numbered_file(&mount, kind);
@@ -218,7 +218,7 @@ fn a_program_that_waits_sees_what_the_holder_wrote_and_the_leader_may_change() {
 #[test]
 #[ignore = "long tier"]
 fn a_signal_ends_a_program_that_waits_for_a_lock_and_no_lock_stays_behind() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     for kind in ["flock", "lockf"] {
         numbered_file(&mount, kind);
@@ -246,7 +246,7 @@ fn a_signal_ends_a_program_that_waits_for_a_lock_and_no_lock_stays_behind() {
 #[test]
 #[ignore = "long tier"]
 fn machines_that_are_lost_lose_their_locks_and_cannot_write_to_the_file_any_more() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let (mut killed, frozen) = (Mount::start(&cluster, "killed"), Mount::start(&cluster, "frozen"));
     ["killed-file", "frozen-file"].iter().for_each(|name| numbered_file(&mount, name));
     let mut lost = Program::start(&killed.join("killed-file"), "flock");
@@ -281,7 +281,7 @@ fn local_locks_hold_on_one_machine_only() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let [one, two] = ["one", "two"].map(|name| Mount::start_with(&cluster, name, &["-o", "local_lock=all"]));
     std::fs::write(one.join("file"), "").expect("writes");
     for kind in KINDS {

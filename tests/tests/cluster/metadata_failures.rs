@@ -132,7 +132,7 @@ fn without_a_majority_the_client_gives_up_with_a_clear_error() {
 #[test]
 #[ignore = "long tier"]
 fn a_leader_that_stood_still_marks_no_storage_node_as_down() {
-    let cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() });
+    let cluster = Cluster::start_small();
     let before = cluster.status()["map_version"].clone();
     for _ in 0..3 {
         cluster.freeze_meta(0);
@@ -149,8 +149,7 @@ fn files_made_after_a_restoration_are_not_taken_for_those_that_it_lost() {
     if !fuse_or_skip() {
         return;
     }
-    let mut cluster =
-        Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() });
+    let mut cluster = Cluster::start_small();
     let mount = Mount::start(&cluster, "mnt");
     let write = |name: &str| fs::write(mount.join(name), name.repeat(2000)).expect("writes");
     write("changed");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, fuse_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, wait_until};
 
 const FILE_BYTES: usize = 1_000_000;
 
@@ -30,7 +30,7 @@ impl MetricsPage {
 }
 
 fn cluster_with_metrics(meta: &str, store: &str) -> Cluster {
-    let mut cluster = Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..Default::default() });
+    let mut cluster = Cluster::start_small();
     let with_metrics = |mut args: Vec<String>, addr: &str| {
         args.extend(["--metrics".to_owned(), addr.to_owned()]);
         args

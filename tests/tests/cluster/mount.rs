@@ -8,8 +8,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use torchfs_tests::{
-    Cluster, Mount, Noise, assert_same_tree, exit, fuse_or_skip, mounted_or_skip, run, soft_mounted_or_skip,
-    wait_until, write_file, write_small_files,
+    Cluster, Mount, Noise, assert_same_tree, exit, fuse_or_skip, mounted_or_skip, run, small_mounted_or_skip,
+    soft_mounted_or_skip, wait_until, write_file, write_small_files,
 };
 
 /// Creates a tree with everything that a copy can get wrong.
@@ -39,7 +39,7 @@ fn shell(directory: &Path, script: &str) {
 #[test]
 #[ignore = "long tier"]
 fn cp_tar_find_and_rsync_like_tools_keep_everything() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     nasty_tree(&source);
     shell(mount.path(), "cp -a ../source copied");
@@ -64,7 +64,7 @@ fn cp_tar_find_and_rsync_like_tools_keep_everything() {
 #[test]
 #[ignore = "long tier"]
 fn git_clones_and_checks() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     shell(
         mount.path(),
         "export GIT_CONFIG_GLOBAL=/dev/null GIT_AUTHOR_NAME=a GIT_AUTHOR_EMAIL=a@b GIT_COMMITTER_NAME=a GIT_COMMITTER_EMAIL=a@b
@@ -85,7 +85,7 @@ fn regression_18_python_walks_and_reads_a_dataset() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
     write_small_files(&source, 4, 60, 30_000);
     cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
@@ -112,7 +112,7 @@ assert len(a) == 240 and a == b, (len(a), len(b))
 #[test]
 #[ignore = "long tier"]
 fn regression_19_rename_over_an_existing_name_replaces_it_atomically() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     let (temporary, name) = (mount.join("model.tmp"), mount.join("model"));
     fs::write(&name, b"version 0").expect("writes");
     let mut old = fs::File::open(&name).expect("opens");
@@ -138,7 +138,7 @@ fn regression_19_rename_over_an_existing_name_replaces_it_atomically() {
 #[test]
 #[ignore = "long tier"]
 fn regression_22_errno_says_what_is_wrong() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     fs::create_dir(mount.join("d")).expect("mkdir");
     fs::write(mount.join("f"), b"x").expect("writes");
     let errno = |result: std::io::Result<()>| result.err().and_then(|error| error.raw_os_error());
@@ -155,7 +155,7 @@ fn regression_22_errno_says_what_is_wrong() {
 #[test]
 #[ignore = "long tier"]
 fn files_are_written_at_any_place_and_cut_both_ways() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let mut model = Noise::new(6).bytes(20_000_000);
     let opened = fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(mount.join("f"));
     let mut file = opened.expect("creates");
@@ -190,7 +190,7 @@ fn files_are_written_at_any_place_and_cut_both_ways() {
 #[test]
 #[ignore = "long tier"]
 fn closing_one_handle_does_not_publish_what_another_is_writing() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let mut first = fs::File::create(mount.join("file")).expect("creates");
     first.write_all(b"the old version").expect("writes");
     first.sync_all().expect("syncs");
@@ -211,7 +211,7 @@ fn closing_a_file_that_was_only_cut_publishes_the_cut() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let mount = Mount::start(&cluster, "mnt");
     write_file(&mount.join("a"), b"content");
     write_file(&mount.join("b"), b"content");
@@ -227,7 +227,7 @@ fn closing_a_file_that_was_only_cut_publishes_the_cut() {
 #[test]
 #[ignore = "long tier"]
 fn a_program_that_runs_is_not_opened_for_writing() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     let script = "
 import errno, os, shutil, subprocess
 shutil.copy(shutil.which('sleep'), 'program')
@@ -256,7 +256,7 @@ assert os.stat('program').st_size == 0
 #[test]
 #[ignore = "long tier"]
 fn a_child_that_closes_what_it_inherited_does_not_publish_it() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let mut file = fs::File::create(mount.join("file")).expect("creates");
     file.write_all(b"the first half,").expect("writes");
     // Opening with O_TRUNC and closing is a write like any other: it is visible when close(2) returns.
@@ -323,7 +323,7 @@ E
 #[test]
 #[ignore = "long tier"]
 fn times_before_1970_keep_their_fraction() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     fs::create_dir(&source).expect("mkdir");
     let check = "
@@ -353,7 +353,7 @@ for path, time in [('file', -1_500_000_000), ('old', -86_400_123_456_789), ('jus
 #[test]
 #[ignore = "long tier"]
 fn names_of_extended_attributes_follow_the_rules() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     let script = "
 import errno, os
 open('f', 'w').close()
@@ -395,7 +395,7 @@ fn what_a_mount_does_not_offer_is_refused_quietly() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let mount = Mount::start_with(&cluster, "mnt", &["--log", "info"]);
     let script = "
 import errno, fcntl, os, select, array
@@ -418,7 +418,7 @@ assert select.select([file], [file], [], 10)[:2] == ([file], [file])
 #[test]
 #[ignore = "long tier"]
 fn holes_are_kept_punched_and_found() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     shell(
         mount.path(),
         "head -c 1000000 /dev/urandom > f; cp f g
@@ -449,7 +449,7 @@ fn regression_17_what_was_there_before_a_mount_is_renamed_and_removed() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
     write_small_files(&source, 2, 30, 3000);
     cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
@@ -471,7 +471,7 @@ fn regression_17_what_was_there_before_a_mount_is_renamed_and_removed() {
 #[test]
 #[ignore = "long tier"]
 fn regression_28_reading_files_starts_no_threads_for_each() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     write_small_files(&source, 4, 100, 5000);
     cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
@@ -503,7 +503,7 @@ fn what_one_client_writes_another_reads() {
 #[test]
 #[ignore = "long tier"]
 fn an_open_right_after_another_client_s_commit_sees_all_of_it() {
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     let append = |mount: &Mount, line: &str| {
         let mut log = fs::OpenOptions::new().append(true).create(true).open(mount.join("log")).expect("opens");
@@ -537,7 +537,7 @@ fn an_open_right_after_another_client_s_commit_sees_all_of_it() {
 #[test]
 #[ignore = "long tier"]
 fn a_new_version_is_pure_for_readers_of_the_old_one() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     let put = |byte: u8| {
         write_file(&source, &vec![byte; 8 << 20]);

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::Command;
-use torchfs_tests::{CREDENTIALS, Cluster, ClusterOptions, command, fuse_or_skip, run, wait_until, write_file};
+use torchfs_tests::{CREDENTIALS, Cluster, command, fuse_or_skip, run, wait_until, write_file};
 
 /// A mount on another machine, which has joined with a token.
 struct RemoteMount {
@@ -19,8 +19,7 @@ impl RemoteMount {
         if !fuse_or_skip() {
             return None;
         }
-        let cluster =
-            Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() });
+        let cluster = Cluster::start_small();
         let source = cluster.dir().join("file");
         write_file(&source, b"content");
         cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/file"]).ok();

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use torchfs_tests::{
-    Cluster, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, mounts_below, run, wait_until, write_file,
+    Cluster, Mount, Noise, exit, fuse_or_skip, mounts_below, run, small_mounted_or_skip, wait_until, write_file,
     write_small_files,
 };
 
@@ -16,7 +16,7 @@ fn regressions_24_and_25_mounting_is_quick_and_unmounting_ends_the_process() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
     write_small_files(&source, 2, 1500, 100);
     cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
@@ -31,7 +31,7 @@ fn a_background_mount_is_usable_when_the_command_returns() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let point = cluster.dir().join("bg");
     fs::create_dir(&point).expect("mkdir");
     write_file(&cluster.dir().join("g"), &Noise::new(1).bytes(5000));
@@ -57,7 +57,7 @@ fn a_mount_helper_mounts_read_only() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let (point, helper) = (cluster.dir().join("mnt"), cluster.dir().join("mount.fuse.torchfs"));
     fs::create_dir(&point).expect("mkdir");
     std::os::unix::fs::symlink(torchfs_tests::binary(), &helper).expect("links");
@@ -79,7 +79,7 @@ fn a_mount_helper_mounts_read_only() {
 #[test]
 #[ignore = "long tier"]
 fn the_kernel_reads_far_ahead_only_while_files_are_read_in_sequence() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     for name in ["first", "second"] {
         fs::File::create(mount.join(name)).and_then(|file| file.set_len(16 << 20)).expect("makes");
     }
@@ -103,7 +103,7 @@ fn the_kernel_reads_far_ahead_only_while_files_are_read_in_sequence() {
 #[test]
 #[ignore = "long tier"]
 fn mounting_where_something_is_mounted_says_so_and_does_not_hang() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let again = || run(cluster.command(["mount", "--cache-dir", "again"]).arg(mount.path()).current_dir(cluster.dir()));
     let text = again().failed_with(exit::EXISTS);
     assert!(text.contains("mounted on") && text.contains("already"), "{text}");
@@ -121,7 +121,7 @@ fn mounting_where_something_is_mounted_says_so_and_does_not_hang() {
 #[test]
 #[ignore = "long tier"]
 fn an_unmount_takes_only_its_own_mount() {
-    let Some((cluster, mut mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mut mount)) = small_mounted_or_skip() else { return };
     let file = fs::File::create(mount.join("f")).expect("creates");
     run(cluster.command(["umount", "--lazy"]).arg(mount.path())).ok();
     let other = Mount::start_on_path(&cluster, mount.path(), "other");
@@ -137,7 +137,7 @@ fn an_unmount_takes_only_its_own_mount() {
 #[test]
 #[ignore = "long tier"]
 fn ending_the_process_of_a_detached_mount_leaves_its_successor_mounted() {
-    let Some((cluster, mut mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mut mount)) = small_mounted_or_skip() else { return };
     let file = fs::File::create(mount.join("f")).expect("creates");
     run(cluster.command(["umount", "--lazy"]).arg(mount.path())).ok();
     let other = Mount::start_on_path(&cluster, mount.path(), "other");
@@ -156,7 +156,7 @@ fn ending_the_process_of_a_detached_mount_leaves_its_successor_mounted() {
 #[test]
 #[ignore = "long tier"]
 fn a_mount_ends_well_while_much_is_being_closed() {
-    let Some((cluster, mut mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mut mount)) = small_mounted_or_skip() else { return };
     let point = mount.path().to_owned();
     for round in 0..8 {
         let open: Vec<_> = (0..500).map(|_| fs::File::open(&point).expect("opens")).collect();
@@ -172,7 +172,7 @@ fn a_mount_ends_well_while_much_is_being_closed() {
 #[test]
 #[ignore = "long tier"]
 fn umount_waits_for_the_process_and_refuses_what_is_in_use() {
-    let Some((cluster, mut mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mut mount)) = small_mounted_or_skip() else { return };
     let point = mount.path().to_owned();
     let umount = |lazy: &[&str]| run(cluster.command(["umount"]).args(lazy).arg(&point));
     let file = fs::File::create(mount.join("file")).expect("creates");
@@ -201,7 +201,7 @@ fn umount_waits_for_the_process_and_refuses_what_is_in_use() {
 #[test]
 #[ignore = "long tier"]
 fn what_a_killed_mount_leaves_is_cleaned_by_umount_and_by_the_next_mount() {
-    let Some((cluster, mut mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mut mount)) = small_mounted_or_skip() else { return };
     let point = mount.path().to_owned();
     fs::write(mount.join("file"), b"content").expect("writes");
     mount.crash();
@@ -226,7 +226,7 @@ fn what_a_killed_mount_leaves_is_cleaned_by_umount_and_by_the_next_mount() {
 #[test]
 #[ignore = "long tier"]
 fn a_copy_of_a_directory_into_itself_through_a_mount_ends() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     fs::create_dir_all(mount.join("data/copy/data")).expect("makes");
     fs::write(mount.join("data/f"), b"content").expect("writes");
     let source = mount.join("data");
@@ -252,7 +252,7 @@ fn a_mount_that_is_refused_leaves_nothing_in_the_directory_of_others() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let (point, other) = (cluster.dir().join("mnt"), cluster.dir().join("other"));
     fs::create_dir(&point).expect("mkdir");
     write_file(&other.join("photo.jpg"), b"x");
@@ -269,7 +269,7 @@ fn a_cache_directory_inside_the_mountpoint_is_refused() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let point = cluster.dir().join("mnt");
     fs::create_dir(&point).expect("mkdir");
     std::os::unix::fs::symlink(&point, cluster.dir().join("link")).expect("links");

@@ -5,10 +5,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use torchfs_tests::{Cluster, ClusterOptions, Noise, exit, run, wait_until, write_file};
 
-fn small() -> Cluster {
-    Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() })
-}
-
 /// Copies a node's data directory with `cp -a`.
 fn copied(cluster: &Cluster, dir: &Path) -> PathBuf {
     let copy = cluster.dir().join("copy");
@@ -37,7 +33,7 @@ fn places(cluster: &Cluster) -> BTreeMap<String, String> {
 #[test]
 #[ignore = "long tier"]
 fn a_copied_folder_does_not_run_beside_its_original() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     let before = places(&cluster);
     let copy = copied(&cluster, &cluster.store_dir(0));
     let addr = cluster.store_addr(7);
@@ -52,7 +48,7 @@ fn a_copied_folder_does_not_run_beside_its_original() {
 #[test]
 #[ignore = "long tier"]
 fn a_killed_node_starts_at_another_address() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     let content = Noise::new(1).bytes(3 << 20);
     let source = cluster.dir().join("source");
     write_file(&source, &content);
@@ -69,7 +65,7 @@ fn a_killed_node_starts_at_another_address() {
 #[test]
 #[ignore = "long tier"]
 fn a_node_whose_place_was_taken_while_it_hung_ends() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     let copy = copied(&cluster, &cluster.store_dir(0));
     cluster.freeze_store(0);
     cluster.wait_for_stores("down", 1);

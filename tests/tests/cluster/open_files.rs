@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, mounted_or_skip, run, wait_until};
+use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, run, small_mounted_or_skip, wait_until};
 
 const BYTES: usize = 1 << 20;
 
@@ -53,7 +53,7 @@ fn shell(directory: &Path, script: &str) {
 #[test]
 #[ignore = "long tier"]
 fn copies_of_a_file_that_is_open_for_writing_have_all_bytes_and_no_zeros_instead() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     fs::write(cluster.dir().join("noise"), Noise::new(5).bytes(BYTES)).expect("writes");
     // When the writer opens the file, the kernel sees one hole of 1 MiB.
     shell(mount.path(), "truncate -s 1M map; sleep 0.1; test $(stat -c %b map) = 0; test $(stat -c %b map) = 0");
@@ -80,7 +80,7 @@ E",
 #[test]
 #[ignore = "long tier"]
 fn an_open_file_without_a_name_shows_no_holes_either() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     fs::write(cluster.dir().join("noise"), Noise::new(5).bytes(BYTES)).expect("writes");
     let writer = Writer::start(mount.path(), &["unlink"]);
     let maps = fs::read_dir(format!("/proc/{}/map_files", writer.0.id())).expect("lists");
@@ -97,7 +97,7 @@ fn an_open_file_without_a_name_shows_no_holes_either() {
 #[test]
 #[ignore = "long tier"]
 fn holes_are_back_when_the_last_writer_is_gone() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     let path = mount.join("f");
     let blocks = || fs::metadata(&path).expect("stat").blocks();
     let mut writer = File::create(&path).expect("creates");
@@ -123,7 +123,7 @@ fn holes_are_back_when_the_last_writer_is_gone() {
 #[test]
 #[ignore = "long tier"]
 fn a_fresh_clone_is_not_modified_as_a_close_moves_no_times() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     let times = |found: fs::Metadata| (found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec());
     let mut number = 0;
@@ -144,7 +144,7 @@ fn a_fresh_clone_is_not_modified_as_a_close_moves_no_times() {
 #[test]
 #[ignore = "long tier"]
 fn a_chmod_of_an_open_file_is_seen_elsewhere_before_it_is_closed() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let path = mount.join("log");
     fs::write(&path, "secret").expect("writes");
     fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("chmod");
@@ -162,7 +162,7 @@ fn a_log_that_stays_open_is_followed_on_another_machine() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let mount = Mount::start_with(&cluster, "mnt", &["-o", "commit=1"]);
     let other = Mount::start(&cluster, "other");
     fs::write(mount.join("table"), "the old version").expect("writes");
@@ -194,7 +194,7 @@ fn a_log_that_stays_open_is_followed_on_another_machine() {
 #[test]
 #[ignore = "long tier"]
 fn a_program_that_maps_a_file_does_not_publish_it_half_written_by_starting_another() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     fs::write(mount.join("map"), "old old old").expect("writes");
     let script = "
 import mmap, os, subprocess, sys

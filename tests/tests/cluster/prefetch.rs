@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
-use torchfs_tests::{Cluster, Mount, Noise, mounted_or_skip, write_file};
+use torchfs_tests::{Cluster, Mount, Noise, small_mounted_or_skip, write_file};
 
 const DIRECTORIES: usize = 3;
 const FILES: usize = 900;
@@ -106,7 +106,7 @@ fn assert_foreseen(mount: &Mount, contents: &[Vec<u8>]) -> Vec<CacheCounts> {
 #[test]
 #[ignore = "long tier"]
 fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     mount.unmount();
     let contents = make(&cluster);
     let sequential = mounted(&cluster, "sequential", "eviction=fifo,prefetch=sequential");
@@ -127,7 +127,7 @@ fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
 #[test]
 #[ignore = "long tier"]
 fn a_reader_in_no_order_costs_no_more_than_without_prefetch() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     mount.unmount();
     let contents = make(&cluster);
     let read_all = |prefetch: &str| {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
-use torchfs_tests::{mounted_or_skip, run, write_file};
+use torchfs_tests::{run, small_mounted_or_skip, write_file};
 
 /// Returns a command that runs a program with the package of this repository.
 fn python(program: &str) -> Command {
@@ -14,7 +14,7 @@ fn python(program: &str) -> Command {
 
 #[test]
 fn a_dataset_on_a_mount_is_announced_and_read() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     for name in ["a", "b", "c"] {
         write_file(&mount.join("data").join(name), name.as_bytes());
     }

@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use torchfs_tests::{Cluster, Mount, Noise, mounted_or_skip, run, wait_until, write_file};
+use torchfs_tests::{Cluster, Mount, Noise, run, small_mounted_or_skip, wait_until, write_file};
 
 const FILES: usize = 200;
 const FILE_BYTES: usize = 16 * 1024;
@@ -40,7 +40,7 @@ fn epoch_stats(mount: &Mount, epoch: u64) -> Option<Value> {
 
 #[test]
 fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let contents = make(&cluster);
     let script = "cd \"$1\" && find data -type f | sort -R --random-source=/bin/sh > .torchfs/schedule";
     run(Command::new("sh").args(["-ec", script, "sh", mount.path().to_str().expect("UTF-8")])).ok();
@@ -78,7 +78,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
 #[test]
 #[ignore = "long tier"]
 fn what_is_wrong_with_a_text_is_the_result_of_its_close_and_can_be_read() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster);
     let announce = |text: &str| {
         let mut file = File::create(schedule(&mount)).expect("opens");
@@ -144,7 +144,7 @@ fn read_and_drop(path: &Path) -> Vec<u8> {
 #[test]
 #[ignore = "long tier"]
 fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     let contents = make(&cluster);
     let lines: String = (0..FILES).map(|number| format!("data/{}\n", name(number))).collect();
@@ -205,7 +205,7 @@ fn progress(mount: &Mount) -> Value {
 
 #[test]
 fn named_orders_advance_independently_and_have_their_own_statistics() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster);
     let announce = |header: &str, files: Vec<usize>| {
         let mut file = File::options().write(true).open(schedule(&mount)).expect("opens");
@@ -239,7 +239,7 @@ fn named_orders_advance_independently_and_have_their_own_statistics() {
 #[test]
 #[ignore = "long tier"]
 fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster);
     let text = order_text(r#"{"name": "job", "until": "exit"}"#, 0..FILES);
     let mut job = Command::new("sh");
@@ -262,7 +262,7 @@ fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
 #[test]
 fn files_that_were_read_leave_the_small_cache_of_a_read_only_mount() {
     const CACHED_FILES: usize = 64;
-    let Some((cluster, _writable)) = mounted_or_skip() else { return };
+    let Some((cluster, _writable)) = small_mounted_or_skip() else { return };
     let contents = make(&cluster);
     let mount = Mount::start_with(&cluster, "small", &["-o", "ro", "--cache-size", "1MiB", "--prefetch", "schedule"]);
     let path = |number| mount.join("data").join(name(number));

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use torchfs_tests::{Cluster, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, small_mounted_or_skip, wait_until};
 
 fn number(stats: &Value, pointer: &str) -> u64 {
     stats.pointer(pointer).and_then(Value::as_u64).unwrap_or_else(|| panic!("no {pointer} in {stats}"))
@@ -19,7 +19,7 @@ fn grown(before: &Value, after: &Value, pointer: &str) -> u64 {
 
 #[test]
 fn reading_again_is_a_hit_and_asks_no_storage_node() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let content = Noise::new(7).bytes(300_000);
     let source = cluster.dir().join("source");
     fs::write(&source, &content).expect("writes");
@@ -115,7 +115,7 @@ fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
 #[test]
 #[ignore = "long tier"]
 fn mounts_that_share_a_cache_folder_fetch_a_file_once_between_them() {
-    let Some((cluster, one)) = mounted_or_skip() else { return };
+    let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let shared = format!("cache_dir={}", cluster.dir().join("mnt-cache").display());
     let two = Mount::start_with(&cluster, "two", &["-o", &shared]);
     let content = Noise::new(8).bytes(9_000_000);
@@ -142,7 +142,7 @@ fn mounts_that_share_a_cache_folder_fetch_a_file_once_between_them() {
 #[test]
 #[ignore = "long tier"]
 fn the_folder_is_in_no_listing_and_cannot_be_changed() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     let names = |path: &str| {
         let entries = fs::read_dir(mount.join(path)).expect("lists");
         entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("UTF-8")).collect::<Vec<_>>()

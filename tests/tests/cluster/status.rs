@@ -11,10 +11,6 @@ use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::ContentChange;
 use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, exit, fuse_or_skip, run, wait_until, write_file};
 
-fn small() -> Cluster {
-    Cluster::start_with(ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() })
-}
-
 fn put(cluster: &Cluster, path: &str) -> Vec<u8> {
     let content = Noise::new(1).bytes(3 << 20);
     let source = cluster.dir().join("source");
@@ -32,7 +28,7 @@ fn status(cluster: &Cluster) -> (Option<i32>, String) {
 #[test]
 #[ignore = "long tier"]
 fn the_first_line_of_status_follows_the_nodes_that_fail() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     let (code, text) = status(&cluster);
     assert!(code == Some(0) && text.starts_with("HEALTHY: tolerates 1 storage node failure"), "a new cluster: {text}");
     let content = put(&cluster, "/file");
@@ -62,7 +58,7 @@ fn the_first_line_of_status_follows_the_nodes_that_fail() {
 
 #[test]
 fn lost_shards_are_told_as_data_loss_and_not_as_a_deletion() {
-    let cluster = small();
+    let cluster = Cluster::start_small();
     put(&cluster, "/file");
     for store in 0..2 {
         let files = cluster.shard_files(store);
@@ -85,7 +81,7 @@ fn lost_shards_are_told_as_data_loss_and_not_as_a_deletion() {
 #[test]
 #[ignore = "long tier"]
 fn shards_on_disks_that_are_not_mounted_are_missed_and_count_again_when_they_are_back() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     put(&cluster, "/file");
     let (data, away) = (|store| cluster.store_dir(store).join("data"), |store| cluster.store_dir(store).join("away"));
     let paths = [0, 1].map(|store| (store, data(store), away(store)));
@@ -149,7 +145,7 @@ fn status_lists_releases_clients_and_their_unfinished_writes() {
 #[test]
 #[ignore = "long tier"]
 fn status_repeats_itself_also_while_the_cluster_is_down() {
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     let mut watch = cluster.command(["status", "--watch=1"]).stdout(Stdio::piped()).spawn().expect("starts");
     let mut lines = BufReader::new(watch.stdout.take().expect("piped")).lines().map_while(Result::ok);
     assert!(lines.by_ref().filter(|line| line.starts_with("HEALTHY")).nth(1).is_some());
@@ -213,7 +209,7 @@ fn a_metadata_majority_with_damaged_disks_is_told_with_the_way_out() {
 #[ignore = "long tier"]
 fn a_node_that_is_gone_for_good_can_be_removed_and_does_not_come_back_unnoticed() {
     // No other node can take the shards.
-    let mut cluster = small();
+    let mut cluster = Cluster::start_small();
     let content = put(&cluster, "/file");
     let text = cluster.torchfs(["node", "rm", "1"]).failed_with(exit::USAGE);
     assert!(text.contains("is up: stop it first"), "{text}");

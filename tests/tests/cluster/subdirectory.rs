@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
-use torchfs_tests::{Mount, exit, mounted_or_skip, run, wait_until, write_file};
+use torchfs_tests::{Mount, exit, run, small_mounted_or_skip, wait_until, write_file};
 
 fn ino(path: impl AsRef<Path>) -> u64 {
     fs::metadata(path).expect("is there").ino()
@@ -13,7 +13,7 @@ fn ino(path: impl AsRef<Path>) -> u64 {
 #[test]
 #[ignore = "long tier"]
 fn a_mounted_directory_is_a_root_like_any_other() {
-    let Some((cluster, whole)) = mounted_or_skip() else { return };
+    let Some((cluster, whole)) = small_mounted_or_skip() else { return };
     write_file(&whole.join("data/inner/f"), b"content");
     write_file(&whole.join("secret"), b"secret");
     let mount = Mount::start_with(&cluster, "sub", &["--subdir", "/data"]);
@@ -57,7 +57,7 @@ fn a_mounted_directory_is_a_root_like_any_other() {
 
 #[test]
 fn a_directory_that_is_removed_while_it_is_mounted_is_gone() {
-    let Some((cluster, whole)) = mounted_or_skip() else { return };
+    let Some((cluster, whole)) = small_mounted_or_skip() else { return };
     write_file(&whole.join("data/f"), b"content");
     let mount = Mount::start_with(&cluster, "sub", &["--subdir", "/data"]);
     assert!(mount.join("f").exists());

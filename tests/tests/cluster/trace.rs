@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use torchfs_tests::{Cluster, Mount, Noise, mounted_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, Noise, small_mounted_or_skip, wait_until};
 
 const FILES: usize = 20;
 
@@ -40,7 +40,7 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn what_is_read_on_a_mount_is_recorded_and_replayed_elsewhere() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     fs::create_dir_all(source.join("b")).expect("makes");
     for number in 0..FILES {
@@ -99,7 +99,7 @@ fn what_is_read_on_a_mount_is_recorded_and_replayed_elsewhere() {
 #[test]
 #[ignore = "long tier"]
 fn a_mount_is_recorded_by_one_at_a_time_and_not_into_itself() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let refused = |file: &Path, code: i32, said: &str| {
         let finished = cluster.torchfs(["trace", "record", text(mount.path()), text(file)]);
         assert!(finished.code == Some(code) && finished.stderr.contains(said), "{finished:?}");
@@ -125,7 +125,7 @@ fn a_mount_is_recorded_by_one_at_a_time_and_not_into_itself() {
 #[test]
 #[ignore = "long tier"]
 fn unmounting_ends_a_recording() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     for (name, args) in [("plain", vec!["umount"]), ("lazy", vec!["umount", "--lazy"])] {
         let mut mount = Mount::start(&cluster, name);
         let trace = cluster.dir().join(name).with_extension("trace");
@@ -141,7 +141,7 @@ fn unmounting_ends_a_recording() {
 #[test]
 #[ignore = "long tier"]
 fn reads_of_cached_files_are_seen_while_they_are_recorded() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     fs::write(&source, Noise::new(3).bytes(3_000_000)).expect("writes");
     let old = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);

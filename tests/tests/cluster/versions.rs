@@ -11,7 +11,7 @@ use torchfs_core::layout::Profile;
 use torchfs_core::meta::{Allocate, MetaOp};
 use torchfs_core::{Client, ErrorKind, InodeId};
 use torchfs_local::LocalCluster;
-use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, exit, mounted_or_skip, run, wait_until};
+use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, exit, run, small_mounted_or_skip, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -25,7 +25,7 @@ const SAVE: &str = "import sys, time; file = open(sys.argv[1], 'wb'); file.write
 #[test]
 #[ignore = "long tier"]
 fn one_command_restores_a_checkpoint_that_a_killed_program_has_truncated() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     let (content, path) = (Noise::new(1).bytes(30 * MIB), mount.join("model.ckpt"));
     fs::write(&path, &content).expect("saves the first checkpoint");
@@ -74,7 +74,7 @@ fn diff(one: &Path, other: &Path) {
 #[test]
 #[ignore = "long tier"]
 fn a_removed_tree_comes_back_whole() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     wait_until("versions are kept", || cluster.torchfs(["policy", "set", "/", "--keep-deleted", "2h"]).code == Some(0));
     let local = cluster.dir().join("tree");
     for number in 0..60 {
@@ -112,7 +112,7 @@ fn a_removed_tree_comes_back_whole() {
 #[test]
 #[ignore = "long tier"]
 fn a_log_that_is_still_written_can_be_restored() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     wait_until("versions are kept", || cluster.torchfs(["policy", "set", "/", "--keep-deleted", "2h"]).code == Some(0));
     let path = mount.join("job.log");
     fs::write(&path, "begin\n").expect("writes");
@@ -230,7 +230,7 @@ async fn a_write_waits_for_a_purged_file() {
 #[test]
 #[ignore = "long tier"]
 fn rm_now_frees_the_space_except_that_of_open_files() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     fs::create_dir_all(mount.join("all/scratch")).expect("creates");
     let keep_nothing = || cluster.torchfs(["policy", "set", "/all/scratch", "--keep-deleted", "0"]).code == Some(0);
     wait_until("versions are kept", keep_nothing);

@@ -3,7 +3,7 @@
 use super::CliFixture;
 use std::fs;
 use std::path::Path;
-use torchfs_tests::{Cluster, Mount, exit, mounted_or_skip, run, run_with_input, wait_until};
+use torchfs_tests::{Cluster, Mount, exit, run, run_with_input, small_mounted_or_skip, wait_until};
 
 /// Creates a file with the size of its content.
 fn write(fixture: &CliFixture, path: &str, content: &[u8]) {
@@ -132,7 +132,7 @@ fn run_in(cluster: &Cluster, directory: &Path, words: &[&str]) -> String {
 #[test]
 #[ignore = "long tier"]
 fn paths_in_a_mount_mean_the_files_that_programs_find_there() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let point = mount.path().to_str().expect("UTF-8");
     fs::create_dir_all(mount.join("runs/a")).expect("mkdir");
     fs::write(mount.join("runs/a/f"), "content").expect("writes");
@@ -171,7 +171,7 @@ fn paths_in_a_mount_mean_the_files_that_programs_find_there() {
 #[test]
 #[ignore = "long tier"]
 fn a_mount_of_a_directory_shows_its_files() {
-    let Some((cluster, _mount)) = mounted_or_skip() else { return };
+    let Some((cluster, _mount)) = small_mounted_or_skip() else { return };
     cluster.torchfs(["mkdir", "-p", "/team/runs/a"]).ok();
     let mount = Mount::start_with(&cluster, "team mount", &["--subdir", "/team"]);
     assert_eq!(run_in(&cluster, mount.path(), &["ls", "runs"]), "a\n");
@@ -186,7 +186,7 @@ fn a_mount_of_a_directory_shows_its_files() {
 #[test]
 #[ignore = "long tier"]
 fn files_are_warmed_by_pattern() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     for name in ["a1", "a2", "b1"] {
         cluster.torchfs(["put", "/etc/hostname", &format!("/{name}")]).ok();
     }
@@ -203,7 +203,7 @@ fn files_are_warmed_by_pattern() {
 #[test]
 #[ignore = "long tier"]
 fn a_sync_deletes_nothing_on_other_mounts() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     for directory in ["docs", "important"] {
         fs::create_dir(mount.join(directory)).expect("mkdir");
         fs::write(mount.join(directory).join("f"), directory).expect("writes");

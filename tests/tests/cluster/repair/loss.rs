@@ -9,7 +9,7 @@ use torchfs_tests::{Cluster, ClusterOptions, Noise, exit, wait_until};
 /// A cluster with a file of one stripe of 2+1.
 fn cluster_with_file(metrics: Option<&str>) -> (Cluster, Vec<u8>) {
     let meta_args = metrics.iter().flat_map(|addr| ["--metrics", addr]).map(str::to_owned).collect();
-    let options = ClusterOptions { metas: 1, stores: 3, ec: "2+1", meta_args, ..Default::default() };
+    let options = ClusterOptions { meta_args, ..ClusterOptions::small() };
     let (cluster, content) = (Cluster::start_with(options), Noise::new(1).bytes(6 << 20));
     let source = cluster.dir().join("source");
     fs::write(&source, &content).expect("writes");
