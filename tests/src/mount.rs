@@ -127,6 +127,17 @@ impl Mount {
         serde_json::from_str(&text).expect("JSON")
     }
 
+    /// Returns the number of operations in flight that last. It is the least of several samples, because the kernel sends
+    /// the release of a closed file in the background.
+    ///
+    /// # Panics
+    /// If the stats cannot be read.
+    #[must_use]
+    pub fn lasting_operations(&self) -> u64 {
+        let sample = |_| self.stats()["operations_in_flight"].as_u64().expect("a number");
+        (0..10).map(sample).fold(u64::MAX, u64::min)
+    }
+
     /// Returns a path inside the mount.
     #[must_use]
     pub fn join(&self, path: impl AsRef<Path>) -> PathBuf {

@@ -225,10 +225,9 @@ fn a_signal_ends_a_program_that_waits_for_a_lock_and_no_lock_stays_behind() {
         let mut holder = Program::start(&mount.join(kind), kind);
         assert_eq!(holder.ask("lock()"), "ok");
         let mut waiting = Program::start(&other.join(kind), kind);
-        let in_flight = || other.stats()["operations_in_flight"].as_u64().expect("a number");
-        let idle = in_flight();
+        let idle = other.lasting_operations();
         waiting.send("lock()");
-        wait_until("it waits", || in_flight() > idle);
+        wait_until("it waits", || other.lasting_operations() > idle);
         let began = Instant::now();
         let pid = rustix::process::Pid::from_child(&waiting.process);
         rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it takes signals");

@@ -81,11 +81,10 @@ pages.flush()";
 fn unseen_programs_outlast_a_pause_after_a_handled_signal_and_can_be_killed_in_an_outage() {
     let Some(mut cluster) = cluster_or_skip() else { return };
     let mount = Mount::start_under(&cluster, "mnt", SIDECAR, &["-o", "commit=0"]);
-    let in_flight = || mount.stats()["operations_in_flight"].as_u64().expect("a number");
     let signal_while_it_waits = |program: &mut Child, signal| {
-        let idle = in_flight();
+        let idle = mount.lasting_operations();
         program.stdin.take().expect("is piped").write_all(b"\n").expect("goes on");
-        wait_until("it waits", || in_flight() > idle);
+        wait_until("it waits", || mount.lasting_operations() > idle);
         kill_process(Pid::from_child(program), signal).expect("it runs");
     };
     let kill = |mut program: Child| {

@@ -183,12 +183,11 @@ fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
     }
     kill_metas(&mut cluster);
     wait_for_outage(&mount, "metadata");
-    let in_flight = || mount.stats()["operations_in_flight"].as_u64().expect("a number");
-    let idle = in_flight();
+    let idle = mount.lasting_operations();
     for job in &mut jobs {
         job.stdin.take().expect("is piped").write_all(b"\n").expect("goes on");
     }
-    wait_until("all wait", || in_flight() >= idle + calls.len() as u64);
+    wait_until("all wait", || mount.lasting_operations() >= idle + calls.len() as u64);
     for job in &jobs {
         for signal in [Signal::TERM, Signal::HUP, Signal::QUIT] {
             kill_process(Pid::from_child(job), signal).expect("it runs");

@@ -54,11 +54,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
     let lines: String = order.iter().map(|number| format!("{number}\n")).collect();
     fs::write(schedule(&mount), format!("{{\"epoch\": 1, \"folder\": \"data\"}}\n{lines}")).expect("announced");
     assert_eq!(shown(&mount)["epochs"].as_array().expect("a list").len(), 2, "both are announced");
-    wait_until("everything is in the cache", || {
-        let stats = fs::read_to_string(mount.join(".torchfs/stats")).expect("reads");
-        let stats: Value = serde_json::from_str(&stats).expect("JSON");
-        stats["cache"]["used_bytes"] == (FILES * FILE_BYTES) as u64
-    });
+    wait_until("everything has arrived", || mount.stats()["cache"]["storage_bytes"] == FILES * FILE_BYTES);
     for (number, content) in contents.iter().enumerate() {
         assert!(&fs::read(mount.join("data").join(name(number))).expect("reads") == content, "{}", name(number));
     }
@@ -66,7 +62,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
     assert_eq!((&stats["opens"], &stats["misses"]), (&FILES.into(), &0.into()), "{stats}");
     assert_eq!(stats["storage_bytes"], FILES * FILE_BYTES, "each once: {stats}");
     let hits = stats["hits"].as_u64().expect("a number") as usize;
-    assert!(hits >= FILES * 9 / 10, "some may be late, as room is taken before bytes come: {stats}");
+    assert!(hits >= FILES * 9 / 10, "the last ones may still have been on their way into the cache: {stats}");
     let point = mount.path().to_str().expect("UTF-8");
     let table = cluster.torchfs(["stats", point, "--epochs"]).ok();
     assert!(table.contains("from storage") && table.contains("in epoch 0, "), "{table}");
@@ -162,6 +158,8 @@ fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds()
     let mut starts = (50..FILES - 1).step_by(10);
     let mut give_next = || {
         let given = starts.find(|&start| {
+            // The kernel gets pages only if it has the attributes, which it may have dropped since the first pass.
+            fs::metadata(path(start + 1)).expect("is there");
             let before = hits();
             read(start);
             (0..200).any(|_| hits() == before + 2)
