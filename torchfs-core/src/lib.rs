@@ -113,8 +113,8 @@
 //! # Path of a read
 //!
 //! A read passes through these modules:
-//! 1. [`client`] asks [`meta`] once for the extents of the file.
-//! 2. [`layout`] converts a byte range into ranges of shards.
+//! 1. [`client`] asks the [`namespace`] once for the extents of the file.
+//! 2. [`content`] locates a byte range, and [`layout`] converts it into ranges of shards.
 //! 3. [`stripe`] fetches them over [`rpc`] from several [`shard`] stores, and restores missing ones with [`erasure`].
 //! 4. [`checksum`] and [`integrity`] verify every byte.
 //! 5. [`cache`] stores the result.
@@ -130,11 +130,15 @@ pub mod cache;
 pub mod client;
 #[cfg(feature = "client")]
 pub mod config;
+#[cfg(feature = "client")]
+pub mod content;
 #[cfg(feature = "erasure")]
 pub mod erasure;
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod messages;
+#[cfg(feature = "client")]
+pub mod namespace;
 #[cfg(feature = "cache")]
 pub mod policy;
 #[cfg(feature = "client")]

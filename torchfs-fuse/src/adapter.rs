@@ -11,7 +11,7 @@ mod reply;
 
 pub use notifier::FuseNotifier;
 
-use crate::fs::caller::{Caller, Writer};
+use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
 use crate::fs::signals::{ExitingThreads, Interrupts};
 use crate::fs::special::{COMMIT_ATTRIBUTE, ControlInode};
@@ -336,7 +336,7 @@ impl Filesystem for Adapter {
         reply: ReplyWrite,
     ) {
         let (len, data) = (data.len() as u64, Bytes::copy_from_slice(data));
-        let writer = Writer { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
+        let writer = WritingThread { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
         let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(writer);
         let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len);
         self.answer(call, reply, |volume, _| async move {
@@ -351,10 +351,10 @@ impl Filesystem for Adapter {
         if self.skips_open() {
             return reply.error(Errno::ENOSYS);
         }
-        let caller = Writer { thread: caller(request), descriptors: Some(owner.0) };
+        let caller = WritingThread { thread: caller(request), descriptors: Some(owner.0) };
         self.answer(call(TracedOp::Flush, request, ino).through(handle), reply, |volume, ino| async move {
             let flushed = volume.flush(handle.0, caller).await;
-            volume.client.locks().release_owner(ino, owner.0).await;
+            volume.client.namespace().locks().release_owner(ino, owner.0).await;
             flushed
         });
     }
@@ -572,7 +572,7 @@ impl Filesystem for Adapter {
         }
         self.answer(call(TracedOp::Getxattr, request, ino), reply, |volume, ino| async move {
             if name == CLUSTER_ATTRIBUTE {
-                return Ok(volume.client.meta().map().await?.cluster.to_string().into());
+                return Ok(volume.client.namespace().cluster_id().await?.to_string().into());
             }
             volume.xattr(ino, convert::xattr_name(&name)?).await
         });

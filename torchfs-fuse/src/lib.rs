@@ -231,8 +231,7 @@ impl MountSession {
                 () = work => (),
             }
             if let Some(client) = volume.client.connected() {
-                client.locks().end();
-                client.meta().leave().await;
+                client.namespace().leave().await;
             }
         }
     }

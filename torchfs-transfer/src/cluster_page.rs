@@ -4,7 +4,8 @@ use crate::local_tree::FileId;
 use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
 use std::collections::HashMap;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, MetaSession, Name, NewInode, NewKind};
+use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name, NewInode, NewKind};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
 
 /// A page of a directory listing with the extended attributes of its entries.
@@ -19,8 +20,8 @@ impl PageWithXattrs {
     ///
     /// # Errors
     /// Errors of metadata.
-    pub async fn complete(meta: &MetaSession, listing: Listing) -> Result<Self> {
-        let xattrs = xattr::fetch(meta, listing.entries.iter().map(|entry| &entry.attr)).await?;
+    pub async fn complete(namespace: &Namespace, listing: Listing) -> Result<Self> {
+        let xattrs = xattr::fetch(namespace, listing.entries.iter().map(|entry| &entry.attr)).await?;
         Ok(PageWithXattrs { listing, xattrs })
     }
 }
@@ -29,19 +30,19 @@ impl PageWithXattrs {
 ///
 /// # Errors
 /// Errors of metadata.
-pub async fn list_one(meta: &MetaSession, attr: Attr) -> Result<PageWithXattrs> {
+pub async fn list_one(namespace: &Namespace, attr: Attr) -> Result<PageWithXattrs> {
     let mut listing = Listing { entries: Vec::new(), stripes: Vec::new(), more: false };
     let mut entry = DirEntry { name: Name::new("file")?, attr, target: None, extents: Vec::new() };
     match entry.attr.kind {
         FileKind::File => {
-            let (attr, content) = meta.open(entry.attr.ino).await?;
+            let (attr, content) = namespace.open(entry.attr.ino).await?;
             (entry.attr, entry.extents, listing.stripes) = (attr, content.extents, content.stripes);
         }
-        FileKind::Symlink => entry.target = Some(meta.read_link(entry.attr.ino).await?),
+        FileKind::Symlink => entry.target = Some(namespace.read_link(entry.attr.ino).await?),
         _ => {}
     }
     listing.entries.push(entry);
-    PageWithXattrs::complete(meta, listing).await
+    PageWithXattrs::complete(namespace, listing).await
 }
 
 /// An entry of the cluster, reduced to what a sync compares.

@@ -15,14 +15,14 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt};
 use source_file::{SourceFile, SourceStripe, saves_space, stored_bytes};
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
+use torchfs_core::content::ListedStripes;
 use torchfs_core::layout::{Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
     Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
 };
-use torchfs_core::settings::{LIST_ENTRIES_MAX, PACK_BYTES_MAX};
+use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result, StripeId};
 
@@ -95,7 +95,7 @@ pub async fn compact_tree(
 async fn check_moves_allowed(client: &Client, directory: &Attr) -> Result<()> {
     let probe =
         MetaOp::MoveExtents { ino: directory.ino, version: directory.version, change: ContentChange::nothing() };
-    match client.meta().apply_for_done(probe).await {
+    match client.namespace().apply_for_done(probe).await {
         Err(error) if error.kind() != ErrorKind::IsDirectory => Err(error),
         _ => Ok(()),
     }
@@ -119,24 +119,18 @@ impl<'a> Compactor<'a> {
 
     /// Collects the small files of a directory. Returns its subdirectories.
     async fn compact_directory(&mut self, ino: InodeId, path: &str) -> Result<Vec<(InodeId, String)>> {
-        let (mut directories, mut after) = (Vec::new(), None);
-        loop {
-            let page = self.client.meta().list_with_extents(ino, after, LIST_ENTRIES_MAX as u32);
-            let page = self.with_pause(page).await?;
-            let Listing { entries, stripes, more } = page;
-            let stripes = self.source_stripes(stripes).await?;
-            after = entries.last().map(|entry| entry.name.clone());
+        let (mut directories, mut pages) = (Vec::new(), self.client.namespace().list(ino).with_extents());
+        while let Some(Listing { entries, stripes, .. }) = self.with_pause(pages.next_page()).await? {
+            let (stripes, listed) = (self.source_stripes(&stripes).await?, ListedStripes::new(stripes));
             for entry in entries {
                 match entry.attr.kind {
                     FileKind::Directory => directories.push((entry.attr.ino, entry.name.to_string())),
-                    FileKind::File => self.add(path, entry, &stripes).await,
+                    FileKind::File => self.add(path, entry, &listed, &stripes).await,
                     _ => {}
                 }
             }
-            if !more {
-                return Ok(directories);
-            }
         }
+        Ok(directories)
     }
 
     /// Runs a step, and leaves the cluster to others for a while.
@@ -149,24 +143,30 @@ impl<'a> Compactor<'a> {
         done
     }
 
-    async fn source_stripes(&self, stripes: Vec<Stripe>) -> Result<BTreeMap<StripeId, SourceStripe>> {
+    async fn source_stripes(&self, stripes: &[Stripe]) -> Result<BTreeMap<StripeId, SourceStripe>> {
         let ids: Vec<StripeId> = stripes.iter().map(|stripe| stripe.id).collect();
         let mut usage = Vec::with_capacity(ids.len());
         for some in ids.chunks(STRIPE_CONDITIONS_MAX) {
-            usage.extend(self.client.meta().stripe_usage(some.to_vec()).await?);
+            usage.extend(self.client.namespace().stripe_usage(some.to_vec()).await?);
         }
-        let source = |(stripe, usage): (Stripe, Option<StripeUsage>)| {
+        let source = |(stripe, usage): (&Stripe, Option<StripeUsage>)| {
             // Without a record, its files were deleted since they were listed.
             let live_bytes = usage.map_or(u64::from(stripe.shape.data_bytes), |usage| usage.live_bytes);
-            (stripe.id, SourceStripe { stripe: Arc::new(stripe), live_bytes })
+            (stripe.id, SourceStripe { shape: stripe.shape, live_bytes })
         };
-        Ok(stripes.into_iter().zip(usage).map(source).collect())
+        Ok(stripes.iter().zip(usage).map(source).collect())
     }
 
-    async fn add(&mut self, directory: &str, entry: DirEntry, stripes: &BTreeMap<StripeId, SourceStripe>) {
+    async fn add(
+        &mut self,
+        directory: &str,
+        entry: DirEntry,
+        listed: &ListedStripes,
+        stripes: &BTreeMap<StripeId, SourceStripe>,
+    ) {
         self.report.examined += 1;
         let path = format!("{directory}/{}", entry.name);
-        let Some(file) = SourceFile::new(entry, stripes) else {
+        let Some(file) = SourceFile::new(entry, listed, stripes) else {
             let error = Error::new(ErrorKind::Protocol, "metadata sent no record of a stripe of this file");
             return self.report.failed.push((path, error));
         };
@@ -273,7 +273,7 @@ impl<'a> Compactor<'a> {
         let Attr { ino, version, .. } = file.attr;
         let (extents, stripes) = (file.extents_in(stripe.id, offset), vec![stripe.clone()]);
         let change = ContentChange { extents, stripes, ..ContentChange::nothing() };
-        match self.client.meta().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
+        match self.client.namespace().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
             // A client is not notified of its own changes, and may have the file open.
             Ok(()) => self.client.refresh(ino).await.map(|_| true),
             Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(false),
@@ -285,6 +285,7 @@ impl<'a> Compactor<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
     use std::time::Duration;
     use torchfs_core::OpenOptions;
     use torchfs_core::meta::memory::MemoryMeta;

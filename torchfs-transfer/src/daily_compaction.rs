@@ -39,15 +39,15 @@ pub async fn compact_if_due(client: &Client, now: Timestamp) -> Result<Option<Co
 
 /// Records that a compaction begins now. Returns `false` if another one has begun within the interval.
 async fn begin(client: &Client, now: Timestamp) -> Result<bool> {
-    let (meta, name) = (client.meta(), XattrName::new(BEGIN_ATTRIBUTE)?);
-    match meta.xattr(InodeId::ROOT, name.clone()).await {
+    let (namespace, name) = (client.namespace(), XattrName::new(BEGIN_ATTRIBUTE)?);
+    match namespace.xattr(InodeId::ROOT, name.clone()).await {
         Ok(value) => {
             let seconds = std::str::from_utf8(&value).ok().and_then(|text| text.parse::<i64>().ok());
             // A clock that was far ahead must not stop compaction until then.
             if seconds.is_some_and(|seconds| now.seconds.abs_diff(seconds) < INTERVAL.as_secs()) {
                 return Ok(false);
             }
-            match meta.remove_xattr(InodeId::ROOT, name.clone()).await {
+            match namespace.remove_xattr(InodeId::ROOT, name.clone()).await {
                 Err(error) if error.kind() == ErrorKind::NoAttribute => return Ok(false),
                 removed => removed?,
             }
@@ -56,7 +56,7 @@ async fn begin(client: &Client, now: Timestamp) -> Result<bool> {
         Err(error) => return Err(error),
     }
     let value = now.seconds.to_string().into_bytes();
-    match meta.set_xattr(InodeId::ROOT, name, value, XattrMode::Create).await {
+    match namespace.set_xattr(InodeId::ROOT, name, value, XattrMode::Create).await {
         Err(error) if error.kind() == ErrorKind::Exists => Ok(false),
         created => created.map(|()| true),
     }

@@ -5,15 +5,14 @@
 
 use crate::Progress;
 use crate::cluster_page::{PageWithXattrs, list_one, no_target};
-use crate::fetch_plan::{FetchPlan, GroupRead, WantedStripe, pieces};
+use crate::fetch_plan::{FetchPlan, WantedStripe};
 use crate::local_file::{
-    CreatedEntry, DatalessEntry, ExistingPermissions, FetchedPiece, FileMetadata, FinishedFile, LocalFile,
-    NewDirectory, create_directory, finish_directory, make, write_pieces,
+    CreatedEntry, DatalessEntry, FetchedPiece, FileMetadata, FinishedFile, LocalFile, NewDirectory, create_directory,
+    finish_directory, make, write_pieces,
 };
 use crate::local_tree::{LocalTree, inode_on_mount, into_itself};
-use crate::moved_content::retry_if_moved;
 use crate::op_queue::is_of_the_cluster;
-use crate::options::{SourceLink, TreeOptions};
+use crate::options::{ExistingPermissions, SourceLink, TreeOptions};
 use crate::report::TreeReport;
 use crate::sync::local_target::{
     EnteredDirectory, LocalChanges, LocalNames, LocalReader, LocalTarget, LocalWorkResult,
@@ -28,9 +27,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
-use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, MetaSession, Name};
-use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result, StripeId};
+use torchfs_core::content::{FileContent, FileRange, ListedStripes};
+use torchfs_core::meta::{Attr, DirEntry, FileKind, Name};
+use torchfs_core::namespace::{DirectoryPages, Namespace};
+use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 
 /// Entries per metadata request.
 const PAGE_ENTRIES: u32 = 2048;
@@ -58,8 +58,8 @@ pub async fn get_tree(
     let source = source.as_ref();
     let shown = || String::from_utf8_lossy(source).into_owned();
     let resolved = match options.source_link {
-        SourceLink::Copy => client.meta().resolve_no_follow(source).await,
-        SourceLink::Follow => client.meta().resolve(source).await,
+        SourceLink::Copy => client.namespace().resolve_no_follow(source).await,
+        SourceLink::Follow => client.namespace().resolve(source).await,
     };
     let resolved = resolved.context(shown)?;
     let attr = resolved.attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{}: no such file", shown())))?;
@@ -67,9 +67,9 @@ pub async fn get_tree(
     let (tree, target) = blocking(move || (LocalTree::new(&target).map(Arc::new), target)).await?;
     let mut get = TreeDownload::new(client, tree?, options);
     if attr.kind == FileKind::Directory {
-        let xattrs = xattr::fetch(client.meta(), std::iter::once(&attr)).await.context(shown)?;
+        let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await.context(shown)?;
         let xattrs = xattrs.into_values().flatten().collect();
-        let (ino, cluster) = (attr.ino, client.meta().map().await?.cluster);
+        let (ino, cluster) = (attr.ino, client.namespace().cluster_id().await?);
         let metadata =
             FileMetadata { attr: get.copied_attr(attr), xattrs, existing_permissions: get.existing_permissions() };
         let tree = Arc::clone(&get.tree);
@@ -96,7 +96,7 @@ pub async fn get_tree(
                 format!("{}: a directory with this name exists", target.display()),
             ));
         }
-        let page = list_one(client.meta(), attr).await.context(shown)?;
+        let page = list_one(client.namespace(), attr).await.context(shown)?;
         let path = |_: &Name| target.clone();
         get.add_page(path, page)?;
     }
@@ -105,12 +105,12 @@ pub async fn get_tree(
 }
 
 async fn list(
-    meta: &MetaSession,
+    namespace: &Namespace,
     directory: &mut PendingDirectory,
     reader: Option<LocalReader>,
 ) -> Result<ComparedPage> {
-    let listing = meta.list_with_extents(directory.ino, directory.after.clone(), PAGE_ENTRIES).await?;
-    let page = PageWithXattrs::complete(meta, listing).await?;
+    let listing = directory.pages.next_page().await?.expect("a pending directory has another page");
+    let page = PageWithXattrs::complete(namespace, listing).await?;
     let local = match reader {
         Some(reader) => reader.read(&directory.path, &mut directory.names, &page).await?,
         None => Vec::new(),
@@ -124,11 +124,17 @@ type ComparedPage = (PageWithXattrs, Vec<LocalEntry>);
 /// A directory with entries that are not listed yet.
 #[derive(Debug)]
 struct PendingDirectory {
-    ino: InodeId,
+    pages: DirectoryPages,
     path: PathBuf,
-    after: Option<Name>,
     /// The local entries to compare with.
     names: LocalNames,
+}
+
+impl PendingDirectory {
+    fn new(client: &Client, ino: InodeId, path: PathBuf, names: LocalNames) -> Self {
+        let pages = client.namespace().list(ino).with_extents().with_page_entries(PAGE_ENTRIES);
+        PendingDirectory { pages, path, names }
+    }
 }
 
 /// A page whose directory is ready for its entries.
@@ -240,9 +246,9 @@ impl<'a> TreeDownload<'a> {
         // One job creates the entries of each page, so this limit also bounds the entries that wait for creation.
         while !self.plan.is_full() && self.listings.len() + self.making.len() + self.preparing.len() < LISTINGS_MAX {
             let Some(mut directory) = self.directories.pop() else { break };
-            let (meta, reader) = (self.client.meta().clone(), self.target.as_ref().map(LocalTarget::reader));
+            let (namespace, reader) = (self.client.namespace().clone(), self.target.as_ref().map(LocalTarget::reader));
             self.listings.spawn(async move {
-                let page = list(&meta, &mut directory, reader).await;
+                let page = list(&namespace, &mut directory, reader).await;
                 (directory, page)
             });
         }
@@ -273,10 +279,9 @@ impl<'a> TreeDownload<'a> {
                 return Ok(());
             }
         };
-        let PendingDirectory { ino, path, names, .. } = directory;
-        if let (true, Some(last)) = (page.listing.more, page.listing.entries.last()) {
-            let after = Some(last.name.clone());
-            self.directories.push(PendingDirectory { ino, path: path.clone(), after, names });
+        let path = directory.path.clone();
+        if directory.pages.has_more() {
+            self.directories.push(directory);
         }
         self.add_listed(path, page, local)
     }
@@ -290,7 +295,7 @@ impl<'a> TreeDownload<'a> {
         let LocalChanges { entered, filled, linked, work } = target.plan(&path, &mut page, local)?;
         self.new_directories.extend(filled);
         self.linked.extend(linked.into_iter().map(|(ino, file)| (ino, Arc::new(file))));
-        let pending = |EnteredDirectory { ino, path, names }| PendingDirectory { ino, path, after: None, names };
+        let pending = |EnteredDirectory { ino, path, names }| PendingDirectory::new(self.client, ino, path, names);
         self.directories.extend(entered.into_iter().rev().map(pending));
         if work.is_empty() {
             return self.add_to(&path, page);
@@ -322,8 +327,7 @@ impl<'a> TreeDownload<'a> {
 
     fn add_page(&mut self, path: impl Fn(&Name) -> PathBuf, page: PageWithXattrs) -> Result<()> {
         let PageWithXattrs { listing, mut xattrs } = page;
-        let stripes = listing.stripes.into_iter().map(|stripe| (stripe.id, Arc::new(stripe)));
-        let stripes: HashMap<StripeId, Arc<Stripe>> = stripes.collect();
+        let stripes = ListedStripes::new(listing.stripes);
         let mut plain = Vec::new();
         for mut entry in listing.entries {
             let path = path(&entry.name);
@@ -380,7 +384,7 @@ impl<'a> TreeDownload<'a> {
         path: PathBuf,
         entry: DirEntry,
         xattrs: Xattrs,
-        stripes: &HashMap<StripeId, Arc<Stripe>>,
+        stripes: &ListedStripes,
     ) -> Option<DatalessEntry> {
         if let Some(first) = self.linked.get(&entry.attr.ino) {
             self.links.push((Arc::clone(first), path));
@@ -388,22 +392,13 @@ impl<'a> TreeDownload<'a> {
         }
         self.options.progress.files_total.fetch_add(1, Relaxed);
         self.options.progress.bytes_total.fetch_add(entry.attr.allocated, Relaxed);
-        let mut wanted = Vec::new();
-        for extent in &entry.extents {
-            let stripe = stripes.get(&extent.stripe).ok_or_else(|| {
-                Error::new(
-                    ErrorKind::Protocol,
-                    format!("metadata lists an extent without its stripe {}", extent.stripe),
-                )
-            });
-            match stripe.and_then(|stripe| Ok((stripe, pieces(extent, stripe)?))) {
-                Ok((stripe, pieces)) => wanted.extend(pieces.into_iter().map(|piece| (stripe, piece))),
-                Err(error) => {
-                    self.report.failed.push((path, error));
-                    return None;
-                }
+        let wanted: Vec<FileRange> = match FileContent::of_entry(&entry, stripes).stored_ranges() {
+            Ok(ranges) => ranges.into_iter().flat_map(FileRange::split).collect(),
+            Err(error) => {
+                self.report.failed.push((path, error));
+                return None;
             }
-        }
+        };
         let (ino, names) = (entry.attr.ino, entry.attr.nlink);
         let metadata = FileMetadata { attr: entry.attr, xattrs, existing_permissions: self.existing_permissions() };
         let file = Arc::new(LocalFile::new(Arc::clone(&self.tree), path, metadata, wanted.len()));
@@ -413,9 +408,7 @@ impl<'a> TreeDownload<'a> {
         if wanted.is_empty() {
             return Some(DatalessEntry::Empty(file));
         }
-        for (stripe, (offset, range)) in wanted {
-            self.plan.add(stripe, &file, offset, range);
-        }
+        wanted.into_iter().for_each(|piece| self.plan.add(&file, piece));
         None
     }
 
@@ -426,7 +419,7 @@ impl<'a> TreeDownload<'a> {
                 let is_compared = self.target.is_some() && new.is_none();
                 let names = if is_compared { LocalNames::Unread } else { LocalNames::Nothing };
                 self.new_directories.extend(new);
-                self.directories.push(PendingDirectory { ino, path, after: None, names });
+                self.directories.push(PendingDirectory::new(self.client, ino, path, names));
             }
             CreatedEntry::File(finished) => {
                 self.options.progress.files.fetch_add(finished.result.is_ok().into(), Relaxed);
@@ -500,19 +493,12 @@ impl<'a> TreeDownload<'a> {
 /// Fetches a group and writes its pieces.
 async fn fetch(client: Client, group: WantedStripe, progress: Arc<Progress>) -> Result<FetchResult> {
     let wanted_bytes = group.bytes;
-    let reads = group.into_reads().into_iter().map(|GroupRead { read, wants }| (read, wants));
-    let (reads, wants): (Vec<_>, Vec<_>) = reads.unzip();
-    let answers = client.stripes().read_many(reads).await;
+    let place = |(file, piece): (Arc<LocalFile>, FileRange)| ((file, piece.offsets().start), piece);
+    let (places, pieces): (Vec<_>, Vec<_>) = group.wants.into_iter().map(place).unzip();
+    let answers = client.content().read_many(pieces).await;
     let transient = |answer: &Result<_>| answer.as_ref().err().filter(|error| error.kind().is_transient()).cloned();
     let failure = answers.iter().find_map(transient);
-    let mut fetched = Vec::new();
-    for (answer, wants) in answers.into_iter().zip(wants) {
-        for (want, range) in wants {
-            let read = answer.as_ref().map(|bytes| bytes.slice(range.clone())).map_err(Clone::clone);
-            let data = retry_if_moved(&client, want.file.attr(), want.offset, range.len(), read).await;
-            fetched.push(FetchedPiece { file: want.file, offset: want.offset, data });
-        }
-    }
-    let finished = blocking(move || write_pieces(fetched, &progress)).await?;
+    let fetched = places.into_iter().zip(answers).map(|((file, offset), data)| FetchedPiece { file, offset, data });
+    let finished = blocking(move || write_pieces(fetched.collect(), &progress)).await?;
     Ok(FetchResult { wanted_bytes, finished, failure })
 }

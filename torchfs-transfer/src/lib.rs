@@ -26,7 +26,6 @@ mod fetch_plan;
 mod get;
 mod local_file;
 mod local_tree;
-mod moved_content;
 mod op_queue;
 mod options;
 mod put;

@@ -7,8 +7,8 @@
 //! Other users may own directories of the destination. Therefore names are only used relative to directories of the
 //! [`LocalTree`]. Owner and mode are only set through open descriptors that are known to refer to the created entry.
 
-use crate::Progress;
 use crate::local_tree::{FileId, LocalTree, open_directory, open_source, path_of_open};
+use crate::options::{ExistingPermissions, Progress};
 use crate::xattr::{self, Xattrs};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -42,15 +42,6 @@ pub struct FileMetadata {
     pub xattrs: Xattrs,
     /// Handling of the permissions of an existing file that is replaced.
     pub existing_permissions: ExistingPermissions,
-}
-
-/// Whether a copy takes over mode and owner of the file that it replaces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExistingPermissions {
-    /// The copy takes them over, like cp(1).
-    Keep,
-    /// The copy gets those of its source.
-    Ignore,
 }
 
 /// A regular file that is being written locally.
@@ -155,11 +146,6 @@ impl LocalFile {
     pub fn new(tree: Arc<LocalTree>, path: PathBuf, metadata: FileMetadata, pieces: usize) -> Self {
         let (pieces_left, written_end) = (AtomicUsize::new(pieces), AtomicU64::new(0));
         LocalFile { tree, path, metadata, pieces_left, written_end, progress: Mutex::new(WriteState::New) }
-    }
-
-    /// The attributes of its source.
-    pub fn attr(&self) -> &Attr {
-        &self.metadata.attr
     }
 
     fn progress(&self) -> parking_lot::MutexGuard<'_, WriteState> {

@@ -1,6 +1,5 @@
 //! [`TreeOptions`]: what a copy of a tree preserves, and the counters that show its progress.
 
-use crate::local_file::ExistingPermissions;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -52,4 +51,13 @@ pub enum SourceLink {
     Copy,
     /// Copies the target of the link, like `cp`.
     Follow,
+}
+
+/// Whether a copy takes over mode and owner of the file that it replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExistingPermissions {
+    /// The copy takes them over, like cp(1).
+    Keep,
+    /// The copy gets those of its source.
+    Ignore,
 }

@@ -3,10 +3,9 @@
 //! One task per stripe reads the content and writes the stripe. Several tasks run at a time, which keeps disk and
 //! network busy. The driver itself does no I/O and waits for all stages at once.
 
-use crate::local_file::ExistingPermissions;
 use crate::local_tree::{FileId, open_source};
 use crate::op_queue::{OpKind, OpOutcome, OpQueue, PendingOp, only_mtime};
-use crate::options::{SourceLink, TreeOptions};
+use crate::options::{ExistingPermissions, SourceLink, TreeOptions};
 use crate::replace::replace;
 use crate::report::TreeReport;
 use crate::source::{FileItem, PackedData, SkippedFile, StripeSplitter, extents_at, read_pack, read_part, retry_file};
@@ -53,8 +52,8 @@ pub async fn put_tree(
     let _retained = client.retain_uncommitted();
     let (source, link) = (source.to_owned(), options.source_link);
     let (source, found) = blocking(move || resolve_source(source, link)).await??;
-    let destination = Destination::find(client.meta(), target.as_ref(), found.is_dir()).await?;
-    let (profile, _) = client.meta().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
+    let destination = Destination::find(client.namespace(), target.as_ref(), found.is_dir()).await?;
+    let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
     let SourceWalk { source, found, task } = SourceWalk::start(client, source, &destination, None).await?;
     let report = TreeUpload::new(client, profile, source, &destination, options).run(found).await;
     joined(task.await)?;
@@ -427,8 +426,8 @@ impl<'a> TreeUpload<'a> {
     fn start_commits(&mut self) -> bool {
         while let Some(batch) = self.ops.take(self.commits.len()) {
             let ops = batch.iter().map(|op| self.ops.to_meta(op)).collect();
-            let meta = self.client.meta().clone();
-            self.commits.spawn(async move { (batch, meta.batch(ops).await) });
+            let namespace = self.client.namespace().clone();
+            self.commits.spawn(async move { (batch, namespace.batch(ops).await) });
         }
         !self.commits.is_empty()
     }
@@ -451,9 +450,9 @@ impl<'a> TreeUpload<'a> {
             OpOutcome::Done(op) => self.count(&op),
             OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
             OpOutcome::Taken(op) => {
-                let (meta, what) = (self.client.meta().clone(), self.ops.to_meta(&op));
+                let (namespace, what) = (self.client.namespace().clone(), self.ops.to_meta(&op));
                 let permissions = self.existing_permissions;
-                self.commits.spawn(async move { (vec![op], Ok(vec![replace(&meta, what, permissions).await])) });
+                self.commits.spawn(async move { (vec![op], Ok(vec![replace(&namespace, what, permissions).await])) });
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Reads local files into stripe buffers, on blocking threads, and detects concurrent changes.
 
 use crate::local_tree::open_source;
-use crate::walk::{EntryContent, FileContent, FileStamp, SourceEntry, SourceTree};
+use crate::walk::{EntryContent, FileStamp, SourceContent, SourceEntry, SourceTree};
 use bytes::Bytes;
 use std::fs::File;
 use std::ops::Range;
@@ -19,7 +19,7 @@ pub struct FileItem {
     /// Its entry.
     pub entry: Box<SourceEntry>,
     /// The location of its data.
-    pub content: FileContent,
+    pub content: SourceContent,
     /// Number of earlier attempts that found it changed.
     pub attempt: u32,
 }
@@ -82,7 +82,7 @@ pub fn read_part(item: &FileItem, ranges: &[Range<u64>]) -> Result<Bytes> {
     Ok(data.into())
 }
 
-fn read_ranges(entry: &SourceEntry, content: &FileContent, ranges: &[Range<u64>], mut room: &mut [u8]) -> Result<()> {
+fn read_ranges(entry: &SourceEntry, content: &SourceContent, ranges: &[Range<u64>], mut room: &mut [u8]) -> Result<()> {
     // The path may refer to another file by now. The stamp detects that.
     let file = open_source(rustix::fs::CWD, &entry.path, &entry.path)?;
     check_unchanged(&file, content.stamp)?;

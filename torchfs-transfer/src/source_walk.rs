@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use torchfs_core::meta::{FileKind, MetaSession, Name};
+use torchfs_core::meta::{FileKind, Name};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 
 /// Entries that the walker may find ahead of the driver.
@@ -27,9 +28,9 @@ impl Destination {
     ///
     /// # Errors
     /// `IsDirectory` or `NotDirectory` if something of another kind has the name; otherwise errors of metadata.
-    pub async fn find(meta: &MetaSession, target: &[u8], directory: bool) -> Result<Self> {
+    pub async fn find(namespace: &Namespace, target: &[u8], directory: bool) -> Result<Self> {
         let shown = || String::from_utf8_lossy(target).into_owned();
-        let resolved = meta.resolve(target).await.context(shown)?;
+        let resolved = namespace.resolve(target).await.context(shown)?;
         let existing_target = match &resolved.attr {
             Some(attr) if attr.kind == FileKind::Directory && directory => Some(attr.ino),
             Some(attr) if attr.kind == FileKind::Directory => {
@@ -78,7 +79,7 @@ impl SourceWalk {
         let source = Arc::new(opened?);
         let (sender, found) = mpsc::channel(FOUND_MAX);
         let name = destination.name.clone();
-        let cluster = client.meta().map().await?.cluster;
+        let cluster = client.namespace().cluster_id().await?;
         let (parent, ino) = (destination.parent, destination.existing_target);
         let target = TargetDirectory { cluster, parent, name: name.clone(), ino };
         let walker = Walker::new(Arc::clone(&source), sender).without(target);

@@ -25,12 +25,12 @@ pub async fn put_stream(
     let _retained = client.retain_uncommitted();
     let target = target.as_ref();
     let shown = || String::from_utf8_lossy(target).into_owned();
-    let resolved = client.meta().resolve(target).await.context(shown)?;
+    let resolved = client.namespace().resolve(target).await.context(shown)?;
     if resolved.attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Directory) {
         return Err(Error::new(ErrorKind::IsDirectory, format!("{}: a directory with this name exists", shown())));
     }
     let name = resolved.name.ok_or_else(|| Error::new(ErrorKind::IsDirectory, "the root is a directory"))?;
-    let (profile, _) = client.meta().profile(resolved.parent).await?;
+    let (profile, _) = client.namespace().profile(resolved.parent).await?;
     let content = store(client, profile, &mut reader).await.context(shown)?.content(SetTime::Now).context(shown)?;
     let (uid, gid) = client.owner();
     let inode = NewInode { kind: NewKind::File, mode: mode & !client.umask() & 0o7777, uid, gid, mtime: None };
@@ -40,7 +40,7 @@ pub async fn put_stream(
     };
     let if_exists = IfExists::Replace;
     let op = MetaOp::Create { parent: resolved.parent, name, inode, if_exists, content: Some(content) };
-    client.meta().apply_for_attr(op).await.context(shown)
+    client.namespace().apply_for_attr(op).await.context(shown)
 }
 
 /// The content of a stream on storage nodes. Metadata does not know it yet.
@@ -134,7 +134,7 @@ pub async fn get_stream(
 ) -> Result<u64> {
     let source = source.as_ref();
     let shown = || String::from_utf8_lossy(source).into_owned();
-    let resolved = client.meta().resolve(source).await.context(shown)?;
+    let resolved = client.namespace().resolve(source).await.context(shown)?;
     let found = resolved.attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{}: no such file", shown())))?;
     match found.kind {
         FileKind::File => {}

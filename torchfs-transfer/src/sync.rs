@@ -29,7 +29,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, MetaSession, Name};
+use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Makes the directory `target` in the cluster equal to a local directory. Creates it with its parents if necessary.
@@ -47,7 +48,7 @@ pub async fn sync_to_cluster(
     options: SyncOptions,
 ) -> Result<SyncReport> {
     let _retained = client.retain_uncommitted();
-    let (meta, target) = (client.meta(), target.as_ref());
+    let (namespace, target) = (client.namespace(), target.as_ref());
     let source = source.to_owned();
     let (source, opened) = blocking(move || open_directory(&source)).await??;
     let existing = match client.stat(target).await {
@@ -56,17 +57,17 @@ pub async fn sync_to_cluster(
         found => Some(checked_directory(found?, target)?),
     };
     let destination = match &existing {
-        Some(_) => Destination::find(meta, target, true).await?,
+        Some(_) => Destination::find(namespace, target, true).await?,
         // Nothing is created there.
         None => Destination { parent: InodeId::ROOT, name: Name::new(".torchfs-sync")?, existing_target: None },
     };
     let mut root = None;
     if let Some(attr) = existing {
-        check_separate(meta, opened, attr.ino).await?;
-        let xattrs = xattr::fetch(meta, std::iter::once(&attr)).await?.remove(&attr.ino);
+        check_separate(namespace, opened, attr.ino).await?;
+        let xattrs = xattr::fetch(namespace, std::iter::once(&attr)).await?.remove(&attr.ino);
         root = Some((DirEntry { name: destination.name.clone(), attr, target: None, extents: Vec::new() }, xattrs));
     }
-    let (profile, _) = meta.profile(destination.existing_target.unwrap_or(InodeId::ROOT)).await?;
+    let (profile, _) = namespace.profile(destination.existing_target.unwrap_or(InodeId::ROOT)).await?;
     let exclusions = Some(options.exclusions.clone());
     let SourceWalk { source: tree, found, task } =
         SourceWalk::start(client, source.clone(), &destination, exclusions).await?;
@@ -98,14 +99,14 @@ pub async fn sync_from_cluster(
     let LocalRoot { tree, path, name, entry, opened } =
         blocking(move || LocalRoot::open(&target, is_dry_run)).await??;
     if let Some(opened) = opened {
-        check_separate(client.meta(), opened, attr.ino).await?;
+        check_separate(client.namespace(), opened, attr.ino).await?;
     }
     let parent = path.parent().map(Path::to_owned).unwrap_or_default();
     let mut download = TreeDownload::new(client, Arc::clone(&tree), options.copy.clone());
     download.target = Some(LocalTarget::new(client, tree, path.clone(), options));
     let root = DirEntry { name, attr, target: None, extents: Vec::new() };
     let listing = Listing { entries: vec![root], stripes: Vec::new(), more: false };
-    let page = PageWithXattrs::complete(client.meta(), listing).await?;
+    let page = PageWithXattrs::complete(client.namespace(), listing).await?;
     download.add_listed(parent, page, entry)?;
     Box::pin(download.run()).await?;
     let report = download.target.take().map(|target| target.report).unwrap_or_default();
@@ -167,19 +168,19 @@ impl LocalRoot {
 
 /// Fails if a local directory is on a mount of the cluster, and is the same as a directory of it, or contains it, or is
 /// inside it.
-async fn check_separate(meta: &MetaSession, local: OwnedFd, ino: InodeId) -> Result<()> {
-    let cluster = meta.map().await?.cluster;
+async fn check_separate(namespace: &Namespace, local: OwnedFd, ino: InodeId) -> Result<()> {
+    let cluster = namespace.cluster_id().await?;
     let Some(mounted) = blocking(move || inode_on_mount(&local, cluster)).await? else { return Ok(()) };
-    if is_within(meta, mounted, ino).await? || is_within(meta, ino, mounted).await? {
+    if is_within(namespace, mounted, ino).await? || is_within(namespace, ino, mounted).await? {
         let message = "source and target are the same directory, or one contains the other, through a mount";
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
     Ok(())
 }
 
-async fn is_within(meta: &MetaSession, mut ino: InodeId, directory: InodeId) -> Result<bool> {
+async fn is_within(namespace: &Namespace, mut ino: InodeId, directory: InodeId) -> Result<bool> {
     while ino != directory && ino != InodeId::ROOT {
-        ino = meta.parent(ino).await?.ino;
+        ino = namespace.parent(ino).await?.ino;
     }
     Ok(ino == directory)
 }

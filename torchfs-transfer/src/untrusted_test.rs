@@ -1,10 +1,11 @@
 //! Tests of copies from and to directories of another user, who replaces entries during the copy.
 
 use crate::local_file::{
-    CreatedEntry, DatalessEntry, ExistingPermissions, FetchedPiece, FileMetadata, LocalFile, create_directory,
-    finish_directory, make, write_pieces,
+    CreatedEntry, DatalessEntry, FetchedPiece, FileMetadata, LocalFile, create_directory, finish_directory, make,
+    write_pieces,
 };
 use crate::local_tree::LocalTree;
+use crate::options::ExistingPermissions;
 use crate::rig_test::{self, TransferRig, exact, write};
 use crate::walk::{OwnerPolicy, SourceTree, WalkEvent, Walker};
 use crate::{TreeOptions, TreeReport, get_tree, put_stream, put_tree};
@@ -184,7 +185,7 @@ async fn get_restores_setuid_programs_and_devices_only_if_asked() {
     let root = rig.client.mkdir("/t").await.unwrap().ino;
     let setgid = rig.client.mkdir("/t/directory").await.unwrap().ino;
     let change = AttrChange { mode: Some(0o2775), ..Default::default() };
-    rig.client.set_attr_inode(setgid, change).await.unwrap();
+    rig.client.vfs().set_attr_inode(setgid, change).await.unwrap();
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     for (name, kind, mode) in [
         ("program", NewKind::File, 0o6777),
@@ -296,7 +297,7 @@ async fn a_private_file_that_a_copy_replaces_stays_private() {
     client.mkdir_all("/t").await.unwrap();
     for path in ["/one", "/stream", "/t/f"] {
         let ino = client.write_file(path, "secret").await.unwrap().ino;
-        client.set_attr_inode(ino, private.clone()).await.unwrap();
+        client.vfs().set_attr_inode(ino, private.clone()).await.unwrap();
     }
     put_tree(client, &source.join("f"), "/one", TreeOptions::default()).await.unwrap();
     put_stream(client, &b"renewed"[..], "/stream", 0o666).await.unwrap();

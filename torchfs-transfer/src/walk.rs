@@ -96,7 +96,7 @@ pub enum EntryContent {
     /// None: a directory, symbolic link or special file.
     Plain,
     /// The content of a regular file.
-    Content(FileContent),
+    Content(SourceContent),
     /// A regular file whose reported size is not its length, as in /proc and /sys.
     Stream(FileId),
     /// Another name of an entry that was found earlier.
@@ -105,14 +105,14 @@ pub enum EntryContent {
 
 /// Location of a file's data, and a stamp that detects changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileContent {
+pub struct SourceContent {
     /// Identity, size and mtime when the file was found.
     pub stamp: FileStamp,
     /// Ranges with data, in order. The rest are holes.
     pub data: Vec<Range<u64>>,
 }
 
-impl FileContent {
+impl SourceContent {
     /// Number of bytes outside holes.
     pub fn data_bytes(&self) -> u64 {
         self.data.iter().map(|range| range.end - range.start).sum()
@@ -429,7 +429,7 @@ impl EntryRef<'_> {
                 EntryContent::Stream(FileId::from(found))
             }
             NewKind::File => {
-                EntryContent::Content(FileContent { stamp: FileStamp::from(found), data: self.data_ranges(found)? })
+                EntryContent::Content(SourceContent { stamp: FileStamp::from(found), data: self.data_ranges(found)? })
             }
             _ => EntryContent::Plain,
         };

@@ -6,7 +6,8 @@ use rustix::io::Errno;
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
 use std::path::Path;
-use torchfs_core::meta::{Attr, FileKind, MetaSession, XattrName};
+use torchfs_core::meta::{Attr, FileKind, XattrName};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::{Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Inodes whose attributes are requested at a time, per page of a listing. This overlaps round trips.
@@ -20,23 +21,23 @@ fn is_users(name: &[u8]) -> bool {
 }
 
 /// Fetches the attributes of all inodes that have any. Attributes that are removed in the meantime are skipped.
-pub async fn fetch(meta: &MetaSession, inodes: impl Iterator<Item = &Attr>) -> Result<HashMap<InodeId, Xattrs>> {
+pub async fn fetch(namespace: &Namespace, inodes: impl Iterator<Item = &Attr>) -> Result<HashMap<InodeId, Xattrs>> {
     // The operating system allows `user.*` attributes only on files and directories.
     let can_have = |attr: &&Attr| matches!(attr.kind, FileKind::File | FileKind::Directory);
     let having: BTreeSet<InodeId> =
         inodes.filter(can_have).filter(|attr| attr.xattr_bytes > 0).map(|attr| attr.ino).collect();
-    let fetches = having.into_iter().map(|ino| async move { Ok((ino, fetch_of(meta, ino).await?)) });
+    let fetches = having.into_iter().map(|ino| async move { Ok((ino, fetch_of(namespace, ino).await?)) });
     futures::stream::iter(fetches).buffer_unordered(INODES_AT_ONCE).try_collect().await
 }
 
-async fn fetch_of(meta: &MetaSession, ino: InodeId) -> Result<Xattrs> {
-    let names = match meta.xattrs(ino).await {
+async fn fetch_of(namespace: &Namespace, ino: InodeId) -> Result<Xattrs> {
+    let names = match namespace.xattrs(ino).await {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         names => names?,
     };
     let mut xattrs = Vec::new();
     for name in names.into_iter().filter(|name| is_users(name.as_bytes())) {
-        match meta.xattr(ino, name.clone()).await {
+        match namespace.xattr(ino, name.clone()).await {
             Ok(value) => xattrs.push((name, value)),
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute) => {}
             Err(error) => return Err(error),

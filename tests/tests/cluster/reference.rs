@@ -260,7 +260,7 @@ impl ClusterDirectory<'_> {
                 let file = self.existing(path).await?;
                 let time = SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds);
                 let change = AttrChange { mtime: Some(SetTime::At(time.into())), ..AttrChange::default() };
-                let set = client.set_attr_inode(file.ino(), change).await?;
+                let set = client.vfs().set_attr_inode(file.ino(), change).await?;
                 let mtime = SystemTime::from(set.mtime).duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
                 let Output::Stat { kind, mode, size, links, .. } = stat(&client.lstat(at(path)).await?) else {
                     unreachable!("stat answers a stat")

@@ -1,4 +1,4 @@
-//! What a bulk loader needs besides [`Client::meta`] and [`Client::stripes`]: the owner and permissions of its files,
+//! What a bulk loader needs besides [`Client::namespace`] and [`Client::stripes`]: the owner and permissions of its files,
 //! and time to commit them.
 
 use super::Client;

@@ -5,14 +5,14 @@
 
 mod listing;
 
+use crate::content::{FileRange, Location};
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::layout::Stripe;
-use crate::meta::{Attr, FileKind, MetaSession, Name, Timestamp};
+use crate::meta::{Attr, FileKind, Timestamp};
+use crate::namespace::Namespace;
 use crate::policy::{Dataset, ENTRIES_MAX};
-use crate::settings::LINKS_FOLLOWED_MAX;
-use crate::stripe::StripeRead;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
@@ -194,17 +194,16 @@ impl Catalog {
     }
 
     /// The location of this version of a small file.
-    fn read(&self, key: FileKey) -> Option<StripeRead> {
+    fn read(&self, key: FileKey) -> Option<FileRange> {
         let number = self.dataset.index_of(key)?;
         let Place { stripe, at } = *self.places.files.get(number as usize)?;
         let stripe = self.places.stripes.get(stripe as usize)?.clone();
-        let len = self.dataset.files()[number as usize].bytes as u32;
-        Some(StripeRead { stripe, range: at..at + len })
+        Some(FileRange::at(key, 0..self.dataset.files()[number as usize].bytes, Location::Stripe { stripe, at }))
     }
 
     /// Whether the directories and a sample of the files are unchanged. Changes of other files are noticed when they
     /// are opened.
-    pub async fn is_current(&self, meta: &MetaSession) -> bool {
+    pub async fn is_current(&self, namespace: &Namespace) -> bool {
         if self.is_outdated.load(Ordering::Relaxed) {
             return false;
         }
@@ -212,22 +211,22 @@ impl Catalog {
         let (named, below) = self.directories.split_at(paths.len());
         let mut asked: Vec<BoxFuture<'static, bool>> = Vec::new();
         for (path, &directory) in paths.into_iter().zip(named) {
-            let (meta, path, reader) = (meta.clone(), path.to_owned(), self.reader.clone());
+            let (namespace, path, reader) = (namespace.clone(), path.to_owned(), self.reader.clone());
             let is_same =
-                async move { find(&reader, &meta, &path).await.is_ok_and(|attr| Folder::from(&attr) == directory) };
+                async move { namespace.find(&reader, &path).await.is_ok_and(|attr| Folder::from(&attr) == directory) };
             asked.push(is_same.boxed());
         }
         for &directory in below {
-            let meta = meta.clone();
+            let namespace = namespace.clone();
             let is_same =
-                async move { meta.attr(directory.ino).await.is_ok_and(|attr| Folder::from(&attr) == directory) };
+                async move { namespace.attr(directory.ino).await.is_ok_and(|attr| Folder::from(&attr) == directory) };
             asked.push(is_same.boxed());
         }
         let files = self.dataset.files();
         for &file in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
-            let meta = meta.clone();
+            let namespace = namespace.clone();
             let is_same =
-                async move { meta.attr(file.key.ino).await.is_ok_and(|attr| attr.version == file.key.version) };
+                async move { namespace.attr(file.key.ino).await.is_ok_and(|attr| attr.version == file.key.version) };
             asked.push(is_same.boxed());
         }
         let mut same = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
@@ -256,15 +255,15 @@ impl Catalogs {
     ///
     /// # Errors
     /// Errors of metadata, and `TooLarge` for too many files. For [`Scope::Tree`] also if the directory does not exist.
-    pub async fn get(&self, meta: &MetaSession, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
+    pub async fn get(&self, namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
         let covers = |catalog: &&Arc<Catalog>| catalog.reader == *reader && catalog.scope.covers(&scope);
         let before = self.known().iter().rev().find(covers).cloned();
         if let Some(before) = before
-            && before.is_current(meta).await
+            && before.is_current(namespace).await
         {
             return Ok(before);
         }
-        self.anew(meta, scope, reader).await
+        self.anew(namespace, scope, reader).await
     }
 
     /// Like [`Catalogs::get`], but always lists the files again. This also finds files that changed while their
@@ -272,8 +271,8 @@ impl Catalogs {
     ///
     /// # Errors
     /// See [`Catalogs::get`].
-    pub async fn anew(&self, meta: &MetaSession, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
-        let catalog = Arc::new(listing::list(meta, scope, reader).await?);
+    pub async fn anew(&self, namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
+        let catalog = Arc::new(listing::list(namespace, scope, reader).await?);
         let mut known = self.known();
         known.retain(|before| before.reader != *reader || !catalog.scope.covers(&before.scope));
         known.push_back(catalog.clone());
@@ -286,7 +285,7 @@ impl Catalogs {
     }
 
     /// The location of this version of a small file, if a catalog contains it.
-    pub fn read(&self, key: FileKey) -> Option<StripeRead> {
+    pub fn read(&self, key: FileKey) -> Option<FileRange> {
         self.known().iter().rev().find_map(|catalog| catalog.read(key))
     }
 
@@ -306,62 +305,20 @@ impl Catalogs {
     }
 }
 
-/// Resolves a path and follows symbolic links. Each name is looked up individually; with a lease, the client answers
-/// from memory.
-///
-/// # Errors
-/// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists; otherwise
-/// errors of metadata.
-pub(super) async fn find(reader: &UserCredentials, meta: &MetaSession, path: &[u8]) -> Result<Attr> {
-    let mut way = vec![meta.attr(InodeId::ROOT).await?];
-    let mut names = components(path);
-    let mut links = 0;
-    while let (Some(name), Some(directory)) = (names.pop(), way.last()) {
-        if directory.kind == FileKind::Directory && !reader.may_search(directory) {
-            return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
-        }
-        if name == b".." {
-            way.truncate(way.len().saturating_sub(1).max(1));
-            continue;
-        }
-        let found = meta.lookup(directory.ino, Name::new(name)?).await?;
-        if found.kind != FileKind::Symlink {
-            way.push(found);
-            continue;
-        }
-        links += 1;
-        if links > LINKS_FOLLOWED_MAX {
-            return Err(Error::new(ErrorKind::SymlinkLoop, format!("more than {LINKS_FOLLOWED_MAX} links on the way")));
-        }
-        let target = meta.read_link(found.ino).await?;
-        if target.starts_with(b"/") {
-            way.truncate(1);
-        }
-        names.extend(components(&target));
-    }
-    way.pop().ok_or_else(|| Error::new(ErrorKind::NotFound, "nothing is there"))
-}
-
-/// Like [`find`], for a directory whose files are listed: all files below it, or individual names.
+/// Like [`Namespace::find`], for a directory whose files are listed: all files below it, or individual names.
 pub(super) async fn find_directory(
     reader: &UserCredentials,
-    meta: &MetaSession,
+    namespace: &Namespace,
     path: &[u8],
     scope: &Scope,
 ) -> Result<Attr> {
-    let attr = find(reader, meta, path).await?;
+    let attr = namespace.find(reader, path).await?;
     if attr.kind != FileKind::Directory {
         return Err(Error::new(ErrorKind::NotDirectory, "this is not a folder"));
     }
     let is_open = reader.may_search(&attr) && (matches!(scope, Scope::Folders(_)) || reader.may_read(&attr));
     let denied = || Error::new(ErrorKind::PermissionDenied, "the directory may not be read");
     is_open.then_some(attr).ok_or_else(denied)
-}
-
-/// The components of a path, in reverse order.
-fn components(path: &[u8]) -> Vec<Vec<u8>> {
-    let names = path.split(|&byte| byte == b'/').filter(|name| !name.is_empty() && *name != b".");
-    names.rev().map(<[u8]>::to_vec).collect()
 }
 
 fn hash(directory: &[u8], name: &[u8]) -> u64 {

@@ -1,12 +1,10 @@
 //! [`ClusterSource`]: prefetches files from the cluster, a batch with few requests per storage node.
 
 use super::catalog::Catalogs;
-use super::content::{CommittedVersion, StoredVersion, assemble};
 use crate::cache::{BatchSource, ByteSource, PendingFetch};
+use crate::content::{FileContent, FileRange, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::MetaSession;
 use crate::settings::LEADER_SILENCE_MAX;
-use crate::stripe::{StripeIo, StripeRead};
 use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -29,8 +27,7 @@ const LARGE_FILES_MAX: usize = 2;
 /// Fetches files from the cluster into a cache.
 #[derive(Debug)]
 pub(super) struct ClusterSource {
-    meta: MetaSession,
-    stripes: StripeIo,
+    reader: RangeReader,
     catalogs: Arc<Catalogs>,
     /// Each large file in flight holds a clone.
     large_files: Arc<()>,
@@ -38,9 +35,9 @@ pub(super) struct ClusterSource {
 
 /// The location of a file's bytes.
 enum FileLocation {
-    /// All parts of the file, each with its offset in the file.
-    Parts(Vec<(u64, StripeRead)>),
-    Version(CommittedVersion),
+    /// All bytes of a small file.
+    Range(FileRange),
+    Version(FileContent),
 }
 
 #[async_trait]
@@ -50,13 +47,13 @@ impl BatchSource for ClusterSource {
     }
 
     fn window_bytes(&self) -> u64 {
-        self.stripes.read_window_bytes()
+        self.reader.window_bytes()
     }
 }
 
 impl ClusterSource {
-    pub fn new(meta: MetaSession, stripes: StripeIo, catalogs: Arc<Catalogs>) -> Self {
-        ClusterSource { meta, stripes, catalogs, large_files: Arc::default() }
+    pub fn new(reader: RangeReader, catalogs: Arc<Catalogs>) -> Self {
+        ClusterSource { reader, catalogs, large_files: Arc::default() }
     }
 
     async fn fetch_files(&self, batch: Vec<PendingFetch>) {
@@ -67,7 +64,7 @@ impl ClusterSource {
         let (mut small, mut large) = (Vec::new(), Vec::<BoxFuture<'_, ()>>::new());
         while let Some(found) = finding.next().await {
             match found {
-                Some((coming, FileLocation::Parts(parts))) => small.push((coming, parts)),
+                Some((coming, FileLocation::Range(range))) => small.push((coming, range)),
                 Some((coming, FileLocation::Version(base))) => large.push(self.large(coming, base).boxed()),
                 None => {}
             }
@@ -82,13 +79,12 @@ impl ClusterSource {
             return None;
         }
         let is_small = coming.size() <= SMALL_BYTES_MAX && coming.is_untouched();
-        if is_small && let Some(read) = self.catalogs.read(coming.key()) {
-            return Some((coming, FileLocation::Parts(vec![(0, read)])));
+        if is_small && let Some(range) = self.catalogs.read(coming.key()) {
+            return Some((coming, FileLocation::Range(range)));
         }
-        let found = self.base(&coming).await.and_then(|base| {
-            let parts = if is_small { base.reads(0..coming.size())? } else { Vec::new() };
-            // A file that consists of one hole has no parts either.
-            Ok(if parts.is_empty() { FileLocation::Version(base) } else { FileLocation::Parts(parts) })
+        let found = self.base(&coming).await.and_then(|base| match is_small && coming.size() > 0 {
+            true => base.range(0..coming.size()).map(FileLocation::Range),
+            false => Ok(FileLocation::Version(base)),
         });
         match found {
             Ok(found) => Some((coming, found)),
@@ -100,15 +96,15 @@ impl ClusterSource {
     }
 
     /// The requested version of the file.
-    async fn base(&self, coming: &PendingFetch) -> Result<CommittedVersion> {
+    async fn base(&self, coming: &PendingFetch) -> Result<FileContent> {
         // Readers of the file wait for this answer, although they may already know the location.
-        let asked = timeout(LEADER_SILENCE_MAX, self.meta.open(coming.key().ino)).await;
+        let asked = timeout(LEADER_SILENCE_MAX, self.reader.open(coming.key().ino)).await;
         let late = |_| Error::new(ErrorKind::Timeout, "metadata does not answer");
-        let (attr, content) = asked.map_err(late)??;
-        if attr.version != coming.key().version || attr.size != coming.size() {
+        let file = asked.map_err(late)??;
+        if file.key() != coming.key() || file.attr.size != coming.size() {
             return Err(Error::new(ErrorKind::Stale, "the file changed after its order was announced"));
         }
-        Ok(CommittedVersion::new(attr, content))
+        Ok(file)
     }
 
     /// Gives up a prefetch. Readers of the file try again and get the error.
@@ -120,15 +116,15 @@ impl ClusterSource {
         }
     }
 
-    async fn large(&self, mut coming: PendingFetch, base: CommittedVersion) {
+    async fn large(&self, mut coming: PendingFetch, base: FileContent) {
         let delivered = self.deliver_parts(&mut coming, base).await;
         self.finish(coming, delivered).await;
     }
 
     /// Delivers the remaining parts of a file. The large files in flight share the window.
-    async fn deliver_parts(&self, coming: &mut PendingFetch, base: CommittedVersion) -> Result<()> {
+    async fn deliver_parts(&self, coming: &mut PendingFetch, base: FileContent) -> Result<()> {
         let _in_flight = self.large_files.clone();
-        let version = StoredVersion { base: Arc::new(base), stripes: self.stripes.clone() };
+        let version = StoredVersion { file: Arc::new(base), reader: self.reader.clone() };
         let (mut parts, mut requested_end) = (FuturesOrdered::new(), 0);
         // The parts of a whole file follow each other and have equal lengths, except for the last.
         let is_whole = coming.is_untouched();
@@ -160,23 +156,14 @@ impl ClusterSource {
     }
 
     /// Fetches all files with few requests. Each file is delivered as soon as all of its parts have arrived.
-    async fn small(&self, files: Vec<(PendingFetch, Vec<(u64, StripeRead)>)>) {
-        let (mut reads, mut waiting) = (Vec::new(), Vec::new());
-        for (coming, parts) in files {
-            let (places, of_file): (Vec<u64>, Vec<StripeRead>) = parts.into_iter().unzip();
-            let first = reads.len();
-            reads.extend(of_file);
-            waiting.push(PartialFile { first, places, arrived: Vec::new(), coming: Some(coming) });
-        }
-        let mut answers = pin!(self.stripes.read_each(reads).fuse());
+    async fn small(&self, files: Vec<(PendingFetch, FileRange)>) {
+        let (mut waiting, ranges): (Vec<_>, _) = files.into_iter().map(|(coming, range)| (Some(coming), range)).unzip();
+        let mut answers = pin!(self.reader.fetch_each(ranges).fuse());
         let mut delivering = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         loop {
             tokio::select! {
-                Some((read, answer)) = answers.next() => {
-                    let at = waiting.partition_point(|file| file.first <= read) - 1;
-                    if let Some((coming, bytes)) = waiting[at].arrived(read, answer) {
-                        delivering.push(self.deliver(coming, bytes).boxed());
-                    }
+                Some((number, bytes)) = answers.next() => {
+                    delivering.extend(waiting[number].take().map(|coming| self.deliver(coming, bytes).boxed()));
                 }
                 Some(()) = delivering.next() => {}
                 else => return,
@@ -190,28 +177,5 @@ impl ClusterSource {
             Err(error) => Err(error),
         };
         self.finish(coming, delivered).await;
-    }
-}
-
-/// A small file with parts that have not arrived yet.
-struct PartialFile {
-    /// Index of its first read.
-    first: usize,
-    /// File offsets of its reads.
-    places: Vec<u64>,
-    arrived: Vec<(u64, Result<Bytes>)>,
-    coming: Option<PendingFetch>,
-}
-
-impl PartialFile {
-    /// Adds a part. Returns the file when all parts have arrived.
-    fn arrived(&mut self, read: usize, answer: Result<Bytes>) -> Option<(PendingFetch, Result<Bytes>)> {
-        self.arrived.push((self.places[read - self.first], answer));
-        if self.arrived.len() < self.places.len() {
-            return None;
-        }
-        let coming = self.coming.take()?;
-        let bytes = assemble(coming.size(), std::mem::take(&mut self.arrived));
-        Some((coming, bytes))
     }
 }

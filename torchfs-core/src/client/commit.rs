@@ -1,12 +1,12 @@
 //! Committing: uploads staged data as stripes, then makes the new version visible with one metadata operation.
 
 use super::File;
-use super::content::{CommittedVersion, Origin};
 use super::overlay::{FilePiece, PieceSource};
 use super::shared_file::{BackgroundUploads, LastCommit, SharedFile, SizeChange};
 use super::small::{SmallWriteLocation, SmallWrites};
 use super::spans::{self, Append, CommitPlan};
 use super::write::{gather, store};
+use crate::content::{FileContent, Origin};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{StripeId, Version};
 use crate::layout::{Extent, ExtentMap, Profile, Stripe};
@@ -40,7 +40,7 @@ struct CommitSnapshot {
     pieces: Vec<FilePiece>,
     change: SizeChange,
     /// The version that the changes apply to.
-    base: Arc<CommittedVersion>,
+    base: Arc<FileContent>,
     last_commit: LastCommit,
     trigger: CommitTrigger,
 }
@@ -132,7 +132,7 @@ impl File {
             return None;
         }
         let nothing = Append { offset: base.attr.size, bytes: 0, replaces_from: from };
-        let tail = spans::tail(&base.extents, &nothing, self.open.profile().ok()?.stripe_bytes_max())?;
+        let tail = spans::tail(base.extents(), &nothing, self.open.profile().ok()?.stripe_bytes_max())?;
         let merge = async {
             let extents = self.store_pieces(CommitPlan::with_spans(&base, None, &[], &[tail])).await?;
             let change = SizeChange { mtime: Some(SetTime::At(base.attr.mtime)), ..SizeChange::default() };
@@ -215,7 +215,7 @@ impl File {
     /// Whether the file still has this version. `None` matches any version.
     async fn has_version(&self, version: Option<Version>) -> bool {
         let Some(version) = version else { return true };
-        self.client.meta().attr(self.ino()).await.is_ok_and(|attr| attr.version == version)
+        self.client.namespace().attr(self.ino()).await.is_ok_and(|attr| attr.version == version)
     }
 
     /// Makes a new version of the file from stored extents. With `version`, this succeeds only if the file still has
@@ -240,7 +240,7 @@ impl File {
             Some(version) => MetaOp::CommitIfVersion { ino, version, change },
             None => MetaOp::Commit { ino, change },
         };
-        let attr = self.client.meta().apply_for_attr(commit).await?;
+        let attr = self.client.namespace().apply_for_attr(commit).await?;
         Ok((made, attr))
     }
 
@@ -293,15 +293,14 @@ impl File {
         let spans = match snapshot.append() {
             Some(append) => {
                 let stripe_bytes = self.open.profile().ok()?.stripe_bytes_max();
-                spans::tail(&snapshot.base.extents, &append, stripe_bytes).into_iter().collect()
+                spans::tail(snapshot.base.extents(), &append, stripe_bytes).into_iter().collect()
             }
             None => spans::crowded(&snapshot.base, keep, &snapshot.pieces),
         };
         if spans.is_empty() {
             return None;
         }
-        let (attr, content) = self.client.meta().open(self.ino()).await.ok()?;
-        let newest = CommittedVersion::new(attr, content);
+        let newest = self.client.content().open(self.ino()).await.ok()?;
         Some((newest.attr.version, CommitPlan::with_spans(&newest, keep, &snapshot.pieces, &spans)))
     }
 
@@ -317,17 +316,14 @@ impl File {
     }
 
     /// Returns the committed version. Asks metadata only if another client has committed in between.
-    async fn new_base(&self, change: &ContentChange, attr: Attr) -> CommittedVersion {
+    async fn new_base(&self, change: &ContentChange, attr: Attr) -> FileContent {
         let latest = self.open.state().latest.clone();
         let base = latest.changed(change, attr);
         if base.origin == Origin::Cluster {
             return base;
         }
-        match self.client.meta().open(self.ino()).await {
-            Ok((attr, content)) => CommittedVersion::new(attr, content),
-            // The commit itself has succeeded.
-            Err(_) => base,
-        }
+        // The commit itself has succeeded, whatever the answer.
+        self.client.content().open(self.ino()).await.unwrap_or(base)
     }
 }
 

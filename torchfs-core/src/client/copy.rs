@@ -8,6 +8,7 @@ use super::overlay::{FilePiece, PieceSource};
 use super::shared_file::{OpenFileState, SharedFile};
 use super::write::store;
 use super::{Client, File};
+use crate::content::Location;
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::GARBAGE_GRACE;
 use std::ops::Range;
@@ -105,19 +106,10 @@ fn shared(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>> {
 fn underneath(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>> {
     let hole = |range: Range<u64>| FilePiece { range, source: PieceSource::Hole { upload: None } };
     let seen = range.start..range.end.min(state.visible()).max(range.start);
-    let mut pieces = Vec::new();
-    let mut at = range.start;
-    for extent in state.latest.extents.within(seen) {
-        let stripe = state.latest.stripe(&extent)?;
-        if at < extent.offset {
-            pieces.push(hole(at..extent.offset));
-        }
-        at = extent.end();
-        let source = PieceSource::Sent { stripe: stripe.clone(), at: extent.stripe_offset, upload: None };
-        pieces.push(FilePiece { range: extent.offset..at, source });
-    }
-    if at < range.end {
-        pieces.push(hole(at..range.end));
-    }
-    Ok(pieces)
+    let piece = |(range, location)| match location {
+        Location::Hole => hole(range),
+        Location::Stripe { stripe, at } => FilePiece { range, source: PieceSource::Sent { stripe, at, upload: None } },
+    };
+    let unseen = (seen.end < range.end).then(|| hole(seen.end..range.end));
+    Ok(state.latest.locate(seen)?.into_iter().map(piece).chain(unseen).collect())
 }

@@ -1,9 +1,9 @@
 //! [`File`]: an open file.
 
 use super::Client;
-use super::content::{CommittedVersion, Origin};
-use super::shared_file::SharedFile;
+use super::shared_file::{OpenLock, SharedFile};
 use crate::cache::{CachedFile, UncachedFile};
+use crate::content::{FileContent, Origin};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::Attr;
@@ -12,7 +12,7 @@ use crate::settings::FILE_BYTES_MAX;
 use crate::waits::note_read;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
 /// version that the client knows, with its uncommitted writes. A later open or [`Client::refresh`] may find a newer
@@ -42,13 +42,14 @@ pub enum OpenMode {
 /// Names the content of a version of one file.
 type ContentId = (Version, Origin);
 
-/// State of one open: readahead and cache entry.
+/// State of one open: readahead, cache entry and lock.
 #[derive(Debug, Default)]
 pub(super) struct ReaderState {
     /// The version that was read last without a cache entry.
     pub uncached: Mutex<Option<(ContentId, Arc<UncachedFile>)>>,
     /// The cache entry of the version that was read last.
     cache_entry: Mutex<Option<(FileKey, Option<Arc<CachedFile>>)>>,
+    pub lock: OnceLock<Arc<OpenLock>>,
 }
 
 impl File {
@@ -83,7 +84,7 @@ impl File {
         if let Some(cache) = &self.client.inner.cache
             && base.origin == Origin::Cluster
         {
-            let key = FileKey { ino: base.attr.ino, version: base.attr.version };
+            let key = base.key();
             self.client.inner.catalogs.note_version(key);
             let file = DataFile { key, bytes: base.attr.size };
             cache.note_traffic(self.client.traffic());
@@ -130,7 +131,7 @@ impl File {
     }
 
     /// The newest known version.
-    pub(super) fn latest(&self) -> Arc<CommittedVersion> {
+    pub(super) fn latest(&self) -> Arc<FileContent> {
         self.open.state().latest.clone()
     }
 
@@ -186,13 +187,15 @@ impl File {
         Ok(self.commit_changes().await?.unwrap_or_else(|| self.attr()))
     }
 
-    /// Commits all writes and closes the file. Does nothing more if it was opened for reading only.
+    /// Commits all writes unless the file was opened for reading only, releases its [lock](File::lock), and closes it.
     ///
     /// # Errors
     /// See [`File::commit`], which leaves the file open for another attempt. After a failed `close`, the writes are lost
     /// unless there is another clone or open.
     pub async fn close(self) -> Result<Attr> {
-        if self.mode == OpenMode::Read { Ok(self.attr()) } else { self.commit().await }
+        let committed = if self.mode == OpenMode::Read { Ok(self.attr()) } else { self.commit().await };
+        let released = Box::pin(self.release_lock()).await;
+        committed.and_then(|attr| released.map(|()| attr))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::File;
 use super::shared_file::OpenFileState;
+use crate::content::Location;
 use crate::error::Result;
 use std::ops::Range;
 
@@ -38,7 +39,13 @@ impl File {
         let (size, visible) = (state.size(), state.visible());
         let under = |range: Range<u64>| {
             let range = range.start..range.end.min(visible).max(range.start);
-            state.latest.extents.within(range).map(|extent| extent.offset..extent.end()).collect::<Vec<_>>()
+            let data = |(part, location)| match location {
+                Location::Hole => None,
+                Location::Stripe { .. } => Some(part),
+            };
+            // Bytes without a location count as data, so that a reader gets their error.
+            let parts = state.latest.locate(range.clone());
+            parts.map_or_else(|_| vec![range], |parts| parts.into_iter().filter_map(data).collect())
         };
         (data_ranges(&state, offset..size.max(offset), under), size)
     }

@@ -9,14 +9,13 @@ mod bulk;
 mod catalog;
 mod cluster_source;
 mod commit;
-mod content;
 mod copy;
 mod file;
+mod file_lock;
 mod holes;
 #[cfg(any(test, feature = "test-util"))]
 mod in_memory;
 mod introduction;
-mod locks;
 mod open_options;
 mod overlay;
 mod path;
@@ -33,17 +32,17 @@ mod spans;
 mod staging;
 mod staging_room;
 mod stats;
-mod unnamed;
 mod upload_limit;
 mod versions;
+mod vfs;
 mod warm;
 mod whole;
 mod write;
 
+pub use crate::namespace::{LockRelease, LockTable};
 pub use async_io::{FileReader, FileWriter};
 pub use bulk::StripeRetention;
 pub use file::{File, OpenMode};
-pub use locks::{LockRelease, LockTable};
 pub use open_options::OpenOptions;
 pub use periodic::PeriodicCommits;
 pub use pins::Pin;
@@ -51,17 +50,17 @@ pub use recover::Recovered;
 pub use recovery_store::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 pub use schedule::{AnnouncedOrder, EpochOrder, PathList};
 pub use versions::RestoredFiles;
+pub use vfs::Vfs;
 pub use warm::{WarmOrder, Warming};
 
 use crate::cache::{Cache, CacheBuilder, PinnedPath, Prefetcher, READ_BUFFER_BYTES_DEFAULT, ReadBuffers};
+use crate::content::{FileContent, RangeReader};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::ids::{ClusterId, FileKey, InodeId, Version};
-use crate::meta::{
-    Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaSession, MetaStore, Name, NewInode, Subdirectory,
-};
+use crate::ids::{ClusterId, InodeId};
+use crate::meta::{Attr, FileKind, MetaSession, MetaStore, Subdirectory};
+use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
-use crate::policy::DataFile;
 use crate::rpc::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials, MetaClient, PeerKind, StorePool};
 use crate::security::{Encryption, Keyring};
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
@@ -70,7 +69,6 @@ use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
-use content::CommittedVersion;
 use parking_lot::Mutex;
 use pins::PinManager;
 use recovery_store::RecoveryStore;
@@ -105,7 +103,10 @@ pub struct Client {
 
 #[derive(Debug)]
 struct Inner {
-    meta: MetaSession,
+    namespace: Namespace,
+    /// Whether an announced order makes the client cache metadata.
+    caches_metadata: bool,
+    content: RangeReader,
     /// Inode number of this client's root in the whole file system.
     root: InodeId,
     stripes: StripeIo,
@@ -127,7 +128,6 @@ struct Inner {
     recovery: Option<Arc<RecoveryStore>>,
     requests: Arc<RequestCounters>,
     patience: Patience,
-    locks: Arc<LockTable>,
     /// Each [`StripeRetention`] holds a clone.
     retentions: Arc<()>,
     reporter: OpenFileReporter,
@@ -151,7 +151,7 @@ struct OpenFiles {
 }
 
 impl OpenFiles {
-    fn get_or_insert(&mut self, base: &Arc<CommittedVersion>) -> Arc<SharedFile> {
+    fn get_or_insert(&mut self, base: &Arc<FileContent>) -> Arc<SharedFile> {
         let ino = base.attr.ino;
         if let Some(open) = self.get(ino) {
             return open;
@@ -189,6 +189,7 @@ pub struct ClientBuilder {
     encryption: Encryption,
     kind: Option<PeerKind>,
     is_unlisted: bool,
+    is_without_metadata_cache: bool,
 }
 
 /// The part of the cluster that does not answer, and for how long it has not.
@@ -260,7 +261,7 @@ impl ClientBuilder {
     }
 
     /// Permission bits that new files and directories do not get, like umask(2). Default: 022. It applies to creation
-    /// by path and to copies of trees, not to [`Client::create_inode`].
+    /// by path and to copies of trees, not to [`Vfs::create_inode`].
     #[must_use]
     pub fn umask(mut self, umask: u32) -> Self {
         self.umask = Some(umask);
@@ -293,6 +294,14 @@ impl ClientBuilder {
     #[must_use]
     pub fn unlisted(mut self) -> Self {
         self.is_unlisted = true;
+        self
+    }
+
+    /// Keeps [`Client::announce`] from [caching metadata](Namespace::cache_metadata). Other clients then never wait for
+    /// this one, and it shows no outdated files while no metadata leader answers. Each open costs two requests.
+    #[must_use]
+    pub fn without_metadata_cache(mut self) -> Self {
+        self.is_without_metadata_cache = true;
         self
     }
 
@@ -347,21 +356,22 @@ impl ClientBuilder {
         let requests = Arc::new(RequestCounters::of_client());
         let (meta, root) = match &self.directory {
             Some(path) => {
-                let directory = Subdirectory::open(meta, path).await.context(|| path::shown(path))?;
+                let directory = Subdirectory::open(meta, path).await.context(|| shown(path))?;
                 let ino = directory.ino();
                 (Arc::new(directory) as Arc<dyn MetaStore>, ino)
             }
             None => (meta, InodeId::ROOT),
         };
         let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
-        let meta = MetaSession::with_deadline(meta, self.patience.limit().unwrap_or(META_DEADLINE));
+        let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
         let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
-        let stripes = StripeIo::new(meta.clone(), stores);
+        let stripes = StripeIo::new(namespace.session().clone(), stores);
+        let content = RangeReader::new(namespace.clone(), stripes.clone());
         let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (cache, recovery, pins) = match self.cache {
             Some(cache) => {
                 let cache = self.read_buffer_bytes.into_iter().fold(cache, CacheBuilder::read_buffer_bytes);
-                let (cache, recovery, pins) = open_cache(cache, meta.map().await?.cluster).await?;
+                let (cache, recovery, pins) = open_cache(cache, namespace.cluster_id().await?).await?;
                 (Some(cache), Some(Arc::new(recovery)), pins)
             }
             None => (None, None, Vec::new()),
@@ -369,13 +379,15 @@ impl ClientBuilder {
         let staging = Staging::open(cache.clone()).await;
         let without_cache = || ReadBuffers::new(self.read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let catalogs = Arc::<Catalogs>::default();
-        let cluster = ClusterSource::new(meta.clone(), stripes.clone(), catalogs.clone());
+        let cluster = ClusterSource::new(content.clone(), catalogs.clone());
         let prefetcher = cache.clone().map(|cache| Prefetcher::start(cache, Arc::new(cluster)));
-        let pin_manager = cache.clone().map(|cache| PinManager::start(cache, pins, meta.clone(), catalogs.clone()));
+        let pin_manager =
+            cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
         let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
         let inner = Arc::new_cyclic(|client| Inner {
-            locks: LockTable::new(meta.clone()),
-            meta,
+            namespace,
+            caches_metadata: !self.is_without_metadata_cache,
+            content,
             root,
             small: SmallWrites::new(stripes.clone()),
             stripes,
@@ -431,23 +443,22 @@ impl Client {
         Client::builder().metadata_addrs(metas).connect().await
     }
 
-    /// The metadata session, for operations that have no method here.
+    /// Names, attributes and changes by inode.
+    #[must_use]
+    pub fn namespace(&self) -> &Namespace {
+        &self.inner.namespace
+    }
+
+    /// Reads many ranges of many files together.
+    #[must_use]
+    pub fn content(&self) -> &RangeReader {
+        &self.inner.content
+    }
+
+    /// The metadata session below the [namespace](Client::namespace), for requests about the cluster.
     #[must_use]
     pub fn meta(&self) -> &MetaSession {
-        &self.inner.meta
-    }
-
-    /// File locks that are valid across all machines.
-    #[must_use]
-    pub fn locks(&self) -> &Arc<LockTable> {
-        &self.inner.locks
-    }
-
-    /// The number of an inode in the whole file system. It differs only for the root of a client with a
-    /// [directory](ClientBuilder::directory).
-    #[must_use]
-    pub fn cluster_inode(&self, ino: InodeId) -> InodeId {
-        if ino == InodeId::ROOT { self.inner.root } else { ino }
+        self.namespace().session()
     }
 
     /// Stripe I/O over the cluster's nodes.
@@ -464,41 +475,18 @@ impl Client {
         self.open_as(ino, OpenMode::ReadWrite).await
     }
 
-    /// Creates a regular file and opens it for reading and writing. With [`IfExists::Keep`] it opens an existing file.
-    ///
-    /// # Errors
-    /// Errors of metadata.
-    pub async fn create_inode(
-        &self,
-        parent: InodeId,
-        name: Name,
-        inode: NewInode,
-        if_exists: IfExists,
-    ) -> Result<File> {
-        let attr = self.meta().create(parent, name.clone(), inode, if_exists).await?;
-        if attr.kind == FileKind::File && attr.version == Version::NEW {
-            // Nothing was committed to this file yet, so its content is known to be empty.
-            let base = Arc::new(CommittedVersion::new(attr, Content::default()));
-            let open = self.open_files().get_or_insert(&base);
-            open.name.get_or_init(|| (parent, name));
-            return Ok(File::new(self.clone(), open, OpenMode::ReadWrite));
-        }
-        self.open_inode(attr.ino).await
-    }
-
     async fn open_as(&self, ino: InodeId, mode: OpenMode) -> Result<File> {
         // Taken before the request: otherwise a commit of this client could begin and end during it without notice.
         let known = self.open_files().get(ino);
-        let (attr, content) = self.meta().open(ino).await?;
-        match attr.kind {
+        let base = Arc::new(self.content().open(ino).await?);
+        match base.attr.kind {
             FileKind::File => {}
             FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
             _ => return Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
         }
-        if attr.nlink == 0 {
+        if base.attr.nlink == 0 {
             self.inner.reporter.note_unlinked(ino);
         }
-        let base = Arc::new(CommittedVersion::new(attr, content));
         let open = known.unwrap_or_else(|| self.open_files().get_or_insert(&base));
         open.state().update_latest(&base);
         Ok(File::new(self.clone(), open, mode))
@@ -511,26 +499,13 @@ impl Client {
     /// Errors of metadata.
     pub async fn refresh(&self, ino: InodeId) -> Result<Option<Attr>> {
         let Some(open) = self.open_files().get(ino) else { return Ok(None) };
-        let (attr, content) = self.meta().open(ino).await?;
-        if attr.nlink == 0 {
+        let base = Arc::new(self.content().open(ino).await?);
+        if base.attr.nlink == 0 {
             self.inner.reporter.note_unlinked(ino);
         }
         let mut state = open.state();
-        state.update_latest(&Arc::new(CommittedVersion::new(attr, content)));
+        state.update_latest(&base);
         Ok(Some(state.latest.attr.clone()))
-    }
-
-    /// Changes attributes of an inode. If the file has uncommitted writes, their commit keeps a modification time set
-    /// here.
-    ///
-    /// # Errors
-    /// Errors of metadata.
-    pub async fn set_attr_inode(&self, ino: InodeId, change: AttrChange) -> Result<Attr> {
-        let attr = self.meta().set_attr(ino, change.clone()).await?;
-        if let Some(open) = self.open_files().get(ino) {
-            open.state().apply_attr_change(&change, &attr);
-        }
-        Ok(attr)
     }
 
     /// Deletes stripes that this client has stored and that no file refers to, such as those of failed or abandoned
@@ -545,21 +520,6 @@ impl Client {
     #[must_use]
     pub fn cache_dir(&self) -> Option<&Path> {
         self.inner.recovery.as_ref().map(|recovery| recovery.cache_dir())
-    }
-
-    /// Passes a part of a directory listing to the cache, which predicts reads in that order. `first` is the number of
-    /// entries before `entries`. Parts come in order of names. [`Client::read_dir`] calls it; callers that list by
-    /// inode must call it themselves.
-    pub fn listed(&self, first: u64, entries: &[DirEntry]) {
-        if let Some(cache) = &self.inner.cache
-            && cache.policies().1.follows_listings()
-        {
-            let files = entries.iter().filter(|entry| entry.attr.kind == FileKind::File).map(|entry| DataFile {
-                key: FileKey { ino: entry.attr.ino, version: entry.attr.version },
-                bytes: entry.attr.size,
-            });
-            cache.listed(first, &files.collect::<Vec<_>>());
-        }
     }
 
     /// The outage that operations of this client wait for, if they have [patience](ClientBuilder::patience). Writes

@@ -1,9 +1,9 @@
 //! [`OpenOptions`]: how a file is opened by path, as in `std::fs`.
 
-use super::path::shown;
 use super::{Client, File, OpenMode};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{IfExists, NewKind};
+use crate::namespace::shown;
 
 /// Options for opening a file, with the meaning of [`std::fs::OpenOptions`]. A file that is open for writing can also
 /// be read.
@@ -123,10 +123,10 @@ impl OpenOptions {
 impl Client {
     /// Creates a file whose name must not exist.
     async fn create_new(&self, path: &[u8]) -> Result<File> {
-        let resolved = self.meta().resolve_no_follow(path).await?;
+        let resolved = self.namespace().resolve_no_follow(path).await?;
         match resolved.name {
             Some(name) if resolved.attr.is_none() => {
-                self.create_inode(resolved.parent, name, self.new_inode(NewKind::File), IfExists::Fail).await
+                self.vfs().create_inode(resolved.parent, name, self.new_inode(NewKind::File), IfExists::Fail).await
             }
             _ => Err(Error::new(ErrorKind::Exists, "the name is taken")),
         }

@@ -1,16 +1,17 @@
 //! Operations on paths. Every error message begins with the path: `/a/b: no such file`.
 //!
-//! Paths are byte strings from the root, with or without a leading `/`. The metadata cluster resolves symbolic links on
-//! the way, in one request.
+//! Paths are byte strings from the root, with or without a leading `/`. Symbolic links on the way are followed.
 
 use super::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{
-    Attr, AttrChange, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, RenameMode, Resolved,
+    Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, OpReply, RenameMode,
+    Resolved,
 };
-use crate::settings::{BATCH_OPS_MAX, DIRECTORY_DEPTH_MAX, LIST_ENTRIES_MAX};
+use crate::namespace::shown;
+use crate::settings::{BATCH_OPS_MAX, DIRECTORY_DEPTH_MAX};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 
@@ -75,25 +76,15 @@ impl Client {
         let name = shown(&path);
         let entries = async move {
             let ino = client.existing(&path).await?.ino;
-            let pages = stream::try_unfold(Some((None, 0)), move |position| client.clone().next_page(ino, position));
-            Ok(pages.map_ok(|entries| stream::iter(entries).map(Ok)).try_flatten())
+            let (pages, mut listed) = (client.namespace().list(ino).pages(), 0);
+            let entries = move |page: Listing| {
+                client.vfs().listed(listed, &page.entries);
+                listed += page.entries.len() as u64;
+                stream::iter(page.entries).map(Ok)
+            };
+            Ok(pages.map_ok(entries).try_flatten())
         };
         entries.try_flatten_stream().map_err(move |error: Error| error.context(&name)).boxed()
-    }
-
-    /// Returns the next page of a directory and the position after it. A position is the name of the last entry and the
-    /// number of entries so far.
-    async fn next_page(
-        self,
-        ino: InodeId,
-        position: Option<(Option<Name>, u64)>,
-    ) -> Result<Option<(Vec<DirEntry>, Option<(Option<Name>, u64)>)>> {
-        let Some((after, listed)) = position else { return Ok(None) };
-        let page = self.meta().list(ino, after, LIST_ENTRIES_MAX as u32).await?;
-        self.listed(listed, &page.entries);
-        let last = page.entries.last().filter(|_| page.more);
-        let next = last.map(|last| (Some(last.name.clone()), listed + page.entries.len() as u64));
-        Ok(Some((page.entries, next)))
     }
 
     /// Creates a directory with mode 0777, reduced by the umask.
@@ -134,16 +125,12 @@ impl Client {
     /// The errors of rename(2).
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
         let (from, to) = (from.as_ref(), to.as_ref());
-        let source = async { parent_and_name(self.meta().resolve_no_follow(from).await?) };
-        let target = async { parent_and_name(self.meta().resolve_no_follow(to).await?) };
+        let source = async { parent_and_name(self.namespace().resolve_no_follow(from).await?) };
+        let target = async { parent_and_name(self.namespace().resolve_no_follow(to).await?) };
         let source = source.await.context(|| shown(from))?;
         let target = target.await.context(|| shown(to))?;
-        let renamed = self.meta().rename(source, target, RenameMode::Replace).await;
-        let (_, replaced) = renamed.context(|| format!("rename {} to {}", shown(from), shown(to)))?;
-        if let Some(replaced) = replaced {
-            self.name_removed(replaced).await;
-        }
-        Ok(())
+        let renamed = self.vfs().rename(source, target, RenameMode::Replace).await;
+        renamed.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
     }
 
     /// Removes a file, link or other entry that is not a directory.
@@ -153,13 +140,11 @@ impl Client {
     pub async fn unlink(&self, path: impl AsRef<[u8]>) -> Result<()> {
         let path = path.as_ref();
         let unlink = async {
-            let resolved = self.meta().resolve_no_follow(path).await?;
+            let resolved = self.namespace().resolve_no_follow(path).await?;
             let Some(name) = resolved.name else {
                 return Err(Error::new(ErrorKind::IsDirectory, "this is the root directory"));
             };
-            let removed = self.meta().unlink(resolved.parent, name).await?;
-            self.name_removed(removed.ino).await;
-            Ok(())
+            self.vfs().unlink(resolved.parent, name).await.map(drop)
         };
         unlink.await.context(|| shown(path))
     }
@@ -171,8 +156,8 @@ impl Client {
     pub async fn rmdir(&self, path: impl AsRef<[u8]>) -> Result<()> {
         let path = path.as_ref();
         let rmdir = async {
-            let (parent, name) = parent_and_name(self.meta().resolve_no_follow(path).await?)?;
-            self.meta().rmdir(parent, name).await
+            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            self.namespace().rmdir(parent, name).await
         };
         rmdir.await.context(|| shown(path))
     }
@@ -200,7 +185,7 @@ impl Client {
         if disposal == Disposal::Keep || files.is_empty() {
             return Ok(());
         }
-        match self.meta().apply_for_done(MetaOp::DropVersions(files)).await {
+        match self.namespace().apply_for_done(MetaOp::DropVersions(files)).await {
             // Lower format levels keep nothing, and free the space after the grace period.
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
             dropped => dropped,
@@ -213,15 +198,14 @@ impl Client {
             (attr, parent_and_name(resolved)?)
         };
         if attr.kind != FileKind::Directory {
-            let removed = self.meta().unlink(parent, name).await?;
-            self.name_removed(removed.ino).await;
+            let removed = self.vfs().unlink(parent, name).await?;
             return self.dispose(vec![removed.ino], disposal).await.map(|()| 1);
         }
         let mut removed = 0;
         let mut fruitless_passes = 0;
         loop {
             removed += self.remove_contents(attr.ino, disposal).await?;
-            match self.meta().rmdir(parent, name.clone()).await {
+            match self.namespace().rmdir(parent, name.clone()).await {
                 Ok(()) => return Ok(removed + 1),
                 Err(error) if error.kind() == ErrorKind::NotEmpty && fruitless_passes < FRUITLESS_PASSES_MAX => {
                     fruitless_passes += 1
@@ -257,20 +241,18 @@ impl Client {
     }
 
     async fn remove_page(&self, directory: InodeId, disposal: Disposal) -> Result<RemovalPass> {
-        let page = self.meta().list(directory, None, BATCH_OPS_MAX as u32).await?;
-        if page.entries.is_empty() {
-            return Ok(RemovalPass::default());
-        }
+        let page = self.namespace().list(directory).with_page_entries(BATCH_OPS_MAX as u32).next_page().await?;
+        let Some(page) = page.filter(|page| !page.entries.is_empty()) else { return Ok(RemovalPass::default()) };
         let op = |entry: &DirEntry| match entry.attr.kind {
             FileKind::Directory => MetaOp::Rmdir { parent: directory, name: entry.name.clone() },
             _ => MetaOp::Unlink { parent: directory, name: entry.name.clone() },
         };
-        let replies = self.meta().batch(page.entries.iter().map(op).collect()).await?;
+        let replies = self.namespace().batch(page.entries.iter().map(op).collect()).await?;
         let removed = replies.iter().flatten().filter_map(OpReply::attr);
         let files: Vec<InodeId> =
             removed.filter(|attr| attr.kind != FileKind::Directory).map(|attr| attr.ino).collect();
         for &ino in &files {
-            self.name_removed(ino).await;
+            self.vfs().name_removed(ino).await;
         }
         self.dispose(files, disposal).await?;
         let mut pass = RemovalPass { has_more: page.more, ..RemovalPass::default() };
@@ -299,8 +281,8 @@ impl Client {
         let path = path.as_ref();
         let kind = NewKind::Symlink(target.as_ref().to_vec());
         let link = async {
-            let (parent, name) = parent_and_name(self.meta().resolve_no_follow(path).await?)?;
-            self.meta().create(parent, name, self.new_inode(kind), IfExists::Fail).await
+            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            self.namespace().create(parent, name, self.new_inode(kind), IfExists::Fail).await
         };
         link.await.context(|| shown(path))
     }
@@ -313,8 +295,8 @@ impl Client {
         let path = path.as_ref();
         let ino = self.lstat(existing).await?.ino;
         let link = async {
-            let (parent, name) = parent_and_name(self.meta().resolve_no_follow(path).await?)?;
-            self.meta().link(ino, parent, name).await
+            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            self.namespace().link(ino, parent, name).await
         };
         link.await.context(|| shown(path))
     }
@@ -330,7 +312,7 @@ impl Client {
             if attr.kind != FileKind::Symlink {
                 return Err(Error::new(ErrorKind::InvalidInput, "not a symbolic link"));
             }
-            self.meta().read_link(attr.ino).await
+            self.namespace().read_link(attr.ino).await
         };
         read.await.context(|| shown(path))
     }
@@ -341,7 +323,7 @@ impl Client {
     /// `NotFound`, or other errors of metadata.
     pub async fn set_attr(&self, path: impl AsRef<[u8]>, change: AttrChange) -> Result<Attr> {
         let path = path.as_ref();
-        let set = async { self.set_attr_inode(self.existing(path).await?.ino, change).await };
+        let set = async { self.vfs().set_attr_inode(self.existing(path).await?.ino, change).await };
         set.await.context(|| shown(path))
     }
 
@@ -351,7 +333,7 @@ impl Client {
     /// `NotFound`, or other errors of metadata.
     pub async fn profile(&self, path: impl AsRef<[u8]>) -> Result<Profile> {
         let path = path.as_ref();
-        let profile = async { self.meta().profile(self.existing(path).await?.ino).await };
+        let profile = async { self.namespace().profile(self.existing(path).await?.ino).await };
         profile.await.map(|(profile, _)| profile).context(|| shown(path))
     }
 
@@ -361,27 +343,27 @@ impl Client {
     /// `NotFound`, `NotDirectory`.
     pub async fn set_profile(&self, path: impl AsRef<[u8]>, profile: Profile) -> Result<()> {
         let path = path.as_ref();
-        let set = async { self.meta().set_profile(self.existing(path).await?.ino, Some(profile)).await };
-        set.await.context(|| shown(path))
+        let op = MetaOp::SetProfile { ino: self.stat(path).await?.ino, profile: Some(profile) };
+        self.namespace().apply_for_done(op).await.context(|| shown(path))
     }
 
     pub(super) async fn existing(&self, path: &[u8]) -> Result<Attr> {
-        self.meta().resolve(path).await?.attr.ok_or_else(no_such_file)
+        self.namespace().resolve(path).await?.attr.ok_or_else(no_such_file)
     }
 
     async fn existing_no_follow(&self, path: &[u8]) -> Result<(Attr, Resolved)> {
-        let mut resolved = self.meta().resolve_no_follow(path).await?;
+        let mut resolved = self.namespace().resolve_no_follow(path).await?;
         let attr = resolved.attr.take().ok_or_else(no_such_file)?;
         Ok((attr, resolved))
     }
 
     async fn make(&self, path: &[u8], kind: NewKind, if_exists: IfExists) -> Result<Attr> {
         // mkdir(2) does not create a directory at the target of a link. An existing directory may be behind a link.
-        let resolved = self.meta().resolve_no_follow(path).await?;
+        let resolved = self.namespace().resolve_no_follow(path).await?;
         let Some(found) = resolved.attr else {
             let taken = || Error::new(ErrorKind::Exists, "this is the root directory");
             let name = resolved.name.ok_or_else(taken)?;
-            return self.meta().create(resolved.parent, name, self.new_inode(kind), if_exists).await;
+            return self.namespace().create(resolved.parent, name, self.new_inode(kind), if_exists).await;
         };
         if if_exists == IfExists::Keep {
             let found = if found.kind == FileKind::Symlink { self.existing(path).await? } else { found };
@@ -413,15 +395,6 @@ struct RemovalPass {
     /// Whether the directory may contain more entries.
     has_more: bool,
     error: Option<Error>,
-}
-
-/// A path as text for messages. Paths longer than any valid one are truncated.
-pub(super) fn shown(path: &[u8]) -> String {
-    const SHOWN_MAX: usize = 4096;
-    let path = path.strip_prefix(b"./").unwrap_or(path);
-    let text = String::from_utf8_lossy(&path[..path.len().min(SHOWN_MAX)]);
-    let (begin, end) = (if text.starts_with('/') { "" } else { "/" }, if path.len() > SHOWN_MAX { "…" } else { "" });
-    format!("{begin}{text}{end}")
 }
 
 pub(super) fn no_such_file() -> Error {

@@ -6,14 +6,12 @@
 
 use super::Client;
 use super::catalog::Catalogs;
-use super::path::shown;
-use super::schedule::plain;
 use super::warm::{FileListing, list};
 use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage, PinnedPath};
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::MetaSession;
+use crate::namespace::{Namespace, plain, shown};
 use crate::policy::Dataset;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -114,7 +112,7 @@ pub(super) struct PinManager {
 #[derive(Debug)]
 struct PinContext {
     cache: Cache,
-    meta: MetaSession,
+    namespace: Namespace,
     catalogs: Arc<Catalogs>,
     /// Only one task at a time changes or lists the pins.
     turn: tokio::sync::Mutex<PinTable>,
@@ -139,17 +137,17 @@ struct PinEntry {
 
 impl PinManager {
     /// Starts with the pins that are stored in the cache directory.
-    pub fn start(cache: Cache, pins: Vec<PinnedPath>, meta: MetaSession, catalogs: Arc<Catalogs>) -> Self {
+    pub fn start(cache: Cache, pins: Vec<PinnedPath>, namespace: Namespace, catalogs: Arc<Catalogs>) -> Self {
         let pins = pins.into_iter().map(|(path, owner)| PinEntry { path, owner, listed: None }).collect();
         let turn = tokio::sync::Mutex::new(PinTable { pins, warming: None });
-        let shared = Arc::new(PinContext { cache, meta, catalogs, turn, changed: Notify::new() });
+        let shared = Arc::new(PinContext { cache, namespace, catalogs, turn, changed: Notify::new() });
         let task = AbortOnDropHandle::new(tokio::spawn(run(shared.clone())));
         PinManager { shared, _task: task }
     }
 
     async fn pin(&self, path: Vec<u8>, owner: &UserCredentials) -> Result<()> {
         let shared = &self.shared;
-        let listed = list(&shared.meta, &shared.catalogs, &path, owner).await?;
+        let listed = list(&shared.namespace, &shared.catalogs, &path, owner).await?;
         let mut state = shared.turn.lock().await;
         for pin in state.pins.iter_mut().filter(|pin| pin.listed.is_none()) {
             shared.refresh_pin(pin).await;
@@ -257,7 +255,7 @@ impl PinContext {
     /// kept.
     async fn refresh_pin(&self, pin: &mut PinEntry) -> bool {
         if let Some(listed) = &pin.listed
-            && listed.is_current(&self.meta).await
+            && listed.is_current(&self.namespace).await
         {
             return false;
         }
@@ -266,7 +264,7 @@ impl PinContext {
                 [ErrorKind::NotFound, ErrorKind::NotDirectory, ErrorKind::PermissionDenied, ErrorKind::InvalidInput];
             kinds.contains(&error.kind())
         };
-        let listed = match list(&self.meta, &self.catalogs, &pin.path, &pin.owner).await {
+        let listed = match list(&self.namespace, &self.catalogs, &pin.path, &pin.owner).await {
             Err(error) if is_gone(&error) => FileListing::nothing(),
             listed => listed,
         };

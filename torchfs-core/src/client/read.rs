@@ -1,13 +1,12 @@
 //! Reading: uncommitted writes of this client, then the newest committed version, then zeros.
 
 use super::File;
-use super::content::{CommittedVersion, Origin, StoredVersion};
 use super::overlay::{FilePiece, PieceSource};
 use super::shared_file::OpenFileState;
 use crate::blocking::blocking;
 use crate::cache::{ByteSource, CachedFile, UncachedFile};
+use crate::content::{FileContent, Origin, StoredVersion};
 use crate::error::Result;
-use crate::ids::FileKey;
 use crate::settings::META_DEADLINE;
 use crate::stripe::StripeIo;
 use crate::waits::{WaitCause, note_read};
@@ -63,13 +62,13 @@ impl File {
     }
 
     /// Reads written bytes from where they are staged, committed ones from the cache or from storage.
-    async fn read_part(&self, base: &Arc<CommittedVersion>, part: &ReadPart) -> Result<Bytes> {
+    async fn read_part(&self, base: &Arc<FileContent>, part: &ReadPart) -> Result<Bytes> {
         match part {
             ReadPart::Written(piece) => read_piece(self.client.stripes(), piece).await,
             ReadPart::Zeros(len) => Ok(BytesMut::zeroed(*len as usize).freeze()),
             ReadPart::Committed(range) => {
                 let source: Arc<dyn ByteSource> =
-                    Arc::new(StoredVersion { base: base.clone(), stripes: self.client.stripes().clone() });
+                    Arc::new(StoredVersion { file: base.clone(), reader: self.client.content().clone() });
                 match self.cache_entry(base) {
                     Some(entry) => entry.read(&source, range.clone()).await,
                     None => self.uncached(base).read(&source, range.clone()).await,
@@ -79,7 +78,7 @@ impl File {
     }
 
     /// The readahead of a version that has no cache entry.
-    fn uncached(&self, base: &CommittedVersion) -> Arc<UncachedFile> {
+    fn uncached(&self, base: &FileContent) -> Arc<UncachedFile> {
         let (client, version) = (&self.client.inner, (base.attr.version, base.origin));
         match &mut *self.reader.uncached.lock() {
             Some((known, file)) if *known == version => file.clone(),
@@ -91,21 +90,20 @@ impl File {
     }
 
     /// Whether metadata knows a newer version than `base`, or other stripes of it. This file then reads from there.
-    async fn is_outdated(&self, base: &CommittedVersion) -> bool {
-        self.client.meta().forget(self.ino());
+    async fn is_outdated(&self, base: &FileContent) -> bool {
+        self.client.namespace().session().forget(self.ino());
         // Without an answer, another reader may still have learned the new version.
         timeout(META_DEADLINE, self.client.refresh(self.ino())).await.ok();
-        let latest = self.latest();
-        latest.attr.version > base.attr.version || latest.stripes.keys().any(|id| !base.stripes.contains_key(id))
+        self.latest().supersedes(base)
     }
 
     /// The cache entry of a version. `None` if there is no cache, or it cannot take this version.
-    pub(super) fn cache_entry(&self, base: &CommittedVersion) -> Option<Arc<CachedFile>> {
+    pub(super) fn cache_entry(&self, base: &FileContent) -> Option<Arc<CachedFile>> {
         let cache = self.client.inner.cache.as_ref()?;
         if base.origin == Origin::Guess {
             return None;
         }
-        let key = FileKey { ino: base.attr.ino, version: base.attr.version };
+        let key = base.key();
         self.reader.cache_entry(key, || cache.open_file(key, base.attr.size).map(Arc::new))
     }
 }

@@ -4,32 +4,20 @@
 //! versions would be mixed. A new file receives all bytes that are left, with holes for the rest.
 
 use super::overlay::{FilePiece, PieceSource};
-use super::path::shown;
 use super::recovery_store::{self, RangeLocation, RecoveryRecord, SavedRange, UnsavedWrite};
+use super::shared_file::RecoveryCopy;
 use super::{Client, File};
 use crate::blocking::blocking;
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::ids::InodeId;
 use crate::layout::Stripe;
 use crate::meta::{Attr, NewInode, NewKind};
+use crate::namespace::shown;
 use rangemap::RangeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Time limit for asking metadata whether a file still has a name. After a timeout its saved writes are kept.
-const NAME_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Bytes of a stripe that are copied at a time.
 const COPY_BYTES: u64 = 4 * 1024 * 1024;
-
-/// The saved copy of an open file's uncommitted writes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RecoveryCopy {
-    id: String,
-    /// Value of `OpenFileState::changes` when it was saved.
-    changes: u64,
-}
 
 /// Result of [`Client::recover`]. The ranges listed here are holes in the file.
 #[derive(Clone, Debug)]
@@ -57,7 +45,7 @@ impl File {
             let record = RecoveryRecord {
                 cluster: recovery.cluster,
                 ino: self.ino(),
-                name: name.map(|(parent, name)| (self.client.cluster_inode(parent), name)),
+                name: name.map(|(parent, name)| (self.client.vfs().cluster_inode(parent), name)),
                 version: state.latest.attr.version,
                 visible: state.visible(),
                 size: state.size(),
@@ -83,7 +71,7 @@ impl File {
                     self.ino()
                 );
                 self.open.state().recovery_copy = Some(RecoveryCopy { id, changes });
-                self.client.name_removed(self.ino()).await;
+                self.client.vfs().name_removed(self.ino()).await;
             }
             Err(error) => {
                 tracing::error!(
@@ -125,23 +113,6 @@ fn stripes_of(pieces: &[FilePiece]) -> Vec<Stripe> {
 }
 
 impl Client {
-    /// Must be called after a name of a file was removed by inode. After the last name is gone, the file's saved writes
-    /// are deleted. If the file is open, metadata is told to keep it.
-    pub async fn name_removed(&self, ino: InodeId) {
-        if self.open_files().get(ino).is_some() {
-            self.inner.reporter.note_unlinked(ino);
-        }
-        let Some(recovery) = self.inner.recovery.clone().filter(|recovery| recovery.may_contain(ino)) else { return };
-        let is_gone = match tokio::time::timeout(NAME_DEADLINE, self.meta().attr(ino)).await {
-            Ok(Ok(attr)) => attr.nlink == 0,
-            Ok(Err(error)) => error.kind() == ErrorKind::NotFound,
-            Err(_) => false,
-        };
-        if is_gone && let Err(error) = blocking(move || recovery.remove_writes_of(ino)).await {
-            tracing::warn!("cannot remove saved writes of the deleted file {ino}: {error}");
-        }
-    }
-
     /// Stores a saved write. Without a path it goes to the file that was written to. With a path it goes to a file of
     /// its own, which is created or replaced. A new file gets the permissions and owner of the original. The saved
     /// write stays in the cache directory; [`UnsavedWrite::remove`] deletes it.
@@ -233,7 +204,7 @@ impl Client {
     }
 
     async fn check_cluster(&self, unsaved: &UnsavedWrite) -> Result<()> {
-        if self.meta().map().await?.cluster == unsaved.record.cluster {
+        if self.namespace().cluster_id().await? == unsaved.record.cluster {
             return Ok(());
         }
         Err(Error::new(ErrorKind::WrongCluster, format!("{} belongs to another cluster", unsaved.id())))
@@ -242,7 +213,7 @@ impl Client {
     /// A new inode with the mode and owner of the original file, as cp(1) makes it.
     async fn recovered_inode(&self, record: &RecoveryRecord) -> Result<NewInode> {
         let inode = self.new_inode(NewKind::File);
-        match self.meta().attr(record.ino).await {
+        match self.namespace().attr(record.ino).await {
             Ok(attr) => Ok(inode.with_permissions_of(&attr)),
             // The original is deleted, and its permissions with it.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(NewInode { mode: 0o600, ..inode }),

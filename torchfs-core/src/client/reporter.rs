@@ -66,7 +66,7 @@ async fn report_unlinked(client: Weak<Inner>, unlinked: Arc<UnlinkedFiles>) {
             inodes.retain(|ino| client.open.lock().get(*ino).is_some());
             inodes.iter().copied().collect()
         };
-        let meta = client.meta.clone();
+        let meta = client.namespace.session().clone();
         drop(client);
         // All nodes are asked at once. One that hangs must not delay the next report.
         let _ =
@@ -99,7 +99,7 @@ async fn copy_borrowed(inner: Arc<Inner>) {
 }
 
 async fn report(client: Arc<Inner>) {
-    let meta = client.meta.clone();
+    let meta = client.namespace.session().clone();
     // There may be thousands of open files, each with many written pieces.
     let reports = blocking(move || Ok(client.open_files_reports())).await;
     send(&meta, reports.unwrap_or_default()).await;
@@ -119,7 +119,11 @@ impl Inner {
         let files = self.open.lock().all();
         let inodes: Vec<InodeId> = files.iter().map(|file| file.ino).collect();
         let written = files.iter().filter_map(|file| file.state().overlay.oldest_stripe());
-        let retained = if Arc::strong_count(&self.retentions) > 1 { self.meta.uncommitted().oldest() } else { None };
+        let retained = if Arc::strong_count(&self.retentions) > 1 {
+            self.namespace.session().uncommitted().oldest()
+        } else {
+            None
+        };
         OpenFilesReport::split(&inodes, written.chain(retained).min())
     }
 }

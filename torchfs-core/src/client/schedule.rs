@@ -4,13 +4,13 @@
 
 use super::Client;
 use super::catalog::{Catalog, Named, Scope};
-use super::path::shown;
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
+use crate::namespace::{plain, shown};
 use crate::policy::prefetch::PREDICTED_EPOCHS;
-use crate::policy::{DataFile, ENTRIES_MAX, EpochProgress, OrderName, Schedule};
+use crate::policy::{ENTRIES_MAX, EpochProgress, OrderName, Schedule};
 use crate::waits::note_announced;
 use rustc_hash::FxHashSet;
 use std::borrow::Cow;
@@ -316,7 +316,9 @@ impl Client {
     /// [name](EpochOrder::with_name) or none.
     ///
     /// Entries without a file are skipped and counted in the result. Directories are listed once, and again after
-    /// changes in them. Files that change after the listing are still read in their current version.
+    /// changes in them. Files that change after the listing are still read in their current version. From its
+    /// first order on, the client [caches metadata](crate::namespace::Namespace::cache_metadata), so that opens need no
+    /// requests.
     ///
     /// # Errors
     /// - `Unsupported` without a cache
@@ -330,12 +332,15 @@ impl Client {
         let cache = self.inner.cache.clone().ok_or_else(without)?;
         note_announced();
         order.check()?;
+        if self.inner.caches_metadata {
+            self.namespace().cache_metadata().await;
+        }
         let (order, scope) = blocking(move || {
             let scope = order.scope();
             Ok((order, scope))
         })
         .await?;
-        let catalog = self.inner.catalogs.get(self.meta(), scope, &order.reader).await?;
+        let catalog = self.inner.catalogs.get(self.namespace(), scope, &order.reader).await?;
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;
             match &order.name {
@@ -375,13 +380,6 @@ impl Client {
         }
     }
 
-    /// Like [`File::with_content`](super::File::with_content), for a file that is about to be opened, such as the [next
-    /// one of an order](super::File::next_announced). It does not count as an open.
-    #[must_use]
-    pub fn with_content<T>(&self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        self.inner.cache.as_ref()?.with_content(file, use_content).inspect(|_| self.stripes().note_used(file.bytes))
-    }
-
     /// Removes all announced orders. Cached files stay in the cache.
     pub fn forget_announced(&self) {
         self.forget_epochs(|_| true);
@@ -395,19 +393,6 @@ impl Client {
             cache.forget_epochs(is_forgotten);
         }
     }
-}
-
-/// Normalises a path: removes leading, trailing and repeated `/`, and `.` components.
-pub(super) fn plain(path: &[u8]) -> Cow<'_, [u8]> {
-    let is_idle = |part: &[u8]| part.is_empty() || part == b".";
-    let start = path.iter().position(|&byte| byte != b'/').unwrap_or(path.len());
-    let end = path.iter().rposition(|&byte| byte != b'/').map_or(start, |last| last + 1);
-    let inner = &path[start..end];
-    if !inner.is_empty() && inner.split(|&byte| byte == b'/').any(is_idle) {
-        let parts: Vec<&[u8]> = inner.split(|&byte| byte == b'/').filter(|part| !is_idle(part)).collect();
-        return Cow::Owned(parts.join(&b'/'));
-    }
-    Cow::Borrowed(inner)
 }
 
 /// Splits a path into directory and file name. `None` if it has no name.

@@ -1,15 +1,15 @@
 //! [`SharedFile`]: the state that all opens of one inode through one client share. It does no I/O; one short lock guards
 //! it.
 
-use super::content::{CommittedVersion, Origin};
 use super::overlay::{FilePiece, Overlay, PieceSource};
-use super::recover::RecoveryCopy;
 use super::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};
 use super::upload_limit::UploadLimit;
+use crate::content::{FileContent, Origin};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
 use crate::layout::Profile;
-use crate::meta::{Attr, AttrChange, Content, Name, SetTime, Timestamp};
+use crate::meta::{Attr, AttrChange, Content, FileLock, Name, SetTime, Timestamp};
+use crate::namespace::LockTable;
 use parking_lot::{Mutex, MutexGuard};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -35,6 +35,39 @@ pub(super) struct SharedFile {
     pub commit_turn: Semaphore,
     pub uploads: UploadLimit,
     state: Mutex<OpenFileState>,
+    /// Set when an open requests a lock. After a lost lock, commits fail for as long as this file exists.
+    locks: OnceLock<Arc<LockTable>>,
+}
+
+/// The owner of the lock of one open. Dropping it releases the lock.
+#[derive(Debug)]
+pub(super) struct OpenLock {
+    pub table: Arc<LockTable>,
+    /// All bytes of the file, for this owner.
+    pub range: FileLock,
+    file: Arc<SharedFile>,
+}
+
+impl OpenLock {
+    pub fn new(file: Arc<SharedFile>, table: &Arc<LockTable>) -> Self {
+        let table = file.locks.get_or_init(|| table.clone()).clone();
+        // Random like the kernel's numbers of owners, because the client may be mounted too.
+        OpenLock { range: table.whole_file(rand::random()), table, file }
+    }
+}
+
+impl Drop for OpenLock {
+    fn drop(&mut self) {
+        self.table.drop_owner(self.file.ino, self.range);
+    }
+}
+
+/// The saved copy of an open file's uncommitted writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct RecoveryCopy {
+    pub id: String,
+    /// Value of `OpenFileState::changes` when it was saved.
+    pub changes: u64,
 }
 
 /// The committed content and the uncommitted changes of an open file.
@@ -46,7 +79,7 @@ pub(super) struct OpenFileState {
     /// Changes of size and times in the running commit.
     pub committing: Option<SizeChange>,
     /// The newest version that this client knows. All opens of the inode read it.
-    pub latest: Arc<CommittedVersion>,
+    pub latest: Arc<FileContent>,
     /// Background uploads.
     pub tasks: JoinSet<()>,
     /// Whether full stripes are uploaded before a commit.
@@ -147,11 +180,12 @@ impl SizeChange {
 }
 
 impl SharedFile {
-    pub fn new(base: Arc<CommittedVersion>) -> Self {
+    pub fn new(base: Arc<FileContent>) -> Self {
         SharedFile {
             ino: base.attr.ino,
             name: OnceLock::new(),
             path: OnceLock::new(),
+            locks: OnceLock::new(),
             commit_turn: Semaphore::new(1),
             uploads: UploadLimit::new(FILE_UPLOADS_MIN),
             state: Mutex::new(OpenFileState {
@@ -191,6 +225,9 @@ impl SharedFile {
 
 impl Drop for SharedFile {
     fn drop(&mut self) {
+        if let Some(locks) = self.locks.get() {
+            locks.close_file(self.ino);
+        }
         let state = self.state.get_mut();
         if state.is_dirty() && state.changes > state.reported_changes {
             let file = self.path.get().cloned().unwrap_or_else(|| format!("inode {}", self.ino));
@@ -245,7 +282,7 @@ impl OpenFileState {
 
     /// Moves to a committed version, unless a newer one is known. The same version is replaced too: its shards may have
     /// moved.
-    pub fn update_latest(&mut self, base: &Arc<CommittedVersion>) {
+    pub fn update_latest(&mut self, base: &Arc<FileContent>) {
         if base.attr.version >= self.latest.attr.version {
             self.latest = base.clone();
         }
@@ -336,7 +373,7 @@ impl OpenFileState {
             self.change.mtime = Some(SetTime::At(attr.mtime));
         }
         if attr.version == Version::NEW && self.latest.attr.version == Version::NEW {
-            self.latest = Arc::new(CommittedVersion::new(attr.clone(), Content::default()));
+            self.latest = Arc::new(FileContent::new(attr.clone(), Content::default()));
         }
     }
 
@@ -401,7 +438,7 @@ impl OpenFileState {
     }
 
     /// Completes a commit. `base` is the version that it made; a newer known version is kept.
-    pub fn finish_commit(&mut self, number: u64, base: Arc<CommittedVersion>) {
+    pub fn finish_commit(&mut self, number: u64, base: Arc<FileContent>) {
         self.overlay.remove_committed(number);
         self.committing = None;
         self.memory_bytes = 0;

@@ -5,8 +5,8 @@
 //! together with at least as many bytes behind it. Thus each byte is rewritten only a few times, however small the
 //! appends are.
 
-use super::content::CommittedVersion;
 use super::overlay::{FilePiece, PieceSource};
+use crate::content::FileContent;
 use crate::ids::StripeId;
 use crate::layout::{Extent, ExtentMap};
 use std::collections::BTreeSet;
@@ -55,7 +55,7 @@ pub(super) fn tail(file: &ExtentMap, append: &Append, stripe_bytes: u64) -> Opti
 }
 
 /// The spans that a commit changes and that would have too many extents afterwards.
-pub(super) fn crowded(base: &CommittedVersion, keep: Option<u64>, pieces: &[FilePiece]) -> Vec<Range<u64>> {
+pub(super) fn crowded(base: &FileContent, keep: Option<u64>, pieces: &[FilePiece]) -> Vec<Range<u64>> {
     let extents = extents_after(base, keep, pieces);
     let mut touched: BTreeSet<u64> = BTreeSet::new();
     for piece in pieces {
@@ -66,8 +66,8 @@ pub(super) fn crowded(base: &CommittedVersion, keep: Option<u64>, pieces: &[File
 }
 
 /// The extents of the file after a commit. Staged pieces that are adjacent in the file will be adjacent in a stripe.
-fn extents_after(base: &CommittedVersion, keep: Option<u64>, pieces: &[FilePiece]) -> ExtentMap {
-    let mut extents = base.extents.clone();
+fn extents_after(base: &FileContent, keep: Option<u64>, pieces: &[FilePiece]) -> ExtentMap {
+    let mut extents = base.extents().clone();
     if let Some(keep) = keep {
         extents.remove(keep..u64::MAX);
     }
@@ -112,7 +112,7 @@ impl CommitPlan {
     /// Writes the whole content of `spans`, including committed data. Outside of them, writes only pieces that are not
     /// in a stripe yet.
     pub(super) fn with_spans(
-        base: &CommittedVersion,
+        base: &FileContent,
         keep: Option<u64>,
         pieces: &[FilePiece],
         spans: &[Range<u64>],
@@ -140,14 +140,14 @@ fn overlapping(pieces: &[FilePiece], range: Range<u64>) -> impl Iterator<Item = 
 }
 
 /// The whole content of a span in order: new pieces over the committed version. Holes stay holes.
-fn whole_span(base: &CommittedVersion, keep: Option<u64>, pieces: &[FilePiece], span: &Range<u64>) -> Vec<FilePiece> {
+fn whole_span(base: &FileContent, keep: Option<u64>, pieces: &[FilePiece], span: &Range<u64>) -> Vec<FilePiece> {
     let visible = span.start..span.end.min(keep.unwrap_or(u64::MAX)).max(span.start);
-    let mut under = ExtentMap::new(base.extents.within(visible));
+    let mut under = ExtentMap::new(base.extents().within(visible));
     let mut all: Vec<FilePiece> = overlapping(pieces, span.clone()).collect();
     all.iter().for_each(|piece| under.remove(piece.range.clone()));
     all.retain(|piece| !piece.is_hole());
     for extent in under.extents() {
-        if let Some(stripe) = base.stripes.get(&extent.stripe) {
+        if let Ok(stripe) = base.stripe(extent) {
             let source = PieceSource::Sent { stripe: stripe.clone(), at: extent.stripe_offset, upload: None };
             all.push(FilePiece { range: extent.offset..extent.end(), source });
         }

@@ -1,7 +1,7 @@
 //! Statistics of a client, its cache and its cluster.
 
 use super::Client;
-use crate::cache::{AnsweredRequest, Cache, CacheStats, EpochRow, EpochStats};
+use crate::cache::{Cache, CacheStats, EpochRow, EpochStats};
 use crate::error::Result;
 use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
@@ -41,13 +41,6 @@ impl Client {
         self.inner.stripes.traffic()
     }
 
-    /// Records an answered request of this client. [`EpochStats::reader_time`] is computed from these records.
-    pub fn request_answered(&self, request: &AnsweredRequest) {
-        if let Some(cache) = &self.inner.cache {
-            cache.request_answered(request);
-        }
-    }
-
     /// Counts and latencies of requests to the cluster.
     #[must_use]
     pub fn request_stats(&self) -> RequestStats {
@@ -59,7 +52,7 @@ impl Client {
     /// # Errors
     /// `Unavailable`.
     pub async fn fs_stat(&self) -> Result<FsStat> {
-        self.inner.meta.fs_stat().await
+        self.meta().fs_stat().await
     }
 
     /// A summary of the cluster.
@@ -67,7 +60,7 @@ impl Client {
     /// # Errors
     /// `Unavailable`.
     pub async fn status(&self) -> Result<Status> {
-        self.inner.meta.status().await
+        self.meta().status().await
     }
 
     /// The state of the cluster and the redundancy of its files.
@@ -75,6 +68,6 @@ impl Client {
     /// # Errors
     /// If metadata does not answer, or runs a release without this request.
     pub async fn health(&self) -> Result<Health> {
-        self.inner.meta.health().await
+        self.meta().health().await
     }
 }

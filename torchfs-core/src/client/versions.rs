@@ -1,11 +1,13 @@
 //! Earlier versions of files and directories: lists, restores and drops them.
 
 use super::Client;
-use super::path::{parent_and_name, shown};
+use super::path::parent_and_name;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
-use crate::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
+use crate::namespace::shown;
+use crate::settings::BATCH_OPS_MAX;
+use futures::TryStreamExt;
 use std::time::Duration;
 
 /// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
@@ -32,7 +34,7 @@ impl Client {
         let path = path.as_ref();
         let versions = async {
             let mut places = self.resolve_deleted(path).await?;
-            match self.meta().resolve_no_follow(path).await {
+            match self.namespace().resolve_no_follow(path).await {
                 Err(error) if is_missing(&error) && !places.is_empty() => {}
                 resolved => places.push(resolved?),
             }
@@ -55,7 +57,7 @@ impl Client {
             if component.is_empty() || above.is_empty() {
                 continue;
             }
-            match self.meta().resolve_no_follow(above).await {
+            match self.namespace().resolve_no_follow(above).await {
                 Err(error) if is_missing(&error) => {}
                 resolved => places.push(resolved?),
             }
@@ -75,12 +77,12 @@ impl Client {
 
     async fn versions_of(&self, resolved: &Resolved) -> Result<Vec<FileVersion>> {
         let Some(name) = &resolved.name else { return Ok(Vec::new()) };
-        let mut versions = self.meta().versions(resolved.parent, Some(name.clone()), None).await?.versions;
+        let mut versions = self.namespace().versions(resolved.parent, Some(name.clone()), None).await?.versions;
         // Each file that had the name may have earlier content.
         let files = versions.iter().map(|version| &version.attr).chain(&resolved.attr);
         let files: Vec<InodeId> = files.filter(|attr| attr.kind == FileKind::File).map(|attr| attr.ino).collect();
         for ino in files {
-            match self.meta().versions(ino, None, None).await {
+            match self.namespace().versions(ino, None, None).await {
                 Ok(listing) => versions.extend(listing.versions),
                 // It was deleted for good meanwhile.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -97,7 +99,7 @@ impl Client {
     pub async fn versions_in(&self, directory: InodeId) -> Result<Vec<FileVersion>> {
         let (mut versions, mut after) = (Vec::new(), None);
         loop {
-            let page = self.meta().versions(directory, None, after).await?;
+            let page = self.namespace().versions(directory, None, after).await?;
             after = page.versions.last().and_then(|last| last.name.clone());
             versions.extend(page.versions);
             if !page.more {
@@ -119,10 +121,10 @@ impl Client {
                 FileKind::Directory => self.deletion_start(version).await?,
                 _ => version.ended,
             };
-            let (parent, name) = parent_and_name(self.meta().resolve_no_follow(path).await?)?;
-            let may_replace = !self.meta().retention(parent).await?.0.is_zero();
+            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            let may_replace = !self.namespace().retention(parent).await?.0.is_zero();
             let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
-            self.meta().apply(op).await.map_err(|error| match error.kind() {
+            self.namespace().apply(op).await.map_err(|error| match error.kind() {
                 ErrorKind::Exists => {
                     Error::new(ErrorKind::Exists, "would be lost: its directory keeps no replaced files")
                 }
@@ -178,14 +180,14 @@ impl Client {
         while let Some(directory) = directories.pop() {
             let mut after = None;
             loop {
-                let page = self.meta().versions(directory, None, after).await?;
+                let page = self.namespace().versions(directory, None, after).await?;
                 after = page.versions.last().and_then(|last| last.name.clone());
                 let latest = page.versions.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
                 let (wanted, others): (Vec<_>, Vec<_>) = latest.partition(|version| version.ended >= since);
                 files.left += others.iter().filter(|version| version.end == VersionEnd::Deleted).count() as u64;
                 let ops: Vec<MetaOp> = wanted.into_iter().filter_map(|one| restoration(directory, one)).collect();
                 for ops in ops.chunks(BATCH_OPS_MAX) {
-                    for reply in self.meta().batch(ops.to_vec()).await? {
+                    for reply in self.namespace().batch(ops.to_vec()).await? {
                         match reply {
                             Ok(_) => files.restored += 1,
                             // Another client has restored it, or created the name.
@@ -198,22 +200,12 @@ impl Client {
                     break;
                 }
             }
-            directories.extend(self.directories_in(directory).await?);
-        }
-        Ok(())
-    }
-
-    async fn directories_in(&self, directory: InodeId) -> Result<Vec<InodeId>> {
-        let (mut found, mut after) = (Vec::new(), None);
-        loop {
-            let page = self.meta().list(directory, after, LIST_ENTRIES_MAX as u32).await?;
-            after = page.entries.last().map(|last| last.name.clone());
-            let directories = page.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory);
-            found.extend(directories.map(|entry| entry.attr.ino));
-            if !page.more {
-                return Ok(found);
+            let mut entries = self.namespace().list(directory).entries();
+            while let Some(entry) = entries.try_next().await? {
+                directories.extend((entry.attr.kind == FileKind::Directory).then_some(entry.attr.ino));
             }
         }
+        Ok(())
     }
 
     /// Deletes earlier versions for good, with their earlier contents and everything that was deleted below them. Their
@@ -232,7 +224,7 @@ impl Client {
             }
             let inodes: Vec<InodeId> = versions.iter().map(|version| version.attr.ino).collect();
             for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
-                self.meta().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
+                self.namespace().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
             }
             dropped += inodes.len() as u64;
         }
@@ -247,7 +239,7 @@ impl Client {
     pub async fn named_version(&self, path: impl AsRef<[u8]>) -> Result<Option<FileVersion>> {
         let path = path.as_ref();
         let Some((file, version)) = split_version(path) else { return Ok(None) };
-        if self.meta().resolve_no_follow(path).await.is_ok_and(|resolved| resolved.attr.is_some()) {
+        if self.namespace().resolve_no_follow(path).await.is_ok_and(|resolved| resolved.attr.is_some()) {
             return Ok(None);
         }
         match self.versions(file).await {

@@ -1,15 +1,15 @@
 //! Warming: [`Client::warm`] fetches files into the cache before they are read.
 
 use super::Client;
-use super::catalog::{Catalog, Catalogs, Scope, find};
-use super::path::shown;
-use super::schedule::{EpochOrder, plain};
+use super::catalog::{Catalog, Catalogs, Scope};
+use super::schedule::EpochOrder;
 use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::FileKey;
-use crate::meta::{FileKind, MetaSession};
+use crate::meta::FileKind;
+use crate::namespace::{Namespace, plain, shown};
 use crate::policy::{DataFile, Dataset};
 use std::sync::Arc;
 
@@ -135,7 +135,7 @@ impl Client {
 
     async fn files_of(&self, WarmOrder { path, order, reader }: WarmOrder) -> Result<WarmSelection> {
         let is_root = plain(&path).is_empty();
-        let below = || list(self.meta(), &self.inner.catalogs, &path, &reader);
+        let below = || list(self.namespace(), &self.inner.catalogs, &path, &reader);
         let Some(order) = order else {
             return Ok(WarmSelection::all(below().await?.files));
         };
@@ -146,7 +146,7 @@ impl Client {
             Ok((order, scope))
         })
         .await?;
-        let catalog = self.inner.catalogs.anew(self.meta(), scope, &reader).await?;
+        let catalog = self.inner.catalogs.anew(self.namespace(), scope, &reader).await?;
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;
             let files = catalog.dataset().clone();
@@ -185,15 +185,15 @@ pub(super) struct FileListing {
 /// `NotFound` if the path does not exist, `PermissionDenied`, `InvalidInput` if it is neither a file nor a directory,
 /// `TooLarge` for too many files, or other errors of metadata.
 pub(super) async fn list(
-    meta: &MetaSession,
+    namespace: &Namespace,
     catalogs: &Catalogs,
     path: &[u8],
     reader: &UserCredentials,
 ) -> Result<FileListing> {
-    let attr = find(reader, meta, path).await.context(|| shown(path))?;
+    let attr = namespace.find(reader, path).await.context(|| shown(path))?;
     match attr.kind {
         FileKind::Directory => {
-            let catalog = catalogs.anew(meta, Scope::Tree(plain(path).into_owned()), reader).await?;
+            let catalog = catalogs.anew(namespace, Scope::Tree(plain(path).into_owned()), reader).await?;
             Ok(FileListing { files: catalog.dataset().clone(), catalog: Some(catalog) })
         }
         FileKind::File if !reader.may_read(&attr) => {
@@ -221,9 +221,9 @@ impl FileListing {
 
     /// Whether a directory still has the same content, as far as this is known without listing it. Always `false` for a
     /// file.
-    pub async fn is_current(&self, meta: &MetaSession) -> bool {
+    pub async fn is_current(&self, namespace: &Namespace) -> bool {
         match &self.catalog {
-            Some(catalog) => catalog.is_current(meta).await,
+            Some(catalog) => catalog.is_current(namespace).await,
             None => false,
         }
     }

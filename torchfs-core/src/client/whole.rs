@@ -1,10 +1,10 @@
 //! Operations on files by path: open them, and read or replace their whole content.
 
-use super::path::shown;
 use super::{Client, File, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::{Extent, Stripe};
 use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind};
+use crate::namespace::shown;
 use bytes::Bytes;
 
 impl Client {
@@ -27,10 +27,10 @@ impl Client {
 
     /// Opens a file for writing, or creates it with this inode.
     pub(super) async fn open_or_create(&self, path: &[u8], inode: NewInode) -> Result<File> {
-        let resolved = self.meta().resolve(path).await?;
+        let resolved = self.namespace().resolve(path).await?;
         match (resolved.attr, resolved.name) {
             (Some(attr), _) => self.open_inode(attr.ino).await,
-            (None, Some(name)) => self.create_inode(resolved.parent, name, inode, IfExists::Keep).await,
+            (None, Some(name)) => self.vfs().create_inode(resolved.parent, name, inode, IfExists::Keep).await,
             (None, None) => Err(Error::new(ErrorKind::IsDirectory, "this is the root directory")),
         }
     }
@@ -59,7 +59,7 @@ impl Client {
     }
 
     async fn replace_file(&self, path: &[u8], data: Bytes) -> Result<Attr> {
-        let resolved = self.meta().resolve(path).await?;
+        let resolved = self.namespace().resolve(path).await?;
         let directory = || Error::new(ErrorKind::IsDirectory, "this is a directory");
         let name = resolved.name.ok_or_else(directory)?;
         let mut inode = self.new_inode(NewKind::File);
@@ -68,7 +68,7 @@ impl Client {
             Some(attr) => inode = inode.with_permissions_of(attr),
             None => {}
         }
-        let (profile, _) = self.meta().profile(resolved.parent).await?;
+        let (profile, _) = self.namespace().profile(resolved.parent).await?;
         let stripes = if data.is_empty() { Vec::new() } else { self.stripes().write_all(profile, data).await? };
         let content = ContentChange { extents: in_order(&stripes), stripes, ..ContentChange::nothing() };
         let op = MetaOp::Create {
@@ -78,7 +78,7 @@ impl Client {
             if_exists: IfExists::Replace,
             content: Some(content),
         };
-        self.meta().apply_for_attr(op).await
+        self.namespace().apply_for_attr(op).await
     }
 }
 

@@ -55,7 +55,7 @@ impl Adapter {
                 biased;
                 (result, waits) = &mut work => {
                     let (thread, ended) = (caller.0, Instant::now());
-                    volume.client.request_answered(&AnsweredRequest { thread, began, ended, waits });
+                    volume.client.vfs().request_answered(&AnsweredRequest { thread, began, ended, waits });
                     Some(result)
                 }
                 // Polled before the signals, because a killed thread may still show its signal while it exits.

@@ -28,7 +28,7 @@ fn lock_mode(kind: i32) -> Result<Option<LockMode>> {
 impl Adapter {
     /// The byte range and owner of a request.
     pub fn lock_range(&self, owner: LockOwner, pid: u32, start: u64, end: u64) -> FileLock {
-        let owner = Owner { client: self.volume.client.meta().client(), number: owner.0 };
+        let owner = Owner { client: self.volume.client.namespace().client_id(), number: owner.0 };
         FileLock { owner, pid, mode: LockMode::Exclusive, start, end: end.min(LOCK_END_MAX) }
     }
 

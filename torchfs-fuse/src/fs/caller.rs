@@ -71,16 +71,16 @@ impl Caller {
 
 /// The origin of a request that changes or closes a file.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Writer {
+pub struct WritingThread {
     pub thread: Caller,
     /// The kernel's number for the descriptor table of the process, which FUSE calls the lock owner. Threads share it,
     /// and a child process has another one. Only close(2) and direct writes have it.
     pub descriptors: Option<u64>,
 }
 
-impl From<Caller> for Writer {
+impl From<Caller> for WritingThread {
     fn from(thread: Caller) -> Self {
-        Writer { thread, descriptors: None }
+        WritingThread { thread, descriptors: None }
     }
 }
 
@@ -116,7 +116,7 @@ impl WriterProcesses {
     }
 
     /// Adds the process of a writer.
-    pub fn add(&self, writer: Writer) {
+    pub fn add(&self, writer: WritingThread) {
         let mut list = self.list();
         match list.process(writer.thread) {
             Some(process) if !list.processes.contains(&process) => list.processes.push(process),
@@ -137,7 +137,7 @@ impl WriterProcesses {
 
     /// Call this for a close(2). Returns whether it must commit: its process is a writer, or it may be one and no other
     /// is known whose close is still to come.
-    pub fn close(&self, closer: Writer) -> bool {
+    pub fn close(&self, closer: WritingThread) -> bool {
         let mut list = self.list();
         if let Some(at) = list.tables.iter().position(|&table| Some(table) == closer.descriptors) {
             list.tables.swap_remove(at);
@@ -160,7 +160,7 @@ impl WriterProcesses {
 mod tests {
     use super::*;
 
-    fn this_thread() -> Writer {
+    fn this_thread() -> WritingThread {
         let link = fs::read_link("/proc/thread-self").expect("proc");
         Caller(link.file_name().and_then(|name| name.to_str()).expect("a number").parse().expect("a number")).into()
     }
@@ -189,7 +189,8 @@ mod tests {
 
     #[test]
     fn unknown_writers_are_told_apart_by_their_descriptor_tables() {
-        let [parent, child, other] = [1, 2, 3].map(|table| Writer { thread: Caller(0), descriptors: Some(table) });
+        let [parent, child, other] =
+            [1, 2, 3].map(|table| WritingThread { thread: Caller(0), descriptors: Some(table) });
         let writers = WriterProcesses::default();
         writers.add(Caller(0).into());
         assert!(writers.close(child), "it may have opened the file");

@@ -1,11 +1,10 @@
 //! The watcher of read-only mounts: invalidates the kernel's caches before it confirms changes.
 //!
-//! Each call of `watch` confirms the changes of the previous answer, so the caches are invalidated in between. Metadata
+//! Asking for the next changes confirms the previous ones, so the caches are invalidated in between. Metadata
 //! acknowledges a change only after the confirmation, or after this mount has been silent for the length of a lease.
 
 use super::page_prefetcher;
 use crate::fs::volume::Volume;
-use crate::fs::watcher::next_changes;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,20 +24,17 @@ const UNLINKED_LISTS_MAX: usize = 64;
 
 /// Runs until it is dropped.
 pub async fn run(volume: &Arc<Volume>) {
-    volume.client.meta().keep_lease();
     let (unlinked, maybe_unlinked) = mpsc::channel(UNLINKED_LISTS_MAX);
     let prefetcher = page_prefetcher::run(volume);
     tokio::join!(watch(volume, &unlinked), keep_unlinked(volume, maybe_unlinked), close_idle(volume), prefetcher);
 }
 
 async fn watch(volume: &Arc<Volume>, unlinked: &mpsc::Sender<Vec<InodeId>>) {
-    let mut seen = None;
+    let mut subscription = volume.client.namespace().subscribe();
+    subscription.keep_lease();
     let mut late: Vec<JoinHandle<()>> = Vec::new();
     loop {
-        let changes = next_changes(volume, &mut seen).await;
-        if changes.changed.as_ref().is_some_and(Vec::is_empty) {
-            continue;
-        }
+        let changes = subscription.next().await;
         let renamed = with_names(volume, &changes);
         let volume = volume.clone();
         // A blocking thread, because the kernel waits for requests in progress.
@@ -114,7 +110,7 @@ async fn keep_unlinked(volume: &Volume, mut lists: mpsc::Receiver<Vec<InodeId>>)
         for ino in inodes {
             // The kernel has already forgotten most of them.
             if volume.kernel.has(ino)
-                && let Ok(attr) = volume.client.meta().attr(ino).await
+                && let Ok(attr) = volume.client.namespace().attr(ino).await
                 && (attr.kind, attr.nlink) == (FileKind::File, 0)
                 && let Ok(file) = volume.client.open_inode(ino).await
             {

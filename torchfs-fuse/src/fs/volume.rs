@@ -152,7 +152,7 @@ impl Volume {
             prefetch: prefetch.to_string(),
             cache: self.client.cache_stats(),
             epochs: Vec::new(),
-            metadata_remembered: self.client.meta().remembered(),
+            metadata_remembered: self.client.namespace().remembered(),
             requests: self.client.request_stats(),
             small_files_written: self.small_files_written.stats(),
             waits: self.outage().map(OutageStats::from),
@@ -235,7 +235,7 @@ impl Volume {
         let attr = self.current(attr).await;
         let ttl = self.kernel.attributes_sent(&attr);
         // Programs see the inode number in the whole file system, also on a mount of a subdirectory.
-        (Attr { ino: self.client.cluster_inode(attr.ino), ..attr }, ttl)
+        (Attr { ino: self.client.vfs().cluster_inode(attr.ino), ..attr }, ttl)
     }
 
     /// Adds uncommitted changes to attributes from metadata. If these are newer than the open file, first moves the
@@ -265,7 +265,7 @@ impl Volume {
             let is_link = parent == InodeId::ROOT && self.control_dir.is_some();
             return inode.map(|inode| self.control_attr(if is_link { ControlInode::Link } else { inode }));
         }
-        let attr = self.client.meta().lookup(parent, name.clone()).await?;
+        let attr = self.client.namespace().lookup(parent, name.clone()).await?;
         Ok(self.send_entry(parent, &name, attr).await)
     }
 
@@ -293,7 +293,7 @@ impl Volume {
         if ino == InodeId::ROOT {
             return self.root_attr().await;
         }
-        match self.client.meta().attr(ino).await {
+        match self.client.namespace().attr(ino).await {
             Ok(attr) => Ok(self.send(attr).await),
             // The file is deleted, but still open here.
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -306,7 +306,7 @@ impl Volume {
     /// The root's attributes. Uses the last known ones if metadata does not answer in time, so that `.torchfs` stays
     /// reachable and can report the outage.
     async fn root_attr(&self) -> Result<(Attr, Duration)> {
-        let request = self.client.meta().attr(InodeId::ROOT);
+        let request = self.client.namespace().attr(InodeId::ROOT);
         let root = || self.root.lock();
         let before = root().clone();
         let fresh = match before {
@@ -336,13 +336,13 @@ impl Volume {
         if change == AttrChange::default() {
             return self.attr(ino).await;
         }
-        let attr = self.client.set_attr_inode(ino, change).await?;
+        let attr = self.client.vfs().set_attr_inode(ino, change).await?;
         Ok(self.send(attr).await)
     }
 
     pub async fn make(&self, parent: InodeId, name: Name, inode: NewInode) -> Result<Attr> {
         ControlInode::refuse_name_change(parent, &name)?;
-        let attr = self.client.meta().create(parent, name.clone(), inode, IfExists::Fail).await?;
+        let attr = self.client.namespace().create(parent, name.clone(), inode, IfExists::Fail).await?;
         Ok(self.send_entry(parent, &name, attr).await)
     }
 
@@ -355,7 +355,7 @@ impl Volume {
         request: OpenRequest,
     ) -> Result<(Attr, OpenReply)> {
         ControlInode::refuse_name_change(parent, &name)?;
-        let file = self.client.create_inode(parent, name.clone(), inode, IfExists::Fail).await?;
+        let file = self.client.vfs().create_inode(parent, name.clone(), inode, IfExists::Fail).await?;
         let attr = self.send_entry(parent, &name, file.attr()).await;
         Ok((attr, self.opened(file, request).await?))
     }
@@ -368,7 +368,7 @@ impl Volume {
         request: OpenRequest,
     ) -> Result<(Attr, OpenReply)> {
         ControlInode::refuse_change(directory)?;
-        let file = self.client.create_unnamed(directory, inode).await?;
+        let file = self.client.vfs().create_unnamed(directory, inode).await?;
         let attr = self.current(file.attr()).await;
         self.kernel.entry_sent(directory, &attr);
         Ok((attr, self.opened(file, request).await?))
@@ -416,31 +416,26 @@ impl Volume {
 
     pub async fn unlink(&self, parent: InodeId, name: Name) -> Result<()> {
         ControlInode::refuse_name_change(parent, &name)?;
-        let removed = self.client.meta().unlink(parent, name).await?;
-        self.client.name_removed(removed.ino).await;
-        Ok(())
+        self.client.vfs().unlink(parent, name).await.map(drop)
     }
 
     pub async fn rmdir(&self, parent: InodeId, name: Name) -> Result<()> {
         ControlInode::refuse_name_change(parent, &name)?;
-        self.client.meta().rmdir(parent, name).await
+        self.client.namespace().rmdir(parent, name).await
     }
 
     pub async fn rename(&self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode) -> Result<()> {
         ControlInode::refuse_name_change(from.0, &from.1)?;
         ControlInode::refuse_name_change(to.0, &to.1)?;
-        let (moved, replaced) = self.client.meta().rename(from, to.clone(), mode).await?;
+        let moved = self.client.vfs().rename(from, to.clone(), mode).await?;
         self.recorder.name(to.0, &to.1, moved.ino);
-        if let Some(replaced) = replaced {
-            self.client.name_removed(replaced).await;
-        }
         Ok(())
     }
 
     pub async fn link(&self, ino: InodeId, parent: InodeId, name: Name) -> Result<Attr> {
         ControlInode::refuse_change(ino)?;
         ControlInode::refuse_name_change(parent, &name)?;
-        let attr = self.client.meta().link(ino, parent, name.clone()).await?;
+        let attr = self.client.namespace().link(ino, parent, name.clone()).await?;
         Ok(self.send_entry(parent, &name, attr).await)
     }
 
@@ -448,7 +443,7 @@ impl Volume {
         if let (Some(target), Some(ControlInode::Link)) = (&self.control_dir, ControlInode::of(ino)) {
             return Ok(target.as_os_str().as_bytes().to_vec());
         }
-        self.client.meta().read_link(ino).await
+        self.client.namespace().read_link(ino).await
     }
 }
 

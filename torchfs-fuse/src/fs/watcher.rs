@@ -5,17 +5,9 @@
 //! ending.
 
 use crate::fs::volume::Volume;
-use std::time::Duration;
 use tokio::sync::mpsc;
-use torchfs_core::backoff::Backoff;
+use torchfs_core::InodeId;
 use torchfs_core::meta::{ChangedObject, Name, WatchAnswer};
-use torchfs_core::{ErrorKind, InodeId};
-
-/// Maximum time after the first attempt while metadata does not answer. Cached data may be outdated until it does.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);
-
-/// Maximum time between two attempts.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of change lists that wait for the kernel. Further changes become visible when the caches expire.
 const PENDING_LISTS_MAX: usize = 64;
@@ -31,34 +23,10 @@ pub async fn run(volume: &Volume) {
     );
 }
 
-/// Waits for changes after the index `seen`, and confirms those up to it.
-pub async fn next_changes(volume: &Volume, seen: &mut Option<u64>) -> WatchAnswer {
-    let (mut is_denied, mut pauses) = (false, Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX));
-    loop {
-        match volume.client.meta().watch(*seen).await {
-            Ok(changes) => {
-                if is_denied {
-                    tracing::warn!("the mount has access to the cluster again");
-                }
-                *seen = Some(changes.upto);
-                return changes;
-            }
-            Err(error) => {
-                if error.kind() == ErrorKind::PermissionDenied && !is_denied {
-                    is_denied = true;
-                    tracing::warn!("no access to the cluster until `torchfs connect TOKEN` has renewed it: {error}");
-                }
-                tracing::debug!("cannot receive changes of other clients yet: {error}");
-                tokio::time::sleep(pauses.next_pause()).await;
-            }
-        }
-    }
-}
-
 async fn watch(volume: &Volume, inodes: &mpsc::Sender<Vec<InodeId>>, names: &mpsc::Sender<Vec<(InodeId, Name)>>) {
-    let mut seen = None;
+    let mut changes = volume.client.namespace().subscribe();
     loop {
-        let (changed_inodes, changed_names) = cached(volume, next_changes(volume, &mut seen).await);
+        let (changed_inodes, changed_names) = cached(volume, changes.next().await);
         if !changed_inodes.is_empty() {
             let _ = inodes.try_send(changed_inodes);
         }
@@ -71,20 +39,13 @@ async fn watch(volume: &Volume, inodes: &mpsc::Sender<Vec<InodeId>>, names: &mps
 /// The inodes and names that other clients changed and the kernel may cache. If the list of changes is incomplete,
 /// returns all open files.
 fn cached(volume: &Volume, changes: WatchAnswer) -> (Vec<InodeId>, Vec<(InodeId, Name)>) {
-    let own = volume.client.meta().client();
-    let Some(changed) = changes.changed else {
-        let inodes = volume.kernel.open_inodes();
-        inodes.iter().for_each(|ino| volume.client.locks().notify(*ino));
-        return (inodes, Vec::new());
-    };
+    let own = volume.client.namespace().client_id();
+    let Some(changed) = changes.changed else { return (volume.kernel.open_inodes(), Vec::new()) };
     let (mut inodes, mut names) = (Vec::new(), Vec::new());
     let others = changed.into_iter().filter(|changed| changed.by.client != own);
     for change in others.flat_map(|changed| changed.what).filter(|change| volume.kernel.is_cached(change)) {
         match change {
-            ChangedObject::Inode(ino) => {
-                volume.client.locks().notify(ino);
-                inodes.push(ino);
-            }
+            ChangedObject::Inode(ino) => inodes.push(ino),
             ChangedObject::Name(parent, name) => names.push((parent, name)),
         }
     }
@@ -96,7 +57,7 @@ async fn invalidate_inodes(volume: &Volume, mut changed: mpsc::Receiver<Vec<Inod
         for ino in inodes {
             if volume.kernel.open_attr(ino).is_some() {
                 volume.refresh(ino).await;
-                volume.client.locks().check(ino).await;
+                volume.client.namespace().locks().check(ino).await;
             } else {
                 // Pages stay cached: the next open compares their version.
                 volume.kernel.invalidate_attributes(ino);

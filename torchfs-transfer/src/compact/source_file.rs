@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::content::{FileContent, ListedStripes};
+use torchfs_core::layout::{Extent, Profile, StripeShape};
 use torchfs_core::meta::{Attr, DirEntry};
-use torchfs_core::stripe::StripeRead;
 use torchfs_core::{Client, ErrorKind, Result, StripeId};
 
 /// Content is moved if it takes this much more space than it would afterwards, in percent.
@@ -22,24 +22,26 @@ const PART_EXTENTS_MAX: usize = 1024;
 #[derive(Debug)]
 pub struct SourceFile {
     pub attr: Attr,
+    content: Arc<FileContent>,
     /// In file order, each with its stripe.
     extents: Vec<(Extent, SourceStripe)>,
 }
 
-/// A stripe and its usage.
+/// The shape of a stripe, and its usage.
 #[derive(Clone, Debug)]
 pub struct SourceStripe {
-    pub stripe: Arc<Stripe>,
+    pub shape: StripeShape,
     /// Bytes of it that files use.
     pub live_bytes: u64,
 }
 
 impl SourceFile {
     /// Returns `None` if a stripe of the file is not among `stripes`.
-    pub fn new(entry: DirEntry, stripes: &BTreeMap<StripeId, SourceStripe>) -> Option<Self> {
+    pub fn new(entry: DirEntry, listed: &ListedStripes, stripes: &BTreeMap<StripeId, SourceStripe>) -> Option<Self> {
+        let content = Arc::new(FileContent::of_entry(&entry, listed));
         let with_stripe = |extent: Extent| Some((extent, stripes.get(&extent.stripe)?.clone()));
         let extents = entry.extents.into_iter().map(with_stripe).collect::<Option<_>>()?;
-        Some(SourceFile { attr: entry.attr, extents })
+        Some(SourceFile { attr: entry.attr, content, extents })
     }
 
     /// Total length of the extents.
@@ -50,7 +52,7 @@ impl SourceFile {
     /// Bytes on storage nodes for the extents. They share the cost of a stripe with the other files there.
     pub fn stored_bytes(&self) -> u64 {
         let share = |(extent, source): &(Extent, SourceStripe)| {
-            stored_bytes(&source.stripe.shape) * u64::from(extent.len) / source.live_bytes.max(1)
+            stored_bytes(&source.shape) * u64::from(extent.len) / source.live_bytes.max(1)
         };
         self.extents.iter().map(share).sum()
     }
@@ -72,7 +74,8 @@ impl SourceFile {
             match parts.last_mut().filter(|part| len <= room && part.extents.len() < PART_EXTENTS_MAX) {
                 Some(part) => part.extents.push((extent, source)),
                 None => {
-                    parts.push(SourceFile { attr: self.attr.clone(), extents: vec![(extent, source)] });
+                    let (attr, content) = (self.attr.clone(), self.content.clone());
+                    parts.push(SourceFile { attr, content, extents: vec![(extent, source)] });
                     room = bytes_max;
                 }
             }
@@ -94,21 +97,17 @@ impl SourceFile {
         moved
     }
 
-    /// Returns the content of the extents, or `None` if it was replaced or moved so long ago that it is deleted.
+    /// Returns the content of the extents, or `None` if it was replaced so long ago that it is deleted.
     ///
     /// # Errors
     /// Errors of storage.
     pub async fn read_unchanged(&self, client: &Client) -> Result<Option<Bytes>> {
-        let read = |(extent, source): &(Extent, SourceStripe)| StripeRead {
-            stripe: source.stripe.clone(),
-            range: extent.stripe_offset..extent.stripe_offset + extent.len,
-        };
-        let reads: Vec<StripeRead> = self.extents.iter().map(read).collect();
-        let pieces: Result<Vec<Bytes>> = client.stripes().read_many(reads).await.into_iter().collect();
-        match pieces {
+        let ranges = self.extents.iter().map(|(extent, _)| self.content.range(extent.offset..extent.end()));
+        let pieces = client.content().read_many(ranges.collect::<Result<_>>()?).await;
+        match pieces.into_iter().collect::<Result<Vec<Bytes>>>() {
             Ok(pieces) => Ok(Some(pieces.concat().into())),
             Err(error) if error.kind() == ErrorKind::Stale => Ok(None),
-            Err(error) => match client.meta().attr(self.attr.ino).await {
+            Err(error) => match client.namespace().attr(self.attr.ino).await {
                 Ok(attr) if attr.version != self.attr.version => Ok(None),
                 Err(missing) if missing.kind() == ErrorKind::NotFound => Ok(None),
                 _ => Err(error),
@@ -120,7 +119,7 @@ impl SourceFile {
 impl SourceStripe {
     /// Whether it takes notably more space for its files than a full stripe.
     fn is_wasteful(&self) -> bool {
-        let shape = &self.stripe.shape;
+        let shape = &self.shape;
         let (Profile { data, parity, .. }, data_bytes) = (shape.profile, u64::from(shape.data_bytes));
         let full = data_bytes * u64::from(data + parity) / u64::from(data);
         saves_space(stored_bytes(shape), full) || self.live_bytes * 100 < data_bytes * SPARSE_PERCENT_MAX

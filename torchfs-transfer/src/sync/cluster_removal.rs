@@ -2,17 +2,19 @@
 
 use crate::exclusions::Exclusions;
 use crate::op_queue::is_of_the_cluster;
+use futures::TryStreamExt;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use torchfs_core::meta::{DirEntry, FileKind, MetaOp, MetaSession};
-use torchfs_core::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
+use torchfs_core::meta::{DirEntry, FileKind, MetaOp};
+use torchfs_core::namespace::Namespace;
+use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::{Context, Error, ErrorKind, InodeId, Result};
 
 /// Removes entries with everything below them. Excluded entries stay, with the directories that lead to them.
 #[derive(Debug)]
 pub struct ClusterRemoval<'a> {
-    meta: &'a MetaSession,
+    namespace: &'a Namespace,
     exclusions: &'a Exclusions,
     /// Only counts the entries.
     is_dry_run: bool,
@@ -23,8 +25,8 @@ pub struct ClusterRemoval<'a> {
 }
 
 impl<'a> ClusterRemoval<'a> {
-    pub fn new(meta: &'a MetaSession, exclusions: &'a Exclusions, is_dry_run: bool) -> Self {
-        ClusterRemoval { meta, exclusions, is_dry_run, removed: 0, failed: Vec::new() }
+    pub fn new(namespace: &'a Namespace, exclusions: &'a Exclusions, is_dry_run: bool) -> Self {
+        ClusterRemoval { namespace, exclusions, is_dry_run, removed: 0, failed: Vec::new() }
     }
 
     /// Removes entries of the directory `parent`, whose path in the synchronized tree is `path`.
@@ -61,17 +63,10 @@ impl<'a> ClusterRemoval<'a> {
     }
 
     async fn list(&self, ino: InodeId) -> Result<Vec<DirEntry>> {
-        let (mut entries, mut after) = (Vec::new(), None);
-        loop {
-            let page = match self.meta.list(ino, after, LIST_ENTRIES_MAX as u32).await {
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Stale) => return Ok(entries),
-                page => page?,
-            };
-            after = page.entries.last().map(|last| last.name.clone());
-            entries.extend(page.entries);
-            if !page.more {
-                return Ok(entries);
-            }
+        match self.namespace.list(ino).entries().try_collect().await {
+            // Only an empty directory can be removed.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Stale) => Ok(Vec::new()),
+            entries => entries,
         }
     }
 
@@ -82,7 +77,7 @@ impl<'a> ClusterRemoval<'a> {
             return Ok(());
         }
         let (paths, ops): (Vec<_>, Vec<_>) = ops.into_iter().unzip();
-        for (path, reply) in paths.into_iter().zip(self.meta.batch(ops).await?) {
+        for (path, reply) in paths.into_iter().zip(self.namespace.batch(ops).await?) {
             match reply {
                 Ok(_) => self.removed += 1,
                 Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -18,6 +18,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc::{Receiver, Sender};
 use torchfs_core::meta::{AttrChange, DirEntry, FileKind, MetaOp, Name, NewKind, SetTime, XattrMode};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 
@@ -79,7 +80,7 @@ impl<'a> ClusterTarget<'a> {
             slot: TARGET_PARENT,
             path: PathBuf::new(),
             ino: None,
-            target: DirectoryReader::of(client.meta(), InodeId::ROOT, target),
+            target: DirectoryReader::of(target),
             attributes: AttrChange::default(),
             is_changed: false,
             unreadable: HashSet::new(),
@@ -206,7 +207,7 @@ impl<'a> ClusterTarget<'a> {
         if self.options.is_dry_run {
             let obstacle = there.filter(|there| there.attr.kind == FileKind::Directory && !self.options.is_delete);
             match obstacle {
-                Some(there) if !self.client.meta().list(there.attr.ino, None, 1).await?.entries.is_empty() => {
+                Some(there) if has_entries(self.client.namespace(), there.attr.ino).await? => {
                     self.report.copied.failed.push((path, in_the_way()));
                 }
                 _ => self.report.count_planned(source, path, replaced),
@@ -233,13 +234,13 @@ impl<'a> ClusterTarget<'a> {
         target: Option<(&DirEntry, &ListedEntry)>,
     ) {
         let kept = target.filter(|_| matches!(change, EntryChange::Keep | EntryChange::SetAttributes));
-        let meta = self.client.meta();
+        let namespace = self.client.namespace();
         let (ino, target, attributes) = match kept {
             Some((there, _)) => {
                 let ino = there.attr.ino;
-                (Some(ino), DirectoryReader::new(meta, ino), self.attribute_change(source, there))
+                (Some(ino), DirectoryReader::new(namespace, ino), self.attribute_change(source, there))
             }
-            None => (None, DirectoryReader::of(meta, InodeId::ROOT, None), AttrChange::default()),
+            None => (None, DirectoryReader::of(None), AttrChange::default()),
         };
         let is_changed = change == EntryChange::SetAttributes;
         let unreadable = HashSet::new();
@@ -295,7 +296,7 @@ impl<'a> ClusterTarget<'a> {
         while !changes.is_empty() && !self.options.is_dry_run {
             let rest = changes.split_off(changes.len().min(BATCH_OPS_MAX));
             let (paths, ops): (Vec<_>, Vec<_>) = std::mem::replace(&mut changes, rest).into_iter().unzip();
-            for (path, reply) in paths.into_iter().zip(self.client.meta().batch(ops).await?) {
+            for (path, reply) in paths.into_iter().zip(self.client.namespace().batch(ops).await?) {
                 match reply {
                     Ok(_) => {}
                     Err(error) if is_of_the_cluster(error.kind()) => return Err(error.context(path.display())),
@@ -315,7 +316,8 @@ impl<'a> ClusterTarget<'a> {
             self.report.planned.extend(paths.map(|path| (PlannedAction::Delete, path)));
         }
         directory.is_changed = true;
-        let mut removal = ClusterRemoval::new(self.client.meta(), &self.options.exclusions, self.options.is_dry_run);
+        let mut removal =
+            ClusterRemoval::new(self.client.namespace(), &self.options.exclusions, self.options.is_dry_run);
         removal.remove(ino, &directory.path, extra).await?;
         self.report.deleted += removal.removed;
         self.report.not_deleted.append(&mut removal.failed);
@@ -326,19 +328,19 @@ impl<'a> ClusterTarget<'a> {
     async fn remove_obstacle(&mut self, parent: InodeId, path: &Path, there: &DirEntry) -> Result<Result<()>> {
         let is_directory = there.attr.kind == FileKind::Directory;
         if is_directory && !self.options.is_delete {
-            return match self.client.meta().rmdir(parent, there.name.clone()).await {
+            return match self.client.namespace().rmdir(parent, there.name.clone()).await {
                 Err(error) if error.kind() == ErrorKind::NotEmpty => Ok(Err(in_the_way())),
                 Err(error) if is_of_the_cluster(error.kind()) => Err(error.context(path.display())),
                 removed => Ok(removed),
             };
         }
-        let mut removal = ClusterRemoval::new(self.client.meta(), &self.options.exclusions, false);
+        let mut removal = ClusterRemoval::new(self.client.namespace(), &self.options.exclusions, false);
         let above = path.parent().unwrap_or(Path::new(""));
         removal.remove(parent, above, vec![there.clone()]).await?;
         self.report.deleted += removal.removed;
         match removal.failed.into_iter().next() {
             Some((_, error)) => Ok(Err(error)),
-            None if self.client.meta().lookup(parent, there.name.clone()).await.is_ok() => Ok(Err(in_the_way())),
+            None if self.client.namespace().lookup(parent, there.name.clone()).await.is_ok() => Ok(Err(in_the_way())),
             None => Ok(Ok(())),
         }
     }
@@ -368,4 +370,9 @@ async fn read_content(
 
 fn shown(path: &Path) -> String {
     if path == Path::new("") { "the target".to_owned() } else { path.display().to_string() }
+}
+
+async fn has_entries(namespace: &Namespace, directory: InodeId) -> Result<bool> {
+    let first = namespace.list(directory).with_page_entries(1).next_page().await?;
+    Ok(first.is_some_and(|page| !page.entries.is_empty()))
 }

@@ -5,8 +5,8 @@ use crate::tasks::joined;
 use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use tokio::task::JoinSet;
-use torchfs_core::meta::{DirEntry, MetaSession, Name};
-use torchfs_core::settings::LIST_ENTRIES_MAX;
+use torchfs_core::meta::{DirEntry, Name};
+use torchfs_core::namespace::{DirectoryPages, Namespace};
 use torchfs_core::{InodeId, Result};
 
 /// An entry with its extended attributes.
@@ -15,33 +15,32 @@ pub type EntryWithXattrs = (DirEntry, Option<Xattrs>);
 /// Reads the entries of one directory. A request is sent when the reader is started or used.
 #[derive(Debug)]
 pub struct DirectoryReader {
-    meta: MetaSession,
-    ino: InodeId,
     entries: VecDeque<EntryWithXattrs>,
-    /// The position of the next page, if there is one.
-    next: Option<Option<Name>>,
-    request: JoinSet<Result<PageWithXattrs>>,
+    /// The further pages, unless one is requested.
+    pages: Option<(Namespace, DirectoryPages)>,
+    request: JoinSet<Result<Option<RequestedPage>>>,
 }
+
+/// A page, and the pages after it.
+type RequestedPage = (PageWithXattrs, (Namespace, DirectoryPages));
 
 impl DirectoryReader {
     /// Prepares reading a directory.
-    pub fn new(meta: &MetaSession, ino: InodeId) -> Self {
-        DirectoryReader { next: Some(None), ..DirectoryReader::of(meta, ino, None) }
+    pub fn new(namespace: &Namespace, ino: InodeId) -> Self {
+        DirectoryReader { pages: Some((namespace.clone(), namespace.list(ino))), ..DirectoryReader::of(None) }
     }
 
     /// A reader that has all entries already.
-    pub fn of(meta: &MetaSession, ino: InodeId, entries: impl IntoIterator<Item = EntryWithXattrs>) -> Self {
-        let (meta, entries) = (meta.clone(), entries.into_iter().collect());
-        DirectoryReader { meta, ino, entries, next: None, request: JoinSet::new() }
+    pub fn of(entries: impl IntoIterator<Item = EntryWithXattrs>) -> Self {
+        DirectoryReader { entries: entries.into_iter().collect(), pages: None, request: JoinSet::new() }
     }
 
     /// Requests the next page, unless that was done.
     pub fn start(&mut self) {
-        if let (Some(after), true) = (&self.next, self.request.is_empty()) {
-            let (meta, ino, after) = (self.meta.clone(), self.ino, after.clone());
+        if let Some((namespace, mut pages)) = self.pages.take().filter(|(_, pages)| pages.has_more()) {
             self.request.spawn(async move {
-                let page = meta.list(ino, after, LIST_ENTRIES_MAX as u32).await?;
-                PageWithXattrs::complete(&meta, page).await
+                let Some(page) = pages.next_page().await? else { return Ok(None) };
+                Ok(Some((PageWithXattrs::complete(&namespace, page).await?, (namespace, pages))))
             });
         }
     }
@@ -61,9 +60,8 @@ impl DirectoryReader {
             }
             self.start();
             let Some(page) = self.request.join_next().await else { return Ok(taken) };
-            let PageWithXattrs { listing, xattrs } = joined(page)??;
-            let after = listing.entries.last().filter(|_| listing.more).map(|last| last.name.clone());
-            self.next = after.map(Some);
+            let Some((PageWithXattrs { listing, xattrs }, pages)) = joined(page)?? else { return Ok(taken) };
+            self.pages = Some(pages);
             self.start();
             // Further names of a file get its attributes, too.
             let with_xattrs = |entry: DirEntry| {

@@ -294,7 +294,7 @@ async fn a_directory_that_cannot_be_listed_stays_in_the_target() {
     fixture.up(&exact_sync()).await;
     fs::remove_file(source.join("three")).expect("removes");
 
-    let destination = Destination::find(client.meta(), b"/a/tree", true).await.expect("finds");
+    let destination = Destination::find(client.namespace(), b"/a/tree", true).await.expect("finds");
     let walk = SourceWalk::start(client, source.clone(), &destination, Some(Exclusions::default())).await;
     let mut found = walk.expect("walks").found;
     let (events, compared) = mpsc::channel(100);

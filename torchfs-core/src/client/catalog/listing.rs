@@ -5,9 +5,9 @@ use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
 use crate::layout::Stripe;
-use crate::meta::{Attr, DirEntry, FileKind, Listing, MetaSession};
+use crate::meta::{Attr, DirEntry, FileKind, Listing};
+use crate::namespace::{Namespace, shown};
 use crate::policy::{DataFile, Dataset, ENTRIES_MAX};
-use crate::settings::LIST_ENTRIES_MAX;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 /// Lists all files in a scope that `reader` may read. Missing directories count as empty, except the root of a tree.
-pub async fn list(meta: &MetaSession, scope: Scope, reader: &UserCredentials) -> Result<Catalog> {
+pub async fn list(namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Catalog> {
     let (scope, reader) = (Arc::new(scope), Arc::new(reader.clone()));
-    let walk = CatalogWalk { meta: meta.clone(), scope, reader, stripes: Arc::default() };
+    let walk = CatalogWalk { namespace: namespace.clone(), scope, reader, stripes: Arc::default() };
     let listed = walk.run().await?;
     let CatalogWalk { scope, reader, stripes, .. } = walk;
     let stripes = std::mem::take(&mut *stripes.lock()).all;
@@ -28,7 +28,7 @@ pub async fn list(meta: &MetaSession, scope: Scope, reader: &UserCredentials) ->
 }
 
 struct CatalogWalk {
-    meta: MetaSession,
+    namespace: Namespace,
     scope: Arc<Scope>,
     reader: Arc<UserCredentials>,
     stripes: Arc<Mutex<StripeTable>>,
@@ -102,35 +102,29 @@ impl CatalogWalk {
                 None => return Ok(DirectoryListing::default()),
             },
         };
-        let (mut listed, mut after) =
-            (DirectoryListing { directory: Some(Folder::from(&attr)), ..DirectoryListing::default() }, None);
+        let mut listed = DirectoryListing { directory: Some(Folder::from(&attr)), ..DirectoryListing::default() };
+        let mut pages = self.namespace.list(attr.ino).with_extents();
         loop {
-            let page = match self.meta.list_with_extents(attr.ino, after, LIST_ENTRIES_MAX as u32).await {
+            let page = match pages.next_page().await {
                 // The directory was removed after it was found.
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Stale) => {
                     return Ok(DirectoryListing::default());
                 }
                 page => page?,
             };
-            let more = page.more;
-            after = page.entries.last().map(|entry| entry.name.clone());
+            let Some(page) = page else { return Ok(listed.ended()) };
             let (stripes, scope, path) = (self.stripes.clone(), self.scope.clone(), path.clone());
             let reader = self.reader.clone();
             listed = blocking(move || listed.with(page, &path, &scope, &reader, &stripes)).await?;
             check_files(listed.files.len())?;
-            if !more {
-                return Ok(listed.ended());
-            }
         }
     }
 
     /// A directory of the scope. If the scope has several, missing ones are skipped.
     async fn top(&self, path: &[u8]) -> Result<Option<Attr>> {
-        match find_directory(&self.reader, &self.meta, path, &self.scope).await {
+        match find_directory(&self.reader, &self.namespace, path, &self.scope).await {
             Ok(attr) => Ok(Some(attr)),
-            Err(error) if matches!(*self.scope, Scope::Tree(_)) => {
-                Err(error).context(|| super::super::path::shown(path))
-            }
+            Err(error) if matches!(*self.scope, Scope::Tree(_)) => Err(error).context(|| shown(path)),
             Err(error)
                 if matches!(
                     error.kind(),

@@ -2,11 +2,13 @@
 
 mod async_io;
 mod cached;
+mod content;
 mod copy;
 mod integrity;
 mod large;
 mod model;
 mod moved_shards;
+mod namespace;
 mod open;
 mod paths;
 mod periodic;
@@ -21,8 +23,8 @@ use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::layout::{Extent, Profile};
 use crate::meta::memory::MemoryMeta;
 use crate::meta::{
-    Allocate, Allocation, Command, ContentChange, Heartbeat, HeartbeatReply, IfExists, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, MetaSession, MetaStore, Name, NewKind, OpReply, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ContentChange, Heartbeat, HeartbeatReply, IfExists, LeaseRequest, MetaOp, MetaQuery,
+    MetaRequest, MetaResponse, MetaSession, MetaStore, Name, NewKind, OpReply, QueryReply, Watch, WatchAnswer,
 };
 use crate::placement::FailureDomain;
 use crate::shard::ShardStores;
@@ -57,6 +59,9 @@ pub(super) struct FaultyMeta {
     /// Number of changes and queries so far.
     changes: AtomicUsize,
     questions: AtomicUsize,
+    watches: Mutex<Vec<LeaseRequest>>,
+    /// Answers to watches are held back while this is locked for writing.
+    pub watch_stall: tokio::sync::RwLock<()>,
 }
 
 #[async_trait]
@@ -85,7 +90,10 @@ impl MetaStore for FaultyMeta {
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.inner.watch(watch).await
+        self.watches.lock().push(watch.wish);
+        let answer = self.inner.watch(watch).await;
+        drop(self.watch_stall.read().await);
+        answer
     }
 }
 
@@ -108,6 +116,8 @@ impl ClientRig {
             commit_faults: Mutex::default(),
             changes: AtomicUsize::new(0),
             questions: AtomicUsize::new(0),
+            watches: Mutex::default(),
+            watch_stall: tokio::sync::RwLock::default(),
         });
         let session = MetaSession::new(meta.clone());
         for number in 1..=6u32 {
@@ -161,6 +171,11 @@ impl ClientRig {
     pub fn take_meta_requests(&self) -> (usize, usize) {
         let take = |count: &AtomicUsize| count.swap(0, Ordering::Relaxed);
         (take(&self.meta.changes), take(&self.meta.questions))
+    }
+
+    /// What the watches since the last call have requested.
+    pub fn take_watches(&self) -> Vec<LeaseRequest> {
+        std::mem::take(&mut self.meta.watches.lock())
     }
 
     pub fn requests(&self) -> usize {

@@ -142,7 +142,7 @@ async fn a_private_file_that_is_recovered_under_another_name_stays_private() {
     let client = cached(&rig, dir.path()).await;
     let ino = client.write_file("/secret", "old").await.expect("written").ino;
     let private = AttrChange { mode: Some(0o600), uid: Some(7), gid: Some(8), ..AttrChange::default() };
-    client.set_attr_inode(ino, private).await.expect("set");
+    client.vfs().set_attr_inode(ino, private).await.expect("set");
     fail_to_write(&rig, &client, "/secret", &[(0, Bytes::from("new"))]).await;
     let unsaved = only(dir.path());
     let found = client.recover(&unsaved, Some(b"/rescued")).await.expect("stored").attr;

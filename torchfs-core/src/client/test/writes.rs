@@ -39,13 +39,14 @@ async fn a_new_file_costs_two_changes_and_no_query() {
     rig.take_meta_requests();
     let inode = client.new_inode(NewKind::File);
     let name = Name::new("a").expect("a name");
-    let file = client.create_inode(InodeId::ROOT, name.clone(), inode.clone(), IfExists::Fail).await.expect("made");
+    let file =
+        client.vfs().create_inode(InodeId::ROOT, name.clone(), inode.clone(), IfExists::Fail).await.expect("made");
     assert_eq!(file.read_at(0, 10).await.expect("read"), "");
     file.write_at(0, pattern(1, 12_000)).await.expect("written");
     file.commit().await.expect("committed");
     assert_eq!(rig.take_meta_requests(), (2, 0));
     // An existing file with content is not treated as new.
-    let again = client.create_inode(InodeId::ROOT, name, inode, IfExists::Keep).await.expect("opened");
+    let again = client.vfs().create_inode(InodeId::ROOT, name, inode, IfExists::Keep).await.expect("opened");
     assert_eq!(again.read_at(0, 20_000).await.expect("read"), pattern(1, 12_000));
 }
 
@@ -377,7 +378,7 @@ async fn attributes_that_are_set_before_a_commit_change_the_ctime_at_once() {
         let before = file.attr().ctime;
         tokio::time::sleep(Duration::from_millis(2)).await;
         rig.meta.inner.set_time(std::time::SystemTime::now().into());
-        client.set_attr_inode(file.ino(), change.clone()).await.expect("set");
+        client.vfs().set_attr_inode(file.ino(), change.clone()).await.expect("set");
         assert!(file.attr().ctime > before, "{change:?}");
     }
     assert_eq!(file.attr().mtime, past);
@@ -395,7 +396,7 @@ async fn a_chmod_of_a_file_with_content_does_not_wait_for_its_next_commit() {
     let file = open_or_create(&client, "/log").await;
     file.write_at(6, pattern(1, 100)).await.expect("written");
     let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };
-    client.set_attr_inode(file.ino(), change).await.expect("set");
+    client.vfs().set_attr_inode(file.ino(), change).await.expect("set");
     assert_eq!(rig.client().await.stat("/log").await.expect("stat").mode, 0o600);
     assert_eq!(file.commit().await.expect("committed").mode, 0o600);
 }
@@ -407,7 +408,7 @@ async fn a_chmod_of_a_new_file_outlives_a_failed_commit() {
     let file = client.create("/f").await.expect("created");
     file.write_at(0, pattern(1, 100)).await.expect("written");
     let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };
-    client.set_attr_inode(file.ino(), change).await.expect("set");
+    client.vfs().set_attr_inode(file.ino(), change).await.expect("set");
     rig.set_faults(0, Some(Fault::Fail(ErrorKind::Unavailable)));
     file.commit().await.expect_err("nothing takes it");
     assert_eq!(rig.client().await.stat("/f").await.expect("stat").mode, 0o600);
@@ -420,8 +421,8 @@ async fn closing_a_new_file_does_not_undo_a_chmod_by_another_machine() {
     let file = client.create("/f").await.expect("created");
     file.write_at(0, pattern(1, 100)).await.expect("written");
     let mode = |mode| AttrChange { mode: Some(mode), ..AttrChange::default() };
-    client.set_attr_inode(file.ino(), mode(0o666)).await.expect("set");
-    other.set_attr_inode(file.ino(), mode(0o600)).await.expect("set");
+    client.vfs().set_attr_inode(file.ino(), mode(0o666)).await.expect("set");
+    other.vfs().set_attr_inode(file.ino(), mode(0o600)).await.expect("set");
     assert_eq!(file.commit().await.expect("committed").mode, 0o600);
 }
 
@@ -431,7 +432,7 @@ async fn a_new_file_shows_the_mode_that_was_set_before_its_first_write() {
     let client = rig.client().await;
     let file = client.create("/f").await.expect("created");
     let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };
-    client.set_attr_inode(file.ino(), change).await.expect("set");
+    client.vfs().set_attr_inode(file.ino(), change).await.expect("set");
     file.write_at(0, pattern(1, 100)).await.expect("written");
     assert_eq!(file.attr().mode, 0o600);
 }

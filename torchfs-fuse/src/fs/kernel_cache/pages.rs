@@ -125,7 +125,7 @@ impl KernelCache {
         if !self.recorder.is_recording()
             && let Some(store) = self.begin_preload(next.key, || self.page_policy.may_be_evicted())
         {
-            store.run(|store| client.with_content(next, store));
+            store.run(|store| client.vfs().with_content(next, store));
         }
     }
 

@@ -25,10 +25,10 @@ const RUNS_MAX: usize = 1024;
 
 /// The readahead of one mount.
 #[derive(Debug, Default)]
-pub struct KernelReadahead(Mutex<ReadaheadState>);
+pub struct KernelReadahead(Mutex<KernelReadaheadState>);
 
 #[derive(Debug, Default)]
-struct ReadaheadState {
+struct KernelReadaheadState {
     /// The file in /sys. `None` if it cannot be written: that needs root, and most containers mount /sys read-only.
     setting: Option<PathBuf>,
     is_raised: bool,
@@ -80,7 +80,7 @@ impl KernelReadahead {
     }
 }
 
-impl ReadaheadState {
+impl KernelReadaheadState {
     fn set(&mut self, is_raised: bool) {
         let Some(setting) = self.setting.as_ref().filter(|_| is_raised != self.is_raised) else { return };
         self.is_raised = is_raised;

@@ -1,7 +1,7 @@
 //! Reads, writes and commits the content of open files.
 
 use super::{FallocateMode, SeekTarget, Volume, WritePosition, has_holes};
-use crate::fs::caller::{Caller, Writer};
+use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenFile, OpenSchedule, bad_handle};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -42,7 +42,13 @@ impl Volume {
 
     /// write(2), or the write-back of a memory mapping, which has no caller. Pages of a mapping add no writer: a
     /// program that maps a file for writing has opened it for writing.
-    pub async fn write(&self, handle: u64, at: WritePosition, data: Bytes, caller: Option<Writer>) -> Result<()> {
+    pub async fn write(
+        &self,
+        handle: u64,
+        at: WritePosition,
+        data: Bytes,
+        caller: Option<WritingThread>,
+    ) -> Result<()> {
         let open = match self.handles.get(handle)? {
             Handle::Schedule(open) => {
                 open.writers.add(caller.unwrap_or_default());
@@ -52,7 +58,7 @@ impl Volume {
             Handle::File(open) => open,
             Handle::Text(_) | Handle::Trace | Handle::Directory(_) => return Err(bad_handle(handle)),
         };
-        self.client.locks().check_writable(open.file.ino())?;
+        self.client.namespace().locks().check_writable(open.file.ino())?;
         let is_mapped = caller.is_none();
         if let Some(caller) = caller {
             open.writers.add(caller);
@@ -82,7 +88,10 @@ impl Volume {
         // Without the group's permission to execute, the setgid bit gives no rights.
         let mode = attr.mode & !if attr.mode & 0o010 == 0 { 0o4000 } else { 0o6000 };
         if mode != attr.mode {
-            self.client.set_attr_inode(attr.ino, AttrChange { mode: Some(mode), ..AttrChange::default() }).await?;
+            self.client
+                .vfs()
+                .set_attr_inode(attr.ino, AttrChange { mode: Some(mode), ..AttrChange::default() })
+                .await?;
             self.kernel.invalidate_attributes(attr.ino);
         }
         Ok(())
@@ -90,7 +99,7 @@ impl Volume {
 
     /// close(2) of any descriptor of the handle: commits the changes made through it. Does nothing for a process that
     /// only inherited the descriptor, because its parent may still be writing.
-    pub async fn flush(&self, handle: u64, caller: Writer) -> Result<()> {
+    pub async fn flush(&self, handle: u64, caller: WritingThread) -> Result<()> {
         match self.handles.get(handle)? {
             Handle::File(open) if open.writers.close(caller) => {
                 let _turn = open.commit_turn.lock().await;
@@ -234,7 +243,7 @@ impl Volume {
 
     /// Periodically commits data that is appended to files that stay open, until the result is dropped.
     pub fn commit_appended_every(&self, interval: Duration) -> PeriodicCommits {
-        let (kernel, locks) = (self.kernel.clone(), self.client.locks().clone());
+        let (kernel, locks) = (self.kernel.clone(), self.client.namespace().locks().clone());
         self.client.commit_appended_every(interval, move |attr| {
             kernel.committed(attr.ino, attr.version);
             locks.committed(attr.ino, attr.version);
@@ -242,9 +251,9 @@ impl Volume {
     }
 
     async fn commit(&self, file: &File) -> Result<()> {
-        if let Some(attr) = self.client.locks().note_loss(file.ino(), file.commit_changes().await)? {
+        if let Some(attr) = self.client.namespace().locks().note_loss(file.ino(), file.commit_changes().await)? {
             self.kernel.committed(attr.ino, attr.version);
-            self.client.locks().committed(attr.ino, attr.version);
+            self.client.namespace().locks().committed(attr.ino, attr.version);
         }
         Ok(())
     }

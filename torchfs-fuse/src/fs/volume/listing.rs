@@ -46,9 +46,9 @@ impl Volume {
         }
         self.kernel.directory_accessed(dir.ino);
         if offset < DOTS_END {
-            let parent = self.client.meta().parent(dir.ino).await?.ino;
+            let parent = self.client.namespace().parent(dir.ino).await?.ino;
             for (next, (name, ino)) in (1..).zip([(b".".as_slice(), dir.ino), (b"..".as_slice(), parent)]) {
-                let ino = self.client.cluster_inode(ino);
+                let ino = self.client.vfs().cluster_inode(ino);
                 let entry = ListedEntry { dir: dir.ino, ino, kind: FileKind::Directory, name, next, attr: None };
                 if next > offset && take(entry) {
                     return Ok(());
@@ -84,7 +84,7 @@ impl Volume {
             while let Some(entry) = cursor.page.entries.get(cursor.sent.end) {
                 let attr = match is_new {
                     true => Some(entry.attr.clone()),
-                    false => self.client.meta().remembered_entry(dir.ino, &entry.name),
+                    false => self.client.namespace().remembered_entry(dir.ino, &entry.name),
                 };
                 // Ends this reply. The next one begins with a new page.
                 let Some(attr) = attr else { break };
@@ -141,12 +141,11 @@ impl Volume {
     }
 
     async fn fetch_page(&self, dir: InodeId, after: Option<Name>, entries: u32) -> Result<ListingCursor> {
-        let listing = self.client.meta().list(dir, after.clone(), entries).await?;
+        let mut pages = self.client.namespace().list(dir).after(after.clone()).with_page_entries(entries);
+        let entries = pages.next_page().await?.map(|page| page.entries).unwrap_or_default();
         // The argument says only whether the page is the first of the directory.
-        self.client.listed(u64::from(after.is_some()), &listing.entries);
-        // An empty page that claims more entries would cause an endless loop.
-        let has_more = listing.more && !listing.entries.is_empty();
-        Ok(ListingCursor::at(Arc::new(ListingPage { after, entries: listing.entries, has_more }), 0))
+        self.client.vfs().listed(u64::from(after.is_some()), &entries);
+        Ok(ListingCursor::at(Arc::new(ListingPage { after, entries, has_more: pages.has_more() }), 0))
     }
 
     /// Call this when the kernel receives a name. On a read-only mount, it then opens the file without a request.

@@ -29,17 +29,17 @@ impl Volume {
                 signals.ending_signal(|| self.outage()).await
             }
         };
-        self.client.locks().lock((ino, handle), lock, action, show_latest, signal).await
+        self.client.namespace().locks().lock((ino, handle), lock, action, show_latest, signal).await
     }
 
     /// F_GETLK: returns a lock that conflicts with this one.
     pub async fn conflicting_lock(&self, handle: u64, lock: FileLock) -> Result<Option<FileLock>> {
-        self.client.locks().conflicting(self.handles.file(handle)?.file.ino(), lock).await
+        self.client.namespace().locks().conflicting(self.handles.file(handle)?.file.ino(), lock).await
     }
 
     /// F_UNLCK and LOCK_UN. Writes under an exclusive lock are committed first.
     pub async fn unlock(&self, handle: u64, range: FileLock) -> Result<()> {
-        let (ino, locks) = (self.handles.file(handle)?.file.ino(), self.client.locks());
+        let (ino, locks) = (self.handles.file(handle)?.file.ino(), self.client.namespace().locks());
         let is_exclusive = locks.held(ino, &range).iter().any(|held| held.mode == LockMode::Exclusive);
         let committed = if is_exclusive { self.sync(handle).await } else { Ok(()) };
         locks.release(ino, range).await.and(committed)
@@ -47,7 +47,7 @@ impl Volume {
 
     /// Releases a handle, and the locks that were acquired through it.
     pub async fn release_with_locks(&self, ino: InodeId, handle: u64) -> Result<()> {
-        let locks = self.client.locks();
+        let locks = self.client.namespace().locks();
         let Some(owners) = locks.close_handle(ino, handle) else { return self.release(handle).await };
         let releases: Vec<_> = owners.iter().map(|owner| locks.begin_release(ino, *owner)).collect();
         let released = self.release(handle).await;
@@ -63,7 +63,7 @@ impl Volume {
 
     /// Makes all reads return at least the version of `attr`, also those that the kernel answers from its caches.
     async fn show_latest(&self, attr: &Attr) -> Result<()> {
-        let (ino, version, locks) = (attr.ino, attr.version, self.client.locks());
+        let (ino, version, locks) = (attr.ino, attr.version, self.client.namespace().locks());
         if self.kernel.open_attr(ino).is_some_and(|open| open.version < version) {
             self.client.refresh(ino).await?;
         }

@@ -9,7 +9,7 @@ impl Volume {
     pub async fn set_xattr(&self, ino: InodeId, name: XattrName, value: Vec<u8>, mode: XattrMode) -> Result<()> {
         ControlInode::refuse_change(ino)?;
         check_xattr_name(&name, ErrorKind::Unsupported)?;
-        self.client.meta().set_xattr(ino, name, value, mode).await
+        self.client.namespace().set_xattr(ino, name, value, mode).await
     }
 
     pub async fn xattr(&self, ino: InodeId, name: XattrName) -> Result<Vec<u8>> {
@@ -18,20 +18,20 @@ impl Volume {
         if ControlInode::of(ino).is_some() {
             return Err(Error::new(ErrorKind::NoAttribute, "files in .torchfs have no extended attributes"));
         }
-        self.client.meta().xattr(ino, name).await
+        self.client.namespace().xattr(ino, name).await
     }
 
     pub async fn xattrs(&self, ino: InodeId) -> Result<Vec<XattrName>> {
         if ControlInode::of(ino).is_some() {
             return Ok(Vec::new());
         }
-        self.client.meta().xattrs(ino).await
+        self.client.namespace().xattrs(ino).await
     }
 
     pub async fn remove_xattr(&self, ino: InodeId, name: XattrName) -> Result<()> {
         ControlInode::refuse_change(ino)?;
         check_xattr_name(&name, ErrorKind::NoAttribute)?;
-        self.client.meta().remove_xattr(ino, name).await
+        self.client.namespace().remove_xattr(ino, name).await
     }
 }
 

@@ -27,6 +27,12 @@ const INTERRUPT_DEADLINE: Duration = Duration::from_millis(500);
 /// Maximum time between two attempts to release a lock while metadata does not answer.
 const RELEASE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The handle of all requests through a [`File`](crate::File). Each of them is its own owner.
+pub(crate) const FILE_HANDLE: u64 = u64::MAX;
+
+/// Stands for all owners while the client releases its locks on a file.
+const ALL_OWNERS: u64 = u64::MAX;
+
 /// The locks of one client.
 #[derive(Debug)]
 pub struct LockTable {
@@ -35,6 +41,8 @@ pub struct LockTable {
     /// Requests to metadata. They continue until their answer is known, even if the program no longer waits.
     tasks: TaskTracker,
     is_ended: CancellationToken,
+    /// Starts the watcher, whose requests keep the locks from expiring.
+    watch_needed: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -76,12 +84,13 @@ impl Drop for LockRelease {
 }
 
 impl LockTable {
-    pub(super) fn new(meta: MetaSession) -> Arc<Self> {
+    pub(super) fn new(meta: MetaSession, watch_needed: Arc<Notify>) -> Arc<Self> {
         Arc::new(LockTable {
             meta,
             state: Mutex::default(),
             tasks: TaskTracker::new(),
             is_ended: CancellationToken::new(),
+            watch_needed,
         })
     }
 
@@ -210,6 +219,7 @@ impl LockTable {
         let mut state = self.state();
         let file = state.files.entry(ino).or_default();
         file.handles.insert(owner, handle);
+        self.watch_needed.notify_one();
         file.changed.clone()
     }
 
@@ -218,6 +228,16 @@ impl LockTable {
         if let Some(file) = self.state().files.get(&ino) {
             file.changed.notify_waiters();
         }
+    }
+
+    /// [`LockTable::notify`] for all files.
+    pub(super) fn notify_all(&self) {
+        self.state().files.values().for_each(|file| file.changed.notify_waiters());
+    }
+
+    /// Whether the client may hold or wait for a lock.
+    pub(super) fn is_used(&self) -> bool {
+        !self.is_ended.is_cancelled() && !self.state().files.is_empty()
     }
 
     /// The locks of the owner of `range`, clipped to that range.
@@ -245,7 +265,7 @@ impl LockTable {
     }
 
     fn is_releasing(&self, ino: InodeId, owner: u64) -> bool {
-        self.state().releasing.contains(&(ino, owner))
+        self.state().releasing.iter().any(|releasing| [(ino, owner), (ino, ALL_OWNERS)].contains(releasing))
     }
 
     /// Closes a handle. Returns the owners whose latest request used it, or `None` if the file had no lock requests.
@@ -255,9 +275,41 @@ impl LockTable {
         Some(closed.map(|(owner, _)| owner).collect())
     }
 
+    /// Forgets the owner of `range`, and releases its locks in the background.
+    pub(crate) fn drop_owner(self: &Arc<Self>, ino: InodeId, range: FileLock) {
+        if !self.held(ino, &range).is_empty() {
+            let (table, release) = (self.clone(), self.begin_release(ino, range.owner.number));
+            self.set(ino, &range, None);
+            self.spawn_release(release, async move {
+                let released = table.settle(ino, LockAction::Release, range).await;
+                table.note_loss(ino, released)
+            });
+        }
+        if let Some(file) = self.state().files.get_mut(&ino) {
+            file.handles.remove(&range.owner.number);
+        }
+    }
+
+    /// Runs a release in the background. Without a runtime, the client is silent and its locks expire.
+    fn spawn_release(&self, release: LockRelease, request: impl Future<Output = Result<()>> + Send + 'static) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let task = async move {
+            if let Err(error) = request.await {
+                tracing::debug!("cannot release a lock of a closed file: {error}");
+            }
+            drop(release);
+        };
+        self.tasks.spawn_on(task, &runtime);
+    }
+
     /// Called when the last handle of a file is closed. A file that had lost a lock becomes writable again.
     pub fn close_file(self: &Arc<Self>, ino: InodeId) {
-        let closed = self.state().files.remove(&ino);
+        let mut state = self.state();
+        if state.files.get(&ino).is_some_and(|file| file.handles.values().any(|handle| *handle == FILE_HANDLE)) {
+            return;
+        }
+        let closed = state.files.remove(&ino);
+        drop(state);
         if closed.is_some_and(|file| file.has_lost) {
             self.forget_loss(ino);
         }
@@ -283,7 +335,7 @@ impl LockTable {
     }
 
     /// A range that covers the whole file, for an owner of this client.
-    fn whole_file(&self, owner: u64) -> FileLock {
+    pub(crate) fn whole_file(&self, owner: u64) -> FileLock {
         let owner = LockOwner { client: self.meta.client(), number: owner };
         FileLock { owner, pid: 0, mode: LockMode::Exclusive, start: 0, end: LOCK_END_MAX }
     }
@@ -291,7 +343,8 @@ impl LockTable {
     /// Records a lost lock if an answer of metadata reports one.
     pub fn note_loss<T>(self: &Arc<Self>, ino: InodeId, answer: Result<T>) -> Result<T> {
         if answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::LockLost) {
-            match self.state().files.get_mut(&ino) {
+            let mut state = self.state();
+            match state.files.get_mut(&ino) {
                 Some(file) if file.has_lost => {}
                 Some(file) => {
                     file.has_lost = true;
@@ -299,7 +352,10 @@ impl LockTable {
                         "writes to file {ino} fail until it is closed: metadata did not hear from this client"
                     );
                 }
-                None => self.forget_loss(ino),
+                None => {
+                    drop(state);
+                    self.forget_loss(ino);
+                }
             }
         }
         answer
@@ -307,8 +363,8 @@ impl LockTable {
 
     /// Tells metadata that all programs have closed a file that had lost a lock.
     fn forget_loss(self: &Arc<Self>, ino: InodeId) {
-        let table = self.clone();
-        self.tasks.spawn(async move { table.settle(ino, LockAction::Close, table.whole_file(0)).await });
+        let (table, release) = (self.clone(), self.begin_release(ino, ALL_OWNERS));
+        self.spawn_release(release, async move { table.settle(ino, LockAction::Close, table.whole_file(0)).await });
     }
 
     /// Sends a request that releases locks, until metadata has answered it.

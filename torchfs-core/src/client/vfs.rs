@@ -1,0 +1,223 @@
+//! [`Vfs`]: what a mount needs from a client besides its namespace and its files.
+
+use super::{Client, File, OpenMode};
+use crate::blocking::blocking;
+use crate::cache::AnsweredRequest;
+use crate::content::FileContent;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{FileKey, InodeId, Version};
+use crate::meta::{Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, RenameMode};
+use crate::namespace::LockTable;
+use crate::policy::DataFile;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit for asking metadata whether a file still has a name. After a timeout its saved writes are kept.
+const NAME_DEADLINE: Duration = Duration::from_secs(1);
+
+/// Operations by inode that concern open files or the cache, for mounts. Programs use the paths of [`Client`], which
+/// call them.
+#[derive(Clone, Copy, Debug)]
+pub struct Vfs<'a> {
+    client: &'a Client,
+}
+
+impl Vfs<'_> {
+    /// Creates a regular file and opens it for reading and writing. With [`IfExists::Keep`] it opens an existing file.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn create_inode(self, parent: InodeId, name: Name, inode: NewInode, if_exists: IfExists) -> Result<File> {
+        let attr = self.client.namespace().create(parent, name.clone(), inode, if_exists).await?;
+        if attr.kind == FileKind::File && attr.version == Version::NEW {
+            // Nothing was committed to this file yet, so its content is known to be empty.
+            let base = Arc::new(FileContent::new(attr, Content::default()));
+            let open = self.client.open_files().get_or_insert(&base);
+            open.name.get_or_init(|| (parent, name));
+            return Ok(File::new(self.client.clone(), open, OpenMode::ReadWrite));
+        }
+        self.client.open_inode(attr.ino).await
+    }
+
+    /// Creates an empty file without a name and opens it. It is deleted after it is closed, unless
+    /// [`MetaOp::Link`] gives it a name first. It gets the profile of `directory`.
+    ///
+    /// # Errors
+    /// `NotFound` if the directory was removed, otherwise errors of metadata.
+    pub async fn create_unnamed(self, directory: InodeId, inode: NewInode) -> Result<File> {
+        let name = Name::new(format!(".torchfs-unnamed-{:032x}", rand::random::<u128>()))?;
+        let create =
+            MetaOp::Create { parent: directory, name: name.clone(), inode, if_exists: IfExists::Fail, content: None };
+        // In one batch, so that no other client sees the name.
+        let replies = self.client.namespace().batch(vec![create, MetaOp::Unlink { parent: directory, name }]).await?;
+        let unlinked = replies.into_iter().reduce(|created, unlinked| created.and(unlinked));
+        let attr = unlinked.and_then(|reply| reply.map(|reply| reply.attr().cloned()).transpose());
+        let attr = attr.ok_or_else(|| Error::new(ErrorKind::Protocol, "metadata returned no inode"))??;
+        self.client.inner.reporter.note_unlinked(attr.ino);
+        let open = self.client.open_files().get_or_insert(&Arc::new(FileContent::new(attr, Content::default())));
+        Ok(File::new(self.client.clone(), open, OpenMode::ReadWrite))
+    }
+
+    /// Changes attributes of an inode. If the file has uncommitted writes, their commit keeps a modification time set
+    /// here.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn set_attr_inode(self, ino: InodeId, change: AttrChange) -> Result<Attr> {
+        let attr = self.client.namespace().set_attr(ino, change.clone()).await?;
+        if let Some(open) = self.client.open_files().get(ino) {
+            open.state().apply_attr_change(&change, &attr);
+        }
+        Ok(attr)
+    }
+
+    /// [`Namespace::unlink`](crate::namespace::Namespace::unlink), then [`Vfs::name_removed`].
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn unlink(self, parent: InodeId, name: Name) -> Result<Attr> {
+        let removed = self.client.namespace().unlink(parent, name).await?;
+        self.name_removed(removed.ino).await;
+        Ok(removed)
+    }
+
+    /// [`Namespace::rename`](crate::namespace::Namespace::rename), then [`Vfs::name_removed`]. Returns the moved inode.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn rename(self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode) -> Result<Attr> {
+        let (moved, replaced) = self.client.namespace().rename(from, to, mode).await?;
+        if let Some(replaced) = replaced {
+            self.name_removed(replaced).await;
+        }
+        Ok(moved)
+    }
+
+    /// Must be called after the [namespace](Client::namespace) has removed a name of a file. After the last name is gone, the file's saved writes
+    /// are deleted. If the file is open, metadata is told to keep it.
+    pub async fn name_removed(self, ino: InodeId) {
+        if self.client.open_files().get(ino).is_some() {
+            self.client.inner.reporter.note_unlinked(ino);
+        }
+        let Some(recovery) = self.client.inner.recovery.clone().filter(|recovery| recovery.may_contain(ino)) else {
+            return;
+        };
+        let is_gone = match tokio::time::timeout(NAME_DEADLINE, self.client.namespace().attr(ino)).await {
+            Ok(Ok(attr)) => attr.nlink == 0,
+            Ok(Err(error)) => error.kind() == ErrorKind::NotFound,
+            Err(_) => false,
+        };
+        if is_gone && let Err(error) = blocking(move || recovery.remove_writes_of(ino)).await {
+            tracing::warn!("cannot remove saved writes of the deleted file {ino}: {error}");
+        }
+    }
+
+    /// Passes a part of a directory listing to the cache, which predicts reads in that order. `first` is the number of
+    /// entries before `entries`. Parts come in order of names. [`Client::read_dir`] calls it; callers that list by
+    /// inode must call it themselves.
+    pub fn listed(self, first: u64, entries: &[DirEntry]) {
+        if let Some(cache) = &self.client.inner.cache
+            && cache.policies().1.follows_listings()
+        {
+            let files = entries.iter().filter(|entry| entry.attr.kind == FileKind::File).map(|entry| DataFile {
+                key: FileKey { ino: entry.attr.ino, version: entry.attr.version },
+                bytes: entry.attr.size,
+            });
+            cache.listed(first, &files.collect::<Vec<_>>());
+        }
+    }
+
+    /// Like [`File::with_content`], for a file that is about to be opened, such as the [next
+    /// one of an order](File::next_announced). It does not count as an open.
+    #[must_use]
+    pub fn with_content<T>(self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        self.client
+            .inner
+            .cache
+            .as_ref()?
+            .with_content(file, use_content)
+            .inspect(|_| self.client.stripes().note_used(file.bytes))
+    }
+
+    /// Records an answered request of this client. [`EpochStats::reader_time`](crate::cache::EpochStats::reader_time) is computed from these records.
+    pub fn request_answered(self, request: &AnsweredRequest) {
+        if let Some(cache) = &self.client.inner.cache {
+            cache.request_answered(request);
+        }
+    }
+
+    /// The number of an inode in the whole file system. It differs only for the root of a client with a
+    /// [directory](super::ClientBuilder::directory).
+    #[must_use]
+    pub fn cluster_inode(self, ino: InodeId) -> InodeId {
+        if ino == InodeId::ROOT { self.client.inner.root } else { ino }
+    }
+}
+
+impl Client {
+    /// The interface for mounts.
+    #[must_use]
+    pub fn vfs(&self) -> Vfs<'_> {
+        Vfs { client: self }
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `File::lock`, or `client.namespace().locks`"]
+    pub fn locks(&self) -> &Arc<LockTable> {
+        self.namespace().locks()
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().create_inode`"]
+    pub async fn create_inode(
+        &self,
+        parent: InodeId,
+        name: Name,
+        inode: NewInode,
+        if_exists: IfExists,
+    ) -> Result<File> {
+        self.vfs().create_inode(parent, name, inode, if_exists).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().create_unnamed`"]
+    pub async fn create_unnamed(&self, directory: InodeId, inode: NewInode) -> Result<File> {
+        self.vfs().create_unnamed(directory, inode).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().set_attr_inode`"]
+    pub async fn set_attr_inode(&self, ino: InodeId, change: AttrChange) -> Result<Attr> {
+        self.vfs().set_attr_inode(ino, change).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().name_removed`"]
+    pub async fn name_removed(&self, ino: InodeId) {
+        self.vfs().name_removed(ino).await;
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().listed`"]
+    pub fn listed(&self, first: u64, entries: &[DirEntry]) {
+        self.vfs().listed(first, entries);
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().with_content`"]
+    pub fn with_content<T>(&self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        self.vfs().with_content(file, use_content)
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().request_answered`"]
+    pub fn request_answered(&self, request: &AnsweredRequest) {
+        self.vfs().request_answered(request);
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `client.vfs().cluster_inode`"]
+    pub fn cluster_inode(&self, ino: InodeId) -> InodeId {
+        self.vfs().cluster_inode(ino)
+    }
+}

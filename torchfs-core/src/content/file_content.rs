@@ -1,0 +1,170 @@
+//! [`FileContent`]: one committed version of a file. It alone turns extents into [locations](Location).
+
+use super::location::{FileRange, Location};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{FileKey, StripeId};
+use crate::layout::{Extent, ExtentMap, Stripe};
+use crate::meta::{Attr, Content, ContentChange, DirEntry};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// A committed version of a file: its attributes, and where its bytes are.
+#[derive(Clone, Debug)]
+pub struct FileContent {
+    pub(crate) attr: Attr,
+    pub(crate) origin: Origin,
+    extents: ExtentMap,
+    stripes: BTreeMap<StripeId, Arc<Stripe>>,
+    /// Whether the extents have all stored bytes of the file. Only then are the gaps between them holes.
+    is_complete: bool,
+}
+
+/// The origin of a [`FileContent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// It matches the content that the cluster has for this version.
+    Cluster,
+    /// Computed from this client's commit and an outdated version: other clients committed in between, and the result
+    /// could not be fetched. It is correct for this reader, but other clients see different content under this version.
+    Guess,
+}
+
+/// The stripes of a page of a directory, which its files share.
+#[derive(Clone, Debug)]
+pub struct ListedStripes(BTreeMap<StripeId, Arc<Stripe>>);
+
+impl ListedStripes {
+    /// Takes [`Listing::stripes`](crate::meta::Listing::stripes).
+    #[must_use]
+    pub fn new(stripes: Vec<Stripe>) -> Self {
+        ListedStripes(stripes.into_iter().map(|stripe| (stripe.id, Arc::new(stripe))).collect())
+    }
+}
+
+impl FileContent {
+    /// The version that [`Namespace::open`](crate::namespace::Namespace::open) returned.
+    #[must_use]
+    pub fn new(attr: Attr, content: Content) -> Self {
+        FileContent::of_parts(attr, ExtentMap::new(content.extents), ListedStripes::new(content.stripes).0)
+    }
+
+    /// The version in a listing [with extents](crate::namespace::DirectoryPages::with_extents).
+    #[must_use]
+    pub fn of_entry(entry: &DirEntry, listed: &ListedStripes) -> Self {
+        let stripe = |extent: &Extent| Some((extent.stripe, listed.0.get(&extent.stripe)?.clone()));
+        let stripes = entry.extents.iter().filter_map(stripe).collect();
+        FileContent::of_parts(entry.attr.clone(), ExtentMap::new(entry.extents.iter().copied()), stripes)
+    }
+
+    fn of_parts(attr: Attr, extents: ExtentMap, stripes: BTreeMap<StripeId, Arc<Stripe>>) -> Self {
+        let is_complete = extents.extents().iter().map(|extent| u64::from(extent.len)).sum::<u64>() >= attr.allocated;
+        FileContent { attr, origin: Origin::Cluster, extents, stripes, is_complete }
+    }
+
+    /// The version that a commit produces if no other client commits in between.
+    pub(crate) fn changed(&self, change: &ContentChange, attr: Attr) -> FileContent {
+        let mut extents = self.extents.clone();
+        if let Some(keep) = change.keep_bytes {
+            extents.remove(keep..u64::MAX);
+        }
+        for &(offset, len) in &change.holes {
+            extents.remove(offset..offset.saturating_add(len));
+        }
+        for &extent in &change.extents {
+            extents.insert(extent);
+        }
+        let mut stripes = self.stripes.clone();
+        stripes.extend(change.stripes.iter().map(|stripe| (stripe.id, Arc::new(stripe.clone()))));
+        let named: BTreeSet<StripeId> = extents.extents().iter().map(|extent| extent.stripe).collect();
+        stripes.retain(|id, _| named.contains(id));
+        let follows = attr.version.0 == self.attr.version.0 + 1 && self.origin == Origin::Cluster;
+        let origin = if follows { Origin::Cluster } else { Origin::Guess };
+        let changed = FileContent::of_parts(attr, extents, stripes);
+        FileContent { origin, is_complete: self.is_complete || changed.is_complete, ..changed }
+    }
+
+    /// The attributes of this version.
+    #[must_use]
+    pub fn attr(&self) -> &Attr {
+        &self.attr
+    }
+
+    /// The name of this version's content.
+    #[must_use]
+    pub fn key(&self) -> FileKey {
+        FileKey { ino: self.attr.ino, version: self.attr.version }
+    }
+
+    /// Locates a range.
+    ///
+    /// # Errors
+    /// `InvalidInput` for a range that is not inside the file. `Protocol` or `Corrupt` if metadata sent no valid location
+    /// for some bytes.
+    pub fn range(&self, range: Range<u64>) -> Result<FileRange> {
+        if range.start > range.end || range.end > self.attr.size {
+            let message = format!("bytes {range:?} are not inside a file of {} bytes", self.attr.size);
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(FileRange { key: self.key(), parts: self.locate(range.clone())?, range })
+    }
+
+    /// The ranges that are stored, in order, one for each location. All other bytes are holes.
+    ///
+    /// # Errors
+    /// As [`FileContent::range`].
+    pub fn stored_ranges(&self) -> Result<Vec<FileRange>> {
+        let stored = |(part, location)| match location {
+            Location::Hole => None,
+            Location::Stripe { .. } => Some(FileRange::at(self.key(), part, location)),
+        };
+        Ok(self.locate(0..self.attr.size)?.into_iter().filter_map(stored).collect())
+    }
+
+    /// Returns the location of each byte of a range, in order.
+    pub(crate) fn locate(&self, range: Range<u64>) -> Result<Vec<(Range<u64>, Location)>> {
+        let (mut parts, mut end) = (Vec::with_capacity(1), range.start);
+        for extent in self.extents.within(range.clone()) {
+            if end < extent.offset {
+                parts.push(self.gap(end..extent.offset)?);
+            }
+            end = extent.end();
+            let (stripe, at) = (self.stripe(&extent)?.clone(), extent.stripe_offset);
+            parts.push((extent.offset..end, Location::Stripe { stripe, at }));
+        }
+        if end < range.end {
+            parts.push(self.gap(end..range.end)?);
+        }
+        Ok(parts)
+    }
+
+    fn gap(&self, gap: Range<u64>) -> Result<(Range<u64>, Location)> {
+        if !self.is_complete {
+            let message = format!("metadata sent no location for bytes {gap:?} of file {}", self.attr.ino);
+            return Err(Error::new(ErrorKind::Protocol, message));
+        }
+        Ok((gap, Location::Hole))
+    }
+
+    /// The extents, for planning a commit. Readers use [`FileContent::locate`], because a gap need not be a hole.
+    pub(crate) fn extents(&self) -> &ExtentMap {
+        &self.extents
+    }
+
+    /// The stripe of an extent of this version.
+    pub(crate) fn stripe(&self, extent: &Extent) -> Result<&Arc<Stripe>> {
+        let id = extent.stripe;
+        let missing = || Error::new(ErrorKind::Protocol, format!("metadata sent no location for stripe {id}"));
+        let stripe = self.stripes.get(&id).ok_or_else(missing)?;
+        let end = extent.stripe_offset.checked_add(extent.len);
+        if end.is_none_or(|end| end > stripe.shape.data_bytes) || stripe.shape.checked().is_err() {
+            return Err(Error::new(ErrorKind::Corrupt, format!("an extent reaches past the end of stripe {id}")));
+        }
+        Ok(stripe)
+    }
+
+    /// Whether this is a newer version than `earlier`, or has other stripes.
+    pub(crate) fn supersedes(&self, earlier: &FileContent) -> bool {
+        self.attr.version > earlier.attr.version || self.stripes.keys().any(|id| !earlier.stripes.contains_key(id))
+    }
+}

@@ -1,0 +1,28 @@
+//! The one reader of content. [`FileContent`] locates a range of a file, and [`RangeReader`] fetches it.
+//!
+//! Each byte has a location, which is an enum that this crate matches exhaustively. A hole is a location too. So bytes
+//! without a known location are an error, and never zeros.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> torchfs_core::Result<()> {
+//! # let client = torchfs_core::Client::in_memory().await?;
+//! let ino = client.write_file("/labels", "cat dog cow").await?.ino;
+//! let file = client.content().open(ino).await?;
+//! // The ranges may belong to any number of files. Each storage node gets few requests for all of them.
+//! let answers = client.content().read_many(vec![file.range(0..3)?, file.range(8..11)?]).await;
+//! assert_eq!(answers.into_iter().collect::<Result<Vec<_>, _>>()?, ["cat", "cow"]);
+//! # Ok(())
+//! # }
+//! ```
+
+mod file_content;
+mod location;
+mod reader;
+
+pub(crate) use file_content::Origin;
+pub use file_content::{FileContent, ListedStripes};
+pub use location::FileRange;
+pub(crate) use location::Location;
+pub use reader::RangeReader;
+pub(crate) use reader::StoredVersion;

@@ -1,0 +1,185 @@
+//! [`RangeReader`]: fetches the bytes of located ranges from their sources.
+
+use super::file_content::FileContent;
+use super::location::{FileRange, Location, stripe_range};
+use crate::cache::ByteSource;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{FileKey, InodeId};
+use crate::namespace::Namespace;
+use crate::stripe::{StripeIo, StripeRead};
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use futures::future::ready;
+use futures::{Stream, StreamExt, stream};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Ranges that are read again at a time after their content has moved.
+const MOVED_RANGES_MAX: usize = 16;
+
+/// Reads ranges of committed files, past the cache. Cheap to clone.
+///
+/// Reads follow content that compaction has moved. They fail with `Stale` if their version is deleted, and otherwise
+/// like [`StripeIo::read`].
+#[derive(Clone, Debug)]
+pub struct RangeReader {
+    namespace: Namespace,
+    stripes: StripeIo,
+}
+
+impl RangeReader {
+    pub(crate) fn new(namespace: Namespace, stripes: StripeIo) -> Self {
+        RangeReader { namespace, stripes }
+    }
+
+    /// Returns the present version of a file.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn open(&self, ino: InodeId) -> Result<FileContent> {
+        let (attr, content) = self.namespace.open(ino).await?;
+        Ok(FileContent::new(attr, content))
+    }
+
+    /// The bytes that a caller should keep requested, so that all sources are busy.
+    #[must_use]
+    pub fn window_bytes(&self) -> u64 {
+        self.stripes.read_window_bytes()
+    }
+
+    /// Reads one range. Returns its bytes without a copy, in the pieces in which they have arrived.
+    pub async fn read_pieces(&self, range: FileRange) -> Result<Vec<Bytes>> {
+        let (key, offsets) = (range.key, range.offsets());
+        match self.fetch_pieces(range).await {
+            Err(error) => Ok(vec![Box::pin(self.read_moved(key, offsets, error)).await?]),
+            pieces => pieces,
+        }
+    }
+
+    /// Reads ranges of any number of files with few requests per storage node. The answers are in the order of `ranges`.
+    pub async fn read_many(&self, ranges: Vec<FileRange>) -> Vec<Result<Bytes>> {
+        let mut answers: Vec<(usize, Result<Bytes>)> = self.read_each(ranges).collect().await;
+        answers.sort_unstable_by_key(|(number, _)| *number);
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
+    /// As [`RangeReader::read_many`], but returns each answer as soon as it is complete, with the index of its range.
+    pub fn read_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
+        let wanted: Vec<(FileKey, Range<u64>)> = ranges.iter().map(|range| (range.key, range.offsets())).collect();
+        let follow = move |(number, answer): (usize, Result<Bytes>)| {
+            let (key, offsets) = wanted[number].clone();
+            async move {
+                match answer {
+                    Err(error) => (number, Box::pin(self.read_moved(key, offsets, error)).await),
+                    bytes => (number, bytes),
+                }
+            }
+        };
+        self.fetch_each(ranges).map(follow).buffer_unordered(MOVED_RANGES_MAX)
+    }
+
+    /// Reads a range again if its stripe was deleted and the file still has its version. Otherwise returns `error`.
+    async fn read_moved(&self, key: FileKey, offsets: Range<u64>, error: Error) -> Result<Bytes> {
+        if error.kind() != ErrorKind::Stale {
+            return Err(error);
+        }
+        self.namespace.session().forget(key.ino);
+        match self.open(key.ino).await {
+            Ok(file) if file.key() == key => self.fetch(file.range(offsets)?).await,
+            Err(failure) if failure.kind() != ErrorKind::NotFound => Err(failure),
+            _ => Err(error),
+        }
+    }
+
+    /// Reads a range from the locations that it has.
+    async fn fetch(&self, range: FileRange) -> Result<Bytes> {
+        if let [(part, Location::Stripe { stripe, at })] = &range.parts[..] {
+            return self.stripes.read(stripe, stripe_range(part, *at)).await;
+        }
+        let answer = self.fetch_each(vec![range]).boxed().next().await;
+        answer.expect("each range gets an answer").1
+    }
+
+    async fn fetch_pieces(&self, range: FileRange) -> Result<Vec<Bytes>> {
+        match &range.parts[..] {
+            [(part, Location::Stripe { stripe, at })] => {
+                self.stripes.read_pieces(stripe, stripe_range(part, *at)).await
+            }
+            _ => Ok(vec![self.fetch(range).await?]),
+        }
+    }
+
+    /// [`RangeReader::read_each`] from the locations that the ranges have. Each kind of location gets its source here.
+    pub(crate) fn fetch_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
+        // Each read has a target: the index of its range, and its offset in that range.
+        let (mut reads, mut targets, mut partial, mut holes) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (number, range) in ranges.into_iter().enumerate() {
+            let (len, reads_before) = (range.bytes() as usize, reads.len());
+            for (part, location) in range.parts {
+                match location {
+                    Location::Hole => {}
+                    Location::Stripe { stripe, at } => {
+                        reads.push(StripeRead { stripe, range: stripe_range(&part, at) });
+                        targets.push((number, (part.start - range.range.start) as usize));
+                    }
+                }
+            }
+            partial.push(PartialRange { len, parts: reads.len() - reads_before, arrived: Vec::new() });
+            holes.extend((reads.len() == reads_before).then_some((number, len)));
+        }
+        let stored = self.stripes.read_each(reads).filter_map(move |(read, answer)| {
+            let (number, offset) = targets[read];
+            ready(partial[number].add(offset, answer).map(|bytes| (number, bytes)))
+        });
+        stream::iter(holes).map(|(number, len)| (number, Ok(BytesMut::zeroed(len).freeze()))).chain(stored)
+    }
+}
+
+/// A range with parts that have not arrived yet.
+struct PartialRange {
+    len: usize,
+    /// Number of its parts that are not holes.
+    parts: usize,
+    arrived: Vec<(usize, Result<Bytes>)>,
+}
+
+impl PartialRange {
+    /// Adds the part at an offset. Returns the range when all parts have arrived.
+    fn add(&mut self, offset: usize, part: Result<Bytes>) -> Option<Result<Bytes>> {
+        if part.as_ref().is_ok_and(|part| part.len() == self.len) {
+            return Some(part);
+        }
+        self.arrived.push((offset, part));
+        (self.arrived.len() == self.parts).then(|| {
+            let mut joined = BytesMut::zeroed(self.len);
+            self.arrived.sort_unstable_by_key(|(offset, _)| *offset);
+            for (offset, part) in self.arrived.drain(..) {
+                let part = part?;
+                joined[offset..offset + part.len()].copy_from_slice(&part);
+            }
+            Ok(joined.freeze())
+        })
+    }
+}
+
+/// One version of a file as a source for the cache. Its user looks for moved content, once for the whole file.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredVersion {
+    pub file: Arc<FileContent>,
+    pub reader: RangeReader,
+}
+
+#[async_trait]
+impl ByteSource for StoredVersion {
+    async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
+        self.reader.fetch(self.file.range(range)?).await
+    }
+
+    async fn fetch_pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
+        self.reader.fetch_pieces(self.file.range(range)?).await
+    }
+
+    fn readahead_bytes(&self) -> Option<u64> {
+        Some(self.reader.window_bytes())
+    }
+}

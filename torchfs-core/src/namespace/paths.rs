@@ -1,0 +1,125 @@
+//! Resolves paths: in one request, or name by name where the client can answer from memory.
+
+use super::Namespace;
+use crate::credentials::UserCredentials;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{Attr, FileKind, Name, Resolved};
+use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
+use std::borrow::Cow;
+
+/// What happens to a symbolic link at the end of a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastLink {
+    Follow,
+    Return,
+}
+
+impl Namespace {
+    /// Resolves a path from the root, and follows a link at its end. Only the last name may be missing.
+    pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
+        match self.has_cached_names(path) {
+            true => Box::pin(self.resolve_names(path, LastLink::Follow, &UserCredentials::ROOT)).await,
+            false => self.session().resolve(path).await,
+        }
+    }
+
+    /// Like [`Namespace::resolve`], but returns a link at the end itself.
+    pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
+        match self.has_cached_names(path) {
+            true => Box::pin(self.resolve_names(path, LastLink::Return, &UserCredentials::ROOT)).await,
+            false => self.session().resolve_no_follow(path).await,
+        }
+    }
+
+    /// The inode at a path, as `reader` finds it.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists.
+    pub(crate) async fn find(&self, reader: &UserCredentials, path: &[u8]) -> Result<Attr> {
+        let Resolved { name, attr, .. } = self.resolve_names(&plain(path), LastLink::Follow, reader).await?;
+        let name = || name.as_ref().map(Name::to_string).unwrap_or_default();
+        attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no '{}'", name())))
+    }
+
+    /// A lease covers names, but no whole paths. Metadata refuses a path that is too long.
+    fn has_cached_names(&self, path: &[u8]) -> bool {
+        self.watcher.has_lease() && path.len() <= PATH_BYTES_MAX
+    }
+
+    /// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
+    async fn resolve_names(&self, path: &[u8], last_link: LastLink, reader: &UserCredentials) -> Result<Resolved> {
+        let (root, mut way) = (self.attr(InodeId::ROOT).await?, Vec::<(Name, Attr)>::new());
+        let (mut rest, mut links) = (reversed_components(path), 0);
+        while let Some(component) = rest.pop() {
+            if is_idle(&component) {
+                continue;
+            }
+            let directory = way.last().map_or(&root, |(_, attr)| attr);
+            if !reader.may_search(directory) {
+                return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
+            }
+            if component == b".." {
+                way.pop();
+                continue;
+            }
+            let name = Name::new(component)?;
+            let found = match self.lookup(directory.ino, name.clone()).await {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                Err(_) if rest.iter().all(|component| is_idle(component)) => {
+                    return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });
+                }
+                Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
+                Ok(found) => found,
+            };
+            if found.kind == FileKind::Symlink && (last_link == LastLink::Follow || !rest.is_empty()) {
+                links += 1;
+                if links > LINKS_FOLLOWED_MAX {
+                    let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");
+                    return Err(Error::new(ErrorKind::SymlinkLoop, message));
+                }
+                let target = self.read_link(found.ino).await?;
+                if target.starts_with(b"/") {
+                    way.clear();
+                }
+                rest.extend(reversed_components(&target));
+            } else if found.kind == FileKind::Directory || rest.is_empty() {
+                way.push((name, found));
+            } else {
+                return Err(Error::new(ErrorKind::NotDirectory, format!("'{name}' is not a directory")));
+            }
+        }
+        let (name, attr) = way.pop().map_or((None, root), |(name, attr)| (Some(name), attr));
+        Ok(Resolved { parent: way.last().map_or(InodeId::ROOT, |(_, parent)| parent.ino), name, attr: Some(attr) })
+    }
+}
+
+fn reversed_components(path: &[u8]) -> Vec<Vec<u8>> {
+    path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec).collect()
+}
+
+/// Whether a component of a path leads to the directory before it.
+fn is_idle(component: &[u8]) -> bool {
+    component.is_empty() || component == b"."
+}
+
+/// Normalises a path: removes leading, trailing and repeated `/`, and `.` components.
+pub(crate) fn plain(path: &[u8]) -> Cow<'_, [u8]> {
+    let start = path.iter().position(|&byte| byte != b'/').unwrap_or(path.len());
+    let end = path.iter().rposition(|&byte| byte != b'/').map_or(start, |last| last + 1);
+    let inner = &path[start..end];
+    if !inner.is_empty() && inner.split(|&byte| byte == b'/').any(is_idle) {
+        let parts: Vec<&[u8]> = inner.split(|&byte| byte == b'/').filter(|part| !is_idle(part)).collect();
+        return Cow::Owned(parts.join(&b'/'));
+    }
+    Cow::Borrowed(inner)
+}
+
+/// A path as text for messages. Paths longer than any valid one are truncated.
+pub(crate) fn shown(path: &[u8]) -> String {
+    const SHOWN_MAX: usize = 4096;
+    let path = path.strip_prefix(b"./").unwrap_or(path);
+    let text = String::from_utf8_lossy(&path[..path.len().min(SHOWN_MAX)]);
+    let (begin, end) = (if text.starts_with('/') { "" } else { "/" }, if path.len() > SHOWN_MAX { "…" } else { "" });
+    format!("{begin}{text}{end}")
+}
