@@ -362,13 +362,18 @@ fn check_mountpoint(mountpoint: &Path) -> Result<()> {
 
 fn mount_error(mountpoint: &Path, error: std::io::Error) -> Error {
     let at = mountpoint.display();
+    let refused = |reason: &str| format!("mount {at}: {reason} (Python needs no mount: see docs/containers.md)");
+    let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
     if !Path::new("/dev/fuse").exists() {
-        return Error::caused(ErrorKind::NotPermitted, format!("mount {at}: this machine has no /dev/fuse"), error);
+        return Error::caused(ErrorKind::NotPermitted, refused("this machine has no /dev/fuse"), error);
     }
-    if error.kind() == std::io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root() {
-        let message =
-            format!("mount {at}: non-root users need fusermount3 (package fuse3) and a /dev/fuse with mode 0666");
+    if is_denied && !rustix::process::geteuid().is_root() {
+        let message = refused("non-root users need fusermount3 (package fuse3) and a /dev/fuse with mode 0666");
         return Error::caused(ErrorKind::NotPermitted, message, error);
+    }
+    // After EPERM, fuser tries fusermount3. Only the text tells that it is missing or was refused, too.
+    if is_denied || error.to_string().contains("fusermount") {
+        return Error::io(refused("mounting needs /dev/fuse, and CAP_SYS_ADMIN or fusermount3"), error);
     }
     Error::io(format!("mount {at}"), error)
 }
