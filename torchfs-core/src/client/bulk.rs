@@ -1,5 +1,5 @@
-//! What a bulk loader needs besides [`Client::namespace`] and [`Client::stripes`]: the owner and permissions of its files,
-//! and time to commit them.
+//! What a bulk loader needs besides [`Client::namespace`] and [`Client::stripes`]: the owner and permissions of its
+//! files, and time to commit them.
 
 use super::Client;
 use std::sync::Arc;

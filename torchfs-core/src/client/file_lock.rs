@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 impl File {
     /// Waits for a lock on the whole file. Reads then show what its previous holder has written.
     ///
-    /// The lock belongs to this `File` and its clones, and lasts until [`File::unlock`], [`File::close`], or the drop of
-    /// the last clone. It is lost if the process is stopped, cut off, or its runtime blocked for 30 seconds.
+    /// The lock belongs to this `File` and its clones, and lasts until [`File::unlock`], [`File::close`], or the drop
+    /// of the last clone. It is lost if the process is stopped, cut off, or its runtime blocked for 30 seconds.
     ///
     /// Dropping the future withdraws the request. If the lock was granted at that moment, the file keeps it.
     ///
@@ -31,8 +31,8 @@ impl File {
     /// ```
     ///
     /// # Errors
-    /// `LockLost` if this client has lost a lock on the file: commits then fail too, until all its opens of the file are
-    /// closed. Otherwise errors of metadata.
+    /// `LockLost` if this client has lost a lock on the file: commits then fail too, until all its opens of the file
+    /// are closed. Otherwise errors of metadata.
     pub async fn lock(&self, mode: LockMode) -> Result<()> {
         self.request_lock(mode, LockAction::Queue).await.map(drop)
     }

@@ -93,8 +93,8 @@ impl Vfs<'_> {
         Ok(moved)
     }
 
-    /// Must be called after the [namespace](Client::namespace) has removed a name of a file. After the last name is gone, the file's saved writes
-    /// are deleted. If the file is open, metadata is told to keep it.
+    /// Must be called after the [namespace](Client::namespace) has removed a name of a file. After the last name is
+    /// gone, the file's saved writes are deleted. If the file is open, metadata is told to keep it.
     pub async fn name_removed(self, ino: InodeId) {
         if self.client.open_files().get(ino).is_some() {
             self.client.inner.reporter.note_unlinked(ino);
@@ -139,7 +139,8 @@ impl Vfs<'_> {
             .inspect(|_| self.client.stripes().note_used(file.bytes))
     }
 
-    /// Records an answered request of this client. [`EpochStats::reader_time`](crate::cache::EpochStats::reader_time) is computed from these records.
+    /// Records an answered request of this client.
+    /// [`EpochStats::reader_time`](crate::cache::EpochStats::reader_time) is computed from these records.
     pub fn request_answered(self, request: &AnsweredRequest) {
         if let Some(cache) = &self.client.inner.cache {
             cache.request_answered(request);

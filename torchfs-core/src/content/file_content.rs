@@ -99,8 +99,8 @@ impl FileContent {
     /// Locates a range.
     ///
     /// # Errors
-    /// `InvalidInput` for a range that is not inside the file. `Protocol` or `Corrupt` if metadata sent no valid location
-    /// for some bytes.
+    /// `InvalidInput` for a range that is not inside the file. `Protocol` or `Corrupt` if metadata sent no valid
+    /// location for some bytes.
     pub fn range(&self, range: Range<u64>) -> Result<FileRange> {
         if range.start > range.end || range.end > self.attr.size {
             let message = format!("bytes {range:?} are not inside a file of {} bytes", self.attr.size);

@@ -56,7 +56,7 @@ impl RangeReader {
         }
     }
 
-    /// Reads ranges of any number of files with few requests per storage node. The answers are in the order of `ranges`.
+    /// Reads ranges of any number of files with few requests per node. The answers are in the order of `ranges`.
     pub async fn read_many(&self, ranges: Vec<FileRange>) -> Vec<Result<Bytes>> {
         let mut answers: Vec<(usize, Result<Bytes>)> = self.read_each(ranges).collect().await;
         answers.sort_unstable_by_key(|(number, _)| *number);

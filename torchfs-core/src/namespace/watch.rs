@@ -72,8 +72,8 @@ pub struct ChangeSubscription {
 impl ChangeSubscription {
     /// Confirms the previous changes, and waits for more. The first answer says that everything may have changed.
     ///
-    /// The client that made a change waits for the confirmation, for at most a [`LEASE`]. Call this continually: without
-    /// confirmations, this client loses its lease and its locks.
+    /// The client that made a change waits for the confirmation, for at most a [`LEASE`]. Call this continually:
+    /// without confirmations, this client loses its lease and its locks.
     pub async fn next(&mut self) -> WatchAnswer {
         self.unconfirmed = None;
         // The watcher holds the sender.

@@ -1,6 +1,7 @@
 //! Lists the files of a catalog: whole pages with extents, several directories at a time.
 
 use super::{Catalog, Folder, NOT_A_FILE, PathIndex, Place, Places, QUESTIONS_AT_A_TIME, Scope, find_directory, hash};
+use crate::blocking::blocking;
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
@@ -24,7 +25,7 @@ pub async fn list(namespace: &Namespace, scope: Scope, reader: &UserCredentials)
     let listed = walk.run().await?;
     let CatalogWalk { scope, reader, stripes, .. } = walk;
     let stripes = std::mem::take(&mut *stripes.lock()).all;
-    blocking(move || assemble(Arc::unwrap_or_clone(scope), Arc::unwrap_or_clone(reader), listed, stripes)).await?
+    blocking(move || assemble(Arc::unwrap_or_clone(scope), Arc::unwrap_or_clone(reader), listed, stripes)).await
 }
 
 struct CatalogWalk {
@@ -115,7 +116,7 @@ impl CatalogWalk {
             let Some(page) = page else { return Ok(listed.ended()) };
             let (stripes, scope, path) = (self.stripes.clone(), self.scope.clone(), path.clone());
             let reader = self.reader.clone();
-            listed = blocking(move || listed.with(page, &path, &scope, &reader, &stripes)).await?;
+            listed = blocking(move || Ok(listed.with(page, &path, &scope, &reader, &stripes))).await?;
             check_files(listed.files.len())?;
         }
     }
@@ -296,9 +297,4 @@ fn number_once(files: &mut Vec<(DataFile, Place)>) -> Option<Vec<u32>> {
     }
     *files = kept;
     Some(numbers)
-}
-
-async fn blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    let ran = tokio::task::spawn_blocking(run).await;
-    ran.map_err(|error| Error::caused(ErrorKind::Cancelled, "list an order's files", error))
 }
