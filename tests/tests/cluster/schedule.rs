@@ -147,8 +147,8 @@ fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds()
     let path = |number: usize| mount.join("data").join(name(number));
     let read = |number: usize| assert!(read_and_drop(&path(number)) == contents[number], "{}", name(number));
     // The first pass fills the cache and tells the kernel of the files. The reads after it let the mount notice that
-    // pages do not stay in memory.
-    fs::write(schedule(&mount), format!("{{\"epoch\": 0}}\n{lines}")).expect("announced");
+    // pages do not stay in memory. The first pass is not announced: a busy mount would prepare some files after their
+    // reads, and then not again.
     (0..FILES).for_each(read);
     fs::write(schedule(&mount), format!("{{\"epoch\": 1}}\n{lines}")).expect("announced");
     (0..40).for_each(read);
