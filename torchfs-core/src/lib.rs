@@ -132,6 +132,7 @@ pub mod client;
 pub mod config;
 #[cfg(feature = "client")]
 pub mod content;
+#[cfg(feature = "client")]
 #[cfg(feature = "erasure")]
 pub mod erasure;
 #[cfg(feature = "client")]
@@ -150,8 +151,9 @@ pub mod traffic;
 
 #[cfg(feature = "client")]
 pub use client::{
-    AnnouncedOrder, Client, ClientBuilder, EpochOrder, File, FileReader, FileWriter, OpenMode, OpenOptions, PathList,
-    PeriodicCommits, Pin, WarmOrder, Warming,
+    AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, EpochOrder, ExistingFile, File,
+    FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
+    RecordRange, Upload, UploadOptions, WarmOrder, Warming,
 };
 #[cfg(feature = "client")]
 pub use remote_path::RemotePath;

@@ -50,24 +50,43 @@ impl CachedFile {
     /// storage or the disk. Returns its result, or `None` if it was not called.
     #[must_use]
     pub fn with_content<T>(&self, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        self.use_ready(|in_memory, len| match in_memory {
+            Some(content) => Some(use_content(&content)),
+            None => BUFFER.with_borrow_mut(|buffer| {
+                buffer.resize(buffer.len().max(len), 0);
+                let content = &mut buffer[..len];
+                self.hold.read_nonblocking(content, 0).then(|| use_content(content))
+            }),
+        })
+    }
+
+    /// As [`CachedFile::with_content`], but returns the content. Prefetched bytes that are still in memory are not copied.
+    pub(crate) fn ready_content(&self) -> Option<Bytes> {
+        self.use_ready(|in_memory, len| {
+            in_memory.or_else(|| {
+                let mut content = vec![0; len];
+                self.hold.read_nonblocking(&mut content, 0).then(|| content.into())
+            })
+        })
+    }
+
+    /// Calls `read` with the length of a small file that is complete, and with its content unless that is on the disk.
+    fn use_ready<T>(&self, read: impl FnOnce(Option<Bytes>, usize) -> Option<T>) -> Option<T> {
         let EntryHold { shared, entry } = &self.hold;
         let len = entry.len;
         if len > CHUNK_BYTES {
             return None;
         }
-        let in_memory = {
+        let fetched = {
             let mut state = entry.state();
             state.chunks.touch(&(0..len), shared.buffers.tick());
             if state.chunks.is_complete() { None } else { Some(state.fetches.get(0)?.ended()?.ok()?) }
         };
-        let used = match in_memory {
-            Some(fetched) => use_content(&fetched.slices(0..len).next().filter(|bytes| bytes.len() as u64 == len)?),
-            None => BUFFER.with_borrow_mut(|buffer| {
-                buffer.resize(buffer.len().max(len as usize), 0);
-                let content = &mut buffer[..len as usize];
-                self.hold.read_nonblocking(content, 0).then(|| use_content(content))
-            })?,
+        let in_memory = match fetched {
+            Some(fetched) => Some(fetched.slices(0..len).next().filter(|bytes| bytes.len() as u64 == len)?),
+            None => None,
         };
+        let used = read(in_memory, len as usize)?;
         shared.counters.cache_bytes.add(len);
         shared.counters.hits.add(1);
         Some(used)

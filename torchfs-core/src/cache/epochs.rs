@@ -81,7 +81,7 @@ pub struct EpochStats {
 
 /// What the cache had of a file when it was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Availability {
+pub(crate) enum Availability {
     Complete,
     InFlight,
     Missing,

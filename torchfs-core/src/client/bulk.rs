@@ -1,7 +1,7 @@
 //! What a bulk loader needs besides [`Client::namespace`] and [`Client::stripes`]: the owner and permissions of its
 //! files, and time to commit them.
 
-use super::Client;
+use super::{Client, FileCreator};
 use std::sync::Arc;
 
 /// Keeps written stripes in the cluster until they are committed; see [`Client::retain_uncommitted`].
@@ -13,7 +13,7 @@ impl Client {
     /// User and group that own the files and directories which this client creates by path.
     #[must_use]
     pub fn owner(&self) -> (u32, u32) {
-        self.inner.owner
+        self.creator.owner
     }
 
     /// Permission bits that new files and directories do not get; see [`ClientBuilder::umask`].
@@ -21,7 +21,13 @@ impl Client {
     /// [`ClientBuilder::umask`]: super::ClientBuilder::umask
     #[must_use]
     pub fn umask(&self) -> u32 {
-        self.inner.umask
+        self.creator.umask
+    }
+
+    /// A clone whose new files and directories have another [owner](Client::owner) and [umask](Client::umask).
+    #[must_use]
+    pub fn with_creator(&self, owner: (u32, u32), umask: u32) -> Client {
+        Client { inner: self.inner.clone(), creator: FileCreator { owner, umask: umask & 0o777 } }
     }
 
     /// Retains all stripes that this client has written and not committed, now and later, until the result is dropped.

@@ -5,6 +5,7 @@
 //! cluster and visible to clients that open the file afterwards.
 
 mod async_io;
+mod batch;
 mod bulk;
 mod catalog;
 mod cluster_source;
@@ -22,16 +23,19 @@ mod path;
 mod periodic;
 mod pins;
 mod read;
+mod records;
 mod recover;
 mod recovery_store;
 mod reporter;
 mod schedule;
 mod shared_file;
 mod small;
+mod source_file;
 mod spans;
 mod staging;
 mod staging_room;
 mod stats;
+mod upload;
 mod upload_limit;
 mod versions;
 mod vfs;
@@ -41,14 +45,17 @@ mod write;
 
 pub use crate::namespace::{LockRelease, LockTable};
 pub use async_io::{FileReader, FileWriter};
+pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot};
 pub use bulk::StripeRetention;
 pub use file::{File, OpenMode};
 pub use open_options::OpenOptions;
 pub use periodic::PeriodicCommits;
 pub use pins::Pin;
+pub use records::{RecordOrder, RecordRange};
 pub use recover::Recovered;
 pub use recovery_store::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 pub use schedule::{AnnouncedOrder, EpochOrder, PathList};
+pub use upload::{ExistingFile, Upload, UploadOptions};
 pub use versions::RestoredFiles;
 pub use vfs::Vfs;
 pub use warm::{WarmOrder, Warming};
@@ -71,6 +78,7 @@ use catalog::Catalogs;
 use cluster_source::ClusterSource;
 use parking_lot::Mutex;
 use pins::PinManager;
+use records::RecordOrders;
 use recovery_store::RecoveryStore;
 use reporter::OpenFileReporter;
 use shared_file::SharedFile;
@@ -99,6 +107,14 @@ const UMASK_DEFAULT: u32 = 0o022;
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
+    creator: FileCreator,
+}
+
+/// Owner and permissions of the files that a client creates.
+#[derive(Clone, Copy, Debug)]
+struct FileCreator {
+    owner: (u32, u32),
+    umask: u32,
 }
 
 #[derive(Debug)]
@@ -111,8 +127,8 @@ struct Inner {
     root: InodeId,
     stripes: StripeIo,
     small: SmallWrites,
-    owner: (u32, u32),
-    umask: u32,
+    /// As the builder has set it.
+    creator: FileCreator,
     staging: Arc<Staging>,
     uploads: UploadLimit,
     open: Mutex<OpenFiles>,
@@ -120,6 +136,7 @@ struct Inner {
     read_buffers: Arc<ReadBuffers>,
     /// The files of announced orders.
     catalogs: Arc<Catalogs>,
+    records: RecordOrders,
     /// Prefetches files into the cache.
     _prefetcher: Option<Prefetcher>,
     /// Keeps pinned files in the cache.
@@ -384,17 +401,19 @@ impl ClientBuilder {
         let pin_manager =
             cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
         let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
+        let read_buffers = cache.as_ref().map_or_else(without_cache, Cache::read_buffers);
+        let umask = self.umask.unwrap_or(UMASK_DEFAULT) & 0o777;
         let inner = Arc::new_cyclic(|client| Inner {
+            records: RecordOrders::new(content.clone(), read_buffers.clone(), cache.clone()),
             namespace,
             caches_metadata: !self.is_without_metadata_cache,
             content,
             root,
             small: SmallWrites::new(stripes.clone()),
             stripes,
-            owner: self.owner.unwrap_or_else(process),
-            umask: self.umask.unwrap_or(UMASK_DEFAULT) & 0o777,
+            creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
             staging,
-            read_buffers: cache.as_ref().map_or_else(without_cache, Cache::read_buffers),
+            read_buffers,
             uploads: UploadLimit::new(UPLOAD_UNITS_MIN),
             open: Mutex::default(),
             catalogs,
@@ -410,7 +429,7 @@ impl ClientBuilder {
                 vec![renewal, members, introduction::report_unfinished_writes(client.clone(), meta)]
             }),
         });
-        Ok(Client { inner })
+        Ok(Client::of(inner))
     }
 }
 
@@ -534,6 +553,10 @@ impl Client {
     /// Writes that they could not commit are [saved for recovery](unsaved_writes).
     pub fn stop_waiting(&self) {
         self.inner.patience.end();
+    }
+
+    fn of(inner: Arc<Inner>) -> Client {
+        Client { creator: inner.creator, inner }
     }
 
     fn open_files(&self) -> parking_lot::MutexGuard<'_, OpenFiles> {

@@ -376,11 +376,11 @@ impl Client {
 
     /// A new inode with this client's owner and the permissions that its umask leaves.
     pub(super) fn new_inode(&self, kind: NewKind) -> NewInode {
-        let (uid, gid) = self.inner.owner;
+        let (uid, gid) = self.owner();
         let mode = match kind {
             NewKind::Symlink(_) => 0o777,
-            NewKind::Directory => 0o777 & !self.inner.umask,
-            _ => 0o666 & !self.inner.umask,
+            NewKind::Directory => 0o777 & !self.umask(),
+            _ => 0o666 & !self.umask(),
         };
         NewInode { kind, mode, uid, gid, mtime: None }
     }

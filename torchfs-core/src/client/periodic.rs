@@ -51,7 +51,7 @@ async fn run(client: Weak<Inner>, interval: Duration, committed: Arc<Listener>) 
     loop {
         tokio::time::sleep(interval).await;
         let Some(inner) = client.upgrade() else { return };
-        let client = Client { inner };
+        let client = Client::of(inner);
         for open in client.appended_files() {
             while commits.len() >= COMMITS_MAX {
                 commits.join_next().await;

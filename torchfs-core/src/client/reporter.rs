@@ -90,7 +90,7 @@ fn repeat<F: Future<Output = ()> + Send>(
 
 async fn copy_borrowed(inner: Arc<Inner>) {
     let files = inner.open.lock().all();
-    let client = Client { inner };
+    let client = Client::of(inner);
     for file in files {
         if let Err(error) = file.copy_borrowed(&client, BORROWED_AGE_MAX).await {
             tracing::debug!("stripes that file {} shares with other files are not copied yet: {error}", file.ino);

@@ -165,10 +165,7 @@ impl EpochOrder {
     /// # Errors
     /// `InvalidInput` if `rank` is not below `world_size`.
     pub fn with_rank(mut self, rank: u32, world_size: u32) -> Result<EpochOrder> {
-        if rank >= world_size {
-            let message = format!("rank {rank} of {world_size}: ranks are counted from 0");
-            return Err(Error::new(ErrorKind::InvalidInput, message));
-        }
+        check_rank(rank, world_size)?;
         (self.rank, self.world_size) = (rank, world_size);
         Ok(self)
     }
@@ -222,8 +219,7 @@ impl EpochOrder {
 
     /// The indices of the entries that this client reads.
     fn share(&self) -> impl ExactSizeIterator<Item = usize> + use<> {
-        let (all, rank, world) = (self.all(), self.rank as usize, self.world_size as usize);
-        (0..all.div_ceil(world)).map(move |entry| (entry * world + rank) % all)
+        rank_share(self.all(), self.rank, self.world_size)
     }
 
     /// The directories that must be listed to resolve the order.
@@ -303,6 +299,17 @@ impl EpochOrder {
     }
 }
 
+pub(super) fn check_rank(rank: u32, world_size: u32) -> Result<()> {
+    let message = || format!("rank {rank} of {world_size}: ranks are counted from 0");
+    if rank < world_size { Ok(()) } else { Err(Error::new(ErrorKind::InvalidInput, message())) }
+}
+
+/// The indices of the entries that a rank reads, of `all`.
+pub(super) fn rank_share(all: usize, rank: u32, world_size: u32) -> impl ExactSizeIterator<Item = usize> + use<> {
+    let (rank, world) = (rank as usize, world_size as usize);
+    (0..all.div_ceil(world)).map(move |entry| (entry * world + rank) % all)
+}
+
 impl From<Vec<String>> for PathList {
     fn from(paths: Vec<String>) -> Self {
         paths.into_iter().collect()
@@ -362,12 +369,14 @@ impl Client {
     /// Progress of each epoch of each [name](EpochOrder::with_name).
     #[must_use]
     pub fn announced_named(&self) -> Vec<(OrderName, EpochProgress)> {
-        self.inner.cache.as_ref().map(Cache::named_progress).unwrap_or_default()
+        let files = self.inner.cache.as_ref().map(Cache::named_progress).unwrap_or_default();
+        files.into_iter().chain(self.inner.records.progress()).collect()
     }
 
     /// Tells the cache that the reader of a name begins an epoch. What it has left of earlier epochs is not prefetched
     /// any more.
     pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        self.inner.records.begin_epoch(name, epoch);
         if let Some(cache) = &self.inner.cache {
             cache.begin_epoch(name, epoch);
         }
@@ -375,6 +384,7 @@ impl Client {
 
     /// Removes all epochs of a name. Cached files stay in the cache.
     pub fn forget_named(&self, name: &OrderName) {
+        self.inner.records.forget(name);
         if let Some(cache) = &self.inner.cache {
             cache.forget_named(name);
         }

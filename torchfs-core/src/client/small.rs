@@ -52,7 +52,8 @@ impl SmallWrites {
     }
 }
 
-async fn write_group(stripes: &StripeIo, group: Vec<(Profile, Bytes)>) -> Vec<Result<SmallWriteLocation>> {
+/// Stores small contents in shared stripes.
+pub(super) async fn write_group(stripes: &StripeIo, group: Vec<(Profile, Bytes)>) -> Vec<Result<SmallWriteLocation>> {
     let lost = || Err(Error::new(ErrorKind::Cancelled, "a small write was not executed"));
     let mut answers: Vec<Result<SmallWriteLocation>> = group.iter().map(|_| lost()).collect();
     let written = join_all(pack(&group).into_iter().map(|packed| write_packed(stripes, packed, &group))).await;

@@ -71,7 +71,7 @@ impl File {
             }
             let window_bytes = self.client.stripes().upload_window_bytes(profile);
             self.open.uploads.grow_to((window_bytes / profile.stripe_bytes_max()) as usize);
-            self.client.inner.uploads.grow_to((window_bytes / UPLOAD_UNIT_BYTES) as usize);
+            self.client.grow_upload_limit(profile);
             let permits =
                 (self.open.uploads.acquire(1).await, self.client.upload_permit(profile.stripe_bytes_max()).await);
             let (Some(of_file), Some(of_client)) = permits else { return };
@@ -177,6 +177,11 @@ impl super::Client {
             stripe_upload.run().await;
             drop(permits);
         });
+    }
+
+    /// Lets the uploads of all files grow with the window of writes.
+    pub(super) fn grow_upload_limit(&self, profile: Profile) {
+        self.inner.uploads.grow_to((self.stripes().upload_window_bytes(profile) / UPLOAD_UNIT_BYTES) as usize);
     }
 
     /// Permission to hold a stripe of `bytes` bytes in memory during its upload.

@@ -1,6 +1,7 @@
 //! Tests of the client over in-memory stores with injected faults.
 
 mod async_io;
+mod batch;
 mod cached;
 mod content;
 mod copy;

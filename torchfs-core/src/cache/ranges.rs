@@ -1,0 +1,59 @@
+//! What reads of exact byte ranges need from the cache. They use cached bytes, but add none.
+
+use super::budget::{BufferUse, MemoryPermit};
+use super::chunks::{PAGE_BYTES, widen};
+use super::epochs::Availability;
+use super::readahead::ReadBuffers;
+use super::{Cache, CachedFile};
+use crate::ids::InodeId;
+use crate::policy::{DataFile, EpochProgress, OrderName};
+use std::ops::Range;
+use std::time::Duration;
+
+/// Prefetched records take at most this part of the read buffers.
+const RECORDS_PART: u64 = 2;
+
+/// A part of the read buffers that holds prefetched records, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct RecordMemory(#[expect(dead_code, reason = "it is only dropped")] MemoryPermit);
+
+impl ReadBuffers {
+    /// The memory for the records of all orders.
+    pub(crate) fn record_bytes_max(&self) -> u64 {
+        self.budget.bytes_max(BufferUse::Readahead) / RECORDS_PART
+    }
+
+    /// `None` if the read buffers are full.
+    pub(crate) fn take_for_records(&self, bytes: u64) -> Option<RecordMemory> {
+        self.budget.take(bytes, BufferUse::Readahead).map(RecordMemory)
+    }
+}
+
+impl Cache {
+    /// Whether all bytes of a range are cached, or are being fetched into the cache.
+    pub(crate) fn has_range(&self, file: DataFile, range: &Range<u64>) -> bool {
+        let entry = self.shared.index().entry(file.key).filter(|entry| entry.len == file.bytes);
+        entry.is_some_and(|entry| entry.state().missing(widen(range, PAGE_BYTES, file.bytes)).is_empty())
+    }
+
+    /// Opens a file if the cache [has this range](Cache::has_range) of it. This does not count as an open.
+    pub(crate) fn open_range(&self, file: DataFile, range: &Range<u64>) -> Option<CachedFile> {
+        self.has_range(file, range).then(|| self.open_file(file.key, file.bytes)).flatten()
+    }
+
+    /// Counts a record like an opened file of its epoch.
+    pub(crate) fn record_read(&self, name: &OrderName, epoch: EpochProgress, file: InodeId, found: Availability) {
+        self.shared.index().epochs.opened((Some(name), Some(epoch.epoch)), file, |_| epoch.entries, found);
+    }
+
+    /// Counts bytes that were fetched from storage and are not cached.
+    pub(crate) fn ranges_fetched(&self, bytes: u64) {
+        self.shared.count_fetched(bytes);
+        self.shared.counters.unkept_bytes.add(bytes);
+    }
+
+    /// Counts the time that a reader waited for ranges.
+    pub(crate) fn ranges_awaited(&self, time: Duration) {
+        self.shared.index().epochs.stalled(time);
+    }
+}

@@ -1,0 +1,268 @@
+//! [`BatchReader`]: returns the bytes of a batch in order, with a bounded window of memory.
+//!
+//! Entries are read in groups. A group whose bytes are all in memory needs no task, and any other group needs one.
+
+use crate::cache::{ByteSource, CachedFile};
+use crate::client::Client;
+use crate::client::records::PrefetchedRecord;
+use crate::client::source_file::{SourceFile, fetch_ranges};
+use crate::content::StoredVersion;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::waits::{WaitCause, waiting_for};
+use bytes::Bytes;
+use futures::future::join_all;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Most bytes of a group: one full shard.
+const GROUP_BYTES_MAX: u64 = 4 << 20;
+
+/// Most entries of a group.
+const GROUP_ENTRIES_MAX: usize = 512;
+
+/// The smallest window.
+const WINDOW_BYTES_MIN: u64 = 64 << 10;
+
+/// The entries of a batch, resolved and ready to be read.
+#[derive(Debug)]
+pub struct BatchReader {
+    client: Client,
+    lengths: Vec<Result<u64>>,
+    /// The entries that no group has yet, with their indices. The first may be begun.
+    waiting: VecDeque<(usize, LocatedEntry)>,
+    groups: VecDeque<PartGroup>,
+    window_bytes: u64,
+}
+
+/// Consecutive bytes of one entry.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct BatchPart {
+    /// The index of the entry.
+    pub index: usize,
+    /// The length of this part, also if it failed.
+    pub len: u64,
+    /// Its bytes.
+    pub bytes: Result<Bytes>,
+}
+
+/// A range of one version of a file.
+#[derive(Clone, Debug)]
+pub(super) struct LocatedEntry {
+    pub file: Arc<SourceFile>,
+    pub range: Range<u64>,
+    pub source: EntrySource,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum EntrySource {
+    /// A file that counts as opened when its turn comes.
+    WholeFile,
+    /// A range that the cache may have when its turn comes.
+    Range,
+    Cache(Arc<CachedFile>),
+    Storage,
+    Record(PrefetchedRecord),
+}
+
+/// Parts that are read together.
+#[derive(Debug)]
+struct PartGroup {
+    /// Index and length of each part, with its bytes if they were in memory.
+    parts: Vec<(usize, u64, Option<Bytes>)>,
+    /// Reads the other parts.
+    task: Option<AbortOnDropHandle<Vec<Result<Bytes>>>>,
+    bytes: u64,
+    /// Whether the task waits for bytes that the cache does not count.
+    is_uncached: bool,
+}
+
+impl BatchReader {
+    pub(super) fn new(client: Client, entries: Vec<Result<LocatedEntry>>) -> Self {
+        let lengths = entries.iter().map(|entry| entry.as_ref().map(LocatedEntry::len).map_err(Error::clone)).collect();
+        let waiting = entries.into_iter().enumerate().filter_map(|(index, entry)| Some((index, entry.ok()?))).collect();
+        let window_bytes = client.stripes().read_window_bytes();
+        BatchReader { client, lengths, waiting, groups: VecDeque::new(), window_bytes }
+    }
+
+    /// The length of each entry, or the reason why it cannot be opened.
+    pub fn lengths(&self) -> &[Result<u64>] {
+        &self.lengths
+    }
+
+    /// Limits the bytes that are requested at a time, to at least 64 KiB. The default keeps all storage nodes busy.
+    #[must_use]
+    pub fn with_window_bytes(mut self, bytes: u64) -> Self {
+        self.window_bytes = bytes.max(WINDOW_BYTES_MIN);
+        self
+    }
+
+    /// Returns the next parts, or `None` at the end. Each entry that was opened has one or more parts, in order.
+    pub async fn next_parts(&mut self) -> Option<Vec<BatchPart>> {
+        let group_bytes = GROUP_BYTES_MAX.min(self.window_bytes);
+        // Reading further ahead helps only while the first group waits.
+        while !self.waiting.is_empty()
+            && self.groups.front().is_none_or(|first| first.task.is_some())
+            && self.groups.iter().map(PartGroup::weight).sum::<u64>() + group_bytes <= self.window_bytes
+        {
+            let group = self.start_group(group_bytes);
+            self.groups.push_back(group);
+        }
+        let (group, began) = (self.groups.pop_front()?, Instant::now());
+        let mut fetched = match group.task {
+            Some(task) => waiting_for(WaitCause::Storage, task).await.unwrap_or_default().into_iter(),
+            None => Vec::new().into_iter(),
+        };
+        if let Some(cache) = self.client.inner.cache.as_ref().filter(|_| group.is_uncached) {
+            cache.ranges_awaited(began.elapsed());
+        }
+        let lost = || Err(Error::new(ErrorKind::Cancelled, "the read was cancelled"));
+        let part = |(index, len, ready): (usize, u64, Option<Bytes>)| BatchPart {
+            index,
+            len,
+            bytes: ready.map(Ok).or_else(|| fetched.next()).unwrap_or_else(lost),
+        };
+        let parts: Vec<BatchPart> = group.parts.into_iter().map(part).collect();
+        self.client.stripes().note_used(parts.iter().filter(|part| part.bytes.is_ok()).map(|part| part.len).sum());
+        Some(parts)
+    }
+
+    /// Returns the bytes of each entry.
+    pub async fn read_to_end(mut self) -> Vec<Result<Bytes>> {
+        let mut entries: Vec<Result<Vec<Bytes>>> =
+            std::mem::take(&mut self.lengths).into_iter().map(|len| len.map(|_| Vec::new())).collect();
+        while let Some(parts) = self.next_parts().await {
+            for part in parts {
+                match (&mut entries[part.index], part.bytes) {
+                    (Ok(pieces), Ok(bytes)) => pieces.push(bytes),
+                    (entry @ Ok(_), Err(error)) => *entry = Err(error),
+                    (Err(_), _) => {}
+                }
+            }
+        }
+        let join = |mut pieces: Vec<Bytes>| if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
+        entries.into_iter().map(|pieces| pieces.map(join)).collect()
+    }
+
+    fn start_group(&mut self, bytes_max: u64) -> PartGroup {
+        let (mut parts, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while parts.len() < GROUP_ENTRIES_MAX
+            && let Some((index, mut entry)) = self.waiting.pop_front()
+        {
+            if !parts.is_empty() && bytes + entry.len() > bytes_max {
+                self.waiting.push_front((index, entry));
+                break;
+            }
+            entry.choose_source(&self.client);
+            // A record is in memory as a whole anyway.
+            if entry.len() > bytes_max && !matches!(entry.source, EntrySource::Record(_)) {
+                let (cut, mut rest) = (entry.range.start + bytes_max, entry.clone());
+                (entry.range.end, rest.range.start) = (cut, cut);
+                self.waiting.push_front((index, rest));
+            }
+            let (len, ready) = (entry.len(), entry.ready_bytes());
+            missing.extend(ready.is_none().then_some(entry));
+            parts.push((index, len, ready));
+            bytes += len;
+        }
+        let is_uncached = missing.iter().any(|entry| !matches!(entry.source, EntrySource::Cache(_)));
+        let start = || AbortOnDropHandle::new(tokio::spawn(read_entries(self.client.clone(), missing)));
+        let task = parts.iter().any(|(_, _, ready)| ready.is_none()).then(start);
+        PartGroup { parts, task, bytes, is_uncached }
+    }
+}
+
+impl PartGroup {
+    /// Its share of the window. Tiny entries cost requests rather than bytes.
+    fn weight(&self) -> u64 {
+        self.bytes.max(self.parts.len() as u64 * (GROUP_BYTES_MAX / GROUP_ENTRIES_MAX as u64))
+    }
+}
+
+impl LocatedEntry {
+    fn len(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    fn choose_source(&mut self, client: &Client) {
+        let (cache, file) = (client.inner.cache.as_ref(), self.file.file);
+        let cached = match self.source {
+            EntrySource::WholeFile => cache.and_then(|cache| {
+                client.inner.catalogs.note_version(file.key);
+                cache.opened(file)
+            }),
+            EntrySource::Range if self.range.is_empty() => None,
+            EntrySource::Range => cache.and_then(|cache| cache.open_range(file, &self.range)),
+            _ => return,
+        };
+        self.source = cached.map_or(EntrySource::Storage, |cached| EntrySource::Cache(Arc::new(cached)));
+    }
+
+    /// The bytes, if they can be had without waiting.
+    fn ready_bytes(&self) -> Option<Bytes> {
+        match &self.source {
+            _ if self.range.is_empty() => Some(Bytes::new()),
+            EntrySource::Cache(cached) if self.len() == self.file.file.bytes => cached.ready_content(),
+            EntrySource::Record(record) => record.ready_bytes(),
+            _ => None,
+        }
+    }
+
+    /// Reads through the cache, or waits for the record. `None` leaves the entry to storage.
+    async fn read_prefetched(&self, client: &Client) -> Option<Result<Bytes>> {
+        match &self.source {
+            EntrySource::Cache(cached) => Some(self.read_cached(client, cached).await),
+            EntrySource::Record(record) => record.bytes().await.map(Ok),
+            _ => None,
+        }
+    }
+
+    async fn read_cached(&self, client: &Client, cached: &CachedFile) -> Result<Bytes> {
+        let file = self.file.content(client.content()).await?.clone();
+        let source: Arc<dyn ByteSource> = Arc::new(StoredVersion { file, reader: client.content().clone() });
+        cached.read(&source, self.range.clone()).await
+    }
+
+    /// Repeats a failed read: compaction may have moved the bytes, or the storage nodes may come back.
+    async fn repeat_failed(&self, client: &Client, read: Result<Bytes>) -> Result<Bytes> {
+        let patience = &client.inner.patience;
+        let may_succeed = |error: &Error| error.kind() == ErrorKind::Stale || patience.repeats_after(error);
+        let attempt = || async { fetch_uncached(client, &[self]).await.remove(0) };
+        match read {
+            Err(error) if may_succeed(&error) => Box::pin(patience.repeat(WaitCause::Storage, attempt)).await,
+            read => read,
+        }
+        .context(|| self.file.shown())
+    }
+}
+
+async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<Bytes>> {
+    let is_direct = |entry: &&LocatedEntry| matches!(entry.source, EntrySource::Storage);
+    let direct: Vec<&LocatedEntry> = entries.iter().filter(is_direct).collect();
+    let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&client)));
+    let (prefetched, direct) = tokio::join!(prefetched, fetch_uncached(&client, &direct));
+    let mut direct = direct.into_iter();
+    let mut finishing = Vec::with_capacity(entries.len());
+    for (entry, read) in entries.iter().zip(prefetched) {
+        let read = if is_direct(&entry) { direct.next() } else { read };
+        // The prefetch of this record has failed.
+        let read = read.unwrap_or_else(|| Err(Error::new(ErrorKind::Stale, "the record was not prefetched")));
+        finishing.push(entry.repeat_failed(&client, read));
+    }
+    join_all(finishing).await
+}
+
+async fn fetch_uncached(client: &Client, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
+    if entries.is_empty() {
+        return Vec::new();
+    }
+    let ranges: Vec<_> = entries.iter().map(|entry| (entry.file.clone(), entry.range.clone())).collect();
+    let fetched = fetch_ranges(client.content(), &ranges).await;
+    if let Some(cache) = &client.inner.cache {
+        cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum());
+    }
+    fetched
+}

@@ -1,0 +1,79 @@
+//! [`SourceFile`]: one version of a file, from which batches and orders of records read ranges.
+
+use crate::content::{FileContent, RangeReader};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::FileKey;
+use crate::meta::{Attr, FileKind};
+use crate::namespace::{Namespace, shown};
+use crate::policy::DataFile;
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream};
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+/// Concurrent metadata requests of one batch or order.
+pub const LOOKUPS_AT_A_TIME: usize = 32;
+
+/// A version of a file. Its extents are requested at most once.
+#[derive(Debug)]
+pub struct SourceFile {
+    path: Box<[u8]>,
+    pub file: DataFile,
+    content: OnceCell<Arc<FileContent>>,
+}
+
+fn data_file(attr: &Attr) -> DataFile {
+    DataFile { key: FileKey { ino: attr.ino, version: attr.version }, bytes: attr.size }
+}
+
+impl SourceFile {
+    /// The current version of the regular file at a path, without its extents.
+    pub async fn find(namespace: &Namespace, path: &[u8]) -> Result<SourceFile> {
+        let attr = namespace.resolve(path).await?.attr;
+        let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such file"))?;
+        match attr.kind {
+            FileKind::File => Ok(SourceFile { path: path.into(), file: data_file(&attr), content: OnceCell::new() }),
+            FileKind::Directory => Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
+            _ => Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
+        }
+    }
+
+    pub fn with_content(path: Box<[u8]>, content: Arc<FileContent>) -> SourceFile {
+        SourceFile { path, file: data_file(&content.attr), content: content.into() }
+    }
+
+    /// The current version of the same inode, with its extents.
+    pub async fn open(self, reader: &RangeReader) -> Result<SourceFile> {
+        Ok(SourceFile::with_content(self.path, Arc::new(reader.open(self.file.key.ino).await?)))
+    }
+
+    /// The extents of this version.
+    pub async fn content(&self, reader: &RangeReader) -> Result<&Arc<FileContent>> {
+        let open = async || {
+            let content = Box::pin(reader.open(self.file.key.ino)).await?;
+            if data_file(&content.attr) != self.file {
+                return Err(Error::new(ErrorKind::Stale, "the file was replaced while it was read"));
+            }
+            Ok(Arc::new(content))
+        };
+        self.content.get_or_try_init(open).await
+    }
+
+    /// The path for messages.
+    pub fn shown(&self) -> String {
+        shown(&self.path)
+    }
+}
+
+/// Fetches exactly these ranges from storage, with few requests for each node.
+pub async fn fetch_ranges(reader: &RangeReader, ranges: &[(Arc<SourceFile>, Range<u64>)]) -> Vec<Result<Bytes>> {
+    let locating: Vec<_> =
+        ranges.iter().map(|(file, range)| async { file.content(reader).await?.range(range.clone()) }.boxed()).collect();
+    let located: Vec<Result<_>> = stream::iter(locating).buffered(LOOKUPS_AT_A_TIME).collect().await;
+    let mut reads = Vec::with_capacity(located.len());
+    let located: Vec<Result<()>> = located.into_iter().map(|range| range.map(|range| reads.push(range))).collect();
+    let mut answers = reader.read_many(reads).await.into_iter();
+    let missing = || Err(Error::new(ErrorKind::Cancelled, "a range was not read"));
+    located.into_iter().map(|located| located.and_then(|()| answers.next().unwrap_or_else(missing))).collect()
+}
