@@ -133,6 +133,7 @@ pub mod config;
 #[cfg(feature = "client")]
 pub mod content;
 #[cfg(feature = "client")]
+pub mod control;
 #[cfg(feature = "erasure")]
 pub mod erasure;
 #[cfg(feature = "client")]

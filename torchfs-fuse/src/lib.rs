@@ -19,7 +19,6 @@
 
 mod adapter;
 mod attach;
-pub mod control;
 mod control_mount;
 mod fs;
 mod mount_process;
@@ -28,6 +27,7 @@ mod unmount;
 pub use attach::{RemountOptions, remount};
 pub use mount_process::MountHolder;
 pub use torchfs_core::config::mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
+pub use torchfs_core::control;
 pub use unmount::{BusyPolicy, UnmountReport, Unmounted, cache_dirs, clear_mountpoint, unmount, unmount_with_report};
 
 use adapter::{Adapter, AdapterMode, FuseNotifier};

@@ -143,21 +143,16 @@ impl Volume {
     }
 
     fn stats(&self, operations_in_flight: u64) -> MountReport {
-        let (eviction, prefetch) = self.client.policies().unwrap_or_default();
-        let stats = MountStats {
+        let mut report = MountReport::of(&self.client);
+        report.stats = MountStats {
             uptime_seconds: self.began.0.elapsed().as_secs(),
             opens: self.opens.get(),
             operations_in_flight,
-            eviction: eviction.to_string(),
-            prefetch: prefetch.to_string(),
-            cache: self.client.cache_stats(),
-            epochs: Vec::new(),
-            metadata_remembered: self.client.namespace().remembered(),
-            requests: self.client.request_stats(),
             small_files_written: self.small_files_written.stats(),
             waits: self.outage().map(OutageStats::from),
+            ..report.stats
         };
-        MountReport::new(stats, self.client.epoch_rows().unwrap_or_default(), self.client.traffic())
+        report
     }
 
     /// Opens a file in `.torchfs`.

@@ -5,6 +5,10 @@
 
 use super::input::{ByteBudget, ControlInput};
 use super::order_text::parse_order;
+use crate::UserCredentials;
+use crate::cache::CacheCoverage;
+use crate::client::{Client, EpochOrder, Pin, WarmOrder};
+use crate::{Error, ErrorKind, Result};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -12,10 +16,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::UserCredentials;
-use torchfs_core::cache::CacheCoverage;
-use torchfs_core::client::{Client, EpochOrder, Pin, WarmOrder};
-use torchfs_core::{Error, ErrorKind, Result};
 
 /// How long a read waits for a new answer. After this time it returns the latest answer again.
 const PATIENCE: Duration = Duration::from_millis(250);

@@ -1,13 +1,13 @@
 //! Parses the text of an order, as written to `.torchfs/schedule` or stored in a file. docs/schedule.md defines it.
 
 use super::named_orders::Until;
+use crate::client::{EpochOrder, PathList};
+use crate::policy::OrderName;
+use crate::{Error, ErrorKind, Result};
 use serde::Deserialize;
 use std::borrow::Cow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use torchfs_core::client::{EpochOrder, PathList};
-use torchfs_core::policy::OrderName;
-use torchfs_core::{Error, ErrorKind, Result};
 
 /// The first line, if it is a JSON object.
 #[derive(Debug, Default, Deserialize)]

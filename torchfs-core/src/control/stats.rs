@@ -1,13 +1,13 @@
 //! [`MountStats`]: the content of `.torchfs/stats`.
 
 use super::json;
+use crate::cache::{CacheStats, EpochRow, EpochStats};
+use crate::client::{Client, Outage};
+use crate::latency::LatencyStats;
+use crate::observe::RequestStats;
+use crate::traffic::TrafficStats;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
-use torchfs_core::cache::{CacheStats, EpochRow, EpochStats};
-use torchfs_core::client::Outage;
-use torchfs_core::latency::LatencyStats;
-use torchfs_core::observe::RequestStats;
-use torchfs_core::traffic::TrafficStats;
 
 /// Counters since the mount began. The JSON may get new fields, but no field changes its meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,12 +63,30 @@ pub struct MountReport {
 }
 
 impl MountReport {
-    pub(crate) fn new(stats: MountStats, epochs: Vec<EpochRow>, traffic: TrafficStats) -> MountReport {
-        let stats = MountStats { epochs: epochs.iter().map(|row| row.stats).collect(), ..stats };
-        MountReport { stats, epochs, traffic: Some(traffic) }
+    /// The statistics of a client. The counters that only a mount or an agent has are zero.
+    #[must_use]
+    pub fn of(client: &Client) -> MountReport {
+        let (eviction, prefetch) = client.policies().unwrap_or_default();
+        let epochs = client.epoch_rows().unwrap_or_default();
+        let stats = MountStats {
+            uptime_seconds: 0,
+            opens: 0,
+            operations_in_flight: 0,
+            eviction: eviction.to_string(),
+            prefetch: prefetch.to_string(),
+            cache: client.cache_stats(),
+            epochs: epochs.iter().map(|row| row.stats).collect(),
+            metadata_remembered: client.namespace().remembered(),
+            requests: client.request_stats(),
+            small_files_written: LatencyStats::default(),
+            waits: client.outage().map(OutageStats::from),
+        };
+        MountReport { stats, epochs, traffic: Some(client.traffic()) }
     }
 
-    pub(crate) fn text(&self) -> String {
+    /// Returns the report as text.
+    #[must_use]
+    pub fn text(&self) -> String {
         json(self)
     }
 }

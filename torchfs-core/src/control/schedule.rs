@@ -5,16 +5,18 @@ use super::input::{ByteBudget, ControlInput};
 use super::json;
 use super::named_orders::{NamedOrders, OrderEnd, Until};
 use super::order_text::{OrderRequest, parse_request};
+use crate::UserCredentials;
+use crate::blocking::blocking;
+use crate::client::{AnnouncedOrder, Client, EpochOrder, RecordOrder};
+use crate::policy::OrderName;
+use crate::{Error, ErrorKind, Result};
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use torchfs_core::UserCredentials;
-use torchfs_core::client::{AnnouncedOrder, Client, EpochOrder};
-use torchfs_core::policy::OrderName;
-use torchfs_core::{Error, ErrorKind, Result};
 
 /// Maximum number of epochs whose order is remembered.
 const EPOCHS_MAX: usize = 64;
@@ -66,6 +68,16 @@ struct OrderText {
     holds_orders: bool,
 }
 
+/// What the first line of a text says besides its order, for an order that has no text.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct OrderTerms {
+    /// The epoch is read from now on.
+    pub begins: bool,
+    /// The orders of the name end when their input is [withdrawn](ScheduleFile::withdraw_with).
+    pub ends_with_input: bool,
+}
+
 /// The content of the file for readers.
 #[derive(Debug, Serialize)]
 struct ScheduleStatus {
@@ -103,7 +115,7 @@ impl ScheduleFile {
     }
 
     /// As [`ScheduleFile::open`], with the process that opens the file.
-    pub(crate) fn open_by(&self, user: UserCredentials, process: Option<u32>) -> OrderInput {
+    pub fn open_by(&self, user: UserCredentials, process: Option<u32>) -> OrderInput {
         let input = Arc::new(ControlInput::new(&self.budget, user.uid));
         let state = Mutex::new(OrderText { input, has_changed: false, holds_orders: false });
         OrderInput { user, process, number: self.opens.fetch_add(1, Ordering::Relaxed), epoch: Arc::default(), state }
@@ -137,8 +149,61 @@ impl ScheduleFile {
         let (mountpoint, epoch, asked) = (self.mountpoint.clone(), open.epoch.clone(), client.clone());
         let default_epoch = move |name: Option<&OrderName>| *epoch.get_or_init(|| next_epoch(&asked, name));
         let parse = move || parse_request(text.bytes()?, Some(&mountpoint), default_epoch);
-        let parsed = tokio::task::spawn_blocking(parse).await;
-        let request = parsed.map_err(|error| Error::caused(ErrorKind::Cancelled, "read the order", error))??;
+        self.execute(client, blocking(parse).await?, open).await
+    }
+
+    /// Announces a complete text. One input takes any number of them. Orders with `until` end when the input is
+    /// [withdrawn](ScheduleFile::withdraw_with).
+    ///
+    /// # Errors
+    /// As [`ScheduleFile::announce`].
+    pub async fn announce_whole(&self, client: &Client, open: &OrderInput, text: Bytes) -> Result<()> {
+        let _turn = self.named.turn.lock().await;
+        let asked = client.clone();
+        let announce = async {
+            let request = blocking(move || parse_request(&text, None, |name| next_epoch(&asked, name))).await?;
+            self.execute(client, OrderRequest { until: request.until.and(Some(Until::Close)), ..request }, open).await
+        };
+        let result = announce.await;
+        lock(&self.orders).error = result.as_ref().err().map(|error| (open.user.uid, error.to_string()));
+        result
+    }
+
+    /// Announces an order of records. Texts with its name begin its epochs and withdraw it. The permissions of the input's
+    /// user are not checked.
+    ///
+    /// # Errors
+    /// As [`Client::announce_records`]. `PermissionDenied` if another user has the name.
+    pub async fn announce_records(
+        &self,
+        client: &Client,
+        open: &OrderInput,
+        order: RecordOrder,
+        terms: OrderTerms,
+    ) -> Result<AnnouncedOrder> {
+        let _turn = self.named.turn.lock().await;
+        let name = order.name().clone();
+        self.named.check_owner(&name, &open.user)?;
+        let announced = client.announce_records(order).await?;
+        let end = if terms.ends_with_input { OrderEnd::Close(open.number) } else { OrderEnd::Never };
+        self.named.add(client, name.clone(), open.user.uid, announced.clone(), end);
+        lock(&open.state).holds_orders |= terms.ends_with_input;
+        if terms.begins {
+            begin_epoch(client, name, announced.epoch).await;
+        }
+        Ok(announced)
+    }
+
+    /// Withdraws the orders that end with an input.
+    pub async fn withdraw_with(&self, client: &Client, open: &OrderInput) {
+        let holds_orders = lock(&open.state).holds_orders;
+        if holds_orders {
+            let _turn = self.named.turn.lock().await;
+            self.named.closed(client, open.number).await;
+        }
+    }
+
+    async fn execute(&self, client: &Client, request: OrderRequest, open: &OrderInput) -> Result<()> {
         if let Some(name) = request.name.clone() {
             return self.announce_named(client, name, request, open).await;
         }
@@ -186,9 +251,7 @@ impl ScheduleFile {
             }
         }
         if begins {
-            let client = client.clone();
-            // The task fails only when the runtime ends.
-            tokio::task::spawn_blocking(move || client.begin_epoch(&name, epoch)).await.ok();
+            begin_epoch(client, name, epoch).await;
         }
         Ok(())
     }
@@ -223,13 +286,10 @@ impl ScheduleFile {
     }
 
     /// As [`ScheduleFile::close`], and withdraws the named orders that end now.
-    pub(crate) async fn release(&self, client: &Client, order: &OrderInput) {
+    pub async fn release(&self, client: &Client, order: &OrderInput) {
         self.close(client, order);
-        let holds_orders = lock(&order.state).holds_orders;
-        if holds_orders {
-            let _turn = self.named.turn.lock().await;
-            self.named.closed(client, order.number).await;
-        } else if order.is_untouched() {
+        self.withdraw_with(client, order).await;
+        if order.is_untouched() {
             let _turn = self.named.turn.lock().await;
             self.named.withdraw_all(client, &order.user).await;
         }
@@ -272,6 +332,12 @@ fn next_epoch(client: &Client, name: Option<&OrderName>) -> u64 {
         None => client.announced().pop(),
     };
     last.map_or(0, |last| last.epoch + 1)
+}
+
+async fn begin_epoch(client: &Client, name: OrderName, epoch: u64) {
+    let client = client.clone();
+    // The task fails only when the runtime ends.
+    tokio::task::spawn_blocking(move || client.begin_epoch(&name, epoch)).await.ok();
 }
 
 async fn announce_for(client: &Client, user: &UserCredentials, order: EpochOrder) -> Result<AnnouncedOrder> {

@@ -1,9 +1,9 @@
 //! The control files of a mount, over a [`Client`]: what programs write to and read from `.torchfs`. Everything is text
-//! and independent of the kernel. The mount opens, reads, writes and closes the files.
+//! and independent of FUSE. A mount opens, reads, writes and closes the files; an agent passes the texts of its socket.
 //!
 //! docs/schedule.md, docs/control.md and docs/stats.md define the texts.
 //!
-//! [`Client`]: torchfs_core::Client
+//! [`Client`]: crate::Client
 
 mod input;
 mod named_orders;
@@ -13,7 +13,7 @@ mod session;
 mod stats;
 
 pub use order_text::parse_order;
-pub use schedule::{OrderInput, ScheduleFile};
+pub use schedule::{OrderInput, OrderTerms, ScheduleFile};
 pub use session::{ControlAnswer, ControlFile, ControlRequest, ControlSession};
 pub use stats::{MountReport, MountStats, OutageStats};
 

@@ -1,5 +1,8 @@
 //! [`NamedOrders`]: the user that has each name of `.torchfs/schedule`, and when the orders of a name end.
 
+use crate::client::{AnnouncedOrder, Client};
+use crate::policy::OrderName;
+use crate::{Error, ErrorKind, Result, UserCredentials};
 use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::Deserialize;
@@ -7,9 +10,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use tokio::net::unix::pipe::Receiver;
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::client::{AnnouncedOrder, Client};
-use torchfs_core::policy::OrderName;
-use torchfs_core::{Error, ErrorKind, Result, UserCredentials};
 
 /// The field `until` of an order's first line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]

@@ -1,5 +1,6 @@
 //! [`ControlInput`]: collects what a program writes to a file in `.torchfs`, until it is complete.
 
+use crate::{Error, ErrorKind, IoContext, Result};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Mode, OFlags};
 use std::collections::HashMap;
@@ -7,7 +8,6 @@ use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
-use torchfs_core::{Error, ErrorKind, IoContext, Result};
 
 /// Maximum bytes that are being written to one mount: an order of ten million paths of a hundred bytes.
 const BYTES_MAX: usize = 1 << 30;
