@@ -1,6 +1,7 @@
 //! The command line as clap parses it: commands, flags and help texts. `cmd` runs the commands.
 
 mod access;
+mod agent;
 mod cluster;
 mod files;
 mod meta;
@@ -14,6 +15,7 @@ mod values;
 mod warm;
 
 pub use access::{ConnectArgs, ConnectTarget, TlsArgs, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
+pub use agent::{AgentAction, AgentArgs, AgentOptions};
 pub use cluster::{CompactArgs, FsckArgs, NodeAction, NodeArgs, RebalanceArgs, RepairArgs, ScrubArgs, StatusArgs};
 pub use files::{
     CatArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs, UndeleteArgs,
@@ -88,6 +90,17 @@ pub struct GlobalArgs {
     pub command: String,
 }
 
+impl GlobalArgs {
+    /// The value of `--encryption` for another process of this program.
+    pub fn encryption_arg(&self) -> &'static str {
+        match self.encryption {
+            Encryption::Remote => "remote",
+            Encryption::Always => "always",
+            Encryption::Never => "never",
+        }
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
     /// Run a whole cluster in this process until Ctrl-C
@@ -102,15 +115,17 @@ pub enum CliCommand {
     /// Unmount after all writes are committed; also cleans up after a killed mount
     #[command(arg(without_cluster()))]
     Umount(UmountArgs),
+    /// Start, list and stop the agents that serve Python without a mount
+    Agent(AgentArgs),
     /// List, store or delete writes that a mount could not store
     Recover(RecoverArgs),
-    /// Show statistics of a mount: opens, cache hits and misses, requests and latencies
+    /// Show statistics of a mount or agent: opens, cache hits and misses, requests and latencies
     #[command(arg(without_cluster()))]
     Stats(StatsArgs),
-    /// Load files into the cache of a mount before they are read, or check how many are there
+    /// Load files into the cache of a mount or agent before they are read, or check how many are there
     #[command(arg(without_cluster()))]
     Warm(WarmArgs),
-    /// Keep files in the cache of a mount until they are unpinned, or list pins
+    /// Keep files in the cache of a mount or agent until they are unpinned, or list pins
     #[command(arg(without_cluster()))]
     Pin(PinArgs),
     /// Remove pins
@@ -194,6 +209,7 @@ impl CliCommand {
         match self {
             CliCommand::Up(_) | CliCommand::Store(_) => true,
             CliCommand::Meta(args) => args.action.is_none(),
+            CliCommand::Agent(args) => matches!(args.action, Some(AgentAction::Run { .. })),
             _ => false,
         }
     }
@@ -456,6 +472,7 @@ Examples:
   torchfs stats /mnt/torchfs --watch    current activity, a line per second
   torchfs stats /mnt/torchfs --json | jq .cache
   torchfs stats --epochs                cache hits and waiting time per epoch
+  torchfs stats torchfs://              the agent that Python uses
 
 Programs can read the same JSON from MOUNTPOINT/.torchfs/stats. Counters start at zero when the file system is \
 mounted.
@@ -468,7 +485,7 @@ Some columns of --epochs:
   late        files that were still being fetched when opened
   wasted      files that were prefetched, but evicted before being opened")]
 pub struct StatsArgs {
-    /// A mountpoint or a path below it [default: the only mount]
+    /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]
     #[arg(value_name = "PATH")]
     pub path: Option<PathBuf>,
     /// Print a line of current activity every SECONDS until Ctrl-C

@@ -1,5 +1,6 @@
 //! Tests of whole clusters, with a module for each topic. Most clusters consist of real processes.
 
+mod agent;
 mod bad_input;
 mod chaos;
 mod client_crash;

@@ -24,6 +24,7 @@ Paths:
   /mnt/torchfs/runs  below a mountpoint: the file that programs find there
   runs/a             relative to the current directory, if that is in a mount
   //mnt/torchfs/a    always a path in TorchFS
+  torchfs:///runs/a  the same as //runs/a, as in Python
   '/runs/*.ckpt'     all paths that match, with * ? and [a-z] as in a shell. The
                      quotes keep the shell from matching local files. If a file
                      has this very name, only that one is meant";

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 Examples:
   torchfs warm /mnt/torchfs/imagenet              all files of a directory
   torchfs warm '/imagenet/train-*'                TorchFS path, with a pattern
+  torchfs warm torchfs:///imagenet                for Python without a mount
   torchfs warm /mnt/torchfs --schedule order.txt  in the order of an epoch
   torchfs warm --check /mnt/torchfs/imagenet && ./train.py /mnt/torchfs/imagenet
 
@@ -19,7 +20,8 @@ If the cache is too small, the first files of the order are fetched, and the exi
 Warmed files stay cached until other files need the space (see `torchfs mount --eviction`). `torchfs pin` keeps them \
 longer.")]
 pub struct WarmArgs {
-    /// Files and directories in a mount on this machine. If there is only one mount, also paths in TorchFS
+    /// Files and directories in a mount on this machine, or torchfs:// URLs for the agent. If there is only one mount or
+    /// agent, also paths in TorchFS
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<PathBuf>,
     /// Fetch only the files listed in FILE, in that order: one path per line from the root of the mount, or any other
@@ -50,10 +52,11 @@ Reads never return outdated content.
 Pins that exceed the size of the cache are refused. If a pinned directory grows beyond it, the last files in the \
 order of the pins are not kept. Every user of the mount may pin files.")]
 pub struct PinArgs {
-    /// Files and directories in a mount on this machine. If there is only one mount, also paths in TorchFS
+    /// Files and directories in a mount on this machine, or torchfs:// URLs for the agent. If there is only one mount or
+    /// agent, also paths in TorchFS
     #[arg(value_name = "PATH", required_unless_present = "list")]
     pub paths: Vec<PathBuf>,
-    /// List pins and how much of each is cached. PATH selects the mount [default: the only one]
+    /// List pins and how much of each is cached. PATH selects the mount or agent [default: the only one]
     #[arg(long)]
     pub list: bool,
     /// Print the result as a JSON array

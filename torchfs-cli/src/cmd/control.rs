@@ -1,6 +1,7 @@
-//! Sends requests to a mount on this machine through its `.torchfs/control` (docs/control.md).
+//! Sends requests to a mount on this machine through its `.torchfs/control` (docs/control.md), or to an agent.
 
 use super::blocking;
+use super::cache_owner::{CacheOwner, connect_agent};
 use super::paths::mount_error;
 use crate::exit::{CommandError, CommandResult, Exit};
 use std::fs::File;
@@ -15,21 +16,31 @@ use torchfs_fuse::control::{ControlAnswer, ControlRequest};
 /// Bytes of an order per write.
 const WRITE_BYTES: usize = 256 * 1024;
 
-/// Sends a request to a mount, followed by the order in a file if there is one (`-` is stdin). Passes intermediate
+/// Sends a request, followed by the order in a file if there is one (`-` is stdin). Passes intermediate
 /// answers to `on_answer` and returns the last one. Dropping the future cancels the request.
 ///
 /// # Errors
-/// If the mount cannot be reached, or the failure that it answers.
+/// If the mount or agent cannot be reached, or the failure that it answers.
 pub async fn send_request(
-    mountpoint: PathBuf,
+    owner: CacheOwner,
     request: ControlRequest,
     order: Option<PathBuf>,
     on_answer: impl FnMut(&ControlAnswer) + Send + 'static,
 ) -> CommandResult<ControlAnswer> {
+    let mountpoint = match owner {
+        CacheOwner::Mount(mountpoint) => mountpoint,
+        CacheOwner::Agent(socket) => {
+            let text = blocking(move || send(|| Ok(Vec::new()), &request, order.as_deref())).await?;
+            return match connect_agent(&socket).await?.control(&text, on_answer).await? {
+                ControlAnswer::Failed { kind, message } => Err(Error::new(kind, message).into()),
+                last => Ok(last),
+            };
+        }
+    };
     let cancel = CancelOnDrop::default();
     let is_cancelled = cancel.0.clone();
     blocking(move || {
-        let file = send(&mountpoint, &request, order.as_deref())?;
+        let file = send(|| open_control_file(&mountpoint), &request, order.as_deref())?;
         read_answers(BufReader::new(file), &is_cancelled, on_answer)
     })
     .await
@@ -45,7 +56,12 @@ impl Drop for CancelOnDrop {
     }
 }
 
-fn send(mountpoint: &Path, request: &ControlRequest, order: Option<&Path>) -> CommandResult<File> {
+/// Writes a request and its order to what `open` returns.
+fn send<W: Write>(
+    open: impl FnOnce() -> CommandResult<W>,
+    request: &ControlRequest,
+    order: Option<&Path>,
+) -> CommandResult<W> {
     let order: Option<(String, Box<dyn Read>)> = match order {
         Some(path) if path == Path::new("-") => Some(("stdin".to_owned(), Box::new(io::stdin()))),
         Some(path) => {
@@ -55,7 +71,7 @@ fn send(mountpoint: &Path, request: &ControlRequest, order: Option<&Path>) -> Co
         }
         None => None,
     };
-    let mut file = open_control_file(mountpoint)?;
+    let mut file = open()?;
     let mut line = serde_json::to_vec(request).map_err(|error| CommandError::new(Exit::Failed, error.to_string()))?;
     line.push(b'\n');
     file.write_all(&line).io(|| "send the request to the mount")?;

@@ -1,6 +1,8 @@
 //! The commands, one file each, and what they share: runtime, logging, connecting to the cluster, and target paths as
 //! in cp(1).
 
+mod agent;
+mod cache_owner;
 mod cat;
 mod clusters;
 mod compact;
@@ -92,6 +94,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         CliCommand::Meta(args) => meta::run(global, args, &mut stop).await,
         CliCommand::Store(args) => store::run(global, args, &mut stop).await,
         CliCommand::Mount(args) => mount::run(global, args, &mut stop).await,
+        CliCommand::Agent(args) => agent::run(global, args, &mut stop).await,
         CliCommand::Demo(args) => demo::run(global, args, &mut stop).await,
         CliCommand::Put(args) => put::run(global, args, &mut stop).await,
         CliCommand::Get(args) => get::run(global, args, &mut stop).await,
@@ -104,9 +107,9 @@ async fn dispatch(cli: Cli) -> CommandResult {
         CliCommand::Umount(args) => stop.or_interrupted(umount::run(args)).await,
         CliCommand::Sim(args) => stop.or_interrupted(sim::run(global, *args)).await,
         CliCommand::Recover(args) => stop.or_interrupted(recover::run(global, args)).await,
-        CliCommand::Stats(args) => stop.or_interrupted(stats::run(args)).await,
+        CliCommand::Stats(args) => stop.or_interrupted(stats::run(global, args)).await,
         CliCommand::Pin(args) => stop.or_interrupted(pin::run(global, args)).await,
-        CliCommand::Unpin(args) => stop.or_interrupted(pin::unpin(args)).await,
+        CliCommand::Unpin(args) => stop.or_interrupted(pin::unpin(global, args)).await,
         CliCommand::Ls(args) => stop.or_interrupted(ls::run(global, args)).await,
         CliCommand::Cat(args) => stop.or_interrupted(cat::run(global, args)).await,
         CliCommand::Stat(args) => stop.or_interrupted(stat::run(global, args)).await,
@@ -147,6 +150,9 @@ fn start_logging(cli: &Cli) -> CommandResult {
                 && let Some(dir) = args.cache_dir() =>
         {
             log.with_writer(Mutex::new(LogFile::new(dir))).init();
+        }
+        CliCommand::Agent(args) if let Some(path) = args.background_log() => {
+            log.with_writer(Mutex::new(LogFile::at(path.clone()))).init();
         }
         _ => log.with_writer(std::io::stderr).init(),
     }

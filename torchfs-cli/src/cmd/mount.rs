@@ -155,7 +155,7 @@ fn mount_options(args: &MountArgs, source: String) -> MountOptions {
 }
 
 /// The size of the disk that holds a directory.
-fn disk_bytes(directory: &Path) -> CommandResult<u64> {
+pub fn disk_bytes(directory: &Path) -> CommandResult<u64> {
     let found = rustix::fs::statvfs(directory).io(|| format!("read the disk size of {}", directory.display()))?;
     Ok(found.f_blocks.saturating_mul(found.f_frsize))
 }

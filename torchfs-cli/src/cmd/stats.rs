@@ -1,9 +1,10 @@
-//! `torchfs stats`: statistics of a mount on this machine, once or continuously.
+//! `torchfs stats`: statistics of a mount or agent on this machine, once or continuously.
 
 mod epochs;
 
-use super::paths::{MountPath, mount_error, only_mount};
-use crate::args::StatsArgs;
+use super::cache_owner::{CacheOwner, connect_agent};
+use super::paths::{MountPath, mount_error};
+use crate::args::{GlobalArgs, StatsArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{self, count_text, counted, json, micros_text, size_text, table};
 use std::io::{self, Write};
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::CacheStats;
+use torchfs_core::config::url_path;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{Error, ErrorKind};
@@ -28,33 +30,39 @@ const READ_ONLY_NOTE: &str =
 /// A mount answers from memory; after this time it counts as hanging.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 
-pub async fn run(args: StatsArgs) -> CommandResult {
-    let (mountpoint, report) = find(args.path).await?;
+pub async fn run(global: &GlobalArgs, args: StatsArgs) -> CommandResult {
+    let (owner, report) = find(global, args.path).await?;
     match args.watch {
-        Some(seconds) => watch(&mountpoint, report, Duration::from_secs(seconds), args.json).await,
-        None if args.epochs => show_epochs(&mut output::stdout(), &mountpoint, report, args.json),
-        None => show(&mut output::stdout(), &report, args.json),
+        Some(seconds) => watch(&owner, report, Duration::from_secs(seconds), args.json).await,
+        None if args.epochs => show_epochs(&mut output::stdout(), &owner, report, args.json),
+        None => show(&mut output::stdout(), &owner, &report, args.json),
     }
 }
 
-/// Finds the mount of a path, or the only mount, and reads its statistics.
-async fn find(path: Option<PathBuf>) -> CommandResult<(PathBuf, MountReport)> {
-    let Some(path) = path else {
-        let mountpoint = only_mount()?.point;
-        let stats = read(&mountpoint).await?;
-        return Ok((mountpoint, stats));
+/// Finds the mount or agent of a path, or the only one, and reads its statistics.
+async fn find(global: &GlobalArgs, path: Option<PathBuf>) -> CommandResult<(CacheOwner, MountReport)> {
+    let owner = match path {
+        None => CacheOwner::only(global).await?,
+        Some(url) if url_path(url.as_os_str()).is_some() => CacheOwner::running_agent(global).await?,
+        Some(path) => match read_mount(&path).await {
+            Err(failure) if failure.exit == Exit::NotFound => {
+                CacheOwner::Mount(MountPath::find(&path).await?.mountpoint)
+            }
+            report => return Ok((CacheOwner::Mount(path), report?)),
+        },
     };
-    match read(&path).await {
-        Err(failure) if failure.exit == Exit::NotFound => {
-            let mountpoint = MountPath::find(&path).await?.mountpoint;
-            let stats = read(&mountpoint).await?;
-            Ok((mountpoint, stats))
-        }
-        read => Ok((path, read?)),
+    let report = read(&owner).await?;
+    Ok((owner, report))
+}
+
+async fn read(owner: &CacheOwner) -> CommandResult<MountReport> {
+    match owner {
+        CacheOwner::Mount(mountpoint) => read_mount(mountpoint).await,
+        CacheOwner::Agent(socket) => Ok(connect_agent(socket).await?.stats().await?),
     }
 }
 
-async fn read(mountpoint: &Path) -> CommandResult<MountReport> {
+async fn read_mount(mountpoint: &Path) -> CommandResult<MountReport> {
     let (file, mount) = (mountpoint.join(".torchfs/stats"), mountpoint.display().to_string());
     let reading = tokio::task::spawn_blocking(move || std::fs::read_to_string(file));
     let Ok(text) = tokio::time::timeout(ANSWER_DEADLINE, reading).await else {
@@ -73,19 +81,19 @@ async fn read(mountpoint: &Path) -> CommandResult<MountReport> {
     })?)
 }
 
-fn show(out: &mut impl Write, report: &MountReport, as_json: bool) -> CommandResult {
+fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json: bool) -> CommandResult {
     if as_json {
         json::write(out, report)?;
     } else {
-        write_text(out, &report.stats, report.traffic)?;
+        write_text(out, owner, &report.stats, report.traffic)?;
     }
     Ok(out.flush()?)
 }
 
-fn show_epochs(out: &mut impl Write, mountpoint: &Path, report: MountReport, as_json: bool) -> CommandResult {
+fn show_epochs(out: &mut impl Write, owner: &CacheOwner, report: MountReport, as_json: bool) -> CommandResult {
     if as_json {
         json::write(out, &report.epochs)?;
-    } else if mountpoint.join(".torchfs").is_symlink() {
+    } else if matches!(owner, CacheOwner::Mount(mountpoint) if mountpoint.join(".torchfs").is_symlink()) {
         // Only mounts that began as read-only have this link.
         epochs::write(out, &epochs::without_leftovers(report.epochs))?;
         writeln!(out, "{READ_ONLY_NOTE}")?;
@@ -95,8 +103,17 @@ fn show_epochs(out: &mut impl Write, mountpoint: &Path, report: MountReport, as_
     Ok(out.flush()?)
 }
 
-fn write_text(out: &mut impl Write, stats: &MountStats, traffic: Option<TrafficStats>) -> io::Result<()> {
-    writeln!(out, "mounted for {} s", count_text(stats.uptime_seconds))?;
+fn write_text(
+    out: &mut impl Write,
+    owner: &CacheOwner,
+    stats: &MountStats,
+    traffic: Option<TrafficStats>,
+) -> io::Result<()> {
+    let state = match owner {
+        CacheOwner::Mount(_) => "mounted",
+        CacheOwner::Agent(_) => "the agent has run",
+    };
+    writeln!(out, "{state} for {} s", count_text(stats.uptime_seconds))?;
     // One operation is the request for these statistics.
     let others = stats.operations_in_flight.saturating_sub(1);
     writeln!(
@@ -109,7 +126,7 @@ fn write_text(out: &mut impl Write, stats: &MountStats, traffic: Option<TrafficS
         writeln!(out, "WAITING for {}, for {} s: see `torchfs status`", waits.part, count_text(waits.seconds))?;
     }
     match &stats.cache {
-        Some(cache) => write_cache(out, stats, cache)?,
+        Some(cache) => write_cache(out, owner, stats, cache)?,
         None => writeln!(out, "no cache: every read goes to the cluster")?,
     }
     if let Some(traffic) = traffic {
@@ -167,7 +184,7 @@ fn write_advice(out: &mut impl Write, small: &LatencyStats) -> io::Result<()> {
     )
 }
 
-fn write_cache(out: &mut impl Write, stats: &MountStats, cache: &CacheStats) -> io::Result<()> {
+fn write_cache(out: &mut impl Write, owner: &CacheOwner, stats: &MountStats, cache: &CacheStats) -> io::Result<()> {
     writeln!(
         out,
         "cache: {} of {} in {}; {} evicted (eviction {})",
@@ -188,16 +205,20 @@ fn write_cache(out: &mut impl Write, stats: &MountStats, cache: &CacheStats) -> 
         let files = counted(cache.pinned_files, "file", "files");
         writeln!(out, "pinned: {} in {files}", size_text(cache.pinned_bytes))?;
     }
+    let (noun, uncounted) = match owner {
+        CacheOwner::Mount(_) => ("mount", "most repeated reads are answered from memory and are not counted"),
+        CacheOwner::Agent(_) => ("agent", "records and other ranges that bypass the cache are not counted"),
+    };
     writeln!(
         out,
-        "reads that came to the mount: {}, {} ({}); {} from the cache, {} from storage",
+        "reads that came to the {noun}: {}, {} ({}); {} from the cache, {} from storage",
         counted(cache.hits, "hit", "hits"),
         counted(cache.misses, "miss", "misses"),
         rate_text(cache.hits, cache.misses),
         size_text(cache.cache_bytes),
         size_text(cache.storage_bytes),
     )?;
-    writeln!(out, "  (most repeated reads are answered from memory and are not counted; --epochs has the hit rates)")?;
+    writeln!(out, "  ({uncounted}; --epochs has the hit rates)")?;
     if cache.sibling_bytes > 0 {
         writeln!(
             out,
@@ -217,13 +238,13 @@ fn rate_text(hits: u64, misses: u64) -> String {
 }
 
 /// Prints a line or a JSON object per interval until Ctrl-C.
-async fn watch(mountpoint: &Path, mut before: MountReport, interval: Duration, as_json: bool) -> CommandResult {
+async fn watch(owner: &CacheOwner, mut before: MountReport, interval: Duration, as_json: bool) -> CommandResult {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     for line in 0.. {
         ticks.tick().await;
-        let now = read(mountpoint).await?;
+        let now = read(owner).await?;
         let mut out = output::stdout();
         if as_json {
             json::write_line(&mut out, &now)?;
@@ -311,7 +332,7 @@ mod tests {
 
     fn shown(stats: &MountStats) -> String {
         let mut out = Vec::new();
-        write_text(&mut out, stats, None).expect("writes to memory");
+        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, None).expect("writes to memory");
         String::from_utf8(out).expect("text")
     }
 

@@ -1,8 +1,8 @@
-//! `torchfs warm`: requests a mount to load files into its cache, and shows progress and result.
+//! `torchfs warm`: requests a mount or agent to load files into its cache, and shows progress and result.
 
+use super::cache_owner::{CacheOwner, CachePath};
 use super::check_stdin;
 use super::control::send_request;
-use super::paths::MountPath;
 use crate::args::{GlobalArgs, WarmArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, count_text, counted, json, shell_quoted, size_text};
@@ -39,7 +39,7 @@ async fn warm_all(global: &GlobalArgs, args: &WarmArgs, progress: &Arc<Progress>
     if args.schedule.as_deref() == Some(Path::new("-")) {
         check_stdin()?;
     }
-    let places = MountPath::find_all(global, &args.paths, &mut results).await?;
+    let places = CachePath::find_all(global, &args.paths, &mut results).await?;
     if args.schedule.is_some() && args.paths.len().max(places.len()) > 1 {
         return Err(CommandError::usage("--schedule takes only one path"));
     }
@@ -53,7 +53,7 @@ async fn warm(
     global: &GlobalArgs,
     args: &WarmArgs,
     shown: &str,
-    place: MountPath,
+    place: CachePath,
     progress: Arc<Progress>,
 ) -> CommandResult {
     let summary = Summary::start(global).unless_json(args.json);
@@ -61,7 +61,7 @@ async fn warm(
         Some(order) => format!("{shown} --schedule {}", order.display()),
         None => shown.to_owned(),
     };
-    let (path, mountpoint) = (place.path.clone(), place.mountpoint.clone());
+    let (path, owner) = (place.path.clone(), place.owner.clone());
     let request = if args.check { ControlRequest::Check { path } } else { ControlRequest::Warm { path } };
     let fetched = fetch_into_cache(global, place, request, args.schedule.clone(), progress).await;
     let warmth = fetched.map_err(|failure| failure.context(&asked))?;
@@ -81,7 +81,7 @@ async fn warm(
         let entries = counted(warmth.unknown, "entry of the order leads", "entries of the order lead");
         note!("{entries} to no file; the first is {first}");
     }
-    if args.check { check_result(&warmth) } else { check_complete(shown, &mountpoint, &warmth) }
+    if args.check { check_result(&warmth) } else { check_complete(shown, &owner, &warmth) }
 }
 
 /// Sends a request that loads files into the cache, and shows its progress.
@@ -90,7 +90,7 @@ async fn warm(
 /// The failure that the mount answers.
 pub async fn fetch_into_cache(
     global: &GlobalArgs,
-    place: MountPath,
+    place: CachePath,
     request: ControlRequest,
     order: Option<PathBuf>,
     progress: Arc<Progress>,
@@ -102,7 +102,7 @@ pub async fn fetch_into_cache(
             show_progress(&progress, start.get_or_insert_with(|| warmth.clone()), warmth);
         }
     };
-    let answer = send_request(place.mountpoint, request, order, said).await;
+    let answer = send_request(place.owner, request, order, said).await;
     drop(bar);
     match answer? {
         ControlAnswer::Done(warmth) => Ok(warmth),
@@ -137,7 +137,7 @@ fn check_result(warmth: &CacheCoverage) -> CommandResult {
 }
 
 /// The failure if not all files are cached.
-pub fn check_complete(path: &str, mountpoint: &Path, warmth: &CacheCoverage) -> CommandResult {
+pub fn check_complete(path: &str, owner: &CacheOwner, warmth: &CacheCoverage) -> CommandResult {
     if warmth.failed_files > 0 {
         let why = warmth.first_failure.as_deref().unwrap_or("they were changed or evicted in the meantime");
         let message = format!("{} could not be fetched: {why}", counted(warmth.failed_files, "file", "files"));
@@ -145,7 +145,7 @@ pub fn check_complete(path: &str, mountpoint: &Path, warmth: &CacheCoverage) -> 
         return Err(CommandError::new(Exit::Unavailable, message).hint(hint).context(path));
     }
     if warmth.left_out_files > 0 {
-        return Err(no_room(mountpoint, warmth).context(path));
+        return Err(no_room(owner, warmth).context(path));
     }
     if warmth.is_complete() {
         return Ok(());
@@ -156,7 +156,7 @@ pub fn check_complete(path: &str, mountpoint: &Path, warmth: &CacheCoverage) -> 
 }
 
 /// The failure for a cache that is too small: what uses the space, and the next step.
-fn no_room(mountpoint: &Path, warmth: &CacheCoverage) -> CommandError {
+fn no_room(owner: &CacheOwner, warmth: &CacheCoverage) -> CommandError {
     let message = format!(
         "{} of {} were left out: the cache has no room for {}",
         size_text(warmth.left_out_bytes),
@@ -168,20 +168,21 @@ fn no_room(mountpoint: &Path, warmth: &CacheCoverage) -> CommandError {
     let others_bytes = warmth.room_bytes.saturating_sub(warmth.cached_bytes);
     let has_others = others_bytes >= warmth.left_out_bytes / warmth.left_out_files.max(1);
     let hint = if has_others {
-        format!(
-            "of {} that these files could have, {} are needed by an announced order or in use: \
-             `: > {}/.torchfs/schedule` forgets the order",
-            size_text(warmth.room_bytes),
-            size_text(others_bytes),
-            shell_quoted(mountpoint.as_os_str().as_bytes()),
-        )
+        let remedy = match owner {
+            CacheOwner::Mount(mountpoint) => {
+                format!("`: > {}/.torchfs/schedule` forgets the order", shell_quoted(mountpoint.as_os_str().as_bytes()))
+            }
+            CacheOwner::Agent(_) => "the order ends with its program".to_owned(),
+        };
+        let (room, others) = (size_text(warmth.room_bytes), size_text(others_bytes));
+        format!("of {room} that these files could have, {others} are needed by an announced order or in use: {remedy}")
     } else if warmth.room_bytes < warmth.limit_bytes {
         format!(
             "the cache may hold {limit}, of which {} are pinned (`torchfs pin --list`) or missing on its disk",
             size_text(warmth.limit_bytes - warmth.room_bytes)
         )
     } else {
-        format!("the cache may hold {limit}: increase it with `torchfs mount --cache-size SIZE` or -o cache_size=SIZE")
+        format!("the cache may hold {limit}: increase it with {}", owner.size_setting())
     };
     CommandError::new(Exit::NoSpace, message).hint(hint)
 }
@@ -207,7 +208,8 @@ mod tests {
     };
 
     fn said(warmth: &CacheCoverage) -> String {
-        let failure = check_complete("/mnt/data", Path::new("/mnt"), warmth).expect_err("not all is there");
+        let failure =
+            check_complete("/mnt/data", &CacheOwner::Mount("/mnt".into()), warmth).expect_err("not all is there");
         assert_eq!(failure.exit, Exit::NoSpace);
         failure.lines("warm").join("\n")
     }

@@ -31,15 +31,24 @@ impl LocatedPath {
     }
 }
 
+/// The path of a URL such as `torchfs:///data/a`. It has no host, so fewer slashes mean the same. `None` for other texts.
+#[must_use]
+pub fn url_path(given: &OsStr) -> Option<RemotePath> {
+    given.as_bytes().strip_prefix(b"torchfs:").filter(|path| path.starts_with(b"/")).map(RemotePath::new)
+}
+
 /// Finds out what a path means, by the rules of the commands. Blocks the thread while a mount on the path does not answer.
 ///
 /// - A path that begins with `/` is a path in TorchFS, unless it is below a mountpoint of TorchFS on this machine.
 /// - Every other path, and one below a mountpoint, is the file that programs find there. It need not exist.
-/// - A path that begins with `//` is always a path in TorchFS.
+/// - A path that begins with `//` or is a [URL](url_path) is always a path in TorchFS.
 ///
 /// # Errors
 /// `InvalidInput` if the path is in no TorchFS; errors of the mount.
 pub fn locate(given: &OsStr) -> Result<LocatedPath> {
+    if let Some(path) = url_path(given) {
+        return Ok(LocatedPath { path, mount: None });
+    }
     let (bytes, local) = (given.as_bytes(), Path::new(given));
     if local.is_absolute() && (bytes.starts_with(b"//") || mount_of(local)?.is_none()) {
         return Ok(LocatedPath { path: RemotePath::new(bytes), mount: None });

@@ -29,6 +29,6 @@ pub mod mount_table;
 pub use crate::security::Keyring;
 pub use cache_dir::{cache_dir, cache_root};
 pub use clusters::{metadata_addrs, named_addrs};
-pub use located_path::{LocatedPath, locate};
+pub use located_path::{LocatedPath, locate, url_path};
 #[doc(inline)]
 pub use mount_table::{MountedDirectory, mount_of, mounted_directories};

@@ -1,4 +1,4 @@
-//! [`LogFile`]: the log of a background mount, which is its stderr. It consists of two files of limited size.
+//! [`LogFile`]: the log of a mount or agent in the background, which is its stderr. It consists of two files of limited size.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Maximum size of each file.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 
-/// Writes to stderr. When the file is full, its content replaces `mount.log.old`.
+/// Writes to stderr. When the file is full, its content replaces the file that ends in `.log.old`.
 #[derive(Debug)]
 pub struct LogFile {
     path: PathBuf,
@@ -15,7 +15,12 @@ pub struct LogFile {
 impl LogFile {
     /// Creates the log of this cache directory.
     pub fn new(cache_dir: &Path) -> LogFile {
-        LogFile { path: LogFile::path(cache_dir) }
+        LogFile::at(LogFile::path(cache_dir))
+    }
+
+    /// Creates the log with this path, which ends in `.log`.
+    pub fn at(path: PathBuf) -> LogFile {
+        LogFile { path }
     }
 
     /// The path of the log file.

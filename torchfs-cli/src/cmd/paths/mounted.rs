@@ -105,7 +105,7 @@ pub fn only_mount() -> CommandResult<MountedDirectory> {
     match (mounts.pop(), mounts.as_slice()) {
         (Some(only), []) => Ok(only),
         (None, _) => Err(CommandError::new(Exit::NotFound, "there is no TorchFS mount on this machine")
-            .hint("`torchfs mount MOUNTPOINT` creates one")),
+            .hint("`torchfs mount MOUNTPOINT` creates one; torchfs:// as the path means the agent instead")),
         (Some(last), others) => {
             let all: Vec<String> =
                 others.iter().chain([&last]).map(|mount| mount.point.display().to_string()).collect();
@@ -150,7 +150,9 @@ fn find_in_only_mount(given: &Path, existence: Existence) -> CommandResult<Mount
     }
     let is_here = given.exists();
     let hint = match (mounts.first(), local) {
-        (None, _) => "there is no mount on this machine; `torchfs mount MOUNTPOINT` creates one".to_owned(),
+        (None, _) => "there is no mount on this machine; `torchfs mount MOUNTPOINT` creates one, and torchfs:///PATH \
+                      means the cache of the agent"
+            .to_owned(),
         (Some(_), Some(local)) if !is_here => format!("use the path in a mount, like {}", local.display()),
         (Some(first), _) => format!("use a path below {}, where TorchFS is mounted", first.point.display()),
     };

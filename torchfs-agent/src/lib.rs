@@ -1,0 +1,26 @@
+//! The agent, a mount without FUSE: serves a [`torchfs_core::Client`] to the programs of one user on a Unix socket.
+//! docs/agent.md defines the protocol.
+//!
+//! Caching, orders, batches and uploads are in `torchfs-core`. This crate has the frames, handles, limits of memory, and
+//! the places of sockets.
+
+mod answer;
+mod connection;
+mod frame;
+mod handles;
+mod location;
+mod names;
+mod orders;
+mod reads;
+mod request;
+mod server;
+mod session;
+mod state;
+mod writes;
+
+#[cfg(test)]
+mod protocol_test;
+
+pub use connection::{AgentConnection, AgentInfo};
+pub use location::{AgentDirectory, AgentFiles, AgentLock};
+pub use server::{AgentSettings, serve};

@@ -1,0 +1,117 @@
+//! The requests about names and attributes.
+
+use crate::answer::{EntryErrors, RequestError, RequestResult, attributes, done, listed, quoted, with_attributes};
+use crate::frame::FrameStream;
+use crate::request::{AgentRequest, check_entries, required, required_path};
+use crate::state::OWN_BYTES;
+use futures::{StreamExt, stream};
+use std::io;
+use torchfs_core::meta::{AttrChange, FileKind, RenameMode, SetTime, Timestamp};
+use torchfs_core::{Client, Context, Error, ErrorKind, Result};
+
+/// Paths that are removed at a time. Concurrent changes share requests to metadata.
+const REMOVALS_AT_A_TIME: usize = 128;
+
+/// Trees that are removed at a time. Each sends large batches.
+const TREES_AT_A_TIME: usize = 8;
+
+pub async fn stat(client: &Client, request: AgentRequest) -> RequestResult {
+    let path = required_path(request.path, "path")?;
+    let attr = if request.no_follow { client.lstat(&path).await? } else { client.stat(&path).await? };
+    if attr.kind != FileKind::Symlink {
+        return Ok(with_attributes(&attr));
+    }
+    let target = client.namespace().read_link(attr.ino).await?;
+    Ok(format!(r#"{{"attributes":{},"target":{}}}"#, attributes(&attr), quoted(&target)))
+}
+
+/// Sends all answers of a listing but the last, which it returns.
+pub async fn list(client: &Client, request: AgentRequest, stream: &mut FrameStream) -> io::Result<RequestResult> {
+    let (path, depth) = match (required_path(request.path, "path"), request.depth.unwrap_or(Some(1))) {
+        (Err(error), _) => return Ok(Err(error)),
+        (_, Some(0)) => return Ok(Err(RequestError::invalid("`depth` is 1 or more, or null"))),
+        (Ok(path), depth) => (path, depth.unwrap_or(usize::MAX)),
+    };
+    let header = |entries: &str, more: &str| format!(r#"{{"entries":[{entries}],"more":{more}}}"#);
+    let (mut levels, mut entries) = (vec![(Vec::new(), client.read_dir(&path))], String::new());
+    while let Some((prefix, directory)) = levels.last_mut() {
+        let (name, attr) = match directory.next().await {
+            Some(Ok(entry)) => ([prefix, entry.name.as_bytes()].concat(), entry.attr),
+            // A subdirectory may have been removed since it was listed.
+            Some(Err(error)) if prefix.is_empty() || error.kind() != ErrorKind::NotFound => {
+                return Ok(Err(error.into()));
+            }
+            _ => {
+                levels.pop();
+                continue;
+            }
+        };
+        if entries.len() >= OWN_BYTES {
+            stream.answer(header(&std::mem::take(&mut entries), "true")).await?;
+        }
+        entries.extend((!entries.is_empty()).then_some(','));
+        entries += &listed(&name, &attr);
+        if attr.kind == FileKind::Directory && levels.len() < depth {
+            levels.push(([&name, &b"/"[..]].concat(), client.namespace().list(attr.ino).entries()));
+        }
+    }
+    Ok(Ok(header(&entries, "false")))
+}
+
+pub async fn mkdir(client: &Client, request: AgentRequest) -> RequestResult {
+    let path = required_path(request.path, "path")?;
+    if request.parents {
+        match client.stat(&path).await {
+            Ok(attr) if attr.kind == FileKind::Directory => return Ok(done()),
+            _ => {}
+        }
+    }
+    let restricted = client.with_creator(client.owner(), client.umask() | !request.mode.unwrap_or(0o777));
+    if request.parents {
+        restricted.mkdir_all(path).await?
+    } else {
+        restricted.mkdir(path).await?
+    };
+    Ok(done())
+}
+
+pub async fn rename(client: &Client, request: AgentRequest) -> RequestResult {
+    let (from, to) = (required_path(request.from, "from")?, required_path(request.to, "to")?);
+    if !request.exclusive {
+        client.rename(from, to).await?;
+        return Ok(done());
+    }
+    let entry = async |path| {
+        let resolved = client.namespace().resolve_no_follow(path).await?;
+        let root = || Error::new(ErrorKind::InvalidInput, "this is the root directory");
+        Result::Ok((resolved.parent, resolved.name.ok_or_else(root)?))
+    };
+    let renamed =
+        async { client.namespace().rename(entry(&from).await?, entry(&to).await?, RenameMode::NoReplace).await };
+    renamed
+        .await
+        .context(|| format!("rename {} to {}", String::from_utf8_lossy(&from), String::from_utf8_lossy(&to)))?;
+    Ok(done())
+}
+
+pub async fn remove(client: &Client, request: AgentRequest) -> RequestResult {
+    let (paths, is_recursive) = (required(request.paths, "paths")?, request.recursive);
+    check_entries(paths.len())?;
+    let removals = stream::iter(paths).map(|path| async move {
+        if is_recursive { client.remove_all(path.0).await.map(drop) } else { client.unlink(path.0).await }
+    });
+    let at_a_time = if is_recursive { TREES_AT_A_TIME } else { REMOVALS_AT_A_TIME };
+    let results: Vec<Result<()>> = removals.buffered(at_a_time).collect().await;
+    Ok(results.into_iter().collect::<EntryErrors>().header())
+}
+
+pub async fn rmdir(client: &Client, request: AgentRequest) -> RequestResult {
+    client.rmdir(required_path(request.path, "path")?).await?;
+    Ok(done())
+}
+
+pub async fn touch(client: &Client, request: AgentRequest) -> RequestResult {
+    let mtime = request.mtime_ns.map_or(SetTime::Now, |nanos| SetTime::At(Timestamp::from_nanos(nanos.into())));
+    let change = AttrChange { mtime: Some(mtime), ..AttrChange::default() };
+    Ok(with_attributes(&client.set_attr(required_path(request.path, "path")?, change).await?))
+}

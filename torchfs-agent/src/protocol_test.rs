@@ -1,0 +1,310 @@
+//! Tests of the protocol over a real socket, with a cluster in memory.
+
+use crate::{AgentSettings, serve};
+use rand::rngs::StdRng;
+use rand::{Rng, RngCore, SeedableRng};
+use rustix::io::Errno;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use torchfs_core::cache::Cache;
+use torchfs_core::meta::memory::MemoryMeta;
+use torchfs_core::shard::memory::MemoryStores;
+use torchfs_core::{Client, ErrorKind};
+
+const DEADLINE: Duration = Duration::from_secs(120);
+
+struct AgentRig {
+    client: Client,
+    files: crate::AgentFiles,
+    _server: AbortOnDropHandle<()>,
+    _directory: TempDir,
+}
+
+struct RawPeer(UnixStream);
+
+async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(DEADLINE, wait).await.expect("the condition comes true");
+}
+
+impl AgentRig {
+    async fn start() -> AgentRig {
+        let directory = tempfile::tempdir_in("/tmp").unwrap();
+        let builder = Client::builder().cache(Cache::builder(directory.path().join("cache")));
+        let client = builder.build_with(Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let client = client.await.unwrap();
+        let files = crate::AgentDirectory::below(directory.path()).unwrap().files("test").unwrap();
+        let (served, own) = (client.clone(), files.clone());
+        let server = tokio::spawn(async move {
+            let running = own.lock_running(DEADLINE).await.unwrap();
+            serve(served, (&own, &running), AgentSettings::default(), std::future::pending()).await.unwrap();
+        });
+        eventually(async || UnixStream::connect(files.socket()).await.is_ok()).await;
+        AgentRig { client, files, _server: AbortOnDropHandle::new(server), _directory: directory }
+    }
+
+    async fn silent_peer(&self) -> RawPeer {
+        RawPeer(UnixStream::connect(self.files.socket()).await.unwrap())
+    }
+
+    async fn peer(&self) -> RawPeer {
+        let mut peer = self.silent_peer().await;
+        peer.ok(json!({"op": "hello", "protocol": 1, "umask": 0o027}), b"").await;
+        peer
+    }
+}
+
+impl RawPeer {
+    async fn send(&mut self, header: &[u8], payload: &[u8]) {
+        let lengths = [header.len() as u32, payload.len() as u32].map(u32::to_le_bytes).concat();
+        self.0.write_all(&[&lengths, header, payload].concat()).await.unwrap();
+    }
+
+    async fn receive(&mut self) -> (Vec<u8>, Value) {
+        let receive = async {
+            let mut payload = vec![0; self.0.read_u64_le().await.unwrap() as usize];
+            self.0.read_exact(&mut payload).await.unwrap();
+            let mut header = vec![0; self.0.read_u32_le().await.unwrap() as usize];
+            self.0.read_exact(&mut header).await.unwrap();
+            (payload, serde_json::from_slice(&header).unwrap())
+        };
+        timeout(DEADLINE, receive).await.unwrap()
+    }
+
+    async fn call(&mut self, header: Value, payload: &[u8]) -> (Vec<u8>, Value) {
+        self.send(header.to_string().as_bytes(), payload).await;
+        self.receive().await
+    }
+
+    async fn ok(&mut self, header: Value, payload: &[u8]) -> Value {
+        let (_, answer) = self.call(header.clone(), payload).await;
+        assert!(answer["error"].is_null() && answer["errors"][0].is_null(), "{header}: {answer}");
+        answer
+    }
+
+    async fn fails(&mut self, header: Value, payload: &[u8], errno: Errno) {
+        let (_, answer) = self.call(header.clone(), payload).await;
+        let error = if answer["error"].is_null() { &answer["errors"][0] } else { &answer["error"] };
+        assert_eq!(error["errno"], errno.raw_os_error(), "{header}: {answer}");
+    }
+
+    /// Reads ranges of paths or of a handle. A failed entry is its errno.
+    async fn read(&mut self, source: Value, ranges: &[(i64, i64)]) -> Vec<Result<Vec<u8>, i64>> {
+        let columns = ranges.iter().map(|range| range.0).chain(ranges.iter().map(|range| range.1));
+        let mut payload: Vec<u8> = columns.flat_map(i64::to_le_bytes).collect();
+        payload.extend(source.as_str().unwrap_or_default().bytes());
+        let header = json!({"op": "read", "count": ranges.len(), "ranges": true, "handle": source.as_u64()});
+        let (payload, answer) = self.call(header, &payload).await;
+        assert!(answer["error"].is_null(), "{answer}");
+        let (lengths, mut bytes) = payload.split_at(8 * ranges.len());
+        let mut entry =
+            |len: i64| if len < 0 { Err(-len) } else { Ok(bytes.split_off(..len as usize).unwrap().to_vec()) };
+        let entries: Vec<_> = lengths.as_chunks().0.iter().map(|len| entry(i64::from_le_bytes(*len))).collect();
+        assert_eq!(answer["errors"].as_array().unwrap().len(), entries.iter().filter(|entry| entry.is_err()).count());
+        assert!(bytes.is_empty());
+        entries
+    }
+
+    async fn upload(&mut self, mut header: Value, content: &[u8]) -> Value {
+        header["op"] = "create".into();
+        let handle = self.ok(header, b"").await["handle"].take();
+        self.ok(json!({"op": "write", "handle": handle}), content).await;
+        handle
+    }
+}
+
+fn bytes(text: &str) -> Result<Vec<u8>, i64> {
+    Ok(text.into())
+}
+
+#[tokio::test]
+async fn each_entry_of_a_read_has_its_bytes_or_its_errno() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    let mut large = vec![0; 5 << 20];
+    StdRng::seed_from_u64(1).fill_bytes(&mut large);
+    let files = json!([["d/a", 5], ["d/empty", 0], ["large", large.len()]]);
+    peer.ok(json!({"op": "put", "files": files}), &[b"hello", &large[..]].concat()).await;
+    let ranges = [(0, -1), (0, -1), (0, -1), (0, -1), (0, -1), (-2, -1), (3, 99), (99, 1), (0, -1)];
+    let read = peer.read("d/a\0nothing\0d\0d/a/b\0d/empty\0d/a\0d/a\0d/a\0large".into(), &ranges).await;
+    let expected =
+        [bytes("hello"), Err(2), Err(21), Err(20), bytes(""), bytes("lo"), bytes("lo"), bytes(""), Ok(large)];
+    assert!(read == expected);
+    let (payload, _) = peer.call(json!({"op": "read", "count": 1, "directory": "/d"}), b"a").await;
+    assert_eq!(payload, b"\x05\0\0\0\0\0\0\0hello");
+    assert_eq!(peer.call(json!({"op": "read", "count": 0}), b"").await, (Vec::new(), json!({"errors": []})));
+}
+
+#[tokio::test]
+async fn a_handle_keeps_its_version_on_every_connection_and_ends_with_its_own() {
+    let rig = AgentRig::start().await;
+    let (mut owner, mut other) = (rig.peer().await, rig.peer().await);
+    rig.client.write_file("/f", "the old text").await.unwrap();
+    let opened = owner.ok(json!({"op": "open", "path": "/f"}), b"").await;
+    other.ok(json!({"op": "put", "files": [["f", 3]]}), b"new").await;
+    assert_eq!(other.read("f".into(), &[(0, -1)]).await, [bytes("new")]);
+    assert_eq!(other.read(opened["handle"].clone(), &[(4, 3), (-4, -1)]).await, [bytes("old"), bytes("text")]);
+    assert_eq!(other.read(opened["handle"].clone(), &[(0, 7)]).await, [bytes("the old")]);
+    let again = json!({"op": "open", "path": "/f", "version": opened["attributes"]["version"]});
+    other.fails(again, b"", Errno::STALE).await;
+    drop(owner);
+    let read = json!({"op": "read", "count": 1, "handle": opened["handle"]});
+    eventually(async || other.call(read.clone(), b"").await.1["error"]["errno"] == Errno::BADF.raw_os_error()).await;
+}
+
+#[tokio::test]
+async fn an_upload_changes_nothing_before_its_commit() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    rig.client.write_file("/f", "old").await.unwrap();
+    let discarded = peer.upload(json!({"path": "/f"}), b"discarded").await;
+    let first = peer.upload(json!({"path": "/d/e/x", "exclusive": true, "parents": true}), b"first").await;
+    let second = peer.upload(json!({"path": "/d/e/x", "exclusive": true, "parents": true}), b"second").await;
+    let appended = peer.upload(json!({"path": "/f", "append": true}), b" and more").await;
+    peer.ok(json!({"op": "seal", "handle": first}), b"").await;
+    peer.fails(json!({"op": "write", "handle": first}), b"late", Errno::INVAL).await;
+    peer.ok(json!({"op": "close", "handles": [discarded]}), b"").await;
+    assert_eq!(peer.read("f\0d".into(), &[(0, -1); 2]).await, [bytes("old"), Err(2)]);
+
+    let (_, answer) = peer.call(json!({"op": "commit", "handles": [first, second, discarded, appended]}), b"").await;
+    let errors = answer["errors"].as_array().unwrap().iter().map(|error| json!([error["index"], error["errno"]]));
+    assert_eq!(errors.collect::<Value>(), json!([[1, 17], [2, 9]]));
+    assert_eq!(peer.read("f\0d/e/x".into(), &[(0, -1); 2]).await, [bytes("old and more"), bytes("first")]);
+    let mode = async |path| rig.client.stat(path).await.unwrap().mode;
+    assert_eq!([mode("/f").await, mode("/d/e").await, mode("/d/e/x").await], [0o644, 0o750, 0o640]);
+    for (path, errno) in [("/d", Errno::ISDIR), ("/f/x", Errno::NOTDIR), ("/no/x", Errno::NOENT), ("/", Errno::ISDIR)] {
+        peer.fails(json!({"op": "create", "path": path}), b"", errno).await;
+    }
+}
+
+#[tokio::test]
+async fn names_are_made_listed_moved_and_removed() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    peer.ok(json!({"op": "mkdir", "path": "a/b", "parents": true, "mode": 0o700}), b"").await;
+    peer.send(br#"{"op": "put", "files": [["a/b/\udcff", 1], ["a/x", 3]]}"#, b"1odd").await;
+    assert_eq!(peer.receive().await.1, json!({"errors": []}));
+    rig.client.unlink(b"a/b/\xff").await.unwrap();
+    assert_eq!(peer.ok(json!({"op": "copy", "from": "a/x", "to": "a/b/y"}), b"").await["attributes"]["size"], 3);
+    peer.fails(json!({"op": "rename", "from": "a/x", "to": "a/b/y", "exclusive": true}), b"", Errno::EXIST).await;
+    peer.ok(json!({"op": "rename", "from": "a/x", "to": "a/z"}), b"").await;
+    assert_eq!(peer.read("a/b/y".into(), &[(0, -1)]).await, [bytes("odd")]);
+    for (depth, expected) in [(json!(1), json!(["b", "z"])), (Value::Null, json!(["b", "b/y", "z"]))] {
+        let listed = peer.ok(json!({"op": "list", "path": "/a/", "depth": depth}), b"").await;
+        let mut paths: Vec<_> =
+            listed["entries"].as_array().unwrap().iter().map(|it| it[0].as_str().unwrap()).collect();
+        paths.sort_unstable();
+        assert_eq!((json!(paths), &listed["more"]), (expected, &json!(false)));
+    }
+    let touched = peer.ok(json!({"op": "touch", "path": "a/b", "mtime_ns": 5}), b"").await;
+    assert_eq!((&touched["attributes"]["mtime_ns"], &touched["attributes"]["mode"]), (&json!(5), &json!(0o700)));
+    rig.client.symlink("a/z", "link").await.unwrap();
+    assert_eq!(peer.ok(json!({"op": "stat", "path": "link", "no_follow": true}), b"").await["target"], "a/z");
+    peer.fails(json!({"op": "rmdir", "path": "a"}), b"", Errno::NOTEMPTY).await;
+    peer.fails(json!({"op": "remove", "paths": ["link", "a"]}), b"", Errno::ISDIR).await;
+    peer.ok(json!({"op": "remove", "paths": ["a"], "recursive": true}), b"").await;
+    assert_eq!(rig.client.list("/").await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn orders_count_the_reads_of_other_connections_and_end_with_their_own() {
+    let rig = AgentRig::start().await;
+    let (mut sampler, mut worker) = (rig.peer().await, rig.peer().await);
+    worker.ok(json!({"op": "put", "files": [["a", 2], ["b", 6]]}), b"aa001122").await;
+    sampler.ok(json!({"op": "announce"}), b"{\"name\": \"files\", \"until\": \"exit\"}\na\nb\n").await;
+    let records =
+        [[4u64, 0].map(u64::to_le_bytes).concat(), [2u32, 2, 0, 0].map(u32::to_le_bytes).concat(), b"b".into()];
+    let order =
+        json!({"op": "announce_records", "name": "records", "epoch": 3, "files": 1, "count": 2, "until": "close"});
+    assert_eq!(sampler.ok(order, &records.concat()).await["bytes"], 4);
+    assert_eq!(worker.read("a\0b".into(), &[(0, -1), (4, 2)]).await, [bytes("aa"), bytes("22")]);
+    let orders = worker.ok(json!({"op": "orders"}), b"").await;
+    let read = orders["epochs"].as_array().unwrap().iter().map(|it| json!([it["name"], it["epoch"], it["read"]]));
+    assert_eq!(read.collect::<Value>(), json!([["files", 0, 1], ["records", 3, 1]]));
+    assert_eq!(worker.ok(json!({"op": "stats"}), b"").await["agent"]["bytes_read"], 4);
+    drop(sampler);
+    eventually(async || worker.ok(json!({"op": "orders"}), b"").await["epochs"] == json!([])).await;
+}
+
+#[tokio::test]
+async fn a_bad_request_gets_an_error_and_the_connection_goes_on() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.silent_peer().await;
+    peer.fails(json!({"op": "stats"}), b"", Errno::PROTO).await;
+    peer.fails(json!({"op": "hello", "protocol": 2, "new": 1}), b"", Errno::PROTO).await;
+    peer.ok(json!({"op": "hello", "protocol": 1}), b"").await;
+    let records = |files: u64, count: u64| json!({"op": "announce_records", "name": "n", "epoch": 0, "files": files, "count": count});
+    for (header, payload, errno) in [
+        (json!({"op": "melt", "heat": 1}), &b""[..], Errno::OPNOTSUPP),
+        (json!(["stats"]), b"", Errno::INVAL),
+        (json!({"op": "stat", "pat": "a"}), b"", Errno::INVAL),
+        (json!({"op": "stat"}), b"", Errno::INVAL),
+        (json!({"op": "read", "count": u64::MAX}), b"a", Errno::TOOBIG),
+        (json!({"op": "read", "count": 3}), b"a\0b", Errno::INVAL),
+        (json!({"op": "read", "count": 1, "ranges": true}), b"a", Errno::INVAL),
+        (json!({"op": "read", "count": 1, "ranges": true}), &[0xf0; 17], Errno::INVAL),
+        (json!({"op": "read", "count": 1}), &[b'a'; 100_000], Errno::NAMETOOLONG),
+        (json!({"op": "write", "handle": 1}), b"a", Errno::BADF),
+        (json!({"op": "put", "files": [["a", u64::MAX], ["b", 2]]}), b"a", Errno::INVAL),
+        (json!({"op": "announce"}), b"{nonsense", Errno::INVAL),
+        (records(1, u64::MAX), b"a", Errno::INVAL),
+        (records(1, 1), &[1; 17], Errno::INVAL),
+    ] {
+        peer.fails(header, payload, errno).await;
+    }
+    assert_eq!(rig.client.stat("a").await.unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+#[tokio::test]
+async fn no_bytes_in_a_header_end_a_connection() {
+    let rig = AgentRig::start().await;
+    let (mut peer, mut random) = (rig.peer().await, StdRng::seed_from_u64(2));
+    let headers = [
+        json!({"op": "read", "count": 2, "ranges": true, "directory": "d"}),
+        json!({"op": "put", "files": [["d/a", 17], ["b", 18]], "mode": 420}),
+        json!({"op": "announce_records", "name": "n", "epoch": 1, "files": 2, "count": 2, "rank": 1, "world_size": 2}),
+        json!({"op": "touch", "path": "b", "mtime_ns": -1}),
+    ];
+    for header in headers.iter().cycle().take(2000) {
+        let (mut header, mut payload) = (header.to_string().into_bytes(), [&[0; 32][..], b"a\0b"].concat());
+        let changed = if random.random() { &mut header } else { &mut payload };
+        let at = random.random_range(0..changed.len());
+        changed[at] = if random.random() { random.random() } else { random.random_range(b'0'..=b'9') };
+        peer.send(&header, &payload).await;
+        assert!(peer.receive().await.1.is_object());
+    }
+}
+
+#[tokio::test]
+async fn oversized_and_stalled_requests_leave_other_readers_alone() {
+    let rig = AgentRig::start().await;
+    rig.client.write_file("/f", vec![7; 1 << 20]).await.unwrap();
+    for lengths in [[u32::MAX, 0], [2, u32::MAX]] {
+        let mut peer = rig.peer().await;
+        peer.0.write_all(&lengths.map(u32::to_le_bytes).concat()).await.unwrap();
+        assert_eq!(peer.receive().await.1["error"]["errno"], Errno::TOOBIG.raw_os_error());
+        assert_eq!(peer.0.read(&mut [0]).await.unwrap(), 0, "the connection has ended");
+    }
+    let mut stalled = Vec::new();
+    for _ in 0..4 {
+        // One asks for 200 MiB and reads nothing, and one never sends the 256 MiB that it has promised.
+        let (mut reader, mut writer) = (rig.peer().await, rig.peer().await);
+        reader.send(br#"{"op": "read", "count": 200}"#, b"f").await;
+        reader.0.read_u64_le().await.unwrap();
+        writer.0.write_all(&[0, 256 << 20].map(u32::to_le_bytes).concat()).await.unwrap();
+        stalled.extend([reader, writer]);
+    }
+    assert!(rig.peer().await.read("f".into(), &[(0, -1)]).await == [Ok(vec![7; 1 << 20])]);
+    let samples = rig.peer().await.read("f".into(), &[(5, 1); 1000]).await;
+    assert_eq!(samples, vec![Ok(vec![7]); 1000]);
+}

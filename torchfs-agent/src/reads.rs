@@ -1,0 +1,131 @@
+//! The requests `read` and `open`.
+
+use crate::answer::{EntryErrors, RequestError, RequestResult, attributes};
+use crate::frame::{FrameStream, header_pieces};
+use crate::handles::AgentHandle;
+use crate::request::{AgentRequest, check_entries, required, required_path, split_paths, take_column};
+use crate::state::{AgentPeer, AgentState, OWN_BYTES};
+use bytes::Bytes;
+use rustix::io::Errno;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::OwnedSemaphorePermit;
+use torchfs_core::settings::PATH_BYTES_MAX;
+use torchfs_core::{BatchEntry, BatchReader};
+
+/// Memory for one entry of a batch besides its path: its file, extents and stripe, or its error.
+pub const ENTRY_BYTES: usize = 1024;
+
+/// Sent in place of bytes that could not be read.
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+/// Resolves the entries of a `read`.
+pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[u8]) -> RequestResult<BatchReader> {
+    let count = required(request.count, "count")?;
+    check_entries(count)?;
+    let ranges = if request.ranges { take_ranges(&mut payload, count)? } else { vec![(0, u64::MAX); count] };
+    if let Some(handle) = request.handle {
+        drop(split_paths(payload, 0)?);
+        return Ok(peer.agent.handles.file(handle)?.open_batch(&ranges));
+    }
+    let is_single = count > 0 && !payload.is_empty() && !payload.contains(&0);
+    let paths = split_paths(payload, if is_single { 1 } else { count })?;
+    let joined: Vec<Vec<u8>>;
+    let paths: Vec<&[u8]> = match request.directory {
+        Some(directory) if directory.0.len() > PATH_BYTES_MAX => {
+            return Err(RequestError::new(Errno::NAMETOOLONG, format!("a path has at most {PATH_BYTES_MAX} bytes")));
+        }
+        Some(directory) => {
+            joined = paths.map(|path| [&directory.0, &b"/"[..], path].concat()).collect();
+            joined.iter().map(Vec::as_slice).collect()
+        }
+        None => paths.collect(),
+    };
+    // What is cut is too long in any case, and would be copied into each error.
+    let paths = paths.iter().map(|path| &path[..path.len().min(PATH_BYTES_MAX + 1)]);
+    let entry = |(path, (offset, len))| BatchEntry::range(path, offset, len);
+    let entries: Vec<BatchEntry<'_>> = paths.cycle().zip(ranges).map(entry).collect();
+    peer.agent.counters.opens.fetch_add(if is_single { 1 } else { count as u64 }, Relaxed);
+    Ok(peer.client.open_batch(&entries).await)
+}
+
+fn take_ranges(payload: &mut &[u8], count: usize) -> RequestResult<Vec<(i64, u64)>> {
+    let (offsets, lengths) = (take_column(payload, count)?, take_column(payload, count)?);
+    let range = |(offset, len): (&[u8; 8], &[u8; 8])| match i64::from_le_bytes(*len) {
+        len @ -1.. => Ok((i64::from_le_bytes(*offset), len.cast_unsigned())),
+        len => Err(RequestError::invalid(format!("a length is {len}: expected -1 or more"))),
+    };
+    offsets.iter().zip(lengths).map(range).collect()
+}
+
+/// Sends the answer to a `read`, each part as soon as it is there.
+pub async fn send_batch(agent: &AgentState, batch: BatchReader, stream: &mut FrameStream) -> io::Result<()> {
+    let lengths = batch.lengths();
+    let table_bytes = 8 * lengths.len() as u64;
+    let Some(total) = lengths.iter().flatten().try_fold(table_bytes, |sum, len| sum.checked_add(*len)) else {
+        return stream
+            .answer(RequestError::new(Errno::TOOBIG, "the files are too large for one answer").header())
+            .await;
+    };
+    let mut errors: EntryErrors = lengths.iter().cloned().collect();
+    let mut table = Vec::with_capacity(8 + table_bytes as usize);
+    table.extend(total.to_le_bytes());
+    for len in lengths {
+        let len = len.as_ref().map_or_else(|error| -i64::from(error.kind().errno()), |len| len.cast_signed());
+        table.extend(len.to_le_bytes());
+    }
+    agent.counters.entries_read.fetch_add(lengths.len() as u64, Relaxed);
+    let mut left = total - table_bytes;
+    let (mut batch, _memory) = with_window(agent, batch, left);
+    // A small answer takes one system call.
+    let mut pieces = vec![Bytes::from(table)];
+    while let Some(parts) = batch.next_parts().await {
+        for part in parts {
+            left -= part.len;
+            match part.bytes {
+                Ok(bytes) => {
+                    agent.counters.bytes_read.fetch_add(part.len, Relaxed);
+                    pieces.push(bytes);
+                }
+                Err(error) => {
+                    errors.add(part.index, error);
+                    pieces.extend(zeros(part.len as usize));
+                }
+            }
+        }
+        if left > 0 {
+            stream.send(&std::mem::take(&mut pieces)).await?;
+        }
+    }
+    pieces.extend(header_pieces(errors.header()));
+    stream.send(&pieces).await
+}
+
+fn zeros(len: usize) -> impl Iterator<Item = Bytes> {
+    (0..len).step_by(ZEROS.len()).map(move |at| Bytes::from_static(&ZEROS[..ZEROS.len().min(len - at)]))
+}
+
+/// Gives a batch of so many bytes its share of the memory for answers. It never waits: with less, it reads less ahead.
+pub fn with_window(agent: &AgentState, batch: BatchReader, bytes: u64) -> (BatchReader, Option<OwnedSemaphorePermit>) {
+    let share = agent.answer_pool.available_permits() as u64 / 4;
+    let wanted = Some(bytes.min(share) as usize).filter(|&wanted| wanted > OWN_BYTES);
+    let memory = wanted.and_then(|wanted| agent.answer_pool.clone().try_acquire_many_owned(wanted as u32).ok());
+    let granted = memory.as_ref().map_or(OWN_BYTES, OwnedSemaphorePermit::num_permits) as u64;
+    // If all of it fits, all of it may be requested at once.
+    (if granted >= bytes { batch } else { batch.with_window_bytes(granted) }, memory)
+}
+
+pub async fn open(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let path = required_path(request.path, "path")?;
+    let file = peer.client.open_snapshot(&path).await?;
+    let attr = file.attr();
+    if request.inode.is_some_and(|ino| ino != attr.ino.0) || request.version.is_some_and(|it| it != attr.version.0) {
+        let message = format!("{}: the file has changed since it was opened", String::from_utf8_lossy(&path));
+        return Err(RequestError::new(Errno::STALE, message));
+    }
+    let attributes = attributes(attr);
+    let handle = peer.agent.handles.insert(peer.connection, AgentHandle::File(Arc::new(file)))?;
+    peer.agent.counters.opens.fetch_add(1, Relaxed);
+    Ok(format!(r#"{{"handle":{handle},"attributes":{attributes}}}"#))
+}

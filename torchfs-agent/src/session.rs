@@ -1,0 +1,184 @@
+//! Serves one connection: checks the peer, then answers one request after the other.
+
+use crate::answer::{RequestError, RequestResult, done};
+use crate::frame::FrameStream;
+use crate::request::{AgentOp, AgentRequest, PROTOCOL};
+use crate::state::{AgentPeer, AgentState, reserve};
+use crate::{names, orders, reads, writes};
+use bytes::Bytes;
+use rustix::io::Errno;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+use tokio::net::UnixStream;
+use tokio::sync::OwnedSemaphorePermit;
+use torchfs_core::cache::AnsweredRequest;
+use torchfs_core::waits::measured;
+
+/// Longest header of a request.
+const HEADER_BYTES_MAX: usize = 4 << 20;
+
+/// Longest payload of a request.
+const PAYLOAD_BYTES_MAX: usize = 256 << 20;
+
+/// The part of a request that has paths takes up to this many times its length in memory, once it is parsed.
+const PARSED_FACTOR: usize = 16;
+
+/// Most memory that counts for the parsed parts.
+const PARSED_BYTES_MAX: usize = 64 << 20;
+
+struct AgentSession {
+    peer: AgentPeer,
+    stream: FrameStream,
+    /// Zero if the peer is in another pid namespace.
+    process: u32,
+    has_greeted: bool,
+}
+
+/// Serves a connection until it ends. Then closes its handles and withdraws the orders that end with it.
+pub async fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connection: u64) {
+    let credentials = socket.peer_cred();
+    let mut stream = FrameStream::new(socket);
+    let Some(credentials) = credentials.ok().filter(|peer| peer.uid() == agent.client.owner().0) else {
+        // The peer may be gone already.
+        stream.answer(RequestError::new(Errno::ACCESS, "this agent belongs to another user").header()).await.ok();
+        return;
+    };
+    let client = agent.client.with_creator((credentials.uid(), credentials.gid()), agent.client.umask());
+    let peer = AgentPeer { orders: agent.schedule.open(orders::USER), agent, connection, client };
+    let process = credentials.pid().unwrap_or(0).cast_unsigned();
+    let mut session = AgentSession { peer, stream, process, has_greeted: false };
+    if let Err(error) = session.run().await {
+        tracing::debug!(%error, process, "a connection has ended within a request");
+    }
+    let AgentPeer { agent, orders, .. } = session.peer;
+    drop(session.stream);
+    let handles = agent.handles.remove_of_connection(connection);
+    tokio::join!(agent.close(handles), agent.schedule.withdraw_with(&agent.client, &orders));
+}
+
+impl AgentSession {
+    async fn run(&mut self) -> io::Result<()> {
+        let agent = self.peer.agent.clone();
+        while let Some((header_bytes, payload_bytes)) = self.stream.next_lengths().await? {
+            let _memory = match admit(&agent, header_bytes, payload_bytes).await {
+                Ok(memory) => memory,
+                // The next request cannot be found without reading this one.
+                Err(error) => return self.stream.answer(error.header()).await,
+            };
+            let request = AgentRequest::parse(&self.stream.receive(header_bytes).await?);
+            let payload = self.stream.receive(payload_bytes).await?;
+            agent.counters.requests.fetch_add(1, Relaxed);
+            agent.counters.in_flight.fetch_add(1, Relaxed);
+            let began = Instant::now();
+            let (answered, waits) = measured(Box::pin(self.answer(request, payload))).await;
+            agent.counters.in_flight.fetch_sub(1, Relaxed);
+            answered?;
+            let answered = AnsweredRequest { thread: self.process, began, ended: Instant::now(), waits };
+            agent.client.vfs().request_answered(&answered);
+        }
+        Ok(())
+    }
+
+    async fn answer(&mut self, request: RequestResult<AgentRequest>, payload: Bytes) -> io::Result<()> {
+        let (request, _memory) = match self.prepare(request).await {
+            Ok(prepared) => prepared,
+            Err(error) => return self.stream.answer(error.header()).await,
+        };
+        let (op, peer, stream) = (request.op, &self.peer, &mut self.stream);
+        let header = match op {
+            AgentOp::Hello => self.hello(&request),
+            AgentOp::Read => match reads::open_batch(peer, request, &payload).await {
+                Ok(batch) => return reads::send_batch(&peer.agent, batch, stream).await,
+                Err(error) => Err(error),
+            },
+            AgentOp::List => Box::pin(names::list(&peer.client, request, stream)).await?,
+            AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
+            _ => Box::pin(execute(peer, request, payload)).await,
+        };
+        let is_stopped = op == AgentOp::Stop && header.is_ok();
+        let sent = self.stream.answer(header.unwrap_or_else(|error| error.header())).await;
+        if is_stopped {
+            self.peer.agent.stop.cancel();
+        }
+        sent
+    }
+
+    /// Checks the order of requests, and waits for the memory that executing this one needs.
+    async fn prepare(
+        &self,
+        request: RequestResult<AgentRequest>,
+    ) -> RequestResult<(AgentRequest, Option<OwnedSemaphorePermit>)> {
+        let request = request?;
+        let bytes = match request.op {
+            op if op != AgentOp::Hello && !self.has_greeted => {
+                return Err(RequestError::new(Errno::PROTO, "the first request must be `hello`"));
+            }
+            AgentOp::Read => {
+                let directory_bytes = request.directory.as_ref().map_or(0, |directory| directory.0.len());
+                request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(PARSED_BYTES_MAX)
+            }
+            AgentOp::Copy => writes::COPY_BYTES,
+            _ => 0,
+        };
+        Ok((request, reserve(&self.peer.agent.work_pool, bytes).await?))
+    }
+
+    fn hello(&mut self, request: &AgentRequest) -> RequestResult {
+        let info = &self.peer.agent.info;
+        if request.protocol != Some(PROTOCOL) {
+            let message = format!(
+                "the agent of torchfs {} has protocol {PROTOCOL}: install the same release of the program and the package, \
+                 and run `torchfs agent stop`",
+                info.version
+            );
+            return Err(RequestError::new(Errno::PROTO, message));
+        }
+        let client = &self.peer.client;
+        self.peer.client = client.with_creator(client.owner(), request.umask.unwrap_or(client.umask()));
+        self.has_greeted = true;
+        serde_json::to_string(info).map_err(|error| RequestError::invalid(error.to_string()))
+    }
+}
+
+/// Checks the size of a request, and waits for its memory.
+async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResult<Option<OwnedSemaphorePermit>> {
+    for (part, bytes, limit) in [("header", header, HEADER_BYTES_MAX), ("payload", payload, PAYLOAD_BYTES_MAX)] {
+        if bytes > limit {
+            let message = format!("the {part} of a request may have {limit} bytes, and this one has {bytes}");
+            return Err(RequestError::new(Errno::TOOBIG, message));
+        }
+    }
+    reserve(&agent.request_pool, payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
+}
+
+/// Executes a request that has one answer without a payload.
+async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
+    let (agent, client) = (&*peer.agent, &peer.client);
+    match request.op {
+        AgentOp::Open => reads::open(peer, request).await,
+        AgentOp::Close => writes::close(agent, request).await,
+        AgentOp::Stat => names::stat(client, request).await,
+        AgentOp::Mkdir => names::mkdir(client, request).await,
+        AgentOp::Rename => names::rename(client, request).await,
+        AgentOp::Remove => names::remove(client, request).await,
+        AgentOp::Rmdir => names::rmdir(client, request).await,
+        AgentOp::Touch => names::touch(client, request).await,
+        AgentOp::Copy => Box::pin(writes::copy(peer, request)).await,
+        AgentOp::Create => writes::create(peer, request).await,
+        AgentOp::Write => writes::write(agent, request, payload).await,
+        AgentOp::Seal => writes::seal(agent, request).await,
+        AgentOp::Commit => Box::pin(writes::commit(peer, request)).await,
+        AgentOp::Put => Box::pin(writes::put(peer, request, payload)).await,
+        AgentOp::Announce => Box::pin(orders::announce(peer, payload)).await,
+        AgentOp::AnnounceRecords => Box::pin(orders::announce_records(peer, request, payload)).await,
+        AgentOp::Orders => Ok(orders::orders(agent)),
+        AgentOp::Stats => Ok(orders::stats(agent)),
+        AgentOp::Stop => Ok(done()),
+        AgentOp::Hello | AgentOp::Read | AgentOp::List | AgentOp::Control | AgentOp::Unknown => {
+            let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);
+            Err(RequestError::new(Errno::OPNOTSUPP, message))
+        }
+    }
+}

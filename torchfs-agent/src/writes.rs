@@ -1,0 +1,138 @@
+//! The requests that write content: `create`, `write`, `seal`, `commit`, `close`, `put` and `copy`.
+
+use crate::answer::{EntryErrors, RequestError, RequestResult, done, with_attributes};
+use crate::handles::{AgentHandle, OpenUpload, bad_handle};
+use crate::reads::with_window;
+use crate::request::{AgentRequest, FilesField, check_entries, required, required_path};
+use crate::state::{AgentPeer, AgentState};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::{ExistingFile, UploadOptions};
+
+/// Memory that `copy` needs: the stripe that it fills.
+pub const COPY_BYTES: usize = 16 << 20;
+
+fn options(request: &AgentRequest) -> RequestResult<UploadOptions> {
+    let mut options = UploadOptions::default();
+    options.existing = match (request.exclusive, request.append) {
+        (true, true) => return Err(RequestError::invalid("`exclusive` and `append` exclude each other")),
+        (true, false) => ExistingFile::Refuse,
+        (false, true) => ExistingFile::Append,
+        (false, false) => ExistingFile::Replace,
+    };
+    (options.mode, options.makes_parents) = (request.mode.unwrap_or(options.mode), request.parents);
+    Ok(options)
+}
+
+pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let options = options(&request)?;
+    let upload = peer.client.upload(required_path(request.path, "path")?, options).await?;
+    let _writing = peer.agent.writing.clone().read_owned().await;
+    let open = OpenUpload { upload, is_sealed: false, memory: None, _writing };
+    let handle = AgentHandle::Upload(Arc::new(Some(open).into()));
+    Ok(format!(r#"{{"handle":{}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
+}
+
+pub async fn write(agent: &AgentState, request: AgentRequest, payload: Bytes) -> RequestResult {
+    let handle = required(request.handle, "handle")?;
+    let mut open = agent.handles.upload(handle)?.lock_owned().await;
+    let open = open.as_mut().ok_or_else(|| bad_handle(handle, "upload"))?;
+    if open.is_sealed {
+        return Err(RequestError::invalid(format!("upload {handle} is sealed")));
+    }
+    agent.counters.bytes_written.fetch_add(payload.len() as u64, Relaxed);
+    open.upload.write(payload).await?;
+    open.memory = None;
+    open.memory = agent.upload_pool.clone().try_acquire_many_owned(open.upload.buffered_bytes() as u32).ok();
+    if open.memory.is_none() {
+        open.upload.flush().await?;
+    }
+    Ok(done())
+}
+
+pub async fn seal(agent: &AgentState, request: AgentRequest) -> RequestResult {
+    let handle = required(request.handle, "handle")?;
+    let mut open = agent.handles.upload(handle)?.lock_owned().await;
+    let open = open.as_mut().ok_or_else(|| bad_handle(handle, "upload"))?;
+    open.is_sealed = true;
+    // A small file stays in memory, so that its commit can pack it with others.
+    if !open.upload.is_small() {
+        open.upload.flush().await?;
+        open.memory = None;
+    }
+    Ok(done())
+}
+
+pub async fn commit(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let (agent, handles) = (&peer.agent, required(request.handles, "handles")?);
+    check_entries(handles.len())?;
+    let (mut errors, mut uploads, mut held) = (EntryErrors::default(), Vec::new(), Vec::new());
+    for (index, handle) in handles.into_iter().enumerate() {
+        let open = match agent.handles.upload(handle) {
+            Ok(shared) => {
+                agent.handles.remove(handle);
+                shared.lock().await.take()
+            }
+            Err(_) => None,
+        };
+        match open {
+            Some(OpenUpload { upload, memory, _writing, .. }) => {
+                uploads.push(upload);
+                held.push((index, memory, _writing));
+            }
+            None => errors.add(index, bad_handle(handle, "upload")),
+        }
+    }
+    let results = peer.client.commit_uploads(uploads).await;
+    let has_failed = results.iter().any(Result::is_err);
+    for ((index, ..), result) in held.into_iter().zip(results) {
+        result.err().into_iter().for_each(|error| errors.add(index, error));
+    }
+    if has_failed {
+        agent.release_discarded().await;
+    }
+    Ok(errors.header())
+}
+
+pub async fn close(agent: &AgentState, request: AgentRequest) -> RequestResult {
+    let handles = required(request.handles, "handles")?;
+    agent.close(handles.into_iter().filter_map(|handle| agent.handles.remove(handle)).collect()).await;
+    Ok(done())
+}
+
+pub async fn put(peer: &AgentPeer, request: AgentRequest, mut payload: Bytes) -> RequestResult {
+    let mut options = options(&request)?;
+    options.makes_parents = true;
+    let FilesField::Listed(files) = required(request.files, "files")? else {
+        return Err(RequestError::invalid("`files` must list a path and a length for each file"));
+    };
+    check_entries(files.len())?;
+    let bytes: u128 = files.iter().map(|(_, len)| *len as u128).sum();
+    if bytes != payload.len() as u128 {
+        return Err(RequestError::invalid(format!("the files have {bytes} bytes, and the payload {}", payload.len())));
+    }
+    peer.agent.counters.bytes_written.fetch_add(payload.len() as u64, Relaxed);
+    let files = files.into_iter().map(|(path, len)| (path.0, payload.split_to(len))).collect();
+    let _writing = peer.agent.writing.read().await;
+    Ok(peer.client.write_files(files, options).await.into_iter().collect::<EntryErrors>().header())
+}
+
+pub async fn copy(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let mut options = options(&request)?;
+    let (from, to) = (required_path(request.from, "from")?, required_path(request.to, "to")?);
+    let source = peer.client.open_snapshot(from).await?;
+    options.mode = request.mode.unwrap_or(source.attr().mode & 0o777);
+    let _writing = peer.agent.writing.read().await;
+    let mut upload = peer.client.upload(to, options).await?;
+    // As two ranges, the file does not displace others from the cache.
+    let (half, size) = (source.attr().size / 2, source.attr().size);
+    let batch = source.open_batch(&[(0, half), (half.cast_signed(), u64::MAX)]);
+    let (mut batch, _memory) = with_window(&peer.agent, batch, size);
+    while let Some(parts) = batch.next_parts().await {
+        for part in parts {
+            upload.write(part.bytes?).await?;
+        }
+    }
+    Ok(with_attributes(&upload.commit().await?))
+}

@@ -1,0 +1,82 @@
+//! The arguments of `torchfs agent`.
+
+use super::units::{CacheSize, TimeSpan};
+use clap::{Args, Subcommand};
+use std::path::PathBuf;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  torchfs agent                          lists the agents of this user
+  torchfs agent start --cache-size 200G  before the first Python program
+  torchfs stats torchfs:// --epochs      what its cache has done
+  torchfs agent stop
+
+The agent is a mount without FUSE: one process for each user, cluster and machine has the cache for all programs that \
+use torchfs:// URLs. Python starts it when it is needed, and it ends when it is idle.
+
+Sockets and logs are in a private directory below TORCHFS_AGENT_DIR, by default /tmp. See docs/agent.md.")]
+pub struct AgentArgs {
+    #[command(subcommand)]
+    pub action: Option<AgentAction>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum AgentAction {
+    /// Start the agent of the cluster unless it runs, and print its socket
+    Start {
+        #[command(flatten)]
+        options: AgentOptions,
+        /// Print a JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// List the agents of this user on this machine
+    Status {
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
+    /// End the agent of the cluster. Its uncommitted writes are discarded, and its cache stays
+    Stop {
+        /// End the agents of all clusters
+        #[arg(long)]
+        all: bool,
+    },
+    /// Run the agent in the foreground
+    Run {
+        #[command(flatten)]
+        options: AgentOptions,
+        /// `agent start` has started this process, with this file as its stderr.
+        #[arg(long, hide = true, value_name = "FILE")]
+        background_log: Option<PathBuf>,
+    },
+}
+
+/// They count only when an agent starts.
+#[derive(Debug, Args)]
+pub struct AgentOptions {
+    /// Directory below which the agent keeps its cache [default: ~/.cache/torchfs, for root /var/cache/torchfs; if that
+    /// is not on a local disk, the directory of the socket]
+    #[arg(long, value_name = "DIR", env = "TORCHFS_CACHE_DIR")]
+    pub cache_dir: Option<PathBuf>,
+    /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk
+    #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
+    pub cache_size: CacheSize,
+    /// End after this time without a connection
+    #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_IDLE", default_value = "5m")]
+    pub idle: TimeSpan,
+    /// How long a request waits for a cluster that does not answer
+    #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_TIMEOUT", default_value = "60s")]
+    pub timeout: TimeSpan,
+}
+
+impl AgentArgs {
+    /// The log file, if this process is an agent in the background.
+    pub fn background_log(&self) -> Option<&PathBuf> {
+        match &self.action {
+            Some(AgentAction::Run { background_log, .. }) => background_log.as_ref(),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! `torchfs agent`: starts, runs, lists and stops the agents of this user (docs/agent.md).
+
+mod launch;
+
+use super::mount::disk_bytes;
+use super::{cannot_connect, make_files_private, metas};
+use crate::args::{AgentAction, AgentArgs, AgentOptions, GlobalArgs};
+use crate::exit::{CommandError, CommandResult, Exit};
+use crate::output::{self, counted, json, size_text};
+use crate::signal::StopSignals;
+use serde::Serialize;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use torchfs_agent::{AgentConnection, AgentDirectory, AgentFiles, AgentInfo, AgentSettings};
+use torchfs_core::cache::Cache;
+use torchfs_core::private_dir::make_private;
+use torchfs_core::rpc::{ClientCredentials, PeerKind};
+use torchfs_core::security::Keyring;
+use torchfs_core::{Client, ClusterId, Context, IoContext, config};
+
+/// How long an agent may take to end.
+const END_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
+const NETWORK_FILE_SYSTEMS: [u32; 11] = [
+    0x6969,
+    0xfe53_4d42,
+    0xff53_4d42,
+    0x0bd0_0bd0,
+    0x4750_4653,
+    0x00c3_6400,
+    0x1983_0326,
+    0xaad7_aaea,
+    0x5346_414f,
+    0x1803_1977,
+    0x6573_5546,
+];
+
+pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -> CommandResult {
+    make_files_private();
+    match args.action.unwrap_or(AgentAction::Status { json: false }) {
+        AgentAction::Start { options, json } => stop.or_interrupted(Box::pin(start(global, &options, json))).await,
+        AgentAction::Status { json } => stop.or_interrupted(status(json)).await,
+        AgentAction::Stop { all } => stop.or_interrupted(stop_agents(global, all)).await,
+        AgentAction::Run { options, background_log } => {
+            if background_log.is_some() {
+                // This fails only if the process already leads its group.
+                let _ = rustix::process::setsid();
+            }
+            Box::pin(serve(global, &options, stop)).await
+        }
+    }
+}
+
+/// Asks the cluster for its id, which names the agent however the addresses were written.
+async fn locate(global: &GlobalArgs) -> CommandResult<(ClusterId, AgentFiles)> {
+    let metas = metas(global)?;
+    let credentials = ClientCredentials::new(metas.clone(), Keyring::of_user()?, global.encryption);
+    let connected = credentials.connect(None).await.context(|| format!("connect to {}", metas.join(", ")));
+    let meta = connected.map_err(|error| cannot_connect(global, error))?;
+    // A job with read-only credentials, or one that insists on encryption, must not use an agent with other ones.
+    let role = meta.endpoint().role().map(|role| role.to_string()).unwrap_or_default();
+    let identity = format!("{} {role} {:?}", meta.cluster(), global.encryption);
+    Ok((meta.cluster(), AgentDirectory::of_user()?.files(&identity)?))
+}
+
+/// An agent that runs.
+pub struct RunningAgent {
+    pub files: AgentFiles,
+    pub connection: AgentConnection,
+}
+
+#[derive(Serialize)]
+struct AgentJson<'a> {
+    socket: String,
+    log: String,
+    #[serde(flatten)]
+    info: &'a AgentInfo,
+}
+
+impl RunningAgent {
+    async fn at(files: &AgentFiles) -> CommandResult<Option<RunningAgent>> {
+        let connection = AgentConnection::open(files.socket()).await?;
+        Ok(connection.map(|connection| RunningAgent { files: files.clone(), connection }))
+    }
+
+    async fn all() -> CommandResult<Vec<RunningAgent>> {
+        let mut agents = Vec::new();
+        for files in AgentDirectory::of_user()?.all_files()? {
+            agents.extend(RunningAgent::at(&files).await?);
+        }
+        Ok(agents)
+    }
+
+    /// The agents of the command's cluster. The cluster need not answer if they were started with the same address.
+    pub async fn of_cluster(global: &GlobalArgs) -> CommandResult<Vec<RunningAgent>> {
+        let agents = RunningAgent::all().await?;
+        if agents.is_empty() {
+            return Ok(agents);
+        }
+        let metas = metas(global)?;
+        let is_named = |agent: &RunningAgent| agent.info().metadata_addrs.iter().any(|addr| metas.contains(addr));
+        if agents.iter().any(is_named) {
+            return Ok(agents.into_iter().filter(is_named).collect());
+        }
+        let cluster = Box::pin(locate(global)).await?.0.to_string();
+        Ok(agents.into_iter().filter(|agent| agent.info().cluster == cluster).collect())
+    }
+
+    /// The agent that Python would use, started with the settings of the environment if necessary.
+    pub async fn ensure(global: &GlobalArgs) -> CommandResult<RunningAgent> {
+        launch::ensure_running(global, &locate(global).await?.1, None).await
+    }
+
+    fn info(&self) -> &AgentInfo {
+        self.connection.info()
+    }
+
+    fn json(&self) -> AgentJson<'_> {
+        let (socket, log) = (self.files.socket().display().to_string(), self.files.log().display().to_string());
+        AgentJson { socket, log, info: self.info() }
+    }
+}
+
+async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> CommandResult {
+    let agent = launch::ensure_running(global, &locate(global).await?.1, Some(options)).await?;
+    let mut out = output::stdout();
+    if as_json {
+        writeln!(out, "{}", serde_json::json!(agent.json()))?;
+    } else {
+        writeln!(out, "{}", agent.files.socket().display())?;
+    }
+    Ok(out.flush()?)
+}
+
+async fn status(as_json: bool) -> CommandResult {
+    let (mut agents, mut out) = (RunningAgent::all().await?, output::stdout());
+    if as_json {
+        json::write(&mut out, &agents.iter().map(RunningAgent::json).collect::<Vec<_>>())?;
+        return Ok(out.flush()?);
+    }
+    if agents.is_empty() {
+        writeln!(out, "no agent of this user runs on this machine; Python starts one when it needs it")?;
+    }
+    for agent in &mut agents {
+        let stats: serde_json::Value = agent.connection.stats().await?;
+        let number = |part: &str, field: &str| stats[part][field].as_u64().unwrap_or(0);
+        let (AgentJson { socket, log, info }, others) =
+            (agent.json(), number("agent", "connections").saturating_sub(1));
+        let others = counted(others, "connection", "connections");
+        writeln!(out, "process {} (torchfs {}) has {others}", info.pid, info.version)?;
+        writeln!(out, "  cluster  {} at {}", info.cluster, info.metadata_addrs.join(","))?;
+        let (used, limit) = (size_text(number("cache", "used_bytes")), size_text(number("cache", "limit_bytes")));
+        writeln!(out, "  cache    {used} of {limit} in {}", info.cache_dir.as_deref().unwrap_or_default())?;
+        writeln!(out, "  socket   {socket}\n  log      {log}")?;
+    }
+    Ok(out.flush()?)
+}
+
+async fn stop_agents(global: &GlobalArgs, all: bool) -> CommandResult {
+    let agents = if all { RunningAgent::all().await? } else { RunningAgent::of_cluster(global).await? };
+    if agents.is_empty() && !global.quiet {
+        note!("no agent runs");
+    }
+    for RunningAgent { files, connection } in agents {
+        let pid = connection.info().pid;
+        // Programs that still use the agent start the next one only after this one has ended.
+        let _starting = files.lock_starting(launch::START_DEADLINE).await?;
+        connection.stop().await?;
+        files.lock_running(END_DEADLINE).await.context(|| format!("process {pid} does not end"))?;
+        if !global.quiet {
+            note!("stopped the agent in process {pid}");
+        }
+    }
+    Ok(())
+}
+
+async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSignals) -> CommandResult {
+    let connect = async {
+        let (cluster, files) = locate(global).await?;
+        if let Some(other) = RunningAgent::at(&files).await? {
+            let message = format!("the agent of this cluster already runs, as process {}", other.info().pid);
+            return Err(CommandError::new(Exit::Exists, message).hint("`torchfs agent stop` ends it"));
+        }
+        let running = files.lock_running(END_DEADLINE).await?;
+        let dir = cache_dir(options, cluster)?;
+        let cache = Cache::builder(&dir).max_bytes(options.cache_size.of(disk_bytes(&dir)?));
+        let client = Client::builder().metadata_addrs(metas(global)?).encryption(global.encryption).cache(cache);
+        let client = client.patience(options.timeout.0).listed_as(PeerKind::Program("torchfs agent".to_owned()));
+        Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running))
+    };
+    let Some(connected) = stop.before(Box::pin(connect)).await else { return Ok(()) };
+    let (client, files, running) = connected?;
+    let mut settings = AgentSettings::default();
+    (settings.idle, settings.metadata_addrs) = (options.idle.0, metas(global)?);
+    let served = torchfs_agent::serve(client, (&files, &running), settings, stop.next()).await;
+    // The next agent must not begin before this process has left the cache directory.
+    std::mem::forget(running);
+    Ok(served?)
+}
+
+/// Creates the directory of the cache. A home directory that machines share would make a slow cache, and fill a quota.
+fn cache_dir(options: &AgentOptions, cluster: ClusterId) -> CommandResult<PathBuf> {
+    let name = format!("agent-{cluster}");
+    let dir = match &options.cache_dir {
+        Some(given) => std::path::absolute(given).io(|| given.display().to_string())?.join(name),
+        None => match config::cache_root().ok().filter(|root| is_local(root)).map(|root| root.join(&name)) {
+            Some(usual) if make_private(&usual).is_ok() => usual,
+            _ => {
+                tracing::warn!("the usual cache directory is not writable or not local; TORCHFS_CACHE_DIR chooses one");
+                AgentDirectory::of_user()?.path().join(name)
+            }
+        },
+    };
+    make_private(&dir).context(|| "cache directory")?;
+    tracing::info!("the cache is in {}", dir.display());
+    Ok(dir)
+}
+
+fn is_local(path: &Path) -> bool {
+    let found = path.ancestors().find_map(|parent| rustix::fs::statfs(parent).ok());
+    found.is_some_and(|found| !NETWORK_FILE_SYSTEMS.contains(&(found.f_type as u32)))
+}

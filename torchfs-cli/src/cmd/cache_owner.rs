@@ -1,0 +1,126 @@
+//! [`CacheOwner`]: the mount or agent whose cache `stats`, `warm` and `pin` mean.
+//!
+//! A `torchfs://` URL means the agent. So does a path in TorchFS on a machine that has an agent and no mount.
+
+use super::agent::RunningAgent;
+use super::paths::{MountPath, RemotePaths, only_mount};
+use crate::args::{GlobalArgs, RemotePath};
+use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use torchfs_agent::AgentConnection;
+use torchfs_core::config::{mounted_directories, url_path};
+
+/// A process on this machine that has a cache.
+#[derive(Clone, Debug)]
+pub enum CacheOwner {
+    /// With its mountpoint.
+    Mount(PathBuf),
+    /// With its socket.
+    Agent(PathBuf),
+}
+
+/// A file or directory, and the cache that is meant.
+#[derive(Clone, Debug)]
+pub struct CachePath {
+    pub owner: CacheOwner,
+    /// From the root of the mount, or of the cluster.
+    pub path: String,
+}
+
+impl CacheOwner {
+    /// The only mount, or the running agent if there is no mount.
+    pub async fn only(global: &GlobalArgs) -> CommandResult<CacheOwner> {
+        match agent_without_mount(global).await? {
+            Some(agent) => Ok(agent),
+            None => Ok(CacheOwner::Mount(only_mount()?.point)),
+        }
+    }
+
+    /// The agent of the command's cluster, if it runs.
+    pub async fn running_agent(global: &GlobalArgs) -> CommandResult<CacheOwner> {
+        let agent = Box::pin(RunningAgent::of_cluster(global)).await?.pop().ok_or_else(|| {
+            CommandError::new(Exit::NotFound, "no agent of this cluster runs")
+                .hint("Python starts one when it opens a torchfs:// URL, and it ends when it is idle")
+        });
+        Ok(CacheOwner::Agent(agent?.files.socket().to_owned()))
+    }
+
+    /// A path as programs use it.
+    pub fn shown(&self, path: &str) -> PathBuf {
+        match self {
+            CacheOwner::Mount(mountpoint) => mountpoint.join(path.trim_start_matches('/')),
+            CacheOwner::Agent(_) => format!("torchfs:///{}", path.trim_start_matches('/')).into(),
+        }
+    }
+
+    /// How the size of the cache is set.
+    pub fn size_setting(&self) -> &'static str {
+        match self {
+            CacheOwner::Mount(_) => "`torchfs mount --cache-size SIZE` or -o cache_size=SIZE",
+            CacheOwner::Agent(_) => "TORCHFS_CACHE_SIZE=SIZE, after `torchfs agent stop`",
+        }
+    }
+}
+
+/// Connects to the agent of a [`CacheOwner`].
+pub async fn connect_agent(socket: &Path) -> CommandResult<AgentConnection> {
+    AgentConnection::open(socket).await?.ok_or_else(|| CommandError::new(Exit::Unavailable, "the agent has ended"))
+}
+
+async fn agent_without_mount(global: &GlobalArgs) -> CommandResult<Option<CacheOwner>> {
+    // The caller's error about mounts fits a user without an agent or a cluster.
+    Ok(if mounted_directories()?.is_empty() { CacheOwner::running_agent(global).await.ok() } else { None })
+}
+
+impl CachePath {
+    /// The path in the agent's cache, if that is what an argument means. A URL starts the agent.
+    pub async fn in_agent(global: &GlobalArgs, arg: &Path) -> CommandResult<Option<CachePath>> {
+        let (owner, path) = match (url_path(arg.as_os_str()), RemotePath::parse(arg.as_os_str())) {
+            (Some(path), _) => {
+                let agent = Box::pin(RunningAgent::ensure(global)).await?;
+                (Some(CacheOwner::Agent(agent.files.socket().to_owned())), path)
+            }
+            (None, Ok(path)) => (agent_without_mount(global).await?, path),
+            (None, Err(_)) => return Ok(None),
+        };
+        owner.map(|owner| CachePath::new(owner, &path)).transpose()
+    }
+
+    fn new(owner: CacheOwner, path: &RemotePath) -> CommandResult<CachePath> {
+        let invalid = |_| CommandError::usage("the path is not valid UTF-8").hint("use its parent directory");
+        Ok(CachePath { owner, path: String::from_utf8(path.bytes().to_vec()).map_err(invalid)? })
+    }
+
+    /// As [`MountPath::find_all`], for mounts and agents.
+    pub async fn find_all(
+        global: &GlobalArgs,
+        args: &[PathBuf],
+        results: &mut BatchResult,
+    ) -> CommandResult<Vec<(String, CachePath)>> {
+        let mut found = Vec::new();
+        for arg in args {
+            let Some(place) = CachePath::in_agent(global, arg).await? else {
+                let mounted = MountPath::find_all(global, std::slice::from_ref(arg), results).await?;
+                found.extend(mounted.into_iter().map(|(shown, place)| (shown, place.into())));
+                continue;
+            };
+            let places = if place.path.contains(['*', '?', '[']) {
+                let matching = RemotePaths::expand(global, &[format!("/{}", place.path)], results).await?.paths;
+                matching.iter().map(|path| CachePath::new(place.owner.clone(), path)).collect::<CommandResult<_>>()?
+            } else {
+                vec![place]
+            };
+            let shown =
+                |place: &CachePath| crate::output::printable(place.owner.shown(&place.path).as_os_str().as_bytes());
+            found.extend(places.into_iter().map(|place| (shown(&place), place)));
+        }
+        Ok(found)
+    }
+}
+
+impl From<MountPath> for CachePath {
+    fn from(place: MountPath) -> Self {
+        CachePath { owner: CacheOwner::Mount(place.mountpoint), path: place.path }
+    }
+}
