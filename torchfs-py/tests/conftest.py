@@ -1,5 +1,6 @@
 """Files to read, and mounts to announce to: one that is only a folder, and a real one if there is a binary."""
 
+import gc
 import json
 from pathlib import Path
 
@@ -79,6 +80,14 @@ def agent(nodes):
     nodes.run("rm", "/ready")
     with private_agent(nodes) as shared:
         yield shared
+
+
+@pytest.fixture
+def no_collection():
+    """Collecting the files and loaders of earlier tests would send requests to the agent."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 @pytest.fixture

@@ -68,9 +68,10 @@ def make_numbers(folder, counts, size=10):
 class Run:
     """Trains on `folder`. A checkpoint in `work` is saved in the second epoch, or loaded if `resume`."""
 
-    def __init__(self, setting, folder, work, resume=False):
+    def __init__(self, setting, folder, work, resume=False, dataset=Numbers):
+        self.folder = folder
         self.setting, self.work, self.resume = setting, Path(work), resume
-        self.data, self.valid = Numbers(Path(folder, "train")), Numbers(Path(folder, "valid"))
+        self.data, self.valid = dataset(Path(folder, "train")), dataset(Path(folder, "valid"))
         self.rank = int(os.environ.get("RANK", 0))
         self.line = setting.how == "line"
         # The samples and a random number of each step, and the orders of this process at the first one.
@@ -81,7 +82,7 @@ class Run:
 
     def step(self, labels, training=True):
         if training and self.orders is None and self.setting.how != "plain":
-            orders = torchfs.find_mount(self.data.paths[0]).announced()["epochs"]
+            orders = torchfs.find_mount(self.folder).announced()["epochs"]
             self.orders = [each for each in orders if f"(pid {os.getpid()}" in (each.get("name") or "")]
         (self.steps if training else self.validated).append((labels.tolist(), torch.rand(1).item()))
         if self.setting.step_seconds:

@@ -1,6 +1,7 @@
-"""Announces the order in which PyTorch reads files to a TorchFS mount, so that training does not wait for storage.
+"""Reads TorchFS by `torchfs://` URL or through a mount, and announces the order in which PyTorch reads, so that training does
+not wait for storage.
 
-Without a mount, datasets and samplers still work as plain ones, with a warning. PyTorch is imported when `announce` or a
+On a local disk, datasets and samplers still work as plain ones, with a warning. PyTorch is imported when `announce` or a
 sampler is first used. The callbacks are in `torchfs.lightning`, `torchfs.pytorch_lightning` and `torchfs.transformers`.
 """
 
@@ -8,10 +9,15 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, List
 
+from torchfs.array_records import npy_records, token_records
+from torchfs.batches import read_many
 from torchfs.files import FileDataset, file_dataset, listing
 from torchfs.mount import Mount, find_mount, stats
+from torchfs.records import Record, RecordDataset, RecordIndex, record_dataset
+from torchfs.tar_index import tar_records, webdataset_records
 
 if TYPE_CHECKING:
+    from torchfs.image_folder import ImageFolder as ImageFolder
     from torchfs.loaders import announce
     from torchfs.resumable import ResumableSampler
     from torchfs.sampler import ScheduledSampler
@@ -21,7 +27,11 @@ __version__ = "0.1.0"
 # Names that need PyTorch, and their modules.
 _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "loaders"}
 
-__all__ = ["FileDataset", "Mount", "file_dataset", "find_mount", "listing", "stats"]
+# Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
+__all__ = [
+    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "file_dataset", "find_mount", "listing", "npy_records",
+    "read_many", "record_dataset", "stats", "tar_records", "token_records", "webdataset_records",
+]
 if find_spec("torch"):
     __all__.extend(_LAZY)
 
@@ -33,6 +43,8 @@ def __dir__() -> List[str]:
 def __getattr__(name: str) -> Any:
     if name in _LAZY:
         return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
+    if name == "ImageFolder":
+        return import_module("torchfs.image_folder").ImageFolder
     if name in ("lightning", "pytorch_lightning", "transformers"):
         return import_module(f"torchfs.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -272,4 +272,5 @@ def _forget_connections() -> None:
         agent._idle_owners.clear()
 
 
-os.register_at_fork(after_in_child=_forget_connections)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_connections)

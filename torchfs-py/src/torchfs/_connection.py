@@ -28,6 +28,10 @@ _HELLO_SECONDS_MAX = 60.0
 _SLICED_ENTRY_BYTES_MAX = 16 << 10
 _SLICED_BYTES_MAX = 4 << 20
 
+# glibc ignores blocks above 32 MiB.
+_RETAINED_BYTES_MAX = 31 << 20
+_retained_bytes = 0
+
 
 class AgentLostError(ConnectionResetError):
     """The connection ended. `delivered` tells whether the agent may have received the whole request."""
@@ -86,15 +90,17 @@ class Connection:
         total = self._number("<Q")
         if not total:
             return [], self._header()
-        lengths: Sequence[int] = struct.unpack(f"<{count}q", self._receive(8 * count))
+        _retain_heap(total)
+        is_sliced = total <= min(_SLICED_BYTES_MAX, _SLICED_ENTRY_BYTES_MAX * count)
+        data = self._receive(total if is_sliced else 8 * count)
+        lengths: Sequence[int] = struct.unpack_from(f"<{count}q", data)
         if min(lengths) < 0:
             lengths = [max(length, 0) for length in lengths]
-        total -= 8 * count
-        if sum(lengths) != total:
-            raise OSError(errno.EPROTO, f"the agent sends {total} bytes for entries of {sum(lengths)}")
-        if total <= min(_SLICED_BYTES_MAX, _SLICED_ENTRY_BYTES_MAX * count):
-            data, ends = self._receive(total), list(accumulate(lengths))
-            return [data[start:end] for start, end in zip([0, *ends], ends)], self._header()
+        starts = list(accumulate(lengths, initial=8 * count))
+        if starts[-1] != total:
+            raise OSError(errno.EPROTO, f"the agent sends {total} bytes for entries of {starts[-1]}")
+        if is_sliced:
+            return [data[start:end] for start, end in zip(starts, starts[1:])], self._header()
         return list(map(self._receive, lengths)), self._header()
 
     def _greet(self, path: str) -> None:
@@ -154,13 +160,13 @@ class Connection:
 
 def timeout_seconds() -> float:
     """How long the agent may be silent during a request."""
-    text = os.environ.get("TORCHFS_AGENT_TIMEOUT")
+    text = os.environ.get("TORCHFS_SOCKET_TIMEOUT")
     if not text:
         return _TIMEOUT_SECONDS
     with suppress(ValueError):
         if 0 < float(text) < 1e8:
             return float(text)
-    raise ValueError(f"TORCHFS_AGENT_TIMEOUT is a positive number of seconds, not {text!r}")
+    raise ValueError(f"TORCHFS_SOCKET_TIMEOUT is a positive number of seconds, not {text!r}")
 
 
 def os_error(error: Header, path: str | None) -> OSError:
@@ -171,6 +177,17 @@ def os_error(error: Header, path: str | None) -> OSError:
     if error["errno"] == errno.ENOENT and re.match(r"/[^/]+:\d+(/|$)", path):
         message += " (a URL has no host: TORCHFS_META chooses the cluster)"
     return OSError(error["errno"], message, url_of(path))
+
+
+def _retain_heap(length: int) -> None:
+    """Makes glibc keep the memory of a batch for the next one. Otherwise page faults cost several times more than the read.
+
+    It returns free memory to the kernel above twice the largest block that was freed (mallopt(3)). The block is not touched.
+    """
+    global _retained_bytes
+    if length > _retained_bytes and _retained_bytes < _RETAINED_BYTES_MAX:
+        _retained_bytes = min(2 * length, _RETAINED_BYTES_MAX)
+        bytes(_retained_bytes)
 
 
 def _lost(*, delivered: bool) -> AgentLostError:
@@ -197,4 +214,5 @@ def _leave_connections_to_parent() -> None:
         connection.close()
 
 
-os.register_at_fork(after_in_child=_leave_connections_to_parent)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leave_connections_to_parent)

@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import sysconfig
-import tempfile
 
 _START_SECONDS = 120
 
@@ -41,19 +40,8 @@ def start_agent(meta: str | None) -> str:
     command = [program, "agent", "start", "--json", *([f"--meta={meta}"] if meta else [])]
     # TORCHFS_META may have been set since the default cluster was chosen.
     environment = {name: value for name, value in os.environ.items() if name != "TORCHFS_META"}
-    # Not pipes: a process that another thread forks meanwhile would keep them open.
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
-        try:
-            code = subprocess.call(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors, env=environment, timeout=_START_SECONDS
-            )
-        except subprocess.TimeoutExpired:
-            raise OSError(errno.ETIMEDOUT, f"`{program} agent start` did not end within {_START_SECONDS} s") from None
-        except OSError as error:
-            raise OSError(errno.ENOEXEC, f"cannot run {program}: {error.strerror}") from None
-        output.seek(0)
-        errors.seek(0)
-        printed, reason = output.read(), errors.read().decode(errors="replace").strip()
+    code, printed, errors = _run(command, environment)
+    reason = errors.decode(errors="replace").strip()
     if code == 0:
         try:
             return json.loads(printed)["socket"]
@@ -62,3 +50,26 @@ def start_agent(meta: str | None) -> str:
     if "unrecognized subcommand" in reason:
         reason = f"{program} is too old: {_INSTALL}"
     raise OSError(_ERRNOS.get(code, errno.EIO), f"cannot start the agent: {reason or f'{program} ended with code {code}'}")
+
+
+def _run(command: list[str], environment: dict[str, str]) -> tuple[int, bytes, bytes]:
+    """The exit code, stdout and stderr."""
+    pipe = subprocess.PIPE
+    try:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=environment)
+    except OSError as error:
+        raise OSError(errno.ENOEXEC, f"cannot run {command[0]}: {error.strerror}") from None
+    with process:
+        try:
+            for _ in range(_START_SECONDS):
+                code = process.poll()
+                try:
+                    printed, errors = process.communicate(timeout=1)
+                    return process.returncode, printed, errors
+                except subprocess.TimeoutExpired as partial:
+                    # A process that another thread has forked meanwhile keeps the pipes open.
+                    if code is not None:
+                        return code, partial.stdout or b"", partial.stderr or b""
+        finally:
+            process.kill()
+    raise OSError(errno.ETIMEDOUT, f"`{command[0]} agent start` did not end within {_START_SECONDS} s")

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Callable, Optional
 
+from torchfs.agent_mount import AgentMount
 from torchfs.named_plan import NamedPlan
 from torchfs.notices import name_of, quietly, warn
 from torchfs.plan import Order
@@ -27,6 +28,9 @@ _AHEAD_AFTER = 1 / 8
 
 # After this many wrong predictions in a row, no more are made.
 _WRONG_MAX = 2
+
+# A sampler of single samples checks after so many whether its agent still runs.
+_SAMPLES_PER_CHECK = 16
 
 _thread = threading.local()
 
@@ -115,6 +119,13 @@ class Announcer:
             plan.expect((plan.begun or 0) + (max(self._step, 1) if reading.epoch is None else 1), order)
         else:
             reading.files.plan.expect(self, order)
+
+    def renew(self, sampler: Any, reading: Reading, now: Draw, position: int) -> None:
+        """Announces the items from `position` on again if the agent has ended. With `gather`, the next epoch does that."""
+        if self._named and not self.gather and self._named.is_lost():
+            rest = self._order(sampler, reading, now, max(position, reading.skipped))
+            if rest is not None:
+                self._named.renew(rest)
 
     def withdraw(self) -> None:
         if self._named:
@@ -213,6 +224,8 @@ class _Pass:
             warn(unknown)
         yield from first
         if announced and now:
+            if isinstance(reading.files.mount, AgentMount):
+                real = self._renewing(real, now)
             position = max(1, reading.skipped + int((len(now) - reading.skipped) * _AHEAD_AFTER))
             yield from islice(real, position - 1)
             probe = list(islice(real, 1))
@@ -222,6 +235,14 @@ class _Pass:
                 quietly(announcer.expect, reading, ahead)
             yield from probe
         yield from real
+
+    def _renewing(self, real: Iterator[Any], now: Draw) -> Iterator[Any]:
+        """The items after the first. No thread watches the agent, so each batch does."""
+        every = 1 if now.batch_size else _SAMPLES_PER_CHECK
+        for position, item in enumerate(real, 1):
+            if position % every == 0:
+                quietly(self._announcer.renew, self._sampler, self._reading, now, position)
+            yield item
 
     def _give_up(self, rehearsal: Rehearsal) -> None:
         """Handles a first item that differs from the rehearsal."""

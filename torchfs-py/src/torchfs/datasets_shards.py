@@ -14,6 +14,7 @@ from typing import Any
 from datasets.iterable_dataset import VerticallyConcatenatedMultiSourcesExamplesIterable as Concatenation
 from datasets.iterable_dataset import _BaseExamplesIterable
 
+from torchfs._urls import is_url
 from torchfs.shard_reader import NotAnnounced, ShardReader
 
 
@@ -139,4 +140,4 @@ def _file(shard: Any) -> str | None:
         return None
     # A compressed file is named like "gzip://a.jsonl::/data/a.jsonl.gz".
     path = shard.rpartition("::")[2].removeprefix("file://")
-    return None if "://" in path else path
+    return None if "://" in path and not is_url(path) else path

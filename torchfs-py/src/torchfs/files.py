@@ -4,8 +4,11 @@ import json
 import os
 from io import FileIO
 from itertools import chain
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Union
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
+from torchfs._agent import Agent, agent_for, contents
+from torchfs._urls import is_url, path_of, url_of
+from torchfs.batches import ReadsBatches, read
 from torchfs.mount import Mount, PathLike, find_mount
 
 Transform = Callable[[bytes, str], Any]
@@ -17,6 +20,8 @@ def listing(root: PathLike) -> List[str]:
 
     Symbolic links are neither listed nor followed. If an order consists of indices, they refer to this listing.
     """
+    if is_url(root):
+        return _cluster_listing(agent_for(), root)
     found: List[str] = []
     folders = [""]
     while folders:
@@ -31,26 +36,50 @@ def listing(root: PathLike) -> List[str]:
     return sorted(found, key=os.fsencode)
 
 
-class FileDataset:
+def _cluster_listing(agent: Agent, root: PathLike) -> List[str]:
+    return sorted((entry.path for entry in agent.entries(path_of(root), None) if entry.type == "file"), key=os.fsencode)
+
+
+def lower_suffixes(suffixes: Suffixes) -> Tuple[str, ...]:
+    return tuple(suffix.lower() for suffix in ((suffixes,) if isinstance(suffixes, str) else suffixes))
+
+
+class FileDataset(ReadsBatches):
     """A map-style dataset whose samples are whole files. Created by `file_dataset`."""
 
-    def __init__(self, root: PathLike, transform: Optional[Transform], suffixes: Suffixes) -> None:
-        self.root = os.path.abspath(root)
+    # Only for a URL.
+    _agent: Optional[Agent] = None
+
+    def __init__(self, root: PathLike, transform: Optional[Transform], suffixes: Suffixes, *, meta: Optional[str] = None) -> None:
         self.transform = transform
-        # Raises if the process of the mount was killed. A directory outside of a mount is fine.
-        find_mount(self.root)
-        wanted = (suffixes,) if isinstance(suffixes, str) else tuple(suffixes)
-        wanted = tuple(suffix.lower() for suffix in wanted)
-        self.paths = [os.path.join(self.root, path) for path in listing(self.root) if path.lower().endswith(wanted)]
+        if is_url(root):
+            self.root, self._agent = url_of(root), agent_for(meta)
+            found = _cluster_listing(self._agent, root)
+        else:
+            self.root = os.path.abspath(root)
+            # Raises if the process of the mount was killed. A directory outside of a mount is fine.
+            find_mount(self.root)
+            found = listing(self.root)
+        prefix, wanted = os.path.join(self.root, ""), lower_suffixes(suffixes)
+        self.paths = [prefix + path for path in found if path.lower().endswith(wanted)]
 
     def __len__(self) -> int:
         return len(self.paths)
 
     def __getitem__(self, index: int) -> Any:
+        if self._agent is not None:
+            return self._samples_at_once([index])[0]
         path = self.paths[index]
         with open(path, "rb", buffering=0) as file:
             content = _read(file, path)
         return content if self.transform is None else self.transform(content, path)
+
+    def _samples_at_once(self, indices: Sequence[int]) -> List[Any]:
+        if self._agent is None:
+            return [FileDataset.__getitem__(self, index) for index in indices]
+        paths = [self.paths[index] for index in indices]
+        found = contents(read(self._agent, paths))
+        return found if self.transform is None else [self.transform(content, path) for content, path in zip(found, paths)]
 
 
 def _read(file: FileIO, path: str) -> bytes:
@@ -60,13 +89,18 @@ def _read(file: FileIO, path: str) -> bytes:
         raise OSError(error.errno, error.strerror, path) from error
 
 
-def file_dataset(path: PathLike, transform: Optional[Transform] = None, *, suffixes: Optional[Suffixes] = None) -> FileDataset:
+def file_dataset(
+    path: PathLike, transform: Optional[Transform] = None, *, suffixes: Optional[Suffixes] = None, meta: Optional[str] = None
+) -> FileDataset:
     """The regular files below `path` as a map-style dataset, in the order of the bytes of their paths.
 
     A sample is the content of a file, or `transform(content, path)`. `suffixes` (one or several) selects files by the end of
     their names, in upper or lower case. Raises OSError (ENOTCONN) if the process of the mount was killed.
+
+    With a URL such as `torchfs:///images`, no mount is needed, and a batch is read in one request. `meta` then names the
+    metadata nodes of the cluster, as for `--meta`.
     """
-    return FileDataset(path, transform, "" if suffixes is None else suffixes)
+    return FileDataset(path, transform, "" if suffixes is None else suffixes, meta=meta)
 
 
 def name_files(dataset: Any, mount: Mount) -> List[Optional[str]]:
@@ -74,6 +108,8 @@ def name_files(dataset: Any, mount: Mount) -> List[Optional[str]]:
 
     The lines are paths, not indices: indices would refer to the listing of the mount, which may contain new files.
     """
+    if is_url(mount.point):
+        return [_line(path_of(path)[1:]) if is_url(path) else None for path in paths_of(dataset)]
     return list(_relative(paths_of(dataset), mount.point))
 
 
@@ -84,6 +120,15 @@ def first_path(dataset: Any) -> Optional[str]:
     if _is_subset(dataset):
         return first_path(dataset.dataset)
     return next((path for path in paths_of(dataset) if path != os.devnull), None)
+
+
+def agent_of(dataset: Any) -> Optional[Agent]:
+    """The agent through which a dataset of this package reads."""
+    if _is_subset(dataset):
+        return agent_of(dataset.dataset)
+    if _is_concatenated(dataset):
+        return next(filter(None, map(agent_of, dataset.datasets)), None)
+    return getattr(dataset, "_agent", None) if isinstance(dataset, ReadsBatches) else None
 
 
 def paths_of(dataset: Any) -> Iterable[str]:
@@ -147,7 +192,7 @@ def _relative(paths: Iterable[str], point: str) -> Iterator[Optional[str]]:
     for path in paths:
         folder, name = os.path.split(path)
         if folder not in folders:
-            folders[folder] = _below(os.path.realpath(folder), point)
+            folders[folder] = None if is_url(path) else _below(os.path.realpath(folder), point)
         below = folders[folder]
         yield None if below is None else _line(os.path.join(below, name))
 

@@ -7,6 +7,9 @@ import os
 from itertools import islice
 from typing import Any, Dict, Iterable, Optional, Union
 
+from torchfs._agent import agent_for
+from torchfs._urls import is_url
+
 PathLike = Union[str, "os.PathLike[str]"]
 
 # Lines per write. This limits a write to some hundred KiB for any length of the order.
@@ -101,10 +104,14 @@ class Mount:
 
 
 def find_mount(path: PathLike) -> Optional[Mount]:
-    """The TorchFS mount that holds `path`, or None.
+    """The TorchFS mount that holds `path`, or None. For a URL, the agent with the same methods.
 
     Raises OSError (ENOTCONN) if the process of the mount was killed.
     """
+    if is_url(path):
+        from torchfs.agent_mount import AgentMount
+
+        return AgentMount(agent_for())
     folder = os.path.realpath(path)
     while True:
         if _is_mount(folder):
@@ -138,7 +145,7 @@ def _killed_mountpoint(folder: str) -> str:
 
 
 def stats(path: PathLike) -> Dict[str, Any]:
-    """The counters of the mount that holds `path`.
+    """The counters of the mount that holds `path`, or of the agent for a URL.
 
     Raises ValueError if `path` is not on a mount, FileNotFoundError if it does not exist, and OSError (ENOTCONN) if the
     process of the mount was killed.

@@ -10,6 +10,7 @@ import torch.distributed as dist
 
 from torchfs.orders import NamedOrder
 from torchfs.plan import EpochPlan, Order
+from torchfs.record_orders import RecordLines
 
 
 class NamedPlan:
@@ -45,15 +46,24 @@ class NamedPlan:
                 # Somebody has forgotten all orders.
                 if error.errno != errno.EINVAL:
                     raise
-        self._order.announce(epoch, order.lines(), begins=True, **order.hints)
+        self._announce(epoch, order, begins=True)
         for each in self._order.epochs():
             if each.get("unknown"):
                 first = each.get("unknown_first")
                 self._unknown = f"{each['unknown']} of the samples announced lead to no file; the first is {first}"
 
     def expect(self, epoch: int, order: Order) -> None:
-        self._order.announce(epoch, order.lines(), begins=False, **order.hints)
+        self._announce(epoch, order, begins=False)
         self._expected = epoch, order
+
+    def is_lost(self) -> bool:
+        return self._order.is_lost()
+
+    def renew(self, rest: Order) -> None:
+        """Tells a new agent the rest of this epoch, and the next one."""
+        self._announce(self.begun or 0, rest, begins=True)
+        if self._expected:
+            self.expect(*self._expected)
 
     def withdraw(self) -> None:
         self._expected = None
@@ -65,6 +75,13 @@ class NamedPlan:
         """Returns the warning about samples without a file, once."""
         unknown, self._unknown = self._unknown, None
         return unknown
+
+    def _announce(self, epoch: int, order: Order, *, begins: bool) -> None:
+        lines: object = order.files
+        if isinstance(lines, RecordLines):
+            self._order.announce_records(epoch, lines.files, lines.ranges(order.indices), begins=begins, **order.hints)
+        else:
+            self._order.announce(epoch, order.lines(), begins=begins, **order.hints)
 
 
 def with_rank(label: str) -> str:

@@ -6,12 +6,13 @@ import errno
 import os
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, count
 from typing import Any
 
+from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount
 
 # A mount accepts names of 200 bytes. The rest is for the suffix that makes a name unique.
@@ -83,6 +84,20 @@ class NamedOrder:
                 claim.until = "exit"
             header = {"name": claim.name, "epoch": epoch, **{key: value for key, value in optional.items() if value}}
             claim.announce(header, chain([first], files))
+
+    def announce_records(
+        self, epoch: int, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]], **optional: int
+    ) -> None:
+        """Like `announce`, for the records that `AgentMount.announce_records` takes."""
+        assert isinstance(self.mount, AgentMount)
+        with _lock:
+            claim = self._claimed()
+            self.mount.announce_records({"name": claim.name, "epoch": epoch, "until": "exit", **optional}, files, ranges)
+            claim.announced = True
+
+    def is_lost(self) -> bool:
+        """Whether the orders have ended with their agent."""
+        return isinstance(self.mount, AgentMount) and self._claim is not None and self.mount.has_lost(self._claim.name)
 
     def begin(self, epoch: int) -> None:
         """Says that `epoch`, which was announced ahead, is read now. The error is EINVAL if the mount does not have it."""

@@ -156,12 +156,12 @@ def _last_of(epochs: List[Dict[str, Any]]) -> Optional[Tuple[int, int]]:
 
 
 # Never removed: a program that creates a new sampler for each epoch continues the same plan.
-_plans: Dict[str, EpochPlan] = {}
+_plans: Dict[Any, EpochPlan] = {}
 
 
 def plan_of(mount: Mount) -> EpochPlan:
     """The plan of a mount, shared by all samplers of this process."""
-    return _plans.setdefault(mount.point, EpochPlan(mount))
+    return _plans.setdefault(getattr(mount, "agent", mount.point), EpochPlan(mount))
 
 
 @atexit.register

@@ -7,11 +7,14 @@ from collections.abc import Iterable
 from operator import index
 from typing import Any
 
-from torchfs.files import first_path, name_files
+from torchfs._urls import is_url
+from torchfs.agent_mount import AgentMount
+from torchfs.files import agent_of, first_path, name_files
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
 from torchfs.orders import follows_names
 from torchfs.plan import EpochPlan, plan_of
+from torchfs.record_orders import RecordLines, record_indexes
 
 
 class SampleFiles:
@@ -26,10 +29,14 @@ class SampleFiles:
         if dataset is None and paths is None:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
         samples = dataset if paths is None else list(paths)
+        self.lines: Any = []
+        if record_indexes(samples):
+            self._find_records(samples)
+            return
         self.mount = _mount(mount, samples)
         self.lines = name_files(samples, self.mount) if self.mount else []
         # Whether the mount follows an order for each loader.
-        self.named = self.mount is not None and follows_names(self.mount)
+        self.named: bool = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
         if self.mount and not self.lines:
             warn("the dataset is empty, so no order is announced")
         elif self.mount and not any(self.lines):
@@ -45,7 +52,8 @@ class SampleFiles:
     @property
     def label(self) -> str:
         """The directory that holds the files, as a name for their orders."""
-        plain = [line for line in self.lines if line and line[0] != '"'] or [""]
+        paths = self.lines.files if isinstance(self.lines, RecordLines) else self.lines
+        plain = [line for line in paths if line and line[0] != '"'] or [""]
         return os.path.dirname(os.path.commonprefix(plain)) or "loader"
 
     @property
@@ -56,6 +64,19 @@ class SampleFiles:
     def refuse(self, warning: str) -> None:
         self.lines = []
         warn(warning)
+
+    def _find_records(self, dataset: Any) -> None:
+        self.mount, self.named = None, False
+        remote = [each for each in record_indexes(dataset) if each.files and all(map(is_url, each.files))]
+        if not len(dataset):
+            warn("the dataset is empty, so no order is announced")
+        elif not remote:
+            warn("records are prefetched only from files with torchfs:// URLs, so no order is announced")
+        else:
+            agent = remote[0]._agent
+            self.mount, self.named, self.lines = AgentMount(agent), True, RecordLines(dataset, agent)
+            if self.lines.is_partial:
+                warn("the dataset mixes records with other samples, and only the records of one cluster are announced")
 
 
 def whole(name: str, number: Any, least: int) -> int | None:
@@ -76,7 +97,8 @@ def _mount(given: PathLike | None, samples: Any) -> Mount | None:
     if path is None:
         warn("the dataset is empty, so no order is announced")
         return None
-    found = find_mount(path)
+    agent = agent_of(samples) if is_url(path) else None
+    found = find_mount(path) if agent is None else AgentMount(agent)
     if found is None:
         warn(f"{os.fspath(path)} is {'no' if given is not None else 'not on a'} TorchFS mount, so no order is announced")
     return given if found and isinstance(given, Mount) else found

@@ -19,6 +19,7 @@ from urllib.parse import urlparse
 from torch.utils.data import get_worker_info
 from webdataset import cache, filters, shardlists, tariterators, utils
 
+from torchfs._urls import is_url
 from torchfs.shard_reader import NotAnnounced, ShardReader
 
 # The number of shards that are announced at a time. Resampled shards never end.
@@ -103,7 +104,7 @@ def _dependent(stage: Any) -> NotAnnounced:
 
 
 def _paths(shards: Iterable[Any]) -> list[str]:
-    """The local files among shards, which are URLs or dictionaries with one."""
+    """The local files and URLs of TorchFS among shards, which are URLs or dictionaries with one."""
     paths = []
     for shard in shards:
         url = shard.get("url") if isinstance(shard, dict) else shard
@@ -114,7 +115,7 @@ def _paths(shards: Iterable[Any]) -> list[str]:
             paths.append(piped[1])
         elif url.startswith("file:"):
             paths.append(urlparse(url).path)
-        elif not re.match(r"[A-Za-z][\w+.-]*:", url):
+        elif is_url(url) or not re.match(r"[A-Za-z][\w+.-]*:", url):
             paths.append(url)
     return paths
 

@@ -1,0 +1,121 @@
+"""`AgentMount`: an agent with the interface of a mount. Each named order has its own connection, and ends with it."""
+
+from __future__ import annotations
+
+import json
+import os
+import struct
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from torchfs._agent import Agent, path_column
+from torchfs._connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._urls import PREFIX
+from torchfs.mount import Mount
+from torchfs.notices import warn
+
+# The limit of a request.
+_ORDER_BYTES_MAX = 256 << 20
+_RECORD_BYTES = 16
+_LINES_AT_ONCE = 4096
+
+
+class AgentMount(Mount):
+    """What `find_mount` returns for a URL."""
+
+    def __init__(self, agent: Agent) -> None:
+        self.agent = agent
+        self.point = PREFIX + "/"
+
+    def __repr__(self) -> str:
+        return f"AgentMount({self.agent!r})"
+
+    def announce(self, header: dict[str, Any], lines: Iterable[str]) -> None:
+        parts, remaining, count = [f"{json.dumps(header)}\n".encode()], iter(lines), 0
+        size = len(parts[0])
+        while some := list(islice(remaining, _LINES_AT_ONCE)):
+            part = ("\n".join(some) + "\n").encode()
+            if (size := size + len(part)) > _ORDER_BYTES_MAX:
+                _warn_of_cut(count)
+                break
+            parts.append(part)
+            count += len(some)
+        if list(header) == ["name"] and not count:
+            self._withdraw(header["name"], parts)
+        elif header.get("name") and header.get("until"):
+            self._request_for_name(header["name"], {"op": "announce"}, parts)
+        else:
+            self.agent.request({"op": "announce"}, parts, repeatable=True)
+
+    def announce_records(self, header: Header, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]]) -> None:
+        """Announces records, which come as lists of the number of a file, an offset and a length."""
+        paths, count = path_column(files), 0
+        columns: tuple[list[bytes], ...] = [], [], []
+        for some in ranges:
+            if len(paths) + (count + len(some)) * _RECORD_BYTES > _ORDER_BYTES_MAX:
+                _warn_of_cut(count)
+                break
+            numbers, offsets, lengths = zip(*some)
+            for column, kind, values in zip(columns, "QII", (offsets, lengths, numbers)):
+                column.append(struct.pack(f"<{len(some)}{kind}", *values))
+            count += len(some)
+        request = {"op": "announce_records", **header, "files": len(files), "count": count}
+        self._request_for_name(header["name"], request, [*columns[0], *columns[1], *columns[2], paths])
+
+    def has_lost(self, name: str) -> bool:
+        """Whether the agent that had the orders of `name` has ended."""
+        connection = _connections.get((self.agent, name))
+        return connection is not None and connection.has_ended()
+
+    def announced(self) -> dict[str, Any]:
+        try:
+            return self.agent.request({"op": "orders"}, repeatable=True)
+        except OSError:
+            return {}
+
+    def forget(self) -> None:
+        self.agent.request({"op": "announce"}, [b"\n"], repeatable=True)
+
+    def stats(self) -> dict[str, Any]:
+        return self.agent.stats()
+
+    def _withdraw(self, name: str, text: list[bytes]) -> None:
+        connection = _connections.pop((self.agent, name), None)
+        if connection is None:
+            self.agent.request({"op": "announce"}, text, repeatable=True)
+            return
+        # Closing alone would withdraw them a moment later, when the name may be in use again.
+        try:
+            with suppress(AgentLostError):
+                connection.send({"op": "announce"}, text, timeout_seconds())
+                connection.receive()
+        finally:
+            connection.close()
+
+    def _request_for_name(self, name: str, header: Header, payload: list[bytes]) -> None:
+        for is_last in (False, True):
+            # It is put back after a whole answer only.
+            connection = _connections.pop((self.agent, name), None) or self.agent.connect()
+            try:
+                connection.send(header, payload, timeout_seconds())
+                answer = connection.receive()
+                break
+            except BaseException as error:
+                connection.close()
+                if is_last or not isinstance(error, AgentLostError):
+                    raise
+        _connections[self.agent, name] = connection
+        if "error" in answer:
+            raise os_error(answer["error"], None)
+
+
+def _warn_of_cut(count: int) -> None:
+    warn(f"an order has at most {_ORDER_BYTES_MAX >> 20} MiB, so only the first {count} samples of the epoch are prefetched")
+
+
+_connections: dict[tuple[Agent, str], Connection] = {}
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_connections.clear)

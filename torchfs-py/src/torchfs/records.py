@@ -1,0 +1,118 @@
+"""`RecordDataset`: samples that are byte ranges of large files. Its index holds arrays, so forked workers share its memory."""
+
+from __future__ import annotations
+
+import errno
+import os
+from array import array
+from collections.abc import Callable, Iterable, Sequence
+from operator import index
+from typing import Any, NamedTuple
+
+from torchfs._agent import agent_for, contents
+from torchfs._urls import is_url, url_of
+from torchfs.batches import ReadsBatches, read
+from torchfs.mount import PathLike
+
+# The number of a file in its index, an offset and a length.
+Range = tuple[int, int, int]
+
+# An order has 32 bits for a length.
+RECORD_BYTES_MAX = 2**32 - 1
+
+
+class Record(NamedTuple):
+    file: str
+    offset: int
+    length: int
+
+
+class RecordIndex(Sequence[Record]):
+    """A sequence of `(file, offset, length)` in 16 bytes each. It can be pickled. `files` has each path or URL once.
+
+    meta: the metadata nodes of the cluster, as for `--meta`.
+    """
+
+    def __init__(self, records: Iterable[tuple[PathLike, int, int]] = (), *, meta: str | None = None) -> None:
+        self._agent = agent_for(meta)
+        self._numbers, self._offsets, self._lengths = array("I"), array("q"), array("I")
+        numbers: dict[Any, int] = {}
+        for record in records:
+            try:
+                file, offset, length = record
+                if offset < 0:
+                    raise ValueError
+                self._offsets.append(offset)
+                self._lengths.append(length)
+                self._numbers.append(numbers.setdefault(file, len(numbers)))
+            except (TypeError, ValueError, OverflowError):
+                rule = "a record is (file, offset, length), with whole numbers of 0 or more and a length below 4 GiB"
+                raise ValueError(f"{rule}, but number {len(self._numbers)} is {record!r}") from None
+        self.files = list(map(absolute, numbers))
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __getitem__(self, position: Any) -> Any:
+        if isinstance(position, slice):
+            return [self[each] for each in range(len(self))[position]]
+        ((number, offset, length),) = self._ranges([position])
+        return Record(self.files[number], offset, length)
+
+    def __repr__(self) -> str:
+        return f"<RecordIndex of {len(self)} records in {len(self.files)} files>"
+
+    def _ranges(self, positions: Iterable[int]) -> list[Range]:
+        numbers, offsets, lengths = self._numbers, self._offsets, self._lengths
+        return [(numbers[each], offsets[each], lengths[each]) for each in positions]
+
+    def _decode(self, number: int, content: bytes) -> Any:
+        """The sample for the content of a record in the file with this number."""
+        return content
+
+
+class RecordDataset(ReadsBatches):
+    """A map-style dataset whose samples are the records of `records`. Created by `record_dataset`."""
+
+    def __init__(self, records: RecordIndex, transform: Callable[[Any, int], Any] | None) -> None:
+        self.records = records
+        self.transform = transform
+
+    def __len__(self) -> int:
+        return len(self.records)
+
+    def __getitem__(self, index: int) -> Any:
+        return self._samples_at_once([index])[0]
+
+    def _samples_at_once(self, indices: Sequence[int]) -> list[Any]:
+        records = self.records
+        if not len(indices):
+            return []
+        numbers, offsets, lengths = zip(*records._ranges(indices))
+        files = list(map(records.files.__getitem__, numbers))
+        found = contents(read(records._agent, files, offsets, lengths))
+        if tuple(map(len, found)) != lengths:
+            file, offset, length, _ = next(each for each in zip(files, offsets, lengths, found) if each[2] != len(each[3]))
+            raise OSError(errno.EIO, f"the file ends before the record of {length} bytes at offset {offset} does", file)
+        samples = map(records._decode, numbers, found)
+        if self.transform is None:
+            return list(samples)
+        return [self.transform(sample, index(each) % len(records)) for sample, each in zip(samples, indices)]
+
+
+def record_dataset(
+    records: Iterable[tuple[PathLike, int, int]], transform: Callable[[Any, int], Any] | None = None
+) -> RecordDataset:
+    """Byte ranges of files as a map-style dataset. Only these bytes are read.
+
+    records: `(file, offset, length)` of each sample, or the result of `token_records`, `npy_records`, `tar_records` or
+        `webdataset_records`. A file is a URL or a path.
+    transform: makes the sample from the content of a record and its index in the dataset.
+    """
+    if isinstance(records, (str, bytes, os.PathLike)):
+        raise TypeError(f"record_dataset takes records, not a path: make them with a function such as npy_records({records!r})")
+    return RecordDataset(records if isinstance(records, RecordIndex) else RecordIndex(records), transform)
+
+
+def absolute(path: PathLike) -> str:
+    return url_of(path) if is_url(path) else os.path.abspath(os.fsdecode(path))
