@@ -1,11 +1,9 @@
 //! Decides which file a path on the command line means, for all commands. `torchfs --help` explains the rules.
 
-mod expansion;
 mod mounted;
-mod pattern;
 
-pub use expansion::PatternScope;
 pub use mounted::{MountPath, mount_error, only_mount};
+pub use torchfs_core::client::PatternScope;
 
 use super::clusters::{given_metas, metas, note_cluster, program};
 use super::{blocking, connect, stat_if_exists};
@@ -81,9 +79,9 @@ pub async fn expand_all(
 ) -> CommandResult<Vec<RemotePath>> {
     let mut found = Vec::with_capacity(paths.len());
     for path in paths {
-        match expansion::expand(client, path, scope).await {
+        match client.expand_pattern(path, scope).await {
             Ok(matching) => found.extend(matching),
-            Err(failure) => results.note(Err(failure.context(path)))?,
+            Err(error) => results.note(Err(CommandError::from(error).context(path)))?,
         }
     }
     Ok(found)

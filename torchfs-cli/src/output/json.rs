@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{Attr, ClusterMap, Content, FileKind, FileVersion, FsStat};
+use torchfs_core::namespace::Usage;
 use torchfs_core::security::{ClusterContext, SecurityState, Token};
 use torchfs_core::text::controls_terminal;
 use torchfs_trace::simulation::{AnnouncementPolicy, EpochReport, SimulationReport, SimulationSettings};
@@ -219,7 +220,7 @@ impl StatJson {
 }
 
 /// An element of `du --json`.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Serialize)]
 pub struct UsageJson {
     pub path: String,
     pub bytes: u64,
@@ -230,18 +231,9 @@ pub struct UsageJson {
 }
 
 impl UsageJson {
-    /// Adds the numbers of another element.
-    pub fn add(&mut self, other: &UsageJson) {
-        self.bytes += other.bytes;
-        self.allocated += other.allocated;
-        self.files += other.files;
-        self.directories += other.directories;
-        self.others += other.others;
-    }
-
-    /// The number of files, directories and others.
-    pub fn inodes(&self) -> u64 {
-        self.files + self.directories + self.others
+    pub fn new(path: &[u8], usage: &Usage) -> Self {
+        let Usage { files, directories, others, bytes, allocated_bytes: allocated, .. } = *usage;
+        UsageJson { path: LossyText::new(path).text, bytes, allocated, files, directories, others }
     }
 }
 

@@ -2,16 +2,24 @@
 //!
 //! It owns the session with metadata, the cache of its answers, and the task that watches for changes of other clients.
 
+pub(crate) mod glob;
 mod lease_filter;
 mod listing;
 mod locks;
 mod paths;
+mod pattern;
+mod usage;
+pub(crate) mod walk;
 mod watch;
 
 pub use listing::DirectoryPages;
 pub(crate) use locks::FILE_HANDLE;
 pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
+#[doc(hidden)]
+pub use pattern::has_wildcards;
+pub use usage::{Usage, UsageCounter};
+pub use walk::WalkEntry;
 pub use watch::ChangeSubscription;
 
 use crate::error::{Error, ErrorKind, Result};

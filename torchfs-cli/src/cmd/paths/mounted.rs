@@ -1,6 +1,5 @@
 //! [`MountPath`]: a file that a mount on this machine shows, for commands that send requests to the mount.
 
-use super::pattern::has_wildcards;
 use super::{DEADLINE, RemotePaths};
 use crate::args::{GlobalArgs, RemotePath};
 use crate::cmd::blocking;
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use torchfs_core::Error;
 use torchfs_core::config::local_path::real_path;
 use torchfs_core::config::{MountedDirectory, mount_of, mounted_directories};
+use torchfs_core::namespace::has_wildcards;
 use torchfs_core::text::shell_quoted;
 
 /// A path in a mount on this machine.

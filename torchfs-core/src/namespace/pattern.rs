@@ -23,11 +23,11 @@ enum Part {
 
 /// A component of a path. A backslash makes the next character literal. A leading `.` only matches a written one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NamePattern(Vec<Part>);
+pub(crate) struct NamePattern(Vec<Part>);
 
 impl NamePattern {
     /// Parses a component. A `[` without its `]` is literal.
-    pub fn parse(component: &[u8]) -> NamePattern {
+    pub(crate) fn parse(component: &[u8]) -> NamePattern {
         let chars = characters(component);
         let (mut parts, mut at) = (Vec::new(), 0);
         while let Some(&first) = chars.get(at) {
@@ -54,12 +54,12 @@ impl NamePattern {
     }
 
     /// The name, if the pattern matches only one.
-    pub fn literal(&self) -> Option<Vec<u8>> {
+    pub(crate) fn literal(&self) -> Option<Vec<u8>> {
         (self.prefix_parts() == self.0.len()).then(|| self.prefix())
     }
 
     /// The bytes with which every match begins.
-    pub fn prefix(&self) -> Vec<u8> {
+    pub(crate) fn prefix(&self) -> Vec<u8> {
         let mut prefix = Vec::new();
         for part in &self.0[..self.prefix_parts()] {
             if let Part::Literal(code) = part {
@@ -74,7 +74,7 @@ impl NamePattern {
     }
 
     /// Whether a name matches.
-    pub fn matches(&self, name: &[u8]) -> bool {
+    pub(crate) fn matches(&self, name: &[u8]) -> bool {
         if name.starts_with(b".") && self.0.first() != Some(&Part::Literal('.'.into())) {
             return false;
         }
