@@ -5,6 +5,7 @@ use crate::output::{printable, without_tokens};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
+use torchfs_core::admin::Verdict;
 use torchfs_core::messages::split_hint;
 use torchfs_core::{Error, ErrorKind};
 
@@ -104,6 +105,16 @@ pub struct CommandError {
 
 /// The result of every command.
 pub type CommandResult<T = ()> = Result<T, CommandError>;
+
+/// The result of a command that has printed a verdict.
+pub fn verdict_result(verdict: Verdict) -> CommandResult {
+    Err(CommandError::silent(match verdict {
+        Verdict::Healthy => return Ok(()),
+        Verdict::Unavailable => Exit::Unavailable,
+        Verdict::DataLoss => Exit::DataLoss,
+        _ => Exit::AtRisk,
+    }))
+}
 
 impl CommandError {
     /// Creates a failure without a hint.

@@ -8,7 +8,7 @@ pub use torchfs_core::text::{printable, shell_quoted_bytes as shell_quoted};
 
 use comfy_table::{CellAlignment, Table, presets};
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
-use torchfs_core::meta::FileKind;
+use torchfs_core::meta::{FileKind, StripeCondition};
 
 /// Buffered stdout.
 pub fn stdout() -> BufWriter<StdoutLock<'static>> {
@@ -104,6 +104,15 @@ pub fn kind_text(kind: FileKind) -> &'static str {
     }
 }
 
+/// The condition of a file that is not whole.
+pub fn condition_word(condition: StripeCondition) -> &'static str {
+    match condition {
+        StripeCondition::Lost => "lost",
+        StripeCondition::Unavailable => "unavailable",
+        _ => "degraded",
+    }
+}
+
 /// `532`, `1.3K`, `12M`: rounded up and without a space, as `ls -h` and `du -h` print sizes and `sort -h` reads them.
 pub fn short_size_text(bytes: u64) -> String {
     let (mut unit, mut letters) = (1u64, ["K", "M", "G", "T", "P", "E"].into_iter());
@@ -152,6 +161,16 @@ pub fn table(header: &[&str], alignments: &str) -> Table {
 /// If writing fails.
 pub fn write_table(out: &mut impl Write, table: &Table) -> io::Result<()> {
     table.lines().try_for_each(|line| writeln!(out, "{}", line.trim_end()))
+}
+
+/// Prints a table on stdout.
+///
+/// # Errors
+/// If writing fails.
+pub fn print_table(table: &Table) -> io::Result<()> {
+    let mut out = stdout();
+    write_table(&mut out, table)?;
+    out.flush()
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 
 use super::json::{EntryJson, SpaceJson, StatJson, StatusJson};
 use super::*;
-use crate::cmd::status::{Assessment, Findings, Peers};
 use serde_json::{Value, json, to_value};
 use std::time::Duration;
+use torchfs_core::admin::{HealthFindings, HealthReport};
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
     self, Attr, Content, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus, RetainedTotals,
@@ -231,20 +231,9 @@ fn status_json_has_its_shape() {
         map: MapVersion(5),
         deleted_bytes: 70,
     };
-    let findings = Findings {
-        security: None,
-        status: status.clone(),
-        health: None,
-        profile: Profile::DEFAULT,
-        reasons_down: Vec::new(),
-        bad_shards: Vec::new(),
-        repair: None,
-        restored: None,
-        loss: None,
-        peers: Peers::default(),
-        retained: Some(RetainedTotals { versions: 2, bytes: 30 }),
-    };
-    let assessment = Assessment::new(&findings);
+    let mut findings = HealthFindings::new(status, Profile::DEFAULT);
+    findings.retained = Some(RetainedTotals { versions: 2, bytes: 30 });
+    let assessment = HealthReport::from(findings.clone());
     let expected = json!({
         "verdict": "at_risk", "reasons": assessment.reasons, "warnings": [], "storage_failures_tolerated": null,
         "metadata_failures_tolerated": null, "unavailable_stripes": null, "lost_stripes": null,
@@ -264,7 +253,7 @@ fn status_json_has_its_shape() {
           "map_version": 5, "deleted_bytes": 70, "retained_versions": 2, "retained_bytes": 30, "repair": null,
           "clients": null, "client_count": null, "unfinished_writes": null
     });
-    assert_eq!(to_value(StatusJson::new(&findings, &assessment, None)).expect("json"), expected);
+    assert_eq!(to_value(StatusJson::new(&assessment, None)).expect("json"), expected);
 
     let repair = RepairStatus {
         waiting_shards: 4,
@@ -274,8 +263,8 @@ fn status_json_has_its_shape() {
         leaving_nodes: vec![(NodeId(1), 4)],
         ..RepairStatus::default()
     };
-    let findings = Findings { repair: Some(repair), ..findings };
-    let found = to_value(StatusJson::new(&findings, &assessment, None)).expect("json");
+    findings.repair = Some(repair);
+    let found = to_value(StatusJson::new(&findings.into(), None)).expect("json");
     let expected = json!({
         "waiting_shards": 4, "waiting_bytes": 900, "homeless_shards": 0, "unreadable_stripes": 0,
         "bytes_per_second": 100, "seconds_left": 9

@@ -124,6 +124,8 @@
     allow(dead_code, unused_imports, reason = "the client uses crate-private parts of the other modules")
 )]
 
+#[cfg(feature = "client")]
+pub mod admin;
 #[cfg(feature = "cache")]
 pub mod cache;
 #[cfg(feature = "client")]
@@ -144,6 +146,8 @@ pub mod namespace;
 #[cfg(feature = "cache")]
 pub mod policy;
 #[cfg(feature = "client")]
+mod progress;
+#[cfg(feature = "client")]
 mod remote_path;
 #[cfg(feature = "client")]
 pub mod stripe;
@@ -156,6 +160,8 @@ pub use client::{
     FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
     RecordRange, Upload, UploadOptions, WarmOrder, Warming,
 };
+#[cfg(feature = "client")]
+pub use progress::Progress;
 #[cfg(feature = "client")]
 pub use remote_path::RemotePath;
 #[doc(inline)]

@@ -1,20 +1,8 @@
 //! [`TreeOptions`]: what a copy of a tree preserves, and the counters that show its progress.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
-/// Counters that are updated while a tree is copied.
-#[derive(Debug, Default)]
-pub struct Progress {
-    /// Files found so far.
-    pub files_total: AtomicU64,
-    /// Files done.
-    pub files: AtomicU64,
-    /// Bytes found so far.
-    pub bytes_total: AtomicU64,
-    /// Bytes done.
-    pub bytes: AtomicU64,
-}
+pub use torchfs_core::Progress;
 
 /// Options for copying a tree.
 #[derive(Clone, Debug, Default)]

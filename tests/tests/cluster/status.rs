@@ -46,7 +46,7 @@ fn the_first_line_of_status_follows_the_nodes_that_fail() {
     cluster.wait_for_stores("down", 2);
     let (code, text) = status(&cluster);
     assert_eq!(code, Some(exit::UNAVAILABLE), "{text}");
-    assert!(text.starts_with("UNREADABLE: 1 of 1 stripes cannot be read until more"), "{text}");
+    assert!(text.starts_with("UNREADABLE: 1 of 1 stripe cannot be read until more"), "{text}");
     assert!(text.contains("unavailable  /file\n"), "{text}");
     cluster.torchfs(["cat", "/file"]).failed_with(exit::UNAVAILABLE);
 
@@ -71,7 +71,7 @@ fn lost_shards_are_told_as_data_loss_and_not_as_a_deletion() {
     cluster.torchfs(["get", "-r", "/", copy.to_str().expect("UTF-8")]).failed_with(exit::DATA_LOST);
     wait_until("the loss is in status", || status(&cluster).0 == Some(exit::DATA_LOST));
     let (_, text) = status(&cluster);
-    assert!(text.starts_with("UNREADABLE: data loss in 1 stripes") && text.contains("lost         /file\n"), "{text}");
+    assert!(text.starts_with("UNREADABLE: data loss in 1 stripe\n") && text.contains("lost         /file\n"), "{text}");
     let json = cluster.status();
     assert_eq!((&json["verdict"], &json["lost_stripes"]), (&"unreadable".into(), &1.into()), "{json}");
 }

@@ -52,7 +52,7 @@ async fn choose(global: &GlobalArgs, keyring: &Keyring, addrs: Vec<String>) -> C
     let authority = endpoint.map_err(|error| cannot_connect(&global, error))?.authority();
     let client = connect(&global).await?;
     // The first answer shows that the credentials are valid.
-    let space = client.meta().fs_stat().await;
+    let space = client.fs_stat().await;
     space.map_err(|error| cannot_connect(&global, error))?;
     let is_here = |known: &KnownCluster| {
         authority.is_some_and(|found| found == AuthorityFingerprint::of(known.credentials.authority().current()))
@@ -90,16 +90,13 @@ fn find(keyring: &Keyring, addr: &str) -> CommandResult<ClusterContext> {
 async fn list(keyring: &Keyring, as_json: bool) -> CommandResult {
     let contexts = keyring.contexts()?;
     let states = join_all(contexts.iter().map(state)).await;
-    let mut out = output::stdout();
     if as_json {
         let rows = contexts.iter().zip(states).enumerate();
         let rows: Vec<_> = rows.map(|(at, (known, state))| json::ContextJson::new(known, at == 0, state)).collect();
-        json::write(&mut out, &rows)?;
-        return Ok(out.flush()?);
+        return Ok(json::print(&rows)?);
     }
     if contexts.is_empty() {
-        writeln!(out, "no cluster is known; `torchfs connect --help` shows how to add one")?;
-        return Ok(out.flush()?);
+        return Ok(writeln!(std::io::stdout(), "no cluster is known; `torchfs connect --help` shows how to add one")?);
     }
     let mut rows = table(&["", "metadata nodes", "state", "as", "cluster"], "<<<<<");
     for (at, (context, state)) in contexts.iter().zip(states).enumerate() {
@@ -108,8 +105,7 @@ async fn list(keyring: &Keyring, as_json: bool) -> CommandResult {
         let addrs = context.metadata_addrs.join(",");
         rows.add_row([mark.to_owned(), addrs, state.to_owned(), role, context.cluster.to_string()]);
     }
-    output::write_table(&mut out, &rows)?;
-    Ok(out.flush()?)
+    Ok(output::print_table(&rows)?)
 }
 
 /// Whether a metadata node of the cluster answers.

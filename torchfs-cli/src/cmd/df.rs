@@ -8,25 +8,24 @@ use crate::output::{self, json, size_text, table};
 use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_core::admin;
 
 /// How long the size of deleted data is awaited.
 const DELETED_PATIENCE: Duration = Duration::from_secs(3);
 
 pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
     let client = connect(global).await?;
-    let space = json::SpaceJson::from(client.meta().fs_stat().await?);
+    let space = json::SpaceJson::from(client.fs_stat().await?);
     let mut out = output::stdout();
     if args.json {
         json::write(&mut out, &space)?;
     } else {
         write_table(&mut out, &space)?;
-        let retained = timeout(DELETED_PATIENCE, client.meta().retained_totals());
-        let (status, retained) = tokio::join!(timeout(DELETED_PATIENCE, client.status()), retained);
+        let (status, retained) =
+            tokio::join!(timeout(DELETED_PATIENCE, client.status()), admin::retained_totals(&client));
         if let Ok(Ok(status)) = status {
-            // Metadata nodes of earlier releases keep no deleted files.
-            let retained = retained.ok().and_then(Result::ok).unwrap_or_default();
             writeln!(out, "files use {}, with parity", size_text(status.stored_bytes))?;
-            write_deleted(&mut out, status.deleted_bytes, retained)?;
+            write_deleted(&mut out, status.deleted_bytes, retained.unwrap_or_default())?;
             let other_bytes = space.used_bytes.saturating_sub(status.stored_bytes + status.deleted_bytes);
             if other_bytes > space.used_bytes / 100 {
                 let other = size_text(other_bytes);

@@ -188,7 +188,7 @@ async fn followed_file(client: &Client, path: &RemotePath) -> CommandResult<Remo
             FileKind::Symlink => {}
             _ => return Ok(path),
         }
-        let target = client.meta().read_link(attr.ino).await?;
+        let target = client.namespace().read_link(attr.ino).await?;
         path = if target.starts_with(b"/") { RemotePath::from_bytes(target) } else { path.parent().join(&target) };
     }
     Err(CommandError::new(Exit::Failed, "too many symbolic links"))

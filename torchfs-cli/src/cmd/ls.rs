@@ -81,7 +81,7 @@ async fn line_for(client: &Client, path: &RemotePath, args: &LsArgs) -> CommandR
     let mut attr = client.lstat(path.bytes()).await?;
     let mut target = None;
     if attr.kind == FileKind::Symlink {
-        target = Some(client.meta().read_link(attr.ino).await?);
+        target = Some(client.namespace().read_link(attr.ino).await?);
         if !(args.long || args.directory) || path.has_trailing_slash() {
             attr = client.stat(path.bytes()).await.unwrap_or(attr);
         }

@@ -2,9 +2,9 @@
 
 mod authority;
 mod backup;
-pub mod members;
+mod members;
 
-use super::{make_files_private, metrics};
+use super::{connect, make_files_private, metrics};
 use crate::args::{GlobalArgs, MetaAction, MetaArgs, MetaNodeArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::signal::StopSignals;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::time::Instant;
-use torchfs_core::{Context, Error, ErrorKind, IoContext, MetaId};
+use torchfs_core::{Context, Error, ErrorKind, IoContext, MetaId, admin};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 
 /// How long to wait for a port that the previous process still holds, and how often to try.
@@ -38,7 +38,7 @@ async fn administer(global: &GlobalArgs, action: MetaAction) -> CommandResult {
     match action {
         MetaAction::Ls { json } => members::list(global, json).await,
         MetaAction::Add { addr } => members::add(global, &addr).await,
-        MetaAction::Remove { node } => members::remove(global, node).await,
+        MetaAction::Remove { node } => Ok(admin::remove_metadata_node(&connect(global).await?, MetaId(node)).await?),
         MetaAction::Backup { file } => backup::save(global, &file).await,
         MetaAction::Restore { file, data } => backup::restore(global, file, data).await,
         MetaAction::ConfirmRestore => backup::confirm(global).await,

@@ -2,13 +2,13 @@
 
 use super::paths::find_path;
 use crate::args::{GlobalArgs, KeepTime, PolicyAction, ProfileArgs, RemotePath};
-use crate::exit::{CommandError, CommandResult};
+use crate::exit::CommandResult;
 use crate::output::{self, duration_text};
 use std::io::Write;
 use std::time::Duration;
-use torchfs_core::Client;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{FileKind, MetaOp, NodeState};
+use torchfs_core::meta::{FileKind, MetaOp};
+use torchfs_core::{Client, admin};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
@@ -31,12 +31,12 @@ pub async fn run(global: &GlobalArgs, args: ProfileArgs) -> CommandResult {
 
 async fn get(client: &Client, path: &RemotePath) -> CommandResult {
     let attr = client.stat(path.bytes()).await?;
-    let (profile, own) = client.meta().profile(attr.ino).await?;
+    let (profile, own) = client.namespace().profile(attr.ino).await?;
     let source = |own| if own { "set here" } else { "inherited" };
     let mut out = output::stdout();
     writeln!(out, "{profile} ({})", source(own))?;
     if attr.kind == FileKind::Directory {
-        let (retention, own) = client.meta().retention(attr.ino).await?;
+        let (retention, own) = client.namespace().retention(attr.ino).await?;
         writeln!(out, "deleted files are kept for {} ({})", retention_text(retention), source(own))?;
     }
     Ok(out.flush()?)
@@ -57,34 +57,15 @@ async fn set(client: &Client, path: &RemotePath, ec: Option<Profile>, keep: Opti
     }
     if let Some(KeepTime(retention)) = keep {
         let ino = client.stat(path.bytes()).await?.ino;
-        client.meta().apply_for_done(MetaOp::SetRetention { ino, retention }).await?;
+        client.namespace().apply_for_done(MetaOp::SetRetention { ino, retention }).await?;
     }
     Ok(())
 }
 
-async fn warn_if_too_few_nodes(global: &GlobalArgs, client: &Client, profile: Profile) -> CommandResult {
-    let map = client.meta().map().await.map_err(CommandError::from)?;
-    let up = map.nodes.iter().filter(|node| node.state == NodeState::Up).count();
-    if up < profile.shards() && !global.quiet {
-        note!("torchfs: warning: {}", too_few_nodes(profile, up));
+/// Warns if a profile needs more storage nodes than are up.
+pub async fn warn_if_too_few_nodes(global: &GlobalArgs, client: &Client, profile: Profile) -> CommandResult {
+    if let Some(warning) = admin::profile_warning(client, profile).await?.filter(|_| !global.quiet) {
+        note!("torchfs: warning: {warning}");
     }
     Ok(())
-}
-
-/// Minimum number of storage nodes for writing any content.
-pub const NODES_MIN: usize = 2;
-
-/// The warning for a profile that needs more storage nodes than there are.
-pub fn too_few_nodes(profile: Profile, nodes: usize) -> String {
-    // Every file survives the loss of one node, so even a small one needs two.
-    let least = NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2));
-    let wanted = profile.shards();
-    let until = if nodes < NODES_MIN {
-        format!("no file can be written until there are {NODES_MIN}")
-    } else if nodes < least {
-        format!("only small files can be written until there are {least}")
-    } else {
-        "new files survive fewer failures until there are more".to_owned()
-    };
-    format!("{profile} wants {wanted} storage nodes and {nodes} are there: {until}")
 }

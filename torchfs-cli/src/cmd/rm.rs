@@ -110,7 +110,7 @@ async fn check_no_earlier_content(client: &Client, version: &FileVersion) -> Com
     if version.attr.kind != FileKind::File {
         return Ok(());
     }
-    let contents = client.meta().versions(version.attr.ino, None, None).await?.versions;
+    let contents = client.namespace().versions(version.attr.ino, None, None).await?.versions;
     let names: Vec<String> = contents.iter().map(|content| format!("@{}", content.id())).collect();
     if names.is_empty() {
         return Ok(());

@@ -47,11 +47,11 @@ async fn find(client: &Client, path: &RemotePath) -> CommandResult<FileInfo> {
     let mut info = FileInfo { attr, target: None, content: None, policy: None };
     match info.attr.kind {
         FileKind::File => {
-            let (attr, content) = client.meta().open(info.attr.ino).await?;
+            let (attr, content) = client.namespace().open(info.attr.ino).await?;
             (info.attr, info.content) = (attr, Some(content));
         }
-        FileKind::Directory => info.policy = Some(client.meta().profile(info.attr.ino).await?),
-        FileKind::Symlink => info.target = Some(client.meta().read_link(info.attr.ino).await?),
+        FileKind::Directory => info.policy = Some(client.namespace().profile(info.attr.ino).await?),
+        FileKind::Symlink => info.target = Some(client.namespace().read_link(info.attr.ino).await?),
         FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => {}
     }
     Ok::<_, CommandError>(info)

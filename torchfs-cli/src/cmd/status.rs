@@ -1,33 +1,23 @@
 //! `torchfs status`: whether all files are safe, then an overview of the cluster.
 
-pub mod assessment;
-mod down;
-mod files;
-mod loss;
-mod peers;
-pub mod repair;
-
-pub use assessment::{Assessment, Findings, health_of};
-pub use peers::Peers;
-
-use super::meta::members;
-use super::{connect, endpoint};
+use super::connect;
 use crate::args::{GlobalArgs, StatusArgs};
-use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{self, NameStyle, count_text, counted, json, printable, size_text, table};
-use assessment::disk_used_percent;
+use crate::exit::{CommandError, CommandResult, Exit, verdict_result};
+use crate::output::{
+    self, NameStyle, condition_word, count_text, counted, json, printable, short_time_text, size_text, table,
+};
+use futures::TryStreamExt;
 use std::io::{self, IsTerminal, Write};
-use std::pin::pin;
-use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
-use torchfs_core::meta::{self, Health, NodeState, RetainedTotals, StripeCondition};
-use torchfs_core::rpc::Endpoint;
-use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE, HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
-use torchfs_core::{Client, Error, Result};
+use std::time::{Duration, SystemTime};
+use tokio::time::sleep;
+use torchfs_core::admin::{self, HealthReport, StorageNode};
+use torchfs_core::meta::{self, NodeState, RetainedTotals, Timestamp};
+use torchfs_core::rpc::{ConnectedClient, PeerKind, PeerList};
+use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
+use torchfs_core::{Client, Error};
 
-/// Metadata nodes of earlier releases do not answer [`Client::health`]. After this time, [`Client::status`] is sent as
-/// well. After the same time again, its answer is used.
-const HEALTH_PATIENCE: Duration = Duration::from_secs(3);
+/// Number of clients in the table.
+const CLIENTS_SHOWN_MAX: usize = 20;
 
 /// Moves to the first line of a terminal and clears everything below.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
@@ -59,7 +49,7 @@ pub async fn run(global: &GlobalArgs, args: StatusArgs) -> CommandResult {
 
 /// Writes the status once.
 async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> CommandResult {
-    let (client, findings) = match Box::pin(find(global)).await {
+    let (client, report) = match Box::pin(find(global)).await {
         Ok(found) => found,
         Err(failure) => {
             if failure.exit == Exit::Unavailable && !args.json {
@@ -69,14 +59,13 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
             return Err(failure);
         }
     };
-    let assessment = Assessment::new(&findings);
-    let lists_files = args.files && findings.health.is_some();
+    let lists_files = args.files && report.findings.health.is_some();
     if args.json {
         let affected = if lists_files { Some(affected_files(&client).await?) } else { None };
-        let status = json::StatusJson::new(&findings, &assessment, affected);
+        let status = json::StatusJson::new(&report, affected);
         if args.watch.is_some() { json::write_line(out, &status)? } else { json::write(out, &status)? }
     } else {
-        write_text(out, &findings, &assessment)?;
+        write_text(out, &report)?;
         if lists_files {
             write_affected_files(out, &client).await?;
         }
@@ -87,87 +76,13 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
             CommandError::new(Exit::Failed, "the metadata nodes run an earlier release, which cannot list files");
         return Err(failure.hint("install this release on the metadata nodes"));
     }
-    match assessment.exit {
-        Exit::Ok => Ok(()),
-        exit => Err(CommandError::silent(exit)),
-    }
+    verdict_result(report.verdict)
 }
 
-async fn find(global: &GlobalArgs) -> CommandResult<(Client, Findings)> {
+async fn find(global: &GlobalArgs) -> CommandResult<(Client, HealthReport)> {
     let client = connect(global).await?;
-    let endpoint = endpoint(global).await?;
-    let (status, health, peers) = fetch_settled_health(&client, &endpoint).await.map_err(no_status)?;
-    let profile = match &health {
-        Some(health) => health.profile,
-        None => client.profile("/").await.map_err(no_status)?,
-    };
-    let reasons_down = down::reasons(&status, &endpoint).await;
-    let bad_shards = match status.bad_shards {
-        0 => Vec::new(),
-        // Earlier releases only know the total.
-        _ => timeout(HEALTH_PATIENCE, client.meta().bad_shards()).await.ok().and_then(Result::ok).unwrap_or_default(),
-    };
-    let security = timeout(HEALTH_PATIENCE, client.meta().security()).await.ok().and_then(Result::ok);
-    let repair = repair::find(&client).await;
-    let members = timeout(HEALTH_PATIENCE, members::find(&client)).await.ok().and_then(Result::ok);
-    let restored = members.and_then(|(_, restored)| restored);
-    let loss = match (&health, status.metas.iter().find(|meta| meta.id == status.leader)) {
-        (Some(health), Some(leader)) if health.storage.lost_stripes > 0 => {
-            loss::check(&client, &endpoint, &leader.addr).await.map_err(no_status)?
-        }
-        _ => None,
-    };
-    let retained = timeout(HEALTH_PATIENCE, client.meta().retained_totals()).await.ok().and_then(Result::ok);
-    let findings = Findings {
-        security,
-        status,
-        health,
-        profile,
-        reasons_down,
-        bad_shards,
-        repair,
-        restored,
-        loss,
-        peers,
-        retained,
-    };
-    Ok((client, findings))
-}
-
-/// Waits until each storage node has reported to the leader and is connected, or is marked as down. Until then, a node
-/// that has just ended, or did not start, counts as up.
-async fn fetch_settled_health(client: &Client, endpoint: &Endpoint) -> Result<(meta::Status, Option<Health>, Peers)> {
-    let end = Instant::now() + NODE_DOWN_AFTER + HEARTBEAT_INTERVAL;
-    loop {
-        let (status, health) = fetch_health(client).await?;
-        let peers = Peers::find(&status, endpoint).await;
-        let is_doubtful = |store: &meta::StoreStatus| {
-            let is_disconnected = peers.clients().is_some() && peers.store_version(store.record.uuid).is_none();
-            store.record.state == NodeState::Up && (store.load.is_none() || is_disconnected)
-        };
-        if !status.stores.iter().any(is_doubtful) || Instant::now() >= end {
-            return Ok((status, health, peers));
-        }
-        sleep(HEARTBEAT_INTERVAL / 2).await;
-    }
-}
-
-/// Asks for the health of the cluster. Earlier releases only answer the status.
-async fn fetch_health(client: &Client) -> Result<(meta::Status, Option<Health>)> {
-    let known = |health: Health| (health.status.clone(), Some(health));
-    let mut health = pin!(client.health());
-    tokio::select! {
-        answer = &mut health => return answer.map(known),
-        () = sleep(HEALTH_PATIENCE) => {}
-    }
-    let status = tokio::select! {
-        answer = &mut health => return answer.map(known),
-        status = client.status() => status?,
-    };
-    match timeout(HEALTH_PATIENCE, health).await {
-        Ok(answer) => answer.map(known),
-        Err(_) => Ok((status, None)),
-    }
+    let report = admin::health(&client).await.map_err(no_status)?;
+    Ok((client, report))
 }
 
 fn no_status(error: Error) -> CommandError {
@@ -179,70 +94,51 @@ fn no_status(error: Error) -> CommandError {
 }
 
 async fn affected_files(client: &Client) -> CommandResult<Vec<json::AffectedFileJson>> {
-    let mut affected = Vec::new();
-    files::for_each_affected(client, |path, condition| {
-        affected.push(json::AffectedFileJson::new(path.bytes(), condition_word(condition)));
-        Ok(())
-    })
-    .await?;
-    Ok(affected)
+    let files = admin::affected_files(client).map_ok(|file| json::AffectedFileJson::new(&file.path, file.condition));
+    Ok(files.try_collect().await?)
 }
 
 async fn write_affected_files(out: &mut impl Write, client: &Client) -> CommandResult {
     writeln!(out)?;
-    let names = NameStyle::for_stdout();
-    let mut count = 0u64;
-    files::for_each_affected(client, |path, condition| {
+    let (mut files, names, mut count) = (admin::affected_files(client), NameStyle::for_stdout(), 0);
+    while let Some(file) = files.try_next().await? {
         count += 1;
-        write!(out, "{:<13}", condition_word(condition))?;
-        out.write_all(&names.bytes(path.bytes()))?;
-        Ok(writeln!(out)?)
-    })
-    .await?;
-    Ok(writeln!(out, "{} files affected", count_text(count))?)
-}
-
-/// The condition of a file that is not whole.
-pub fn condition_word(condition: StripeCondition) -> &'static str {
-    match condition {
-        StripeCondition::Lost => "lost",
-        StripeCondition::Unavailable => "unavailable",
-        _ => "degraded",
+        write!(out, "{:<13}", condition_word(file.condition))?;
+        out.write_all(&names.bytes(file.path.bytes()))?;
+        writeln!(out)?;
     }
+    Ok(writeln!(out, "{} affected", counted(count, "file", "files"))?)
 }
 
-fn write_text(out: &mut impl Write, findings: &Findings, assessment: &Assessment) -> io::Result<()> {
-    let Findings { status, health, repair, peers, retained, .. } = findings;
-    writeln!(out, "{}", assessment.headline)?;
-    assessment.reasons.iter().try_for_each(|reason| writeln!(out, "  {reason}"))?;
-    assessment.warnings.iter().try_for_each(|warning| writeln!(out, "  warning: {warning}"))?;
-    let repairs = repair.iter().flat_map(|repair| repair::lines(repair, &status.stores));
-    repairs.into_iter().try_for_each(|line| writeln!(out, "  repair: {line}"))?;
+fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
+    let (findings, status) = (&report.findings, &report.findings.status);
+    writeln!(out, "{report}")?;
+    report.reasons.iter().try_for_each(|reason| writeln!(out, "  {reason}"))?;
+    report.warnings.iter().try_for_each(|warning| writeln!(out, "  warning: {warning}"))?;
+    report.repairs.iter().try_for_each(|line| writeln!(out, "  repair: {line}"))?;
     writeln!(out)?;
     writeln!(out, "cluster {}", status.cluster)?;
     writeln!(out)?;
     let mut metas = table(&["meta", "address", "state", "version", "disk", "clock"], "><<<><");
     for meta in &status.metas {
-        let health = health_of(health.as_ref(), meta);
-        let disk = health.and_then(disk_used_percent).map_or("?".to_owned(), |percent| format!("{percent} %"));
+        let health = findings.meta_health(meta.id);
+        let disk = findings.disk_used_percent(meta.id).map_or("?".to_owned(), |percent| format!("{percent} %"));
         let clock = health.map_or(String::new(), |health| clock_text(health.clock_ahead_ms));
-        let version = version_text(peers.meta_version(meta.id));
+        let version = version_text(findings.meta_version(meta.id));
         metas.add_row([meta.id.to_string(), meta.addr.clone(), meta.state.clone(), version, disk, clock]);
     }
     output::write_table(out, &metas)?;
     writeln!(out)?;
     let header = ["store", "address", "state", "version", "domain", "used", "capacity", "shards", "busy"];
     let mut stores = table(&header, "><<<<>>>>");
-    status.stores.iter().for_each(|store| {
-        stores.add_row(store_row(store, peers.store_version(store.record.uuid)));
-    });
+    stores.add_rows(findings.storage_nodes().iter().map(store_row));
     output::write_table(out, &stores)?;
     writeln!(out)?;
-    if let Some(list) = peers.clients() {
-        peers::write_clients(out, list)?;
+    if let Some(list) = findings.clients() {
+        write_clients(out, list)?;
         writeln!(out)?;
     }
-    write_totals(out, status, retained.unwrap_or_default())
+    write_totals(out, status, findings.retained.unwrap_or_default())
 }
 
 /// The error of a node's clock, if it is large.
@@ -265,19 +161,54 @@ fn version_text(version: Option<&str>) -> String {
     version.map_or("?".to_owned(), |version| printable(version.as_bytes()))
 }
 
-fn store_row(store: &meta::StoreStatus, version: Option<&str>) -> Vec<String> {
-    let load = |text: fn(meta::NodeLoad) -> String| store.load.map_or("?".to_owned(), text);
+fn store_row(node: &StorageNode) -> Vec<String> {
+    let load = |text: fn(meta::NodeLoad) -> String| node.load.map_or("?".to_owned(), text);
     vec![
-        store.record.id.to_string(),
-        printable(store.record.addr.as_bytes()),
-        store_state(store.record.state).to_owned(),
-        version_text(version),
-        printable(store.record.domain.to_string().as_bytes()),
+        node.record.id.to_string(),
+        printable(node.record.addr.as_bytes()),
+        store_state(node.record.state).to_owned(),
+        version_text(node.version.as_deref()),
+        printable(node.record.domain.to_string().as_bytes()),
         load(|load| size_text(load.used_bytes)),
-        size_text(store.load.map_or(store.record.capacity_bytes, |load| load.capacity_bytes)),
+        size_text(node.capacity_bytes),
         load(|load| count_text(load.shards)),
         load(|load| load.requests.to_string()),
     ]
+}
+
+/// Writes the clients as a table, the first ones and a count.
+fn write_clients(out: &mut impl Write, list: &PeerList) -> io::Result<()> {
+    if list.client_count == 0 {
+        return writeln!(out, "no clients");
+    }
+    let mut rows = table(&["client", "mountpoint or program", "since", "version", "unfinished writes"], "<<<<>");
+    for client in list.clients.iter().take(CLIENTS_SHOWN_MAX) {
+        rows.add_row(client_row(client));
+    }
+    output::write_table(out, &rows)?;
+    match list.client_count.saturating_sub(CLIENTS_SHOWN_MAX as u64) {
+        0 => Ok(()),
+        others => {
+            let others = counted(others, "more client", "more clients");
+            writeln!(
+                out,
+                "and {others}; all have {}",
+                counted(list.unfinished_writes, "unfinished write", "unfinished writes")
+            )
+        }
+    }
+}
+
+fn client_row(client: &ConnectedClient) -> Vec<String> {
+    let info = &client.info;
+    let what = match &info.kind {
+        PeerKind::Mount(text) | PeerKind::Program(text) => printable(text.as_bytes()),
+        PeerKind::Store(uuid) => uuid.to_string(),
+    };
+    let since = Timestamp::from(SystemTime::now()).minus(Duration::from_secs(info.age_seconds));
+    let unfinished = if info.unfinished_writes > 0 { info.unfinished_writes.to_string() } else { String::new() };
+    let host = if info.host.is_empty() { client.addr.to_string() } else { printable(info.host.as_bytes()) };
+    vec![host, what, short_time_text(since), printable(info.version.as_bytes()), unfinished]
 }
 
 fn write_totals(out: &mut impl Write, status: &meta::Status, retained: RetainedTotals) -> io::Result<()> {

@@ -1,31 +1,50 @@
-//! `torchfs tls`: shows or changes whether connections without TLS are accepted. `tls_rotation` has the other flags.
+//! `torchfs tls`: shows or changes whether connections without TLS are accepted, and replaces the certificate authority.
 
-use super::{connect, endpoint, tls_rotation};
+use super::{cannot_connect, connect, metas};
 use crate::args::{GlobalArgs, TlsArgs};
 use crate::exit::{CommandError, CommandResult};
-use torchfs_core::security::SecurityOp;
+use torchfs_core::messages::split_hint;
+use torchfs_core::security::Keyring;
+use torchfs_core::{ErrorKind, admin};
 
 pub async fn run(global: &GlobalArgs, args: TlsArgs) -> CommandResult {
     if args.rotate_authority || args.finish_rotation {
-        return tls_rotation::run(global, args.finish_rotation).await;
+        return rotate(global, args.finish_rotation).await;
     }
     let client = connect(global).await?;
-    if args.require && !endpoint(global).await?.uses_tls() {
-        let failure = CommandError::usage("this user has no credentials, and would lose access");
-        return Err(failure.hint("get some with `torchfs connect TOKEN`, or restart a metadata node as this user"));
+    if args.require {
+        return Ok(admin::require_tls(&client).await?);
     }
-    if args.require || args.allow_plain {
-        return Ok(client.meta().change_security(SecurityOp::SetPlainAccess(args.allow_plain)).await?);
+    if args.allow_plain {
+        return Ok(admin::allow_plain(&client).await?);
     }
-    if endpoint(global).await?.is_rotating() {
+    let status = admin::tls_status(&client).await?;
+    if status.is_rotating {
         println!("the certificate authority is being replaced");
     }
-    let state = client.meta().security().await?;
-    if !state.allows_plain {
+    if !status.allows_plain {
         println!("TLS is required");
         return Ok(());
     }
     println!("connections without TLS are accepted");
-    state.plain_peers.iter().for_each(|peer| println!("  {peer} connects without TLS"));
+    status.plain_peers.iter().for_each(|peer| println!("  {peer} connects without TLS"));
+    Ok(())
+}
+
+async fn rotate(global: &GlobalArgs, is_end: bool) -> CommandResult {
+    let (metas, keyring) = (metas(global)?, Keyring::of_user()?);
+    let rotated = match is_end {
+        true => admin::finish_rotation(&metas, &keyring).await,
+        false => admin::rotate_authority(&metas, &keyring).await,
+    };
+    rotated.map_err(|error| match error.kind() {
+        // The message keeps its lines.
+        ErrorKind::Conflict => CommandError { message: split_hint(&error).0, ..error.into() },
+        _ => cannot_connect(global, error),
+    })?;
+    if !global.quiet && !is_end {
+        note!("nodes renew their certificates within a minute, and running clients within a day");
+        note!("after that: torchfs tls --finish-rotation");
+    }
     Ok(())
 }

@@ -1,31 +1,25 @@
 //! `torchfs token`: creates, lists and revokes tokens.
 
-use super::{connect, endpoint};
+use super::connect;
 use crate::args::{GlobalArgs, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::{self, json, short_time_text, table};
 use std::io::Write;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use torchfs_core::meta::ClusterMap;
+use std::time::Duration;
+use torchfs_core::admin;
 use torchfs_core::rpc::is_loopback;
-use torchfs_core::security::{
-    AuthorityFingerprint, ClientAccess, JoinToken, NewToken, SecurityOp, TokenGrant, TokenId,
-};
-use torchfs_core::{Client, Error, ErrorKind, NodeId};
+use torchfs_core::security::{ClientAccess, TokenGrant};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a new cluster may take until it can store tokens.
-const FOUNDING_DEADLINE: Duration = Duration::from_secs(5);
+/// How long the tokens in the lines of `torchfs up` and `torchfs meta add` can be used.
+pub const TOKEN_LIFETIME: Duration = DAY.saturating_mul(30);
 
 pub async fn run(global: &GlobalArgs, args: TokenArgs) -> CommandResult {
     match args.action {
         TokenAction::Create(args) => create(global, args).await,
         TokenAction::Ls { json } => list(global, json).await,
-        TokenAction::Revoke { id } => {
-            Ok(connect(global).await?.meta().change_security(SecurityOp::RevokeToken(id)).await?)
-        }
+        TokenAction::Revoke { id } => Ok(admin::revoke_token(&connect(global).await?, id).await?),
     }
 }
 
@@ -38,11 +32,7 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
         TokenRole::Meta => TokenGrant::Meta,
         TokenRole::Admin => TokenGrant::Admin,
     };
-    let client = connect(global).await?;
-    let Some(authority) = endpoint(global).await?.authority() else {
-        return Err(CommandError::from(Error::new(ErrorKind::Unsupported, "the cluster does not use TLS yet")));
-    };
-    let token = create_token(&client, authority, grant, args.days).await?;
+    let token = admin::create_token(&connect(global).await?, grant, DAY * args.days).await?;
     println!("{token}");
     if !global.quiet {
         note!("{}", next_step(args.role));
@@ -57,27 +47,6 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
     Ok(())
 }
 
-/// Creates a token that can be used for some days.
-pub async fn create_token(
-    client: &Client,
-    authority: AuthorityFingerprint,
-    grant: TokenGrant,
-    days: u32,
-) -> CommandResult<JoinToken> {
-    let (token, secret) = NewToken::generate(grant, DAY * days);
-    let (id, create, begin) = (token.id, SecurityOp::CreateToken(token), Instant::now());
-    // A new cluster cannot store tokens in its first second.
-    while let Err(error) = client.meta().change_security(create.clone()).await {
-        if error.kind() != ErrorKind::Unsupported || begin.elapsed() > FOUNDING_DEADLINE {
-            return Err(error.into());
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-    // The addresses that the nodes use among each other, because other machines can reach those.
-    let metadata_addrs = client.status().await?.metas.into_iter().map(|node| node.addr).collect();
-    Ok(JoinToken { id, secret, authority, metadata_addrs })
-}
-
 fn next_step(role: TokenRole) -> &'static str {
     match role {
         TokenRole::Store => "on the new machine: torchfs store --join TOKEN --listen 0.0.0.0:7200 --data DIR",
@@ -87,17 +56,14 @@ fn next_step(role: TokenRole) -> &'static str {
 }
 
 async fn list(global: &GlobalArgs, as_json: bool) -> CommandResult {
-    let client = connect(global).await?;
-    let (mut state, map) = (client.meta().security().await?, client.meta().map().await?);
-    state.tokens.retain(|token| token.id != TokenId::NONE);
-    let mut out = output::stdout();
+    let list = admin::tokens(&connect(global).await?).await?;
     if as_json {
-        json::write(&mut out, &json::TokensJson::new(&state, &map))?;
-        return Ok(out.flush()?);
+        return Ok(json::print(&json::TokensJson::new(&list))?);
     }
+    let mut out = output::stdout();
     let mut rows = table(&["token", "for", "created", "expires", "used", "last used"], "<<<<><");
-    for token in &state.tokens {
-        let (holder, expires) = match node_of(token.id, &map) {
+    for token in &list.tokens {
+        let (holder, expires) = match list.node_of(token.id) {
             // No other machine can use it.
             Some(node) => (format!("storage node {node}"), String::new()),
             None => (token.grant.to_string(), short_time_text(token.expires)),
@@ -112,13 +78,8 @@ async fn list(global: &GlobalArgs, as_json: bool) -> CommandResult {
         ]);
     }
     output::write_table(&mut out, &rows)?;
-    for id in &state.revoked {
+    for id in &list.revoked {
         writeln!(out, "{id} revoked")?;
     }
     Ok(out.flush()?)
-}
-
-/// The storage node that joined without a token and has this one instead.
-pub fn node_of(token: TokenId, map: &ClusterMap) -> Option<NodeId> {
-    map.nodes.iter().find(|node| TokenId::of_node(node.uuid) == token).map(|node| node.id)
 }

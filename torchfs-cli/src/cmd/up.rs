@@ -2,8 +2,9 @@
 
 use super::compact::run_daily;
 use super::mount::RunningMount;
-use super::policy::too_few_nodes;
-use super::{blocking, make_files_private, metrics, token};
+use super::policy::warn_if_too_few_nodes;
+use super::token::TOKEN_LIFETIME;
+use super::{blocking, make_files_private, metrics};
 use crate::args::{GlobalArgs, UpArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::signal::StopSignals;
@@ -12,19 +13,15 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_core::cache::Cache;
-use torchfs_core::layout::Profile;
 use torchfs_core::rpc::PeerKind;
-use torchfs_core::security::{AuthorityFingerprint, ClientAccess, Encryption, Keyring, TokenGrant};
+use torchfs_core::security::{ClientAccess, Encryption, Keyring, TokenGrant};
 use torchfs_core::text::shell_quoted;
-use torchfs_core::{Client, Error, ErrorKind, IoContext};
+use torchfs_core::{Client, Error, ErrorKind, IoContext, admin};
 use torchfs_fuse::{MountOptions, clear_mountpoint, mount};
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
 
 const DEFAULT_PORT: u16 = 7100;
-
-/// Days for which the printed tokens can be used.
-const TOKEN_DAYS: u32 = 30;
 
 pub async fn run(global: &GlobalArgs, args: UpArgs, stop: &mut StopSignals) -> CommandResult {
     if let Some(mountpoint) = &args.mount {
@@ -129,10 +126,7 @@ async fn serve(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster, stop:
 /// Mounts if requested, and prints how to use the cluster.
 async fn get_ready(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster) -> CommandResult<Option<RunningMount>> {
     let client = cluster.client().await?;
-    let profile = client.profile("/").await?;
-    if !global.quiet {
-        warn_if_too_few(cluster, profile);
-    }
+    warn_if_too_few_nodes(global, &client, client.profile("/").await?).await?;
     let join_lines = if args.listen.is_some() { join_lines(cluster, &client).await? } else { String::new() };
     let Some(mountpoint) = &args.mount else {
         say(global, cluster, None, &join_lines);
@@ -148,24 +142,18 @@ async fn get_ready(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster) -
     Ok(Some(RunningMount { mounted, cache_dir, read_only: false }))
 }
 
-fn warn_if_too_few(cluster: &LocalCluster, profile: Profile) {
-    let stores = cluster.store_addrs().len();
-    if stores < profile.shards() {
-        note!("torchfs: warning: {}", too_few_nodes(profile, stores));
-    }
-}
-
 /// The lines with which other machines join. They contain secrets, so only a terminal shows them in full.
 async fn join_lines(cluster: &LocalCluster, client: &Client) -> CommandResult<String> {
-    let Some(known) = cluster.keyring().clusters()?.pop() else { return Ok(String::new()) };
-    let authority = AuthorityFingerprint::of(known.credentials.authority().current());
+    if cluster.keyring().clusters()?.is_empty() {
+        return Ok(String::new());
+    }
     let mut lines = "\nOn other machines:\n".to_owned();
     for (grant, line) in [
         (TokenGrant::Store, "torchfs store --listen 0.0.0.0:7200 --data torchfs-store --join"),
         (TokenGrant::Client(ClientAccess::ReadWrite), "torchfs connect"),
     ] {
         let token = match std::io::stdout().is_terminal() {
-            true => shell_quoted(token::create_token(client, authority, grant, TOKEN_DAYS).await?.to_string()),
+            true => shell_quoted(admin::create_token(client, grant, TOKEN_LIFETIME).await?.to_string()),
             false => format!("TOKEN      # `torchfs token create {grant}` prints it"),
         };
         lines += &format!("  {line} {token}\n");

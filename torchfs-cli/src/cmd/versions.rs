@@ -4,16 +4,13 @@ use super::paths::{PatternScope, RemotePaths, expand_all};
 use crate::args::{GlobalArgs, RemotePath, VersionsArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, json, short_time_text, size_text, table};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, FileVersion, Timestamp, VersionEnd};
-use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{Client, ErrorKind, InodeId, IoContext};
-
-/// Bytes per read of a version: several shards, which are read in parallel.
-const READ_BYTES: u64 = 32 << 20;
+use torchfs_transfer::ContentReader;
 
 /// Concurrent queries for the earlier contents of files.
 const QUERIES: usize = 64;
@@ -118,17 +115,9 @@ async fn find(client: &Client, path: &RemotePath, is_recursive: bool) -> Command
 
 /// What a directory contains. A deleted directory is empty.
 async fn entries_in(client: &Client, directory: InodeId) -> CommandResult<Vec<DirEntry>> {
-    let (mut found, mut after) = (Vec::new(), None);
-    loop {
-        let page = match client.meta().list(directory, after, LIST_ENTRIES_MAX as u32).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(found),
-            page => page?,
-        };
-        after = page.entries.last().map(|last| last.name.clone());
-        found.extend(page.entries);
-        if !page.more {
-            return Ok(found);
-        }
+    match client.namespace().list(directory).entries().try_collect().await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => Ok(entries?),
     }
 }
 
@@ -138,7 +127,7 @@ async fn earlier_contents<'a>(
     files: impl Iterator<Item = (&'a Attr, RemotePath)>,
 ) -> CommandResult<Vec<ListedVersion>> {
     let files = files.filter(|(attr, _)| attr.kind == FileKind::File);
-    let queries = files.map(async |(attr, path)| (client.meta().versions(attr.ino, None, None).await, path));
+    let queries = files.map(async |(attr, path)| (client.namespace().versions(attr.ino, None, None).await, path));
     let (mut answers, mut found) = (stream::iter(queries).buffered(QUERIES), Vec::new());
     while let Some((versions, path)) = answers.next().await {
         let versions = match versions {
@@ -185,10 +174,10 @@ pub async fn write_content(
         return Err(failure.hint("restore it with `torchfs undelete --to NEWPATH`, then copy it"));
     }
     let shown = || format!("write {}", target.display());
+    // The open file keeps the content from being deleted meanwhile.
     let file = client.open_inode(version.attr.ino).await?;
-    let size = file.attr().size;
-    for offset in (0..size).step_by(READ_BYTES as usize) {
-        let bytes = file.read_at(offset, READ_BYTES.min(size - offset) as usize).await?;
+    let mut content = ContentReader::open(client, file.ino()).await?;
+    while let Some(bytes) = content.next_bytes().await? {
         out.write_all(&bytes).await.io(shown)?;
     }
     Ok(out.flush().await.io(shown)?)

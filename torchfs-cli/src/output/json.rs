@@ -4,16 +4,17 @@ mod status;
 
 pub use status::{StatusJson, StoreNodeJson};
 
-use super::time_text;
-use crate::cmd::token::node_of;
+use super::{condition_word, time_text};
 use serde::Serialize;
 use std::io::{self, Write};
 use std::path::PathBuf;
+use torchfs_core::RemotePath;
+use torchfs_core::admin::{FileFinding, FsckReport, TokenList};
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{Attr, ClusterMap, Content, FileKind, FileVersion, FsStat};
+use torchfs_core::meta::{Attr, Content, FileKind, FileVersion, FsStat, StripeCondition};
 use torchfs_core::namespace::Usage;
-use torchfs_core::security::{ClusterContext, SecurityState, Token};
+use torchfs_core::security::{ClusterContext, Token};
 use torchfs_core::text::controls_terminal;
 use torchfs_trace::simulation::{AnnouncementPolicy, EpochReport, SimulationReport, SimulationSettings};
 use torchfs_trace::{EpochSummary, OpSummary, OpenedFile, ReadPattern};
@@ -25,6 +26,16 @@ use torchfs_trace::{EpochSummary, OpSummary, OpenedFile, ReadPattern};
 pub fn write(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     serde_json::to_writer_pretty(TerminalSafe(&mut *out), value)?;
     writeln!(out)
+}
+
+/// Prints a value on stdout, as [`write()`] does.
+///
+/// # Errors
+/// If writing fails.
+pub fn print(value: &impl Serialize) -> io::Result<()> {
+    let mut out = super::stdout();
+    write(&mut out, value)?;
+    out.flush()
 }
 
 /// Writes a value as JSON on one line.
@@ -304,9 +315,9 @@ pub struct AffectedFileJson {
 }
 
 impl AffectedFileJson {
-    pub fn new(path: &[u8], condition: &'static str) -> Self {
-        let LossyText { text, hex } = LossyText::new(path);
-        AffectedFileJson { path: text, path_hex: hex, condition }
+    pub fn new(path: &RemotePath, condition: StripeCondition) -> Self {
+        let LossyText { text, hex } = LossyText::new(path.bytes());
+        AffectedFileJson { path: text, path_hex: hex, condition: condition_word(condition) }
     }
 }
 
@@ -322,11 +333,21 @@ pub struct FileFindingJson {
     pub repair: String,
 }
 
+impl From<FileFinding> for FileFindingJson {
+    fn from(FileFinding { path, condition, failures_tolerated, faults, remedy, .. }: FileFinding) -> Self {
+        let faults = faults.into_iter();
+        let shards =
+            faults.map(|((node, fault), shards)| ShardFaultJson { node: node.0, fault: fault.to_string(), shards });
+        let file = AffectedFileJson::new(&path, condition);
+        FileFindingJson { file, failures_tolerated, shards: shards.collect(), repair: remedy }
+    }
+}
+
 /// Faulty shards of a file on one storage node.
 #[derive(Debug, Serialize)]
 pub struct ShardFaultJson {
     pub node: u32,
-    pub fault: &'static str,
+    pub fault: String,
     pub shards: u64,
 }
 
@@ -339,6 +360,22 @@ pub struct FsckTotalsJson {
     pub silent_nodes: Vec<u32>,
     /// Shards that no file needs, by storage node. Null if only some files were checked.
     pub unneeded_shards: Option<Vec<UnneededShardsJson>>,
+}
+
+impl From<&FsckReport> for FsckTotalsJson {
+    fn from(report: &FsckReport) -> Self {
+        FsckTotalsJson {
+            checked_files: report.checked_files,
+            affected_files: report.affected_files,
+            silent_nodes: report.silent_nodes.iter().map(|node| node.0).collect(),
+            unneeded_shards: report.unneeded_shards.as_ref().map(|nodes| {
+                let nodes = nodes.iter();
+                nodes
+                    .map(|(node, found)| UnneededShardsJson { node: node.0, shards: found.shards, bytes: found.bytes })
+                    .collect()
+            }),
+        }
+    }
 }
 
 /// Shards on a storage node that no file needs.
@@ -480,19 +517,19 @@ struct TokenJson {
 }
 
 impl TokensJson {
-    pub fn new(state: &SecurityState, map: &ClusterMap) -> Self {
+    pub fn new(list: &TokenList) -> Self {
         let token = |token: &Token| TokenJson {
             id: token.id.to_string(),
             grant: token.grant.to_string(),
-            node: node_of(token.id, map).map(|node| node.0),
+            node: list.node_of(token.id).map(|node| node.0),
             created: time_text(token.created),
             expires: time_text(token.expires),
             uses: token.uses,
             last_used: token.last_used.map(time_text),
         };
         TokensJson {
-            tokens: state.tokens.iter().map(token).collect(),
-            revoked: state.revoked.iter().map(ToString::to_string).collect(),
+            tokens: list.tokens.iter().map(token).collect(),
+            revoked: list.revoked.iter().map(ToString::to_string).collect(),
         }
     }
 }

@@ -70,7 +70,7 @@ use crate::meta::{Attr, FileKind, MetaSession, MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
-use crate::rpc::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials, MetaClient, PeerKind, StorePool};
+use crate::rpc::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, MetaClient, PeerKind, StorePool};
 use crate::security::{Encryption, Keyring};
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
 use crate::shard::ShardStores;
@@ -150,6 +150,8 @@ struct Inner {
     /// Each [`StripeRetention`] holds a clone.
     retentions: Arc<()>,
     reporter: OpenFileReporter,
+    /// The settings of connections to nodes. `None` for a client without a network.
+    endpoint: Option<Endpoint>,
     /// Renews the client's certificate, follows the metadata nodes, and reports its unfinished writes.
     _connection_tasks: Vec<AbortOnDropHandle<()>>,
 }
@@ -427,6 +429,7 @@ impl ClientBuilder {
             patience: self.patience,
             retentions: Arc::default(),
             reporter: OpenFileReporter::start(client.clone(), interval),
+            endpoint: connection.as_ref().map(|connection| connection.meta.endpoint().introducing(None)),
             _connection_tasks: connection.map_or_else(Vec::new, |ClusterConnection { renewal, members, meta }| {
                 vec![renewal, members, introduction::report_unfinished_writes(client.clone(), meta)]
             }),
@@ -559,6 +562,11 @@ impl Client {
 
     fn of(inner: Arc<Inner>) -> Client {
         Client { creator: inner.creator, inner }
+    }
+
+    /// The settings for further connections to nodes. `torchfs status` lists no client for those.
+    pub(crate) fn endpoint(&self) -> Result<Endpoint> {
+        self.inner.endpoint.clone().ok_or_else(|| Error::new(ErrorKind::Unsupported, "this client has no network"))
     }
 
     fn open_files(&self) -> parking_lot::MutexGuard<'_, OpenFiles> {

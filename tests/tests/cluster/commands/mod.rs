@@ -3,6 +3,7 @@
 mod administration;
 mod contexts;
 mod files;
+mod library;
 mod paths;
 mod privileges;
 mod repair;

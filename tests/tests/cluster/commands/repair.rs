@@ -158,9 +158,8 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     let fixture = start(4, NEVER);
     put(&fixture, "/missing");
     put(&fixture, "/damaged");
-    for args in [vec!["fsck"], vec!["fsck", "--read-data", "/"]] {
-        assert_eq!(fixture.ok(args), "3 files checked, all of them whole\n");
-    }
+    assert_eq!(fixture.ok(["fsck"]), "3 files checked, no shard is missing; --read-data also verifies the content\n");
+    assert_eq!(fixture.ok(["fsck", "--read-data", "/"]), "3 files checked, all of them whole\n");
     let keep_nothing = ["policy", "set", "/", "--keep-deleted", "0"];
     wait_until("the format level is reached", || fixture.run(keep_nothing).code == Some(0));
     put(&fixture, "/file");

@@ -1,12 +1,11 @@
 //! `torchfs meta backup`, `restore` and `confirm-restore`.
 
-use super::members;
 use crate::args::GlobalArgs;
 use crate::cmd::{blocking, connect, endpoint, make_files_private};
 use crate::exit::CommandResult;
 use crate::output::short_time_text;
 use std::path::{Path, PathBuf};
-use torchfs_core::meta::MembersRequest;
+use torchfs_core::admin;
 use torchfs_core::text::shell_quoted;
 use torchfs_meta::backup::{self, RestoredNode};
 
@@ -15,7 +14,7 @@ const REVIEW: &str = "review `torchfs token ls`: tokens that were revoked after 
 
 pub async fn save(global: &GlobalArgs, file: &Path) -> CommandResult {
     let client = connect(global).await?;
-    let saved = backup::save(&**client.meta().store(), file).await?;
+    let saved = backup::save(admin::backup_source(&client), file).await?;
     if !global.quiet {
         println!(
             "{} has all metadata up to entry {} ({})",
@@ -48,10 +47,8 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
 }
 
 pub async fn confirm(global: &GlobalArgs) -> CommandResult {
-    let client = connect(global).await?;
-    let (_, restored) = members::find(&client).await?;
     let has_tokens = endpoint(global).await?.uses_tls();
-    client.meta().store().change_members(MembersRequest::ConfirmRestore).await?;
+    let restored = admin::confirm_restore(&connect(global).await?).await?;
     if restored.is_some() && has_tokens && !global.quiet {
         note!("machines that were admitted after the backup need a new token now");
         note!("{REVIEW}");

@@ -1,16 +1,16 @@
 //! `status --json` and `node ls --json`.
 
 use super::AffectedFileJson;
-use crate::cmd::status::assessment::{Assessment, Findings, Verdict, health_of};
-use crate::cmd::status::repair;
 use serde::Serialize;
+use torchfs_core::admin::{HealthFindings, HealthReport, StorageNode, Verdict};
 use torchfs_core::meta::{self, Health, NodeState, RepairStatus};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
 /// `status --json`.
 #[derive(Debug, Serialize)]
 pub struct StatusJson {
-    pub verdict: Verdict,
+    /// `healthy`, `at_risk` or `unreadable`.
+    pub verdict: &'static str,
     /// One sentence per problem.
     pub reasons: Vec<String>,
     /// Future problems.
@@ -64,15 +64,15 @@ pub struct RepairJson {
     pub seconds_left: Option<u64>,
 }
 
-impl From<&RepairStatus> for RepairJson {
-    fn from(status: &RepairStatus) -> Self {
+impl RepairJson {
+    fn new(status: &RepairStatus, seconds_left: Option<u64>) -> Self {
         RepairJson {
             waiting_shards: status.waiting_shards,
             waiting_bytes: status.waiting_bytes,
             homeless_shards: status.homeless_shards,
             unreadable_stripes: status.unreadable_stripes,
             bytes_per_second: status.bytes_per_second,
-            seconds_left: repair::seconds_left(status),
+            seconds_left,
         }
     }
 }
@@ -116,40 +116,35 @@ pub struct StoreNodeJson {
     pub seconds_until_repair: Option<u64>,
 }
 
-impl StoreNodeJson {
-    pub fn new(store: &meta::StoreStatus, repair: Option<&RepairStatus>, version: Option<&str>) -> Self {
-        let (node, load) = (&store.record, store.load);
-        let silent = repair.and_then(|repair| repair.silent_nodes.iter().find(|(silent, _)| *silent == node.id));
+impl From<StorageNode> for StoreNodeJson {
+    fn from(node: StorageNode) -> Self {
         StoreNodeJson {
-            id: node.id.0,
-            addr: node.addr.clone(),
-            state: node.state,
-            version: version.map(str::to_owned),
-            domain: node.domain.to_string(),
-            capacity_bytes: load.map_or(node.capacity_bytes, |load| load.capacity_bytes),
-            used_bytes: load.map(|load| load.used_bytes),
-            shards: load.map(|load| load.shards),
-            shards_left: repair.and_then(|repair| repair::shards_left(repair, node.id)),
-            seconds_until_repair: silent.map(|(_, seconds)| *seconds),
+            id: node.record.id.0,
+            addr: node.record.addr,
+            state: node.record.state,
+            version: node.version,
+            domain: node.record.domain.to_string(),
+            capacity_bytes: node.capacity_bytes,
+            used_bytes: node.load.map(|load| load.used_bytes),
+            shards: node.load.map(|load| load.shards),
+            shards_left: node.shards_left,
+            seconds_until_repair: node.seconds_until_repair,
         }
     }
 }
 
 impl StatusJson {
-    pub fn new(findings: &Findings, assessment: &Assessment, affected_files: Option<Vec<AffectedFileJson>>) -> Self {
-        let Findings { status, health, repair, peers, retained, .. } = findings;
-        let store = |store: &meta::StoreStatus| {
-            StoreNodeJson::new(store, repair.as_ref(), peers.store_version(store.record.uuid))
-        };
+    pub fn new(report: &HealthReport, affected_files: Option<Vec<AffectedFileJson>>) -> Self {
+        let findings @ HealthFindings { status, health, repair, retained, .. } = &report.findings;
         let health = health.as_ref();
         let leader = status.metas.iter().find(|meta| meta.id == status.leader);
         let meta = |meta: &meta::MetaStatus| {
-            let health = health_of(health, meta);
+            let health = findings.meta_health(meta.id);
             MetaNodeJson {
                 id: meta.id.0,
                 addr: meta.addr.clone(),
                 state: meta.state.clone(),
-                version: findings.peers.meta_version(meta.id).map(str::to_owned),
+                version: findings.meta_version(meta.id).map(str::to_owned),
                 disk_capacity_bytes: health.map(|health| health.disk_capacity_bytes),
                 disk_available_bytes: health.map(|health| health.disk_available_bytes),
                 clock_ahead_ms: health.map(|health| health.clock_ahead_ms),
@@ -157,9 +152,13 @@ impl StatusJson {
             }
         };
         StatusJson {
-            verdict: assessment.verdict,
-            reasons: assessment.reasons.clone(),
-            warnings: assessment.warnings.clone(),
+            verdict: match report.verdict {
+                Verdict::Healthy => "healthy",
+                Verdict::AtRisk => "at_risk",
+                _ => "unreadable",
+            },
+            reasons: report.reasons.clone(),
+            warnings: report.warnings.clone(),
             storage_failures_tolerated: health.map(|health| health.storage.failures_tolerated),
             metadata_failures_tolerated: health.map(Health::meta_failures_tolerated),
             unavailable_stripes: health.map(|_| findings.unavailable_stripes()),
@@ -167,7 +166,7 @@ impl StatusJson {
             damaged_stripes: health.map(|_| findings.damaged_stripes()),
             leader: LeaderJson { id: status.leader.0, addr: leader.map(|meta| meta.addr.clone()).unwrap_or_default() },
             metas: status.metas.iter().map(meta).collect(),
-            stores: status.stores.iter().map(store).collect(),
+            stores: findings.storage_nodes().into_iter().map(StoreNodeJson::from).collect(),
             files: status.files,
             bytes: status.bytes,
             stored_bytes: status.stored_bytes,
@@ -178,10 +177,10 @@ impl StatusJson {
             retained_bytes: retained.map(|retained| retained.bytes),
             bad_shards: status.bad_shards,
             map_version: status.map.0,
-            repair: repair.as_ref().map(RepairJson::from),
-            clients: peers.clients().map(|list| list.clients.iter().map(ClientJson::from).collect()),
-            client_count: peers.clients().map(|list| list.client_count),
-            unfinished_writes: peers.clients().map(|list| list.unfinished_writes),
+            repair: repair.as_ref().map(|repair| RepairJson::new(repair, findings.repair_seconds_left())),
+            clients: findings.clients().map(|list| list.clients.iter().map(ClientJson::from).collect()),
+            client_count: findings.clients().map(|list| list.client_count),
+            unfinished_writes: findings.clients().map(|list| list.unfinished_writes),
             affected_files,
         }
     }

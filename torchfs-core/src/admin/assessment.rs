@@ -1,19 +1,18 @@
-//! [`Assessment`]: derives from the state of a cluster whether its files are safe.
+//! [`HealthReport`]: derives from the state of a cluster whether its files are safe.
 
-use super::loss::LossCheck;
-use super::peers::Peers;
-use crate::cmd::policy::{NODES_MIN, too_few_nodes};
-use crate::exit::Exit;
-use crate::output::{count_text, printable, short_time_text, size_text};
-use serde::Serialize;
-use torchfs_core::NodeId;
-use torchfs_core::layout::Profile;
-use torchfs_core::meta::{
-    Health, MetaHealth, MetaStatus, NodeLoad, NodeState, RepairStatus, RestoredBackup, RetainedTotals, Status,
-    StoreStatus,
-};
-use torchfs_core::security::SecurityState;
-use torchfs_core::settings::BLOCK_BYTES;
+use super::findings::HealthFindings;
+use super::repair_status;
+use crate::ids::NodeId;
+use crate::layout::Profile;
+use crate::messages::{count_text, counted, short_time_text, size_text};
+use crate::meta::{Health, MetaHealth, NodeLoad, NodeState, RestoredBackup, Status, StoreStatus};
+use crate::security::SecurityState;
+use crate::settings::BLOCK_BYTES;
+use crate::text::printable;
+use std::fmt;
+
+/// Minimum number of storage nodes for writing any content.
+const NODES_MIN: usize = 2;
 
 /// Disk usage of a metadata node from which on there is a warning.
 const DISK_FULL_PERCENT: u64 = 80;
@@ -21,98 +20,92 @@ const DISK_FULL_PERCENT: u64 = 80;
 /// Maximum number of nodes listed in one reason.
 const NODES_NAMED_MAX: usize = 8;
 
-/// The first word of `torchfs status`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
+/// Whether files are safe. Worse verdicts compare as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum Verdict {
     /// Every file is readable and fully redundant.
+    #[default]
     Healthy,
     /// Every file is readable, but redundancy is missing.
     AtRisk,
-    /// Some files are unreadable.
-    Unreadable,
+    /// Some files are unreadable until more storage nodes are up.
+    Unavailable,
+    /// Some files cannot be restored.
+    DataLoss,
 }
 
-/// The state of a cluster as reported by its nodes.
+/// The verdict on a cluster and its reasons. It is displayed as its headline.
 #[derive(Clone, Debug)]
-pub struct Findings {
-    pub status: Status,
-    /// `None` if the metadata nodes run a release without this request.
-    pub health: Option<Health>,
-    /// The profile of the root directory.
-    pub profile: Profile,
-    /// Reasons reported by storage nodes that are down but still run.
-    pub reasons_down: Vec<(NodeId, String)>,
-    /// Storage nodes with the number of their shards that are damaged or missing.
-    pub bad_shards: Vec<(NodeId, u64)>,
-    /// `None` if the metadata nodes run a release without TLS.
-    pub security: Option<SecurityState>,
-    /// `None` if the metadata nodes run a release without repair.
-    pub repair: Option<RepairStatus>,
-    /// The backup from which the metadata was restored, if that is not confirmed yet.
-    pub restored: Option<RestoredBackup>,
-    /// Which stripes with too many bad shards are lost. `None` if there are none, or if the leader cannot tell.
-    pub loss: Option<LossCheck>,
-    /// Releases and clients.
-    pub peers: Peers,
-    /// `None` if the metadata nodes run a release that keeps no earlier versions.
-    pub retained: Option<RetainedTotals>,
-}
-
-/// The verdict and its reasons.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assessment {
+#[non_exhaustive]
+pub struct HealthReport {
+    /// Whether the files are safe.
     pub verdict: Verdict,
-    pub exit: Exit,
-    /// The first line of the text output.
+    /// The verdict in one line, such as `AT RISK: no file can be written`.
     pub headline: String,
     /// One sentence per problem.
     pub reasons: Vec<String>,
     /// Future problems. They do not change the verdict.
     pub warnings: Vec<String>,
+    /// One sentence for each thing that repair does or waits for.
+    pub repairs: Vec<String>,
+    /// The numbers behind the verdict.
+    pub findings: HealthFindings,
 }
 
-impl Assessment {
-    pub fn new(findings: &Findings) -> Self {
+impl fmt::Display for HealthReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.headline)
+    }
+}
+
+impl From<HealthFindings> for HealthReport {
+    fn from(findings: HealthFindings) -> Self {
         let (status, health) = (&findings.status, findings.health.as_ref());
-        let (lost, unavailable) = (findings.lost_stripes(), findings.unavailable_stripes());
-        let (verdict, exit, headline) = if lost > 0 {
-            (Verdict::Unreadable, Exit::DataLoss, format!("UNREADABLE: data loss in {} stripes", count_text(lost)))
-        } else if unavailable > 0 {
-            let stripes = format!("{} of {} stripes", count_text(unavailable), count_text(status.stripes));
-            let headline = format!("UNREADABLE: {stripes} cannot be read until more storage nodes are up");
-            (Verdict::Unreadable, Exit::Unavailable, headline)
-        } else if health.is_none() && !findings.is_surely_readable() {
-            let headline =
-                "UNREADABLE: perhaps some files; the metadata nodes run an earlier release, which cannot tell";
-            (Verdict::Unreadable, Exit::Unavailable, headline.to_owned())
-        } else {
-            (Verdict::Healthy, Exit::Ok, format!("HEALTHY: {}", tolerance(health, "")))
-        };
         let (mut reasons, mut warnings) = match status.degraded_stripes {
             // No file needs a shard of the nodes that are down.
-            0 => (Vec::new(), down_nodes(findings)),
-            _ => (down_nodes(findings), Vec::new()),
+            0 => (Vec::new(), down_nodes(&findings)),
+            _ => (down_nodes(&findings), Vec::new()),
         };
         reasons.extend(damage_reason(findings.damaged_stripes()));
-        reasons.extend(other_reasons(findings));
+        reasons.extend(other_reasons(&findings));
         let no_room = no_room_reason(status);
         reasons.extend(no_room.clone());
-        warnings.extend(health.and_then(disk_warning));
+        warnings.extend(disk_warning(&findings));
         warnings.extend(findings.restored.map(restore_warning));
         warnings.extend(findings.security.iter().filter_map(plain_access_warning));
         warnings.extend(findings.peers.warning());
-        if verdict == Verdict::Healthy && !reasons.is_empty() {
-            let headline = match findings.damaged_stripes() {
-                0 if no_room.is_some() && reasons.len() == 1 => "AT RISK: no file can be written".to_owned(),
-                0 => format!("AT RISK: {}", tolerance(health, "more ")),
-                1 => "AT RISK: 1 stripe is damaged and under repair".to_owned(),
-                damaged => format!("AT RISK: {} stripes are damaged and under repair", count_text(damaged)),
-            };
-            return Assessment { verdict: Verdict::AtRisk, exit: Exit::AtRisk, headline, reasons, warnings };
-        }
-        Assessment { verdict, exit, headline, reasons, warnings }
+        let (verdict, headline) = unreadable(&findings).unwrap_or_else(|| match findings.damaged_stripes() {
+            _ if reasons.is_empty() => (Verdict::Healthy, format!("HEALTHY: {}", tolerance(health, ""))),
+            0 if no_room.is_some() && reasons.len() == 1 => {
+                (Verdict::AtRisk, "AT RISK: no file can be written".to_owned())
+            }
+            0 => (Verdict::AtRisk, format!("AT RISK: {}", tolerance(health, "more "))),
+            damaged => {
+                let stripes = counted(damaged, "stripe is", "stripes are");
+                (Verdict::AtRisk, format!("AT RISK: {stripes} damaged and under repair"))
+            }
+        });
+        let repairs = findings.repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores)).collect();
+        HealthReport { verdict, headline, reasons, warnings, repairs, findings }
     }
+}
+
+/// The verdict and headline, if files are unreadable.
+fn unreadable(findings: &HealthFindings) -> Option<(Verdict, String)> {
+    let (verdict, text) = match (findings.lost_stripes(), findings.unavailable_stripes()) {
+        (0, 0) if findings.health.is_some() || findings.is_surely_readable() => return None,
+        (0, 0) => {
+            let text = "perhaps some files; the metadata nodes run an earlier release, which cannot tell";
+            (Verdict::Unavailable, text.to_owned())
+        }
+        (0, unavailable) => {
+            let (some, all) = (count_text(unavailable), counted(findings.status.stripes, "stripe", "stripes"));
+            (Verdict::Unavailable, format!("{some} of {all} cannot be read until more storage nodes are up"))
+        }
+        (lost, _) => (Verdict::DataLoss, format!("data loss in {}", counted(lost, "stripe", "stripes"))),
+    };
+    Some((verdict, format!("UNREADABLE: {text}")))
 }
 
 fn tolerance(health: Option<&Health>, more: &str) -> String {
@@ -148,49 +141,16 @@ fn plain_access_warning(security: &SecurityState) -> Option<String> {
 
 /// What damage beyond the parity of stripes means.
 fn damage_reason(stripes: u64) -> Option<String> {
-    let each = match stripes {
-        0 => return None,
-        1 => "1 stripe has".to_owned(),
-        _ => format!("{} stripes have", count_text(stripes)),
-    };
-    Some(format!(
-        "{each} more damaged shards than parity: storage nodes restore them block by block, as clients read them"
-    ))
-}
-
-impl Findings {
-    /// Stripes whose content cannot be restored, because too many of their shards are bad at the same place.
-    pub fn lost_stripes(&self) -> u64 {
-        let bad = self.health.as_ref().map_or(0, |health| health.storage.lost_stripes);
-        match &self.loss {
-            Some(loss) if loss.lost.is_empty() => 0,
-            // Those that were not checked may be lost, too.
-            Some(loss) => bad.min(loss.lost.len() as u64 + bad.saturating_sub(loss.checked)),
-            None => bad,
-        }
-    }
-
-    /// Stripes that cannot be read until more storage nodes are up.
-    pub fn unavailable_stripes(&self) -> u64 {
-        let of_damaged = self.loss.as_ref().map_or(0, |loss| loss.unavailable);
-        self.health.as_ref().map_or(0, |health| health.storage.unavailable_stripes) + of_damaged
-    }
-
-    /// Stripes with too many damaged shards that can be read block by block.
-    pub fn damaged_stripes(&self) -> u64 {
-        let unreadable = self.lost_stripes() + self.loss.as_ref().map_or(0, |loss| loss.unavailable);
-        self.health.as_ref().map_or(0, |health| health.storage.lost_stripes).saturating_sub(unreadable)
-    }
-
-    /// Whether every file is readable even if all missing shards belong to one stripe.
-    fn is_surely_readable(&self) -> bool {
-        let down = self.status.stores.iter().filter(|store| store.record.state == NodeState::Down).count() as u64;
-        self.status.degraded_stripes == 0 || down + self.status.bad_shards <= u64::from(self.profile.parity)
-    }
+    let each = counted(stripes, "stripe has", "stripes have");
+    (stripes > 0).then(|| {
+        format!(
+            "{each} more damaged shards than parity: storage nodes restore them block by block, as clients read them"
+        )
+    })
 }
 
 /// The storage nodes that are down, and why.
-fn down_nodes(findings: &Findings) -> Vec<String> {
+fn down_nodes(findings: &HealthFindings) -> Vec<String> {
     let is_down = |store: &&StoreStatus| store.record.state == NodeState::Down;
     let name = |store: &StoreStatus| format!("{} ({})", store.record.id, printable(store.record.addr.as_bytes()));
     let down = findings.status.stores.iter().filter(is_down).map(name);
@@ -198,8 +158,8 @@ fn down_nodes(findings: &Findings) -> Vec<String> {
     node_reason("storage", down.collect(), "down").into_iter().chain(reasons).collect()
 }
 
-fn other_reasons(findings: &Findings) -> Vec<String> {
-    let Findings { status, profile, .. } = findings;
+fn other_reasons(findings: &HealthFindings) -> Vec<String> {
+    let HealthFindings { status, profile, .. } = findings;
     let mut reasons = bad_shards_reasons(&findings.bad_shards);
     for state in ["down", "joining", "learner"] {
         let metas = status.metas.iter().filter(|meta| meta.state == state);
@@ -217,8 +177,9 @@ fn other_reasons(findings: &Findings) -> Vec<String> {
         )
     }));
     if status.degraded_stripes > 0 {
-        let (degraded, all) = (count_text(status.degraded_stripes), count_text(status.stripes));
-        reasons.push(format!("{degraded} of {all} stripes have less redundancy than their profile requires"));
+        let (degraded, all) = (count_text(status.degraded_stripes), counted(status.stripes, "stripe", "stripes"));
+        let (have, their) = if status.degraded_stripes == 1 { ("has", "its") } else { ("have", "their") };
+        reasons.push(format!("{degraded} of {all} {have} less redundancy than {their} profile requires"));
     }
     let metas = findings.health.iter().flat_map(|health| &health.metas);
     let damaged = metas.filter_map(|meta| Some((meta.id, meta.damage.as_ref()?)));
@@ -249,9 +210,8 @@ fn no_room_reason(status: &Status) -> Option<String> {
 }
 
 fn bad_shards_reasons(nodes: &[(NodeId, u64)]) -> Vec<String> {
-    let reason = |(node, shards): &(NodeId, u64)| match shards {
-        1 => format!("storage node {node}: 1 shard is damaged or missing"),
-        _ => format!("storage node {node}: {} shards are damaged or missing", count_text(*shards)),
+    let reason = |(node, shards): &(NodeId, u64)| {
+        format!("storage node {node}: {} damaged or missing", counted(*shards, "shard is", "shards are"))
     };
     let mut reasons: Vec<String> = nodes.iter().take(NODES_NAMED_MAX).map(reason).collect();
     if let Some(others) = nodes.len().checked_sub(NODES_NAMED_MAX).filter(|others| *others > 0) {
@@ -273,11 +233,12 @@ fn node_reason(kind: &str, mut nodes: Vec<String>, state: &str) -> Option<String
 }
 
 /// One warning for all full disks: several metadata nodes may share one.
-fn disk_warning(health: &Health) -> Option<String> {
-    let is_full = |meta: &&MetaHealth| disk_used_percent(meta).is_some_and(|percent| percent >= DISK_FULL_PERCENT);
-    let full: Vec<&MetaHealth> = health.metas.iter().filter(is_full).collect();
+fn disk_warning(findings: &HealthFindings) -> Option<String> {
+    let is_full =
+        |meta: &&MetaHealth| findings.disk_used_percent(meta.id).is_some_and(|percent| percent >= DISK_FULL_PERCENT);
+    let full: Vec<&MetaHealth> = findings.health.as_ref()?.metas.iter().filter(is_full).collect();
     let fullest = full.iter().min_by_key(|meta| meta.disk_available_bytes)?;
-    let (percent, left) = (disk_used_percent(fullest)?, size_text(fullest.disk_available_bytes));
+    let (percent, left) = (findings.disk_used_percent(fullest.id)?, size_text(fullest.disk_available_bytes));
     let ids: Vec<String> = full.iter().map(|meta| meta.id.to_string()).collect();
     let disks = match &ids[..] {
         [id] => format!("the disk of metadata node {id} is"),
@@ -286,22 +247,27 @@ fn disk_warning(health: &Health) -> Option<String> {
     Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
 }
 
-/// Disk usage of a metadata node in percent.
-pub fn disk_used_percent(meta: &MetaHealth) -> Option<u64> {
-    let used = meta.disk_capacity_bytes.saturating_sub(meta.disk_available_bytes);
-    (used.saturating_mul(100)).checked_div(meta.disk_capacity_bytes)
-}
-
-/// The health that a metadata node reported, if it answered.
-pub fn health_of<'a>(health: Option<&'a Health>, meta: &MetaStatus) -> Option<&'a MetaHealth> {
-    health?.metas.iter().find(|found| found.id == meta.id)
+/// The warning for a profile that needs more storage nodes than there are.
+pub(super) fn too_few_nodes(profile: Profile, nodes: usize) -> String {
+    // Every file survives the loss of one node, so even a small one needs two.
+    let least = NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2));
+    let wanted = profile.shards();
+    let until = if nodes < NODES_MIN {
+        format!("no file can be written until there are {NODES_MIN}")
+    } else if nodes < least {
+        format!("only small files can be written until there are {least}")
+    } else {
+        "new files survive fewer failures until there are more".to_owned()
+    };
+    format!("{profile} wants {wanted} storage nodes and {nodes} are there: {until}")
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::loss::LossCheck;
     use super::*;
-    use torchfs_core::meta::{NodeRecord, StorageHealth, Timestamp};
-    use torchfs_core::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
+    use crate::meta::{MetaStatus, NodeRecord, StorageHealth, Timestamp};
+    use crate::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
 
     fn cluster(stores: &[NodeState], metas: &[&str]) -> Health {
         let record = |(id, state): (u32, &NodeState)| NodeRecord {
@@ -334,25 +300,12 @@ mod tests {
         Health { status, profile: Profile::DEFAULT, storage: StorageHealth::whole(2), metas: Vec::new() }
     }
 
-    fn findings(health: &Health) -> Findings {
-        let (status, profile) = (health.status.clone(), health.profile);
-        Findings {
-            status,
-            health: Some(health.clone()),
-            profile,
-            reasons_down: Vec::new(),
-            bad_shards: Vec::new(),
-            security: None,
-            repair: None,
-            restored: None,
-            loss: None,
-            peers: Peers::default(),
-            retained: None,
-        }
+    fn findings(health: &Health) -> HealthFindings {
+        HealthFindings { health: Some(health.clone()), ..HealthFindings::new(health.status.clone(), health.profile) }
     }
 
-    fn assess(health: &Health) -> Assessment {
-        Assessment::new(&findings(health))
+    fn assess(health: &Health) -> HealthReport {
+        HealthReport::from(findings(health))
     }
 
     #[test]
@@ -361,7 +314,7 @@ mod tests {
         let three = ["leader", "follower", "follower"];
         let healthy = assess(&cluster(&[Up; 6], &three));
         assert_eq!(healthy.headline, "HEALTHY: tolerates 2 storage node failures and 1 metadata node failure");
-        assert_eq!((healthy.exit, healthy.reasons), (Exit::Ok, vec![]));
+        assert_eq!((healthy.verdict, healthy.reasons), (Verdict::Healthy, vec![]));
         let alone = assess(&cluster(&[Up; 6], &["leader"]));
         assert_eq!(
             (alone.verdict, alone.reasons),
@@ -379,11 +332,11 @@ mod tests {
         one_down.storage.failures_tolerated = 1;
         let at_risk = assess(&one_down);
         assert_eq!(at_risk.headline, "AT RISK: tolerates 1 more storage node failure and 1 more metadata node failure");
-        assert_eq!((at_risk.exit, at_risk.reasons[0].as_str()), (Exit::AtRisk, "storage node 3 (s3:1) is down"));
+        assert_eq!((at_risk.verdict, at_risk.reasons[0].as_str()), (Verdict::AtRisk, "storage node 3 (s3:1) is down"));
 
         let follower_down = assess(&cluster(&[Up; 6], &["leader", "follower", "down"]));
         assert!(follower_down.headline.ends_with("and 0 more metadata node failures"), "{follower_down:?}");
-        assert_eq!(follower_down.exit, Exit::AtRisk);
+        assert_eq!(follower_down.verdict, Verdict::AtRisk);
 
         let few = assess(&cluster(&[Up; 3], &three));
         assert_eq!(few.verdict, Verdict::AtRisk);
@@ -404,9 +357,9 @@ mod tests {
             assess(&health)
         };
         let full = with_capacities([500, 500, 500, 500, 500, 1 << 30]);
-        assert_eq!((full.exit, full.headline.as_str()), (Exit::AtRisk, "AT RISK: no file can be written"));
+        assert_eq!((full.verdict, full.headline.as_str()), (Verdict::AtRisk, "AT RISK: no file can be written"));
         assert!(full.reasons[0].starts_with("5 of 6 storage nodes have no room, with a capacity of at most 500 B"));
-        assert_eq!(with_capacities([500, 1 << 30, 1 << 30, 1 << 30, 1 << 30, 1 << 30]).exit, Exit::Ok);
+        assert_eq!(with_capacities([500, 1 << 30, 1 << 30, 1 << 30, 1 << 30, 1 << 30]).verdict, Verdict::Healthy);
     }
 
     #[test]
@@ -428,13 +381,13 @@ mod tests {
     }
 
     #[test]
-    fn too_few_nodes_and_data_loss_have_different_exit_codes() {
+    fn too_few_nodes_and_data_loss_have_different_verdicts() {
         let mut health = cluster(&[NodeState::Up; 6], &["leader"]);
         health.storage.unavailable_stripes = 3;
-        assert_eq!((assess(&health).verdict, assess(&health).exit), (Verdict::Unreadable, Exit::Unavailable));
+        assert_eq!(assess(&health).verdict, Verdict::Unavailable);
         assert!(assess(&health).headline.starts_with("UNREADABLE: 3 of 40 stripes"), "{:?}", assess(&health));
         health.storage.lost_stripes = 1;
-        assert_eq!((assess(&health).verdict, assess(&health).exit), (Verdict::Unreadable, Exit::DataLoss));
+        assert_eq!(assess(&health).verdict, Verdict::DataLoss);
     }
 
     #[test]
@@ -443,12 +396,12 @@ mod tests {
         let assess = |stores: &[NodeState], degraded_stripes| {
             let mut health = cluster(stores, &["leader"]);
             health.status.degraded_stripes = degraded_stripes;
-            Assessment::new(&Findings { health: None, ..findings(&health) })
+            HealthReport::from(HealthFindings { health: None, ..findings(&health) })
         };
-        assert_eq!(assess(&[Up; 6], 0).exit, Exit::Ok);
-        assert_eq!(assess(&[Down, Down, Up, Up, Up, Up], 40).exit, Exit::AtRisk);
+        assert_eq!(assess(&[Up; 6], 0).verdict, Verdict::Healthy);
+        assert_eq!(assess(&[Down, Down, Up, Up, Up, Up], 40).verdict, Verdict::AtRisk);
         let three_down = assess(&[Down, Down, Down, Up, Up, Up], 40);
-        assert_eq!((three_down.verdict, three_down.exit), (Verdict::Unreadable, Exit::Unavailable));
+        assert_eq!(three_down.verdict, Verdict::Unavailable);
         assert!(three_down.headline.starts_with("UNREADABLE: perhaps"), "{three_down:?}");
     }
 
@@ -457,7 +410,7 @@ mod tests {
         let mut health = cluster(&[NodeState::Down, NodeState::Up], &["leader"]);
         health.status.degraded_stripes = 1;
         let reasons_down = vec![(NodeId(1), "the disk is gone".to_owned())];
-        let assessment = Assessment::new(&Findings { reasons_down, ..findings(&health) });
+        let assessment = HealthReport::from(HealthFindings { reasons_down, ..findings(&health) });
         assert_eq!(assessment.reasons[1], "storage node 1: the disk is gone");
     }
 
@@ -468,14 +421,17 @@ mod tests {
         health.status.degraded_stripes = 3;
         let assess = |lost: &[u64], checked| {
             let lost = lost.iter().map(|stripe| StripeId(*stripe)).collect();
-            Assessment::new(&Findings { loss: Some(LossCheck { lost, unavailable: 0, checked }), ..findings(&health) })
+            HealthReport::from(HealthFindings {
+                loss: Some(LossCheck { lost, unavailable: 0, checked }),
+                ..findings(&health)
+            })
         };
         let damaged = assess(&[], 3);
-        assert_eq!((damaged.exit, damaged.verdict), (Exit::AtRisk, Verdict::AtRisk));
+        assert_eq!(damaged.verdict, Verdict::AtRisk);
         assert_eq!(damaged.headline, "AT RISK: 3 stripes are damaged and under repair");
         assert!(damaged.reasons[0].starts_with("3 stripes have more damaged shards than parity"), "{damaged:?}");
         let lost = assess(&[7], 3);
-        assert_eq!((lost.exit, lost.headline.as_str()), (Exit::DataLoss, "UNREADABLE: data loss in 1 stripes"));
+        assert_eq!((lost.verdict, lost.headline.as_str()), (Verdict::DataLoss, "UNREADABLE: data loss in 1 stripe"));
         assert!(lost.reasons[0].starts_with("2 stripes have more"), "{lost:?}");
         let unchecked = assess(&[7], 1);
         assert_eq!(unchecked.headline, "UNREADABLE: data loss in 3 stripes", "the others may be lost, too");
@@ -485,16 +441,17 @@ mod tests {
     fn a_restore_is_a_warning_until_it_is_confirmed() {
         let health = cluster(&[NodeState::Up; 6], &["leader"]);
         let restored = Some(RestoredBackup { created: Timestamp { seconds: 0, nanos: 0 }, entry: 7 });
-        let assessment = Assessment::new(&Findings { restored, ..findings(&health) });
+        let assessment = HealthReport::from(HealthFindings { restored, ..findings(&health) });
         assert!(assessment.warnings[0].contains("torchfs meta confirm-restore"), "{assessment:?}");
-        assert_eq!(assessment.exit, Exit::Ok);
+        assert_eq!(assessment.verdict, Verdict::Healthy);
     }
 
     #[test]
     fn storage_nodes_with_damaged_shards_are_named() {
         let health = cluster(&[NodeState::Up; 6], &["leader"]);
         let bad = |nodes: u32| (1..=nodes).map(|id| (NodeId(id), u64::from(id))).collect();
-        let reasons = |nodes| Assessment::new(&Findings { bad_shards: bad(nodes), ..findings(&health) }).reasons;
+        let reasons =
+            |nodes| HealthReport::from(HealthFindings { bad_shards: bad(nodes), ..findings(&health) }).reasons;
         let two = ["storage node 1: 1 shard is damaged or missing", "storage node 2: 2 shards are damaged or missing"];
         assert_eq!(reasons(2), two);
         assert_eq!(reasons(8).len(), 8);

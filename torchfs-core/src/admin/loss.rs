@@ -2,15 +2,15 @@
 //!
 //! Metadata knows which shards are bad, but not which of their blocks. So these stripes are read.
 
-use crate::cmd::repair::check::confirm_loss;
+use super::faults::confirm_loss;
+use crate::meta::StripeCondition;
+use crate::rpc::{Endpoint, suspect_stripes};
+use crate::{Client, Result, StripeId};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::meta::StripeCondition;
-use torchfs_core::rpc::{Endpoint, suspect_stripes};
-use torchfs_core::{Client, Result, StripeId};
 
 /// How long stripes are read. The others are judged by those that were.
 const READING_TIME: Duration = Duration::from_secs(10);
@@ -20,7 +20,7 @@ const STRIPES_AT_ONCE: usize = 8;
 
 /// The result for the stripes that were checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LossCheck {
+pub(super) struct LossCheck {
     /// The stripes that cannot be restored.
     pub lost: BTreeSet<StripeId>,
     /// The number of stripes that cannot be read until more nodes answer.
@@ -33,11 +33,11 @@ pub struct LossCheck {
 ///
 /// # Errors
 /// If the leader does not answer.
-pub async fn check(client: &Client, endpoint: &Endpoint, leader: &str) -> Result<Option<LossCheck>> {
+pub(super) async fn check(client: &Client, endpoint: &Endpoint, leader: &str) -> Result<Option<LossCheck>> {
     let Some(suspects) = suspect_stripes(leader, endpoint).await? else { return Ok(None) };
     let (mut found, is_repaired) = (LossCheck::default(), suspects.is_empty());
-    let checks =
-        stream::iter(suspects).map(async |stripe| confirm_loss(client, stripe).await.map(|found| (stripe, found)));
+    let checks = stream::iter(suspects)
+        .map(|stripe| async move { confirm_loss(client, stripe).await.map(|found| (stripe, found)) });
     let mut checks = pin!(checks.buffer_unordered(STRIPES_AT_ONCE).take_until(sleep(READING_TIME)));
     while let Some((stripe, condition)) = checks.try_next().await? {
         found.checked += 1;

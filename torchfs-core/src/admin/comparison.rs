@@ -1,63 +1,70 @@
 //! [`StorageComparison`]: compares the shards that metadata names with those that storage nodes have. It changes
 //! nothing.
 
-use crate::cmd::repair::check::{FaultyShard, ShardFault, condition_by_blocks, read_shards};
+use super::faults::{FaultyShard, ShardFault, condition_by_blocks, read_shards};
+use crate::layout::Stripe;
+use crate::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
+use crate::progress::Progress;
+use crate::rpc::StoreClient;
+use crate::settings::LIST_ENTRIES_MAX;
+use crate::shard::ShardStore;
+use crate::{Client, NodeId, Result, ShardId, StripeId};
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
-use torchfs_core::rpc::{Endpoint, StoreClient};
-use torchfs_core::settings::LIST_ENTRIES_MAX;
-use torchfs_core::shard::ShardStore;
-use torchfs_core::{Client, NodeId, Result, ShardId, StripeId};
-use torchfs_transfer::Progress;
 
 /// A storage node may list a shard with up to this many bytes less than it has.
 const LENGTH_TOLERANCE: u32 = 2048;
 
+/// How thoroughly shards are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CheckDepth {
+    /// Asks storage nodes which shards they have, and how long they are.
+    Lists,
+    /// Reads and verifies all shards.
+    Data,
+}
+
 /// A stripe that is not whole.
 #[derive(Clone, Debug)]
-pub struct StripeFinding {
+pub(super) struct StripeFinding {
     pub redundancy: Redundancy,
     pub faulty: Vec<FaultyShard>,
 }
 
 /// Shards on a storage node that no file needs.
 #[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
 pub struct UnneededShards {
+    /// Their number.
     pub shards: u64,
+    /// Their size.
     pub bytes: u64,
 }
 
 /// Compares stripes with the storage nodes.
 #[derive(Debug)]
-pub struct StorageComparison<'a> {
-    client: &'a Client,
+pub(super) struct StorageComparison {
+    client: Client,
     progress: Arc<Progress>,
-    /// Whether to read all shards, instead of asking which ones there are.
-    reads_data: bool,
+    depth: CheckDepth,
     /// The storage nodes that answer.
     stores: BTreeMap<NodeId, StoreClient>,
     pub nodes: Vec<NodeRecord>,
 }
 
-impl<'a> StorageComparison<'a> {
+impl StorageComparison {
     /// Connects to all storage nodes that are up.
-    pub async fn connect(
-        client: &'a Client,
-        endpoint: &Endpoint,
-        progress: Arc<Progress>,
-        reads_data: bool,
-    ) -> Result<Self> {
-        let nodes = client.meta().map().await?.nodes;
+    pub async fn connect(client: &Client, progress: Arc<Progress>, depth: CheckDepth) -> Result<Self> {
+        let (endpoint, nodes) = (&client.endpoint()?, client.meta().map().await?.nodes);
         let up = nodes.iter().filter(|node| node.state != NodeState::Down);
-        let connections = up.map(async |node| {
+        let connections = up.map(|node| async move {
             let store = StoreClient::new(&node.addr, endpoint.clone()).of_node(node);
             store.connect().await.is_ok().then_some((node.id, store))
         });
         let stores = join_all(connections).await.into_iter().flatten().collect();
-        Ok(StorageComparison { client, progress, reads_data, stores, nodes })
+        Ok(StorageComparison { client: client.clone(), progress, depth, stores, nodes })
     }
 
     /// The storage nodes that do not answer.
@@ -80,7 +87,7 @@ impl<'a> StorageComparison<'a> {
             for record in &records {
                 let found = findings.get_mut(&record.id).map(|finding| &mut finding.redundancy.condition);
                 if let Some(condition @ StripeCondition::Lost) = found {
-                    *condition = condition_by_blocks(self.client, record).await;
+                    *condition = condition_by_blocks(&self.client, record).await;
                 }
             }
         }
@@ -88,9 +95,9 @@ impl<'a> StorageComparison<'a> {
     }
 
     async fn compare(&mut self, stripes: &[Stripe]) -> Result<BTreeMap<StripeId, StripeFinding>> {
-        let mut faulty = match self.reads_data {
-            true => read_shards(self.client, &self.progress, stripes).await,
-            false => self.compare_lists(stripes).await,
+        let mut faulty = match self.depth {
+            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes).await,
+            CheckDepth::Lists => self.compare_lists(stripes).await,
         };
         let found: BTreeSet<ShardId> = faulty.iter().map(|found| found.shard).collect();
         let reported = self.reported(stripes).await?;
@@ -106,7 +113,8 @@ impl<'a> StorageComparison<'a> {
 
     /// The shards that metadata counts as damaged or missing.
     async fn reported(&self, stripes: &[Stripe]) -> Result<Vec<FaultyShard>> {
-        let usage = self.client.meta().stripe_usage(stripes.iter().map(|stripe| stripe.id).collect()).await?;
+        let ids = stripes.iter().map(|stripe| stripe.id).collect();
+        let usage = self.client.meta().stripe_usage(ids).await?;
         let mut reported = Vec::new();
         for (stripe, usage) in stripes.iter().zip(usage) {
             let bad_shards = usage.map_or(0, |usage| usage.bad_shards);

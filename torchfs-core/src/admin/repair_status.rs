@@ -1,14 +1,20 @@
-//! What repair still has to do, for `torchfs status` and for commands that wait for repair.
+//! What repair still has to do, in all and for each [`StorageNode`], and how long to wait for it.
 
-use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{counted, duration_text, printable, size_text};
+use super::peers::PeerVersions;
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::NodeId;
+use crate::messages::{counted, duration_text, size_text};
+use crate::meta::{NodeLoad, NodeRecord, RepairStatus, StoreStatus};
+use crate::text::printable;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use torchfs_core::meta::{RepairStatus, StoreStatus};
-use torchfs_core::{Client, NodeId};
 
-/// Metadata nodes of earlier releases do not answer the query.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Metadata nodes of earlier releases do not answer queries that they do not know.
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Time between two questions while waiting.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long shards without a place may prevent progress. A storage node that has just been started gets them by then.
 const BLOCKED_PATIENCE: Duration = Duration::from_secs(15);
@@ -16,24 +22,61 @@ const BLOCKED_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a repair may make no progress for another reason.
 const IDLE_PATIENCE: Duration = Duration::from_secs(600);
 
+/// A storage node, and what happens to its shards.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StorageNode {
+    /// Its number, address, state and failure domain.
+    pub record: NodeRecord,
+    /// `None` until the node has reported to the current leader.
+    pub load: Option<NodeLoad>,
+    /// The space that it may use.
+    pub capacity_bytes: u64,
+    /// The release of its program. `None` if the node is down or runs an earlier release.
+    pub version: Option<String>,
+    /// Shards that are still to be stored on other nodes; `None` unless the node is lost or being drained.
+    pub shards_left: Option<u64>,
+    /// For a silent node: when its shards are restored on other nodes.
+    pub seconds_until_repair: Option<u64>,
+}
+
+impl StorageNode {
+    pub(super) fn new(store: &StoreStatus, repair: Option<&RepairStatus>, peers: &PeerVersions) -> Self {
+        let StoreStatus { record, load } = store.clone();
+        StorageNode {
+            capacity_bytes: load.map_or(record.capacity_bytes, |load| load.capacity_bytes),
+            version: peers.store_version(record.uuid).map(str::to_owned),
+            shards_left: repair.and_then(|repair| of_node(&repair.leaving_nodes, record.id)),
+            seconds_until_repair: repair.and_then(|repair| of_node(&repair.silent_nodes, record.id)),
+            record,
+            load,
+        }
+    }
+}
+
+/// The answer to a query; `None` if the metadata nodes run a release without it.
+pub(super) async fn if_known<T>(query: impl Future<Output = Result<T>>) -> Option<T> {
+    timeout(PATIENCE, query).await.ok()?.ok()
+}
+
 /// Asks for the progress of repair. `None` if the metadata nodes run an earlier release.
-pub async fn find(client: &Client) -> Option<RepairStatus> {
-    timeout(PATIENCE, client.meta().repair_status()).await.ok().and_then(Result::ok)
+pub(super) async fn find(client: &Client) -> Option<RepairStatus> {
+    if_known(client.meta().repair_status()).await
 }
 
 /// Seconds until all shards are restored at the present rate; `None` if nothing is being restored.
-pub fn seconds_left(repair: &RepairStatus) -> Option<u64> {
+pub(super) fn seconds_left(repair: &RepairStatus) -> Option<u64> {
     let is_moving = repair.waiting_shards > repair.homeless_shards && repair.bytes_per_second > 0;
     is_moving.then(|| repair.waiting_bytes.div_ceil(repair.bytes_per_second))
 }
 
-/// The number of shards that files still need from a node that is lost or being drained.
-pub fn shards_left(repair: &RepairStatus, node: NodeId) -> Option<u64> {
-    repair.leaving_nodes.iter().find(|(leaving, _)| *leaving == node).map(|(_, shards)| *shards)
+/// The number that a list of [`RepairStatus`] has for a node.
+pub(super) fn of_node(numbers: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
+    numbers.iter().find(|(listed, _)| *listed == node).map(|(_, number)| *number)
 }
 
 /// One sentence for each fact about repair. Empty if there is nothing to repair.
-pub fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String> {
+pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String> {
     let mut lines = Vec::new();
     if repair.waiting_shards > 0 {
         let shards = counted(repair.waiting_shards, "shard", "shards");
@@ -48,8 +91,7 @@ pub fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String> {
         lines.push(format!("rebalancing: {} left to move", size_text(repair.unbalanced_bytes)));
     }
     if repair.homeless_shards > 0 {
-        let shards = counted(repair.homeless_shards, "shard has", "shards have");
-        lines.push(format!("{shards} no place: start another storage node with `torchfs store`"));
+        lines.push(homeless_text(repair));
     }
     if repair.unreadable_stripes > 0 {
         let stripes = counted(repair.unreadable_stripes, "stripe", "stripes");
@@ -59,12 +101,16 @@ pub fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String> {
     lines
 }
 
+fn homeless_text(repair: &RepairStatus) -> String {
+    let shards = counted(repair.homeless_shards, "shard has", "shards have");
+    format!("{shards} no place: start another storage node with `torchfs store`")
+}
+
 /// What happens to the shards of a node that is silent or being drained.
 fn node_line(repair: &RepairStatus, store: &StoreStatus) -> Option<String> {
     let id = store.record.id;
     let node = format!("storage node {id} ({})", printable(store.record.addr.as_bytes()));
-    let silent = repair.silent_nodes.iter().find(|(silent, _)| *silent == id).map(|(_, seconds)| *seconds);
-    Some(match (silent, shards_left(repair, id)) {
+    Some(match (of_node(&repair.silent_nodes, id), of_node(&repair.leaving_nodes, id)) {
         (Some(seconds @ 1..), _) => {
             let left = duration_text(Duration::from_secs(seconds));
             format!("{node} is silent; its shards are restored on other nodes in {left} if it does not return")
@@ -84,7 +130,7 @@ fn node_line(repair: &RepairStatus, store: &StoreStatus) -> Option<String> {
 
 /// Ends the wait for a repair that makes no progress.
 #[derive(Debug)]
-pub struct RepairDeadline {
+pub(super) struct RepairDeadline {
     left: u64,
     since: Instant,
 }
@@ -97,19 +143,17 @@ impl Default for RepairDeadline {
 
 impl RepairDeadline {
     /// Fails with the reason if the number of shards or stripes that are left has not decreased for too long.
-    pub fn check(&mut self, left: u64, repair: &RepairStatus) -> CommandResult {
+    pub fn check(&mut self, left: u64, repair: &RepairStatus) -> Result<()> {
         if left < self.left {
             *self = RepairDeadline { left, since: Instant::now() };
         }
         let (idle, homeless) = (self.since.elapsed(), repair.homeless_shards);
         if idle > BLOCKED_PATIENCE && homeless > 0 && homeless >= repair.waiting_shards {
-            let shards = counted(homeless, "shard has", "shards have");
-            let message = format!("{shards} no place: start another storage node with `torchfs store`");
-            return Err(CommandError::new(Exit::Unavailable, message));
+            return Err(Error::new(ErrorKind::Unavailable, homeless_text(repair)));
         }
         if idle > IDLE_PATIENCE {
             let message = format!("no progress for {}: `torchfs status` shows the reason", duration_text(idle));
-            return Err(CommandError::new(Exit::Unavailable, message));
+            return Err(Error::new(ErrorKind::Unavailable, message));
         }
         Ok(())
     }
@@ -118,8 +162,8 @@ impl RepairDeadline {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use torchfs_core::NodeUuid;
-    use torchfs_core::meta::{NodeRecord, NodeState};
+    use crate::NodeUuid;
+    use crate::meta::NodeState;
 
     fn stores() -> Vec<StoreStatus> {
         let record = |id| NodeRecord {

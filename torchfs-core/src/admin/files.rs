@@ -1,0 +1,115 @@
+//! [`StoredFiles`]: the files below a path with their stripes, for all checks. [`affected_files`] is the simplest one.
+
+use super::faults::confirm_loss;
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::StripeId;
+use crate::layout::{Extent, Stripe};
+use crate::meta::{FileKind, StripeCondition};
+use crate::namespace::walk::{TreePage, TreePages};
+use crate::remote_path::RemotePath;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Some files with the numbers of their stripes, and these stripes.
+#[derive(Debug)]
+pub(super) struct StoredPage {
+    pub files: Vec<(RemotePath, BTreeSet<StripeId>)>,
+    pub stripes: Vec<Stripe>,
+}
+
+/// A file, or all files below a directory.
+#[derive(Debug)]
+pub(super) enum StoredFiles {
+    File(Option<StoredPage>),
+    Directory(TreePages),
+}
+
+impl StoredFiles {
+    pub async fn below(client: &Client, path: &[u8]) -> Result<Self> {
+        let path = RemotePath::new(path);
+        let attr = client.stat(&path).await?;
+        match attr.kind {
+            FileKind::Directory => {
+                Ok(StoredFiles::Directory(TreePages::with_extents(client.namespace(), attr.ino, path)))
+            }
+            FileKind::File => {
+                let (_, content) = client.namespace().open(attr.ino).await?;
+                let files = vec![(path, stripes_of(&content.extents))];
+                Ok(StoredFiles::File(Some(StoredPage { files, stripes: content.stripes })))
+            }
+            _ => Err(Error::new(ErrorKind::InvalidInput, format!("{path}: is neither a file nor a directory"))),
+        }
+    }
+
+    pub async fn next_page(&mut self) -> Result<Option<StoredPage>> {
+        let page = match self {
+            StoredFiles::File(page) => return Ok(page.take()),
+            StoredFiles::Directory(pages) => pages.next_page().await?,
+        };
+        Ok(page.map(|TreePage { directory, listing, .. }| {
+            let files = listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File);
+            let files =
+                files.map(|entry| (directory.join(entry.name.as_bytes()), stripes_of(&entry.extents))).collect();
+            StoredPage { files, stripes: listing.stripes }
+        }))
+    }
+}
+
+fn stripes_of(extents: &[Extent]) -> BTreeSet<StripeId> {
+    extents.iter().map(|extent| extent.stripe).collect()
+}
+
+/// Whether a stripe has lost redundancy or content. Stripes that were deleted meanwhile no longer belong to a file.
+pub(super) fn is_affected(condition: StripeCondition) -> bool {
+    (StripeCondition::Degraded..=StripeCondition::Lost).contains(&condition)
+}
+
+/// A file that has lost redundancy or content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AffectedFile {
+    /// The path.
+    pub path: RemotePath,
+    /// The worst condition of its stripes: `Degraded`, `Unavailable` or `Lost`.
+    pub condition: StripeCondition,
+}
+
+/// The files of which metadata knows that they are not whole. Lists all directories, and reads stripes that may be lost.
+pub fn affected_files(client: &Client) -> BoxStream<'static, Result<AffectedFile>> {
+    let client = client.clone();
+    let files = async move {
+        let pages = StoredFiles::below(&client, b"/").await?;
+        let found = stream::try_unfold((client, pages, BTreeMap::new()), async |(client, mut pages, mut confirmed)| {
+            let Some(page) = pages.next_page().await? else { return Ok::<_, Error>(None) };
+            let affected = affected_in(&client, page, &mut confirmed).await?;
+            Ok(Some((stream::iter(affected).map(Ok), (client, pages, confirmed))))
+        });
+        Ok(found.try_flatten())
+    };
+    files.try_flatten_stream().boxed()
+}
+
+/// `confirmed` has the stripes that were read: small files of many directories may share one.
+async fn affected_in(
+    client: &Client,
+    page: StoredPage,
+    confirmed: &mut BTreeMap<StripeId, StripeCondition>,
+) -> Result<Vec<AffectedFile>> {
+    let (stripes, mut conditions) = (Vec::from_iter(page.stripes.iter().map(|stripe| stripe.id)), BTreeMap::new());
+    for (&stripe, mut condition) in stripes.iter().zip(client.meta().stripe_conditions(&stripes).await?) {
+        if condition == StripeCondition::Lost {
+            condition = match confirmed.get(&stripe) {
+                Some(known) => *known,
+                None => confirm_loss(client, stripe).await?,
+            };
+            confirmed.insert(stripe, condition);
+        }
+        conditions.extend(is_affected(condition).then_some((stripe, condition)));
+    }
+    let affected = page.files.into_iter().filter_map(|(path, stripes)| {
+        Some(AffectedFile { path, condition: *stripes.iter().filter_map(|stripe| conditions.get(stripe)).max()? })
+    });
+    Ok(affected.collect())
+}

@@ -1,0 +1,127 @@
+//! [`HealthFindings`]: the state of a cluster as its nodes report it.
+
+use super::loss::LossCheck;
+use super::peers::PeerVersions;
+use super::repair_status::{self, StorageNode};
+use crate::ids::{MetaId, NodeId};
+use crate::layout::Profile;
+use crate::meta::{Health, MetaHealth, NodeState, RepairStatus, RestoredBackup, RetainedTotals, Status};
+use crate::rpc::PeerList;
+use crate::security::SecurityState;
+
+/// The state of a cluster as its nodes report it. Metadata nodes of earlier releases leave out the optional parts.
+#[derive(Clone, Debug)]
+pub struct HealthFindings {
+    /// Nodes, files and bytes.
+    pub status: Status,
+    /// How many failures are tolerated.
+    pub health: Option<Health>,
+    /// The progress of repair.
+    pub repair: Option<RepairStatus>,
+    /// What can be restored.
+    pub retained: Option<RetainedTotals>,
+    /// The profile of the root directory.
+    pub(super) profile: Profile,
+    /// Reasons reported by storage nodes that are down but still run.
+    pub(super) reasons_down: Vec<(NodeId, String)>,
+    /// Storage nodes with the number of their shards that are damaged or missing.
+    pub(super) bad_shards: Vec<(NodeId, u64)>,
+    pub(super) security: Option<SecurityState>,
+    /// The backup from which the metadata was restored, if that is not confirmed yet.
+    pub(super) restored: Option<RestoredBackup>,
+    /// Which stripes with too many bad shards are lost. `None` if there are none, or if the leader cannot tell.
+    pub(super) loss: Option<LossCheck>,
+    pub(super) peers: PeerVersions,
+}
+
+impl HealthFindings {
+    /// Only what every release reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(status: Status, profile: Profile) -> Self {
+        let (health, repair, retained, reasons_down, bad_shards, security, restored, loss, peers) = Default::default();
+        HealthFindings {
+            status,
+            health,
+            repair,
+            retained,
+            profile,
+            reasons_down,
+            bad_shards,
+            security,
+            restored,
+            loss,
+            peers,
+        }
+    }
+
+    /// The storage nodes.
+    #[must_use]
+    pub fn storage_nodes(&self) -> Vec<StorageNode> {
+        self.status.stores.iter().map(|store| StorageNode::new(store, self.repair.as_ref(), &self.peers)).collect()
+    }
+
+    /// The clients that are connected to the leader.
+    #[must_use]
+    pub fn clients(&self) -> Option<&PeerList> {
+        self.peers.clients()
+    }
+
+    /// The release of a metadata node, if it answered.
+    #[must_use]
+    pub fn meta_version(&self, id: MetaId) -> Option<&str> {
+        self.peers.meta_version(id)
+    }
+
+    /// The disk and clock of a metadata node, if it answered.
+    #[must_use]
+    pub fn meta_health(&self, id: MetaId) -> Option<&MetaHealth> {
+        self.health.as_ref()?.metas.iter().find(|found| found.id == id)
+    }
+
+    /// The disk usage of a metadata node, if it answered.
+    #[must_use]
+    pub fn disk_used_percent(&self, id: MetaId) -> Option<u64> {
+        let meta = self.meta_health(id)?;
+        let used = meta.disk_capacity_bytes.saturating_sub(meta.disk_available_bytes);
+        (used.saturating_mul(100)).checked_div(meta.disk_capacity_bytes)
+    }
+
+    /// Seconds until all shards are restored at the present rate; `None` if nothing is being restored.
+    #[must_use]
+    pub fn repair_seconds_left(&self) -> Option<u64> {
+        repair_status::seconds_left(self.repair.as_ref()?)
+    }
+
+    /// Stripes whose content cannot be restored, because too many of their shards are bad at the same place.
+    #[must_use]
+    pub fn lost_stripes(&self) -> u64 {
+        let bad = self.health.as_ref().map_or(0, |health| health.storage.lost_stripes);
+        match &self.loss {
+            Some(loss) if loss.lost.is_empty() => 0,
+            // Those that were not checked may be lost, too.
+            Some(loss) => bad.min(loss.lost.len() as u64 + bad.saturating_sub(loss.checked)),
+            None => bad,
+        }
+    }
+
+    /// Stripes that cannot be read until more storage nodes are up.
+    #[must_use]
+    pub fn unavailable_stripes(&self) -> u64 {
+        let of_damaged = self.loss.as_ref().map_or(0, |loss| loss.unavailable);
+        self.health.as_ref().map_or(0, |health| health.storage.unavailable_stripes) + of_damaged
+    }
+
+    /// Stripes with too many damaged shards that can be read block by block.
+    #[must_use]
+    pub fn damaged_stripes(&self) -> u64 {
+        let unreadable = self.lost_stripes() + self.loss.as_ref().map_or(0, |loss| loss.unavailable);
+        self.health.as_ref().map_or(0, |health| health.storage.lost_stripes).saturating_sub(unreadable)
+    }
+
+    /// Whether every file is readable even if all missing shards belong to one stripe.
+    pub(super) fn is_surely_readable(&self) -> bool {
+        let down = self.status.stores.iter().filter(|store| store.record.state == NodeState::Down).count() as u64;
+        self.status.degraded_stripes == 0 || down + self.status.bad_shards <= u64::from(self.profile.parity)
+    }
+}

@@ -1,0 +1,174 @@
+//! [`fsck`]: finds files whose shards are missing, damaged or misplaced, and says what repairs them. It changes nothing.
+
+use super::assessment::Verdict;
+use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededShards};
+use super::faults::ShardFault;
+use super::files::StoredFiles;
+use super::repair_status::{self, of_node};
+use crate::client::Client;
+use crate::error::Result;
+use crate::ids::NodeId;
+use crate::messages::duration_text;
+use crate::meta::{NodeRecord, RepairStatus, StripeCondition};
+use crate::progress::Progress;
+use crate::remote_path::RemotePath;
+use crate::text::shell_quoted_bytes;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// Begins to compare a file, or all files below a directory, with what the storage nodes have. `progress` counts the files
+/// and the bytes that are read.
+///
+/// # Errors
+/// `NotFound`; `InvalidInput` for a special file.
+pub async fn fsck(
+    client: &Client,
+    path: impl AsRef<[u8]>,
+    depth: CheckDepth,
+    progress: Arc<Progress>,
+) -> Result<FileSystemCheck> {
+    Ok(FileSystemCheck {
+        comparison: StorageComparison::connect(client, progress.clone(), depth).await?,
+        repair: repair_status::find(client).await.unwrap_or_default(),
+        pages: StoredFiles::below(client, path.as_ref()).await?,
+        is_root: RemotePath::new(path.as_ref()).bytes() == b"/",
+        progress,
+        found: VecDeque::new(),
+        report: FsckReport::default(),
+    })
+}
+
+/// A running [`fsck`]. It keeps no findings that it has returned, so it can check any number of files.
+#[derive(Debug)]
+pub struct FileSystemCheck {
+    comparison: StorageComparison,
+    repair: RepairStatus,
+    pages: StoredFiles,
+    is_root: bool,
+    progress: Arc<Progress>,
+    found: VecDeque<FileFinding>,
+    report: FsckReport,
+}
+
+/// The totals of an [`fsck`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct FsckReport {
+    /// The verdict of the worst file.
+    pub verdict: Verdict,
+    /// The number of files.
+    pub checked_files: u64,
+    /// The number of files that are not whole.
+    pub affected_files: u64,
+    /// Storage nodes that do not answer.
+    pub silent_nodes: Vec<NodeId>,
+    /// Shards that no file needs, by storage node. `None` if only some files were checked.
+    pub unneeded_shards: Option<BTreeMap<NodeId, UnneededShards>>,
+}
+
+/// A file that is not whole.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FileFinding {
+    /// The path.
+    pub path: RemotePath,
+    /// The worst condition of its stripes: `Degraded`, `Unavailable` or `Lost`.
+    pub condition: StripeCondition,
+    /// Further storage nodes that may fail with the file still readable.
+    pub failures_tolerated: u32,
+    /// The number of faulty shards of each node.
+    pub faults: BTreeMap<(NodeId, ShardFault), u64>,
+    /// What repairs the file, in one sentence.
+    pub remedy: String,
+}
+
+impl FileSystemCheck {
+    /// Checks files up to the next one that is not whole. `None` after the last file.
+    ///
+    /// # Errors
+    /// If metadata does not answer.
+    pub async fn next_finding(&mut self) -> Result<Option<FileFinding>> {
+        while self.found.is_empty()
+            && let Some(page) = self.pages.next_page().await?
+        {
+            let files = page.files.len() as u64;
+            self.progress.files_total.fetch_add(files, Relaxed);
+            let findings = self.comparison.check(&page.stripes).await?;
+            self.progress.files.fetch_add(files, Relaxed);
+            self.report.checked_files += files;
+            for (path, stripes) in page.files {
+                let stripes: Vec<_> = stripes.iter().filter_map(|stripe| findings.get(stripe)).collect();
+                let Some(finding) = FileFinding::of(path, &stripes, &self.repair) else { continue };
+                self.report.affected_files += 1;
+                self.report.verdict = self.report.verdict.max(match finding.condition {
+                    StripeCondition::Lost => Verdict::DataLoss,
+                    StripeCondition::Unavailable => Verdict::Unavailable,
+                    _ => Verdict::AtRisk,
+                });
+                self.found.push_back(finding);
+            }
+        }
+        Ok(self.found.pop_front())
+    }
+
+    /// The storage nodes at the beginning of the check.
+    #[must_use]
+    pub fn nodes(&self) -> &[NodeRecord] {
+        &self.comparison.nodes
+    }
+
+    /// Checks the remaining files, and returns the totals.
+    ///
+    /// # Errors
+    /// If metadata does not answer, or a storage node stops answering while its shards are listed.
+    pub async fn finish(mut self) -> Result<FsckReport> {
+        while self.next_finding().await?.is_some() {}
+        let unneeded_shards = if self.is_root { Some(self.comparison.unneeded_shards().await?) } else { None };
+        Ok(FsckReport { unneeded_shards, silent_nodes: self.comparison.silent_nodes(), ..self.report })
+    }
+}
+
+impl FileFinding {
+    fn of(path: RemotePath, stripes: &[&StripeFinding], repair: &RepairStatus) -> Option<Self> {
+        let redundancies = stripes.iter().map(|found| found.redundancy);
+        let worst = redundancies.max_by_key(|found| (found.condition, Reverse(found.failures_tolerated)))?;
+        let mut faults = BTreeMap::new();
+        for found in stripes.iter().flat_map(|found| &found.faulty) {
+            *faults.entry((found.node, found.fault)).or_default() += 1;
+        }
+        let has = |fault| faults.keys().any(|(_, found)| *found == fault);
+        let command = format!("`torchfs repair {}`", shell_quoted_bytes(path.bytes()));
+        let remedy = match worst.condition {
+            StripeCondition::Lost => "too few shards are left to restore it: replace it by a copy".to_owned(),
+            StripeCondition::Unavailable => "start the storage nodes that do not answer".to_owned(),
+            _ if has(ShardFault::Damaged) => format!("{command} restores it"),
+            _ if has(ShardFault::Missing) => format!("restored within an hour, or now by {command}"),
+            _ if has(ShardFault::Reported) => "the cluster is restoring it".to_owned(),
+            _ if has(ShardFault::Unreachable) => {
+                remedy_for_silence(faults.keys().filter_map(|(node, _)| of_node(&repair.silent_nodes, *node)).max())
+            }
+            _ => "two shards are on one node, or one is on none: moved once enough storage nodes are up".to_owned(),
+        };
+        Some(FileFinding {
+            path,
+            condition: worst.condition,
+            failures_tolerated: worst.failures_tolerated,
+            faults,
+            remedy,
+        })
+    }
+}
+
+fn remedy_for_silence(seconds_until_repair: Option<u64>) -> String {
+    match seconds_until_repair {
+        Some(0) => "the cluster is restoring it on other nodes".to_owned(),
+        Some(seconds) => {
+            let left = duration_text(Duration::from_secs(seconds));
+            format!("restored on other nodes in {left} if the storage node does not return")
+        }
+        None => "only this machine does not reach the storage node: check the network between them".to_owned(),
+    }
+}

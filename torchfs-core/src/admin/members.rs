@@ -1,0 +1,58 @@
+//! The members of the metadata cluster, and its backups.
+
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::MetaId;
+use crate::messages::hinted;
+use crate::meta::{MembersReply, MembersRequest, MetaMember, MetaStore, RestoredBackup};
+
+/// All metadata nodes, by number.
+pub async fn metadata_nodes(client: &Client) -> Result<Vec<MetaMember>> {
+    Ok(find(client).await?.0)
+}
+
+/// Adds a metadata node at `HOST:PORT`, and returns the number with which it has to be started. It votes when it has
+/// caught up.
+pub async fn add_metadata_node(client: &Client, addr: &str) -> Result<MetaId> {
+    match client.meta().store().change_members(MembersRequest::Add(addr.to_owned())).await? {
+        MembersReply::Added(id) => Ok(id),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Removes a metadata node for good.
+///
+/// # Errors
+/// `NotFound` if there is no such node.
+pub async fn remove_metadata_node(client: &Client, id: MetaId) -> Result<()> {
+    if !metadata_nodes(client).await?.iter().any(|member| member.status.id == id) {
+        let error = Error::new(ErrorKind::NotFound, format!("there is no metadata node {id}"));
+        return Err(hinted(error, "`torchfs meta ls` lists the metadata nodes"));
+    }
+    client.meta().store().change_members(MembersRequest::Remove(id)).await.map(drop)
+}
+
+/// What `torchfs_meta::backup::save` reads a backup from. That crate has the format of backups.
+#[must_use]
+pub fn backup_source(client: &Client) -> &dyn MetaStore {
+    &**client.meta().store()
+}
+
+/// Lets storage nodes delete shards again after a restore. Returns the backup, if its restore was not confirmed before.
+pub async fn confirm_restore(client: &Client) -> Result<Option<RestoredBackup>> {
+    let (_, restored) = find(client).await?;
+    client.meta().store().change_members(MembersRequest::ConfirmRestore).await?;
+    Ok(restored)
+}
+
+/// The members, and the backup whose restore is not confirmed yet.
+pub(super) async fn find(client: &Client) -> Result<(Vec<MetaMember>, Option<RestoredBackup>)> {
+    match client.meta().store().change_members(MembersRequest::List).await? {
+        MembersReply::Members { members, restored } => Ok((members, restored)),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn unexpected(reply: &MembersReply) -> Error {
+    Error::new(ErrorKind::Protocol, format!("the metadata leader answered with {reply:?}"))
+}

@@ -1,0 +1,216 @@
+//! [`FileRepair`]: reads the shards of files, reports bad ones so that the leader restores them, and waits for that.
+
+use super::faults::{FaultyShard, ShardFault, confirm_loss, read_shards};
+use super::files::{StoredFiles, is_affected};
+use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{NodeId, ShardId, StripeId};
+use crate::layout::Stripe;
+use crate::messages::hinted;
+use crate::meta::{NodeState, STRIPE_CONDITIONS_MAX, StripeCondition};
+use crate::progress::Progress;
+use crate::remote_path::RemotePath;
+use crate::settings::SHARDS_MAX;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Stripes that are checked at a time. All their shards may be faulty, and one query must be able to name them.
+const STRIPES_AT_ONCE: usize = STRIPE_CONDITIONS_MAX / SHARDS_MAX;
+
+/// Shards in one report to metadata.
+const REPORT_MAX: usize = 256;
+
+/// Repairs a file, or all files below a directory, and waits until they are whole. [`FileRepair`] has the steps.
+///
+/// # Errors
+/// `NotFound`; `Unsupported` if the metadata nodes run a release without repair.
+pub async fn repair(client: &Client, path: impl AsRef<[u8]>) -> Result<RepairReport> {
+    let mut repair = FileRepair::new(client, Arc::default()).await?;
+    repair.check(path).await?;
+    repair.finish(&Progress::default()).await
+}
+
+/// What a repair has found. It is complete if `unchecked` and `failed` are empty.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RepairReport {
+    /// The number of faulty shards of each node.
+    pub faults: BTreeMap<(NodeId, ShardFault), u64>,
+    /// The number of stripes that were not whole.
+    pub affected_stripes: u64,
+    /// Nodes that answer the metadata leader but not this machine, with the number of shards that were not checked.
+    pub unchecked: BTreeMap<NodeId, u64>,
+    /// Files that cannot be made whole now: `DataLoss` or `Unavailable`.
+    pub failed: BTreeMap<RemotePath, Error>,
+}
+
+/// The repair of several paths. It reads each shard once.
+#[derive(Debug)]
+pub struct FileRepair {
+    client: Client,
+    progress: Arc<Progress>,
+    seen: HashSet<StripeId>,
+    /// Stripes that are not whole, with their files.
+    degraded: BTreeMap<StripeId, Vec<RemotePath>>,
+    report: RepairReport,
+}
+
+impl FileRepair {
+    /// `progress` counts the files and bytes that are checked.
+    ///
+    /// # Errors
+    /// `Unsupported` if the metadata nodes run a release without repair.
+    pub async fn new(client: &Client, progress: Arc<Progress>) -> Result<Self> {
+        if repair_status::find(client).await.is_none() {
+            let message = "the metadata nodes run an earlier release, which repairs nothing";
+            return Err(hinted(
+                Error::new(ErrorKind::Unsupported, message),
+                "install this release on the metadata nodes",
+            ));
+        }
+        let (seen, degraded, report) = Default::default();
+        Ok(FileRepair { client: client.clone(), progress, seen, degraded, report })
+    }
+
+    /// Reads a file, or all files below a directory. The cluster begins to restore their bad shards.
+    ///
+    /// # Errors
+    /// `NotFound`; `InvalidInput` for a special file.
+    pub async fn check(&mut self, path: impl AsRef<[u8]>) -> Result<()> {
+        let mut pages = StoredFiles::below(&self.client, path.as_ref()).await?;
+        while let Some(page) = pages.next_page().await? {
+            self.progress.files_total.fetch_add(page.files.len() as u64, Relaxed);
+            let mut new: Vec<StripeId> = page.stripes.iter().map(|stripe| stripe.id).collect();
+            new.retain(|stripe| self.seen.insert(*stripe));
+            let conditions = self.verify(&new).await?;
+            let affected = new.into_iter().zip(conditions).filter(|(_, condition)| is_affected(*condition));
+            self.degraded.extend(affected.map(|(stripe, _)| (stripe, Vec::new())));
+            self.report.affected_stripes = self.degraded.len() as u64;
+            self.progress.files.fetch_add(page.files.len() as u64, Relaxed);
+            for (path, stripes) in page.files {
+                for stripe in stripes {
+                    self.degraded.entry(stripe).and_modify(|files| files.push(path.clone()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What the checks have found so far.
+    #[must_use]
+    pub fn report(&self) -> &RepairReport {
+        &self.report
+    }
+
+    /// Waits until the checked files are whole, or cannot become so. `progress` counts stripes as its files.
+    ///
+    /// # Errors
+    /// If metadata does not answer.
+    pub async fn finish(mut self, progress: &Progress) -> Result<RepairReport> {
+        let (mut degraded, mut deadline) = (std::mem::take(&mut self.degraded), RepairDeadline::default());
+        progress.files_total.store(degraded.len() as u64, Relaxed);
+        let mut restorable = BTreeSet::new();
+        while !degraded.is_empty() {
+            let ids: Vec<StripeId> = degraded.keys().copied().collect();
+            let conditions = self.client.meta().stripe_conditions(&ids).await?;
+            for (id, mut condition) in ids.iter().zip(conditions) {
+                if condition == StripeCondition::Whole {
+                    // Metadata knows only what storage nodes have reported.
+                    condition = self.verify(&[*id]).await?.pop().unwrap_or(condition);
+                }
+                if condition == StripeCondition::Lost {
+                    // Storage nodes restore it block by block if they can.
+                    condition = if restorable.insert(*id) {
+                        confirm_loss(&self.client, *id).await?
+                    } else {
+                        StripeCondition::Degraded
+                    };
+                }
+                if condition == StripeCondition::Degraded {
+                    continue;
+                }
+                progress.files.fetch_add(1, Relaxed);
+                let files = degraded.remove(id).unwrap_or_default();
+                if let Some(failure) = unrepairable(condition) {
+                    self.report.failed.extend(files.into_iter().map(|path| (path, failure.clone())));
+                }
+            }
+            if let Err(failure) = deadline.check(degraded.len() as u64, &self.client.meta().repair_status().await?) {
+                let files = std::mem::take(&mut degraded).into_values().flatten();
+                self.report.failed.extend(files.map(|path| (path, failure.clone())));
+            } else if !degraded.is_empty() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(self.report)
+    }
+
+    /// Reads all shards of stripes from their present nodes, and reports the faulty ones. Returns the conditions after that.
+    async fn verify(&mut self, stripes: &[StripeId]) -> Result<Vec<StripeCondition>> {
+        let mut conditions = Vec::new();
+        for some in stripes.chunks(STRIPES_AT_ONCE) {
+            let records = self.client.meta().stripe_records(some.to_vec()).await?;
+            let records: Vec<Stripe> = records.into_iter().flatten().collect();
+            let faulty = read_shards(&self.client, &self.progress, &records).await;
+            self.report_faults(faulty).await?;
+            conditions.extend(self.client.meta().stripe_conditions(some).await?);
+        }
+        Ok(conditions)
+    }
+
+    /// Reports faulty shards, so that the leader restores them at once.
+    async fn report_faults(&mut self, mut faulty: Vec<FaultyShard>) -> Result<()> {
+        if faulty.is_empty() {
+            return Ok(());
+        }
+        let meta = self.client.meta();
+        // Shards may have moved, and files may have been deleted, since the records were read.
+        let stripes: Vec<StripeId> = faulty.iter().map(|found| found.shard.stripe).collect();
+        let records = meta.stripe_records(stripes).await?;
+        let is_there = |found: &FaultyShard, record: Option<Stripe>| {
+            record.is_some_and(|record| record.nodes[usize::from(found.shard.index)] == Some(found.node))
+        };
+        let mut records = records.into_iter();
+        faulty.retain(|found| is_there(found, records.next().flatten()));
+        faulty.iter().for_each(|found| *self.report.faults.entry((found.node, found.fault)).or_default() += 1);
+
+        let (unreachable, bad): (Vec<_>, Vec<_>) =
+            faulty.into_iter().partition(|found| found.fault == ShardFault::Unreachable);
+        let bad = bad.into_iter().map(|found| found.shard).collect();
+        self.report_shards(bad).await?;
+        // A node that only this machine does not reach keeps its shards.
+        let down = meta.map().await?.nodes.into_iter().filter(|node| node.state == NodeState::Down);
+        let down: BTreeSet<NodeId> = down.map(|node| node.id).collect();
+        let (down, unchecked): (Vec<_>, Vec<_>) = unreachable.into_iter().partition(|found| down.contains(&found.node));
+        unchecked.iter().for_each(|found| *self.report.unchecked.entry(found.node).or_default() += 1);
+        // A shard counts as lost once it is reported, so the other shards of its stripe must suffice.
+        let stripes: Vec<StripeId> = down.iter().map(|found| found.shard.stripe).collect();
+        let conditions = meta.stripe_conditions(&stripes).await?;
+        let restorable = down.iter().zip(conditions).filter(|(_, condition)| *condition == StripeCondition::Degraded);
+        let lost = restorable.map(|(found, _)| found.shard).collect();
+        self.report_shards(lost).await
+    }
+
+    async fn report_shards(&self, shards: Vec<ShardId>) -> Result<()> {
+        for some in shards.chunks(REPORT_MAX) {
+            self.client.meta().report_shards(some.to_vec()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn unrepairable(condition: StripeCondition) -> Option<Error> {
+    let (kind, message) = match condition {
+        StripeCondition::Lost => {
+            (ErrorKind::DataLoss, "too few of its shards are left to restore it: replace it by a copy")
+        }
+        StripeCondition::Unavailable => (
+            ErrorKind::Unavailable,
+            "too many of its storage nodes are down: start them (`torchfs status`), and repeat the command",
+        ),
+        _ => return None,
+    };
+    Some(Error::new(kind, message))
+}
