@@ -21,7 +21,7 @@ pub use files::{
     CatArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs, UndeleteArgs,
     VersionsArgs,
 };
-pub use meta::{MetaAction, MetaArgs, MetaNodeArgs, Peers};
+pub use meta::{MetaAction, MetaArgs, MetaNodeArgs};
 pub use mount_options::{MountOption, translate_mount_helper};
 pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
@@ -29,7 +29,7 @@ pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
 pub use units::{ByteSize, CacheSize, KeepTime, TimeSpan};
-pub use values::address;
+pub use values::{Peers, address};
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
 
 use crate::exit::EXIT_CODES;

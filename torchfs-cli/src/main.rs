@@ -15,7 +15,6 @@ mod memory;
 mod output;
 mod progress;
 mod signal;
-mod summary;
 
 use std::process::ExitCode;
 

@@ -2,10 +2,9 @@
 
 use super::TimeSpan;
 use super::values;
+use super::values::Peers;
 use clap::{Args, Subcommand};
-use std::collections::BTreeMap;
 use std::path::PathBuf;
-use torchfs_core::MetaId;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::FORMAT_LEVEL;
 use torchfs_core::security::JoinToken;
@@ -129,6 +128,3 @@ pub struct MetaNodeArgs {
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }
-
-/// The metadata nodes by number. An alias, because clap treats a bare map as a repeated flag.
-pub type Peers = BTreeMap<MetaId, String>;

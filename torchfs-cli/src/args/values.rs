@@ -1,7 +1,7 @@
 //! Values of arguments: paths, addresses, and the metadata nodes of `--peers`.
 
-use super::Peers;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use torchfs_core::{MetaId, RemotePath};
@@ -33,6 +33,9 @@ Paths:
 pub fn remote_path() -> impl TypedValueParser<Value = RemotePath> {
     OsStringValueParser::new().try_map(|text| RemotePath::parse(&text))
 }
+
+/// The metadata nodes by number. An alias, because clap treats a bare map as a repeated flag.
+pub type Peers = BTreeMap<MetaId, String>;
 
 /// Parses `1=ADDR,2=ADDR,...`.
 pub fn peers(text: &str) -> Result<Peers, String> {

@@ -3,13 +3,13 @@
 use super::cat::to_stdout;
 use super::paths::{RemotePaths, check_distinct_names};
 use super::put::report_tree;
+use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use super::{LinkHandling, needs_recursive, sources_and_target, versions};
 use crate::args::{GetArgs, GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::printable;
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
-use crate::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, PROC_SUPER_MAGIC, statfs};
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! `--metrics`: serves the metrics of this process to Prometheus.
 
-use super::meta::listen;
+use super::listen::listen;
 use crate::exit::{CommandError, CommandResult, Exit};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder};
 use torchfs_core::IoContext;

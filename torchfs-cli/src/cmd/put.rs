@@ -1,13 +1,13 @@
 //! `torchfs put`: copies files, directories and the output of pipes and devices into TorchFS.
 
 use super::paths::{check_distinct_names, find_path};
+use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use super::{CLEANUP_DEADLINE, LinkHandling, TargetPath, check_stdin, needs_recursive, sources_and_target};
 use crate::args::{GlobalArgs, PutArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::printable;
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
-use crate::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::ffi::{OsStr, OsString};

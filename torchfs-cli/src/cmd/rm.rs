@@ -1,11 +1,11 @@
 //! `torchfs rm`: removes files and directories.
 
 use super::paths::{PatternScope, RemotePaths, expand_all};
+use super::summary::Summary;
 use crate::args::{GlobalArgs, RemotePath, RmArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{counted, printable};
 use crate::signal::StopSignals;
-use crate::summary::Summary;
 use futures::{StreamExt, stream};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -1,6 +1,6 @@
 //! `torchfs store`: runs a storage node until a signal arrives.
 
-use super::meta::listen;
+use super::listen::listen;
 use super::{make_files_private, metas, metrics};
 use crate::args::{GlobalArgs, StoreArgs};
 use crate::exit::{CommandError, CommandResult};

@@ -2,13 +2,13 @@
 
 use super::get::note_left_out;
 use super::paths::mark_mounted;
+use super::summary::Summary;
 use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::{self, NameStyle, count_text, json, printable};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
-use crate::summary::Summary;
 use serde::Serialize;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;

@@ -3,12 +3,13 @@
 use super::cache_owner::{CacheOwner, CachePath};
 use super::check_stdin;
 use super::control::send_request;
+use super::paths::MountPath;
+use super::summary::{REPEAT_HINT, Summary};
 use crate::args::{GlobalArgs, WarmArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, count_text, counted, json, shell_quoted, size_text};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
-use crate::summary::{REPEAT_HINT, Summary};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

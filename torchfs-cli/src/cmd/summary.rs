@@ -74,7 +74,7 @@ pub fn sync_hint(flags: &str, source: &str, target: &str, left: usize) -> String
         0 => String::new(),
         left => format!("; {} after it", counted(left as u64, "source comes", "sources come")),
     };
-    format!("`{} sync {flags}{source} {target}` copies the rest{left}", crate::cmd::program())
+    format!("`{} sync {flags}{source} {target}` copies the rest{left}", super::program())
 }
 
 /// The next step after another interrupted command.
