@@ -9,6 +9,7 @@
 
 pub mod authority;
 pub mod backup;
+pub mod bootstrap;
 mod certificates;
 mod client_activity;
 mod clock;

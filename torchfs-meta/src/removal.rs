@@ -63,10 +63,11 @@ impl MetadataServer {
         }
         self.proposer.propose_internal(InternalOp::SetRemoval { node, has_begun: false }).await?;
         let message = format!(
-            "{} stripes would be lost with storage node {node}: start it again, or remove the files that 'torchfs \
+            "{} {} would be lost with storage node {node}: start it again, or remove the files that 'torchfs \
              status --files' lists as unavailable or lost; deleted files count for some minutes, and while a program \
              has them open",
-            lost.len()
+            lost.len(),
+            if lost.len() == 1 { "stripe" } else { "stripes" }
         );
         Err(Error::new(ErrorKind::Conflict, message).into())
     }

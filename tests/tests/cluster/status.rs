@@ -234,7 +234,7 @@ fn a_node_that_is_gone_for_good_can_be_removed_and_does_not_come_back_unnoticed(
     cluster.kill_store(1);
     cluster.wait_for_stores("down", 1);
     let text = cluster.torchfs(["node", "rm", &second]).failed_with(exit::FAILED);
-    assert!(text.contains("1 stripes would be lost"), "{text}");
+    assert!(text.contains("1 stripe would be lost"), "{text}");
     cluster.start_store(1);
     cluster.wait_for_stores("up", 2);
     assert!(cluster.torchfs(["cat", "/file"]).stdout == content);

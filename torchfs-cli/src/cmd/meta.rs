@@ -54,13 +54,10 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
     }
     warn_of_unknown_hosts(&args).await;
     let listener = listen("--listen", &args.listen).await?.into_std().io(|| "listen")?;
-    let Some(authority) = stop.before(Box::pin(authority::obtain(global, &args))).await else {
-        return Ok(());
-    };
     let (repair_after, format_level) = (args.repair_after.0, args.format_level);
     let mut config = MetaConfig {
         id,
-        authority: authority?.map(Arc::new),
+        authority: None,
         peers: args.peers.clone().unwrap_or_default(),
         data: args.data.clone(),
         profile: args.ec,
@@ -68,6 +65,8 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
         is_insecure: args.insecure,
         encryption: global.encryption,
     };
+    let Some(authority) = stop.before(Box::pin(authority::obtain(global, &args, &config))).await else { return Ok(()) };
+    config.authority = authority?.map(Arc::new);
     let settings =
         MetaSettings { founding_delay: FOUNDING_DELAY, repair_after, format_level, ..MetaSettings::default() };
     let mut restarted: Option<Instant> = None;
@@ -78,7 +77,7 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
             return Ok(());
         };
         if started.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) && config.peers.is_empty() {
-            let asked = Box::pin(authority::find_peers(global, &args, config.authority.as_deref()));
+            let asked = Box::pin(authority::find_peers(global, &args, &config));
             let Some(peers) = stop.before(asked).await else { return Ok(()) };
             config.peers = peers?;
             continue;

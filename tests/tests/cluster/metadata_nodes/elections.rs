@@ -592,7 +592,7 @@ async fn a_node_can_be_removed_that_only_deleted_files_need() {
     session.apply(create).await.expect("creates");
     wait_until_down(&session, 2).await;
     let error = session.remove_node(NodeId(1)).await.expect_err("the file would be lost");
-    assert!(error.to_string().contains("1 stripes would be lost"), "{error}");
+    assert!(error.to_string().contains("1 stripe would be lost"), "{error}");
     session.unlink(parent, name("a")).await.expect("deletes");
     let begin = Instant::now();
     while let Err(error) = session.remove_node(NodeId(1)).await {
