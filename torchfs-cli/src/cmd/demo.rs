@@ -6,7 +6,6 @@ mod dataset;
 mod epoch;
 mod images;
 mod page_cache;
-mod png;
 mod report;
 mod stop;
 

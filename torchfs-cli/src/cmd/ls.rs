@@ -180,7 +180,7 @@ impl ListingPrinter {
         Ok(())
     }
 
-    fn long_columns(&self, attr: &Attr) -> [String; 4] {
+    fn long_columns(&mut self, attr: &Attr) -> [String; 4] {
         let size = match attr.kind {
             FileKind::CharDevice | FileKind::BlockDevice => {
                 format!("{},{}", rustix::fs::major(attr.rdev.into()), rustix::fs::minor(attr.rdev.into()))

@@ -1,12 +1,11 @@
 //! Generates a labelled image tree: `CLASS/NNNN.png` and `labels.csv`. The seed is fixed, so it is always the same.
 
-use super::png;
 use super::stop::StopFlag;
 use crate::exit::{CommandError, CommandResult, Exit};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 use torchfs_core::IoContext;
 
 const SEED: u64 = 20_260_101;
@@ -41,7 +40,9 @@ pub fn make(root: &Path, stop: &StopFlag) -> CommandResult {
             }
             let name = format!("{number:04}.png");
             let path = directory.join(&name);
-            fs::write(&path, draw(shape, &mut random)).io(|| format!("write {}", path.display()))?;
+            draw(shape, &mut random)
+                .and_then(|image| fs::write(&path, image))
+                .io(|| format!("write {}", path.display()))?;
             labels.push_str(&format!("{class}/{name},{class}\n"));
         }
     }
@@ -49,7 +50,7 @@ pub fn make(root: &Path, stop: &StopFlag) -> CommandResult {
 }
 
 /// Draws a shape with random position, rotation, scale and colours, and adds noise. The PNG has 7 to 38 KB.
-fn draw(shape: ShapeFn, random: &mut StdRng) -> Vec<u8> {
+fn draw(shape: ShapeFn, random: &mut StdRng) -> io::Result<Vec<u8>> {
     let (width, height): (u32, u32) = (random.random_range(48..=112), random.random_range(48..=112));
     let (sin, cos) = random.random_range(0.0..std::f32::consts::TAU).sin_cos();
     let (scale, dx, dy) =
@@ -66,7 +67,15 @@ fn draw(shape: ShapeFn, random: &mut StdRng) -> Vec<u8> {
             pixels.extend(colour.iter().zip(noise).map(|(colour, noise)| colour / 4 * 3 + noise / 4));
         }
     }
-    png::encode(width, height, &pixels)
+    let mut image = Vec::new();
+    let mut encoder = png::Encoder::new(&mut image, width, height);
+    encoder.set_color(png::ColorType::Rgb);
+    // Noise does not get smaller, and the attempt takes long.
+    encoder.set_compression(png::Compression::NoCompression);
+    let mut writer = encoder.write_header()?;
+    writer.write_image_data(&pixels)?;
+    writer.finish()?;
+    Ok(image)
 }
 
 #[cfg(test)]
@@ -75,9 +84,9 @@ mod tests {
 
     #[test]
     fn equal_seeds_generate_equal_images() {
-        let draw_first = || draw(CLASSES[0].1, &mut StdRng::seed_from_u64(7));
+        let draw_first = || draw(CLASSES[0].1, &mut StdRng::seed_from_u64(7)).expect("encodes");
         assert_eq!(draw_first(), draw_first());
-        assert_ne!(draw_first(), draw(CLASSES[0].1, &mut StdRng::seed_from_u64(8)));
+        assert_ne!(draw_first(), draw(CLASSES[0].1, &mut StdRng::seed_from_u64(8)).expect("encodes"));
     }
 
     #[test]
