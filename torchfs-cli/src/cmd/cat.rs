@@ -1,7 +1,7 @@
 //! `torchfs cat`, and `torchfs get` to stdout.
 
-use super::check_stdin;
 use super::paths::RemotePaths;
+use super::{blocking, check_stdin};
 use crate::args::{CatArgs, GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output;
@@ -29,13 +29,12 @@ pub async fn run(global: &GlobalArgs, args: CatArgs) -> CommandResult {
 /// Copies stdin to stdout.
 async fn stdin() -> CommandResult {
     check_stdin()?;
-    let copy = || -> io::Result<()> {
+    blocking(|| {
         let mut out = output::stdout();
         io::copy(&mut io::stdin().lock(), &mut out)?;
-        out.flush()
-    };
-    let copied = tokio::task::spawn_blocking(copy).await;
-    Ok(copied.unwrap_or_else(|error| Err(io::Error::other(error)))?)
+        Ok(out.flush()?)
+    })
+    .await
 }
 
 /// Writes the content of a file to stdout while it arrives. After an error, the bytes written so far are correct.
@@ -51,8 +50,7 @@ pub async fn to_stdout(client: &Client, path: &RemotePath) -> CommandResult {
     let mut content = ContentReader::open(client, file.ino()).await?;
     while let Some(chunk) = content.next_bytes().await? {
         // On a thread of its own, since the reader of the pipe may be slow.
-        let write = move || io::stdout().lock().write_all(&chunk);
-        tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)))?;
+        blocking(move || Ok(io::stdout().lock().write_all(&chunk)?)).await?;
     }
     Ok(io::stdout().lock().flush()?)
 }

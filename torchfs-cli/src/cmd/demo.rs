@@ -9,7 +9,7 @@ mod page_cache;
 mod report;
 mod stop;
 
-use crate::args::{DemoArgs, GlobalArgs, RemotePath};
+use crate::args::{DemoArgs, GlobalArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
@@ -24,7 +24,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use stop::StopFlag;
-use tempfile::TempDir;
 use tokio::time::timeout;
 use torchfs_core::IoContext;
 use torchfs_local::LocalCluster;
@@ -52,13 +51,13 @@ const RETURN_DEADLINE: Duration = Duration::from_secs(60);
 const EXTRA_BYTES: u64 = 1 << 30;
 
 pub async fn run(global: &GlobalArgs, args: DemoArgs, signals: &mut StopSignals) -> CommandResult {
-    let (stopper, stop) = StopFlag::new();
+    let stop = StopFlag::default();
     let mut demo = Box::pin(demo(global, &args, &stop));
     if let Some(outcome) = signals.before(&mut demo).await {
         return outcome;
     }
     note!("stopping and cleaning up; press Ctrl-C again to skip that");
-    stopper.stop();
+    stop.set();
     let ended = signals.before(timeout(CLEAN_UP_DEADLINE, demo)).await;
     let failure = match ended {
         Some(Err(_late)) => Some(CommandError::new(Exit::Interrupted, "could not clean up in time")),
@@ -74,16 +73,10 @@ async fn demo(global: &GlobalArgs, args: &DemoArgs, stop: &StopFlag) -> CommandR
     let directory = tempfile::Builder::new().prefix("torchfs-demo-").permissions(private).tempdir();
     let directory = directory.io(|| "create a temporary directory")?;
     let outcome = Box::pin(in_directory(global, args, directory.path(), stop)).await;
-    let removed = remove(directory).await;
+    let what = format!("remove {}", directory.path().display());
+    let removed = super::blocking(move || Ok(directory.close().io(|| what)?)).await;
     // A failed cleanup matters more than the reason why the work ended.
     removed.and(outcome)
-}
-
-async fn remove(directory: TempDir) -> CommandResult {
-    let shown = directory.path().display().to_string();
-    let removed = tokio::task::spawn_blocking(move || directory.close()).await;
-    let removed = removed.unwrap_or_else(|error| Err(std::io::Error::other(error)));
-    Ok(removed.io(|| format!("remove {shown}"))?)
 }
 
 async fn in_directory(global: &GlobalArgs, args: &DemoArgs, directory: &Path, stop: &StopFlag) -> CommandResult {
@@ -154,11 +147,10 @@ async fn closing<T>(access: &DatasetAccess, outcome: CommandResult<T>) -> Comman
 
 async fn ingest(global: &GlobalArgs, cluster: &LocalCluster, dataset: &DemoDataset) -> CommandResult {
     let client = cluster.client().await?;
-    let target = RemotePath::from_bytes(DATASET_PATH.as_bytes().to_vec());
     let options = TreeOptions::default();
     let bar = ProgressDisplay::start("ingest", options.progress.clone(), global);
     let started = Instant::now();
-    let copied = put_tree(&client, &dataset.root, target.bytes(), options).await?;
+    let copied = put_tree(&client, &dataset.root, DATASET_PATH.as_bytes(), options).await?;
     drop(bar);
     let seconds = started.elapsed().as_secs_f64();
     println!("ingest    {}", report::rates(copied.files, copied.bytes, seconds));

@@ -24,9 +24,6 @@ use torchfs_core::settings::LINKS_FOLLOWED_MAX;
 use torchfs_core::{Client, IoContext};
 use torchfs_transfer::{Progress, TreeOptions, TreeReport, get_stream, get_tree};
 
-/// Maximum number of links followed, as on Linux.
-const LINKS_MAX: usize = 40;
-
 /// A running `get`, for the message after an interruption.
 #[derive(Default)]
 struct GetState {
@@ -132,7 +129,7 @@ async fn one(
     if !global.quiet {
         note_left_out(source, &report);
     }
-    report_tree("get", report, |path| remote_source(source, path.strip_prefix(&target).ok()))
+    report_tree("get", report, |path| below(source, path.strip_prefix(&target).unwrap_or(Path::new(""))))
 }
 
 /// Reports what was left out of the copy because it could grant rights to other users of this machine.
@@ -169,19 +166,16 @@ async fn to_stream(client: &Client, source: &RemotePath, target: &Path) -> Comma
     }
 }
 
-/// The path in TorchFS of a file below the copy.
-fn remote_source(source: &RemotePath, below: Option<&Path>) -> PathBuf {
-    let source = Path::new(OsStr::from_bytes(source.bytes()));
-    match below {
-        Some(below) if below != Path::new("") => source.join(below),
-        _ => source.to_owned(),
-    }
+/// The path in TorchFS of a file below a directory, for messages.
+pub fn below(directory: &RemotePath, path: &Path) -> PathBuf {
+    let directory = Path::new(OsStr::from_bytes(directory.bytes()));
+    if path == Path::new("") { directory.to_owned() } else { directory.join(path) }
 }
 
 /// Follows links to a file. A directory is an error.
 async fn followed_file(client: &Client, path: &RemotePath) -> CommandResult<RemotePath> {
     let mut path = path.clone();
-    for _ in 0..LINKS_MAX {
+    for _ in 0..LINKS_FOLLOWED_MAX {
         let attr = client.lstat(path.bytes()).await?;
         match attr.kind {
             FileKind::Directory => return Err(needs_recursive()),

@@ -55,6 +55,7 @@ use clusters::{metas, program, unreachable_hint};
 use mount::LogFile;
 use rustix::fs::{FileType, Mode, OFlags, major, minor};
 use std::io::IsTerminal;
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 use torchfs_core::meta::{Attr, FileKind};
@@ -210,6 +211,14 @@ async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
 /// The settings of connections to nodes of the cluster.
 async fn endpoint(global: &GlobalArgs) -> CommandResult<Endpoint> {
     Ok(Endpoint::of_client(&metas(global)?, &Keyring::of_user()?, global.encryption).await?)
+}
+
+/// The size of the disk that holds a directory, which need not exist yet.
+fn disk_bytes(directory: &Path) -> CommandResult<u64> {
+    let what = || format!("read the disk size of {}", directory.display());
+    let path = std::path::absolute(directory).io(what)?;
+    let disk = rustix::fs::statvfs(path.ancestors().find(|above| above.exists()).unwrap_or(&path)).io(what)?;
+    Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
 /// The umask of this process.

@@ -7,7 +7,7 @@ pub use log_file::LogFile;
 
 use super::compact::run_daily;
 use super::recover::check_unsaved_writes;
-use super::{CLEANUP_DEADLINE, blocking, cannot_connect, endpoint, make_files_private, metas, metrics};
+use super::{CLEANUP_DEADLINE, blocking, cannot_connect, disk_bytes, endpoint, make_files_private, metas, metrics};
 use crate::args::{GlobalArgs, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
@@ -152,12 +152,6 @@ fn mount_options(args: &MountArgs, source: String) -> MountOptions {
         unmount_patience: args.unmount_patience(),
         ..default
     }
-}
-
-/// The size of the disk that holds a directory.
-pub fn disk_bytes(directory: &Path) -> CommandResult<u64> {
-    let found = rustix::fs::statvfs(directory).io(|| format!("read the disk size of {}", directory.display()))?;
-    Ok(found.f_blocks.saturating_mul(found.f_frsize))
 }
 
 /// The mountpoint, cleaned up after a killed mount.

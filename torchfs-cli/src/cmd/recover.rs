@@ -4,7 +4,7 @@ use super::paths::{check_parent, find_path};
 use super::{blocking, connect};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, json, printable, short_time_text, size_text, table, time_text};
+use crate::output::{self, counted, json, printable, short_time_text, size_text, table, time_text};
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -255,7 +255,7 @@ pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
     if left == 0 {
         return Ok(());
     }
-    let files = if left == 1 { "1 file".to_owned() } else { format!("{left} files") };
+    let files = counted(left as u64, "file", "files");
     let message = format!("{files} could not be stored; the written data is kept in {}", cache_dir.display());
     let hint = format!("`torchfs recover --cache-dir {}` lists and stores it", shell_quoted(cache_dir));
     Err(CommandError::new(Exit::Failed, message).hint(hint))

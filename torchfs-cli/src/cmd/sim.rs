@@ -158,9 +158,9 @@ fn announced(args: &SimArgs, policy: EvictionKind, prefetch: Prefetch) -> Announ
 
 fn write_head(out: &mut impl Write, simulated: &SimulatedJson) -> io::Result<()> {
     let SimulatedJson { files, bytes, epochs, order, .. } = simulated;
-    let (files, bytes) = (count_text(*files), size_text(*bytes));
+    let (files, bytes) = (counted(*files, "file", "files"), size_text(*bytes));
     let times = if *epochs == 1 { "once".to_owned() } else { format!("{epochs} times") };
-    writeln!(out, "{files} files, {bytes}, {times}, {order}")?;
+    writeln!(out, "{files}, {bytes}, {times}, {order}")?;
     writeln!(out)
 }
 
@@ -239,7 +239,7 @@ fn draw(simulated: &SimulatedJson) -> String {
         }
     }
     series.iter_mut().for_each(|series| series.points.sort_by(|one, other| one.0.total_cmp(&other.0)));
-    let title = format!("{} files, {}", count_text(simulated.files), simulated.order);
+    let title = format!("{}, {}", counted(simulated.files, "file", "files"), simulated.order);
     let percent = |part: f64| format!("{:.0} %", part * 100.0);
     let label = format!("cache, as part of all files ({})", size_text(simulated.bytes));
     let (x, y) = (Axis::with_ticks(label, percent), Axis::with_ticks("hits", percent));

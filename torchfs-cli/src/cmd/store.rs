@@ -1,14 +1,14 @@
 //! `torchfs store`: runs a storage node until a signal arrives.
 
 use super::listen::listen;
-use super::{make_files_private, metas, metrics};
+use super::{disk_bytes, make_files_private, metas, metrics};
 use crate::args::{GlobalArgs, StoreArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::size_text;
 use crate::signal::StopSignals;
+use torchfs_core::Context;
 use torchfs_core::security::Keyring;
 use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
-use torchfs_core::{Context, IoContext};
 use torchfs_store::{StoreConfig, StoreNode};
 
 pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -> CommandResult {
@@ -24,7 +24,7 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
         metrics::serve(addr).await?;
     }
     let listener = listen("--listen", &args.listen).await?;
-    let capacity = capacity_bytes(&args)?;
+    let capacity = args.capacity.map(|size| disk_bytes(&args.data).map(|disk| size.of(disk))).transpose()?;
     warn_of_missing_units(capacity, args.background_rate.0);
     let config = StoreConfig {
         metas,
@@ -49,15 +49,6 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
             Ok(())
         }
     }
-}
-
-/// The value of `--capacity` in bytes. The data directory may not exist yet.
-fn capacity_bytes(args: &StoreArgs) -> CommandResult<Option<u64>> {
-    let Some(capacity) = args.capacity else { return Ok(None) };
-    let what = || format!("read the disk size of {}", args.data.display());
-    let data = std::path::absolute(&args.data).io(what)?;
-    let disk = rustix::fs::statvfs(data.ancestors().find(|above| above.exists()).unwrap_or(&data)).io(what)?;
-    Ok(Some(capacity.of(disk.f_blocks.saturating_mul(disk.f_frsize))))
 }
 
 /// A number without a unit means bytes.

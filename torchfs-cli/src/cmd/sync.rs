@@ -1,10 +1,10 @@
 //! `torchfs sync`: copies what has changed in a directory, into or out of TorchFS.
 
-use super::get::note_left_out;
+use super::get::{below, note_left_out};
 use super::paths::mark_mounted;
 use super::summary::Summary;
 use super::{CLEANUP_DEADLINE, connect};
-use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
+use crate::args::{GlobalArgs, SyncArgs, SyncPaths};
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::{self, NameStyle, count_text, json, printable};
 use crate::progress::ProgressDisplay;
@@ -140,11 +140,6 @@ fn report_failures(report: SyncReport, paths: &SyncPaths) -> CommandResult {
         note(path, error)?;
     }
     results.finish()
-}
-
-fn below(directory: &RemotePath, path: &Path) -> PathBuf {
-    let directory = Path::new(std::ffi::OsStr::from_bytes(directory.bytes()));
-    if path == Path::new("") { directory.to_owned() } else { directory.join(path) }
 }
 
 /// The output of `sync --json`.

@@ -3,8 +3,9 @@
 use super::access::DatasetFile;
 use super::images;
 use super::stop::StopFlag;
+use crate::cmd::blocking;
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{count_text, size_text};
+use crate::output::{counted, size_text};
 use std::io;
 use std::path::{Path, PathBuf};
 use torchfs_core::integrity::ShardHash;
@@ -52,8 +53,7 @@ impl DemoDataset {
             }
             DemoDataset::scan(root, made)
         };
-        let found = tokio::task::spawn_blocking(work).await;
-        found.unwrap_or_else(|error| Err(CommandError::new(Exit::Failed, error.to_string())))
+        blocking(work).await
     }
 
     fn scan(root: PathBuf, made: bool) -> CommandResult<DemoDataset> {
@@ -86,14 +86,13 @@ impl DemoDataset {
             }
             Ok(self)
         };
-        let hashed = tokio::task::spawn_blocking(work).await;
-        hashed.unwrap_or_else(|error| Err(CommandError::new(Exit::Failed, error.to_string())))
+        blocking(work).await
     }
 
     /// Describes the dataset in one line.
     pub fn description(&self) -> String {
         let what = if self.made { "generated for this demo".to_owned() } else { self.root.display().to_string() };
-        format!("{} files, {} ({what})", count_text(self.files.len() as u64), size_text(self.bytes))
+        format!("{}, {} ({what})", counted(self.files.len() as u64, "file", "files"), size_text(self.bytes))
     }
 }
 

@@ -3,24 +3,13 @@
 use crate::exit::{CommandError, CommandResult, Exit};
 use tokio::sync::watch;
 
-/// Sets the flag.
-#[derive(Debug)]
-pub struct StopSender(watch::Sender<bool>);
-
-impl StopSender {
-    pub fn stop(&self) {
-        self.0.send_replace(true);
-    }
-}
-
-/// Reads the flag.
-#[derive(Clone, Debug)]
-pub struct StopFlag(watch::Receiver<bool>);
+/// Clones share the flag.
+#[derive(Clone, Debug, Default)]
+pub struct StopFlag(watch::Sender<bool>);
 
 impl StopFlag {
-    pub fn new() -> (StopSender, StopFlag) {
-        let (stopper, stop) = watch::channel(false);
-        (StopSender(stopper), StopFlag(stop))
+    pub fn set(&self) {
+        self.0.send_replace(true);
     }
 
     /// Whether the flag is set. Threads check it between two files.
@@ -30,7 +19,7 @@ impl StopFlag {
 
     /// Runs `work` until the flag is set, then drops it.
     pub async fn or<T>(&self, work: impl Future<Output = CommandResult<T>>) -> CommandResult<T> {
-        let mut stop = self.0.clone();
+        let mut stop = self.0.subscribe();
         tokio::select! {
             outcome = work => outcome,
             Ok(_) = stop.wait_for(|stop| *stop) => Err(CommandError::silent(Exit::Interrupted)),
