@@ -33,29 +33,25 @@ pub async fn list(client: &Client, request: AgentRequest, stream: &mut FrameStre
         (Ok(path), depth) => (path, depth.unwrap_or(usize::MAX)),
     };
     let header = |entries: &str, more: &str| format!(r#"{{"entries":[{entries}],"more":{more}}}"#);
-    let (mut levels, mut entries) = (vec![(Vec::new(), client.read_dir(&path))], String::new());
-    while let Some((prefix, directory)) = levels.last_mut() {
-        let (name, attr) = match directory.next().await {
-            Some(Ok(entry)) => ([prefix, entry.name.as_bytes()].concat(), entry.attr),
-            // A subdirectory may have been removed since it was listed.
-            Some(Err(error)) if prefix.is_empty() || error.kind() != ErrorKind::NotFound => {
-                return Ok(Err(error.into()));
-            }
-            _ => {
-                levels.pop();
-                continue;
-            }
+    let (mut walk, mut entries) = (client.walk_to_depth(&path, depth), String::new());
+    while let Some(entry) = walk.next().await {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(error) => return Ok(Err(error.into())),
         };
         if entries.len() >= OWN_BYTES {
             stream.answer(header(&std::mem::take(&mut entries), "true")).await?;
         }
         entries.extend((!entries.is_empty()).then_some(','));
-        entries += &listed(&name, &attr);
-        if attr.kind == FileKind::Directory && levels.len() < depth {
-            levels.push(([&name, &b"/"[..]].concat(), client.namespace().list(attr.ino).entries()));
-        }
+        entries += &listed(last_names(entry.path.bytes(), entry.depth), &entry.attr);
     }
     Ok(Ok(header(&entries, "false")))
+}
+
+/// The last `count` names of a path.
+fn last_names(path: &[u8], count: usize) -> &[u8] {
+    let mut slashes = (0..path.len()).rev().filter(|&at| path[at] == b'/');
+    slashes.nth(count.saturating_sub(1)).map_or(path, |slash| &path[slash + 1..])
 }
 
 pub async fn mkdir(client: &Client, request: AgentRequest) -> RequestResult {

@@ -2,8 +2,7 @@
 
 mod launch;
 
-use super::mount::disk_bytes;
-use super::{cannot_connect, make_files_private, metas};
+use super::{cannot_connect, disk_bytes, make_files_private, metas};
 use crate::args::{AgentAction, AgentArgs, AgentOptions, GlobalArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{self, counted, json, size_text};

@@ -3,7 +3,6 @@
 use super::cache_owner::{CacheOwner, CachePath};
 use super::check_stdin;
 use super::control::send_request;
-use super::paths::MountPath;
 use super::summary::{REPEAT_HINT, Summary};
 use crate::args::{GlobalArgs, WarmArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};

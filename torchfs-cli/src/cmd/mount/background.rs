@@ -17,7 +17,6 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use torchfs_core::IoContext;
-use torchfs_core::security::Encryption;
 use torchfs_core::settings::META_DEADLINE;
 
 /// Reported by the serving process when the mount is usable.
@@ -93,11 +92,7 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
     if let Some(allow) = args.allow_other() {
         command.arg(if allow { "-oallow_other" } else { "-onoallow_other" });
     }
-    command.arg("--encryption").arg(match global.encryption {
-        Encryption::Remote => "remote",
-        Encryption::Always => "always",
-        Encryption::Never => "never",
-    });
+    command.arg("--encryption").arg(global.encryption_arg());
     if let Some(filter) = &global.log {
         command.arg("--log").arg(filter);
     }
