@@ -57,7 +57,7 @@ pub const CONNECTION_REQUESTS_MAX: usize = 128;
 /// metadata.
 pub const FRAME_BYTES_MAX: usize = 80 * 1024 * 1024;
 
-/// Deadline for connecting to a peer, handshake included.
+/// Deadline for each step of connecting to a peer. A storage node that is up has [`SHARD_DEADLINE`] instead.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Time without progress after which a shard request fails. A disk that syncs 4 MiB under load answers well within it. A

@@ -293,7 +293,6 @@ impl<'a> StripeWrite<'a> {
         let is_late = |shard: &usize| self.hedge_time(*shard).is_some_and(|time| time <= now);
         let late: Vec<usize> = (0..self.shards.len()).filter(is_late).collect();
         for node in late.iter().flat_map(|&shard| self.shards[shard].sending_to.clone()) {
-            self.shared.writes.note_failure(node);
             self.spread.suspect(node);
         }
         let is_last = late.iter().any(|&shard| self.shards[shard].next_fallback == Some(FallbackLevel::Doubled));
@@ -307,6 +306,13 @@ impl<'a> StripeWrite<'a> {
     fn hedge_shard(&mut self, shard: usize) {
         let Some(level) = self.shards[shard].next_fallback.take() else { return };
         let node = self.spread.assign(shard, level);
+        for &late in &self.shards[shard].sending_to {
+            // Without a spare, avoiding a node leaves shards out. That is too high a price for a small share of a full link.
+            let is_receiving = self.shared.stores.last_progress(late).is_some_and(|at| at.elapsed() < PATIENCE_MIN);
+            if node.is_some() || level != FallbackLevel::Unused || !is_receiving {
+                self.shared.writes.note_failure(late);
+            }
+        }
         if let Some(node) = node {
             self.send(shard, node);
         }

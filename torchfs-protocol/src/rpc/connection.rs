@@ -25,7 +25,7 @@ use std::time::Duration;
 use tarpc::client::{Channel, Config, RpcError};
 use tarpc::{ChannelError, ClientMessage, RequestName, Response};
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum pause after the first failure of a peer. It doubles with each further failure.
@@ -199,8 +199,11 @@ where
         let began = Instant::now();
         let mut may_repeat = true;
         loop {
-            let (live, is_new) =
-                timeout_at(began + deadline, self.ready()).await.map_err(|_| self.late(deadline))??;
+            let (live, is_new) = tokio::select! {
+                biased;
+                ready = self.ready() => ready?,
+                () = self.progress.silent_for(deadline, began) => return Err(self.late(deadline)),
+            };
             let heard = live.heard.load(Ordering::Relaxed);
             let mut context = tarpc::context::current();
             context.deadline = (began + DEADLINE_MAX.max(deadline + GRACE)).into_std();
@@ -253,11 +256,12 @@ where
             return Err(failure.error.clone());
         }
         let security = Arc::clone(&self.endpoint.security().borrow());
-        let connected = self.endpoint.connect(&self.addr, self.service, self.node).await;
+        let connected = self.endpoint.connect(&self.addr, self.service, self.node, &self.progress).await;
         let mut state = self.state();
         match connected {
             Ok((stream, greeted)) => {
                 state.failure = None;
+                self.progress.note();
                 let introduction = self.endpoint.introduction().filter(|_| greeted.knows_peers);
                 let introduction = introduction.and_then(|introduction| Req::introduction(introduction.info()));
                 Ok(EstablishedConnection::new(stream, greeted, security, introduction, self.progress.clone()))

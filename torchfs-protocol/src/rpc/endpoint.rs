@@ -6,11 +6,11 @@ use super::handshake::{self, Greeted, PeerIdentity, TlsNotice, Welcomed};
 use super::peers::Introduction;
 use super::secure_stream::SecureStream;
 use super::security_settings::Security;
+use super::transport::ConnectionProgress;
 use super::{Service, Socket, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TransportMode};
-use crate::settings::CONNECT_DEADLINE;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,18 +150,19 @@ impl Endpoint {
         addr: &str,
         service: Service,
         node: Option<(NodeId, NodeUuid)>,
+        progress: &ConnectionProgress,
     ) -> Result<(SecureStream, Greeted)> {
         let security = Arc::clone(&self.security.borrow());
         let expected = PeerIdentity { cluster: self.cluster(), node: node.map(|(number, _)| number) };
         if let Some(tls) = &security.tls {
-            let stream = socket::connect(addr, CONNECT_DEADLINE).await?;
-            match connect_tls(stream, addr, service, tls, expected, node.map(|(_, uuid)| uuid)).await {
+            let stream = socket::connect(addr, service.connect_deadline()).await?;
+            match connect_tls(stream, addr, service, tls, expected, node.map(|(_, uuid)| uuid), progress).await {
                 // Releases without TLS close the connection.
                 Err(error) if security.allows_plain && error.kind() == ErrorKind::Unavailable => {}
                 connected => return connected,
             }
         }
-        let mut stream = socket::connect(addr, CONNECT_DEADLINE).await?;
+        let mut stream = socket::connect(addr, service.connect_deadline()).await?;
         let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
         Ok((SecureStream::Plain(stream), greeted))
     }
@@ -177,7 +178,10 @@ impl Endpoint {
         let own = PeerIdentity { cluster: self.cluster(), node };
         let mut first = [0];
         let mut peeked = ReadBuf::new(&mut first);
-        timeout(CONNECT_DEADLINE, poll_fn(|cx| stream.poll_peek(cx, &mut peeked))).await.ok()?.ok()?;
+        timeout(handshake::accept_deadline(offered), poll_fn(|cx| stream.poll_peek(cx, &mut peeked)))
+            .await
+            .ok()?
+            .ok()?;
         let security = Arc::clone(&self.security.borrow());
         let accepted = match &security.tls {
             Some(tls) if first[0] == TLS_HANDSHAKE => accept_tls(stream, tls, offered, own).await,
@@ -197,14 +201,16 @@ async fn connect_tls(
     tls: &TlsConfig,
     expected: PeerIdentity,
     uuid: Option<NodeUuid>,
+    progress: &ConnectionProgress,
 ) -> Result<(SecureStream, Greeted)> {
     let late = |_| Error::new(ErrorKind::Unavailable, format!("{addr} did not finish the TLS handshake in time"));
     let connecting = tls.connector().connect(server_name(tls, service)?, BufferedSocket::new(stream));
-    let connected = timeout(CONNECT_DEADLINE, connecting).await.map_err(late)?;
+    let connected = timeout(service.connect_deadline(), connecting).await.map_err(late)?;
     let mut stream = connected.map_err(|error| match security::explain(error, addr) {
         error if error.kind() == ErrorKind::Protocol => handshake::another_kind(addr, service),
         error => error,
     })?;
+    progress.note();
     let (_, session) = stream.get_ref();
     let mode = TransportMode::negotiated(session.alpn_protocol()).ok_or_else(|| {
         Error::new(ErrorKind::Protocol, format!("{addr} does not speak the TorchFS protocol; check the address"))
@@ -236,7 +242,7 @@ async fn accept_tls(
 ) -> Option<Accepted> {
     let is_local = stream.peer_addr().is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
     let accepting = tls.acceptor(is_local)?.accept(BufferedSocket::new(stream)).into_fallible();
-    let mut stream = match timeout(CONNECT_DEADLINE, accepting).await.ok()? {
+    let mut stream = match timeout(handshake::accept_deadline(offered), accepting).await.ok()? {
         Ok(stream) => stream,
         Err((error, stream)) => {
             let mut stream = stream.into_socket();

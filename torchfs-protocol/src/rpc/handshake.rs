@@ -1,13 +1,14 @@
 //! The handshake at the start of every connection: protocol version, service and cluster.
 //!
 //! Its layout never changes, so any two versions recognise each other. No request is sent before it ends, and both
-//! sides give up after [`CONNECT_DEADLINE`].
+//! sides give up after [`Service::connect_deadline`].
 
 use super::{PROTOCOL_VERSION, Service};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId};
 use crate::security::explain;
 use crate::settings::CONNECT_DEADLINE;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -145,10 +146,11 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     wanted: PeerIdentity,
 ) -> Result<Greeted> {
     let hello = Hello { version: PROTOCOL_VERSION, service: service as u8, cluster: wanted.cluster };
-    let welcome = timeout(CONNECT_DEADLINE, exchange(stream, addr, hello)).await.map_err(|_| {
+    let deadline = service.connect_deadline();
+    let welcome = timeout(deadline, exchange(stream, addr, hello)).await.map_err(|_| {
         let message = format!(
             "{addr} accepted the connection but sent nothing for {} s; is it a TorchFS node?",
-            CONNECT_DEADLINE.as_secs()
+            deadline.as_secs()
         );
         Error::new(ErrorKind::Unavailable, message)
     })??;
@@ -235,13 +237,18 @@ pub(super) struct Welcomed {
     pub(super) missed: Option<ClusterId>,
 }
 
+/// How long a server waits for each step of a client.
+pub(super) fn accept_deadline(offered: &[Service]) -> Duration {
+    offered.iter().map(|service| service.connect_deadline()).fold(CONNECT_DEADLINE, Duration::max)
+}
+
 /// The server's side.
 pub(super) async fn welcome<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     offered: &[Service],
     own: PeerIdentity,
 ) -> Welcomed {
-    timeout(CONNECT_DEADLINE, answer(stream, offered, own)).await.ok().and_then(Result::ok).unwrap_or_default()
+    timeout(accept_deadline(offered), answer(stream, offered, own)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
@@ -312,7 +319,8 @@ pub(super) async fn welcome_plain<S: AsyncRead + AsyncWrite + Unpin>(
             None => Ok(Welcomed::default()),
         }
     };
-    let answered: std::io::Result<_> = timeout(CONNECT_DEADLINE, answering).await.unwrap_or(Ok(Welcomed::default()));
+    let answered: std::io::Result<_> =
+        timeout(accept_deadline(offered), answering).await.unwrap_or(Ok(Welcomed::default()));
     answered.unwrap_or_default()
 }
 

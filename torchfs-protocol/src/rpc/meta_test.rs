@@ -459,6 +459,30 @@ async fn the_pool_follows_the_cluster_map() {
     }
 }
 
+#[tokio::test]
+async fn the_pool_waits_for_a_handshake_behind_a_full_link_unless_the_node_is_down() {
+    let (fixture, node) = (Fixture::start(1).await, storage_node().await);
+    let meta = Arc::new(MetaClient::connect(fixture.addrs(), Endpoint::default()).await.expect("connects"));
+    let (relay, hung) = (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
+    let (relay, hung) = (relay.expect("binds"), hung.expect("binds"));
+    let [slow_addr, hung_addr] = [&relay, &hung].map(|listener| listener.local_addr().expect("bound").to_string());
+    *fixture.cluster.map.lock() = Some(map_of(&[(1, &slow_addr, NodeState::Up), (2, &hung_addr, NodeState::Down)]));
+    let pool = StorePool::new(meta, Endpoint::of_cluster(CLUSTER));
+    let link = async {
+        let mut client = relay.accept().await.expect("accepts").0;
+        let mut server = tokio::net::TcpStream::connect(&node.addr).await.expect("connects");
+        tokio::time::sleep(2 * CONNECT_DEADLINE).await;
+        tokio::io::copy_bidirectional(&mut client, &mut server).await
+    };
+    let (slow, down) = tokio::select! {
+        reached = async { tokio::join!(reach(&pool, NodeId(1)), reach(&pool, NodeId(2))) } => reached,
+        ended = link => panic!("the connection was given up: {ended:?}"),
+    };
+    slow.expect("slow is not dead");
+    let error = down.expect_err("hangs");
+    assert!(error.to_string().starts_with("storage node 2 cannot be reached within"), "{error}");
+}
+
 /// A client with an outdated map must not write one node's shards to another.
 #[tokio::test]
 async fn the_pool_is_not_fooled_by_nodes_that_change_addresses() {

@@ -74,8 +74,10 @@ use crate::meta::{
     OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use crate::security::{JoinReply, JoinRequest};
+use crate::settings::{CONNECT_DEADLINE, SHARD_DEADLINE};
 use crate::shard::{ScrubRequest, ScrubStatus, ShardBlocks, ShardRead, ShardStat};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The protocol version, without the handshake. Nodes with different versions do not communicate.
 pub const PROTOCOL_VERSION: u16 = 1;
@@ -90,6 +92,13 @@ pub enum Service {
     Meta = 2,
     /// Raft between metadata nodes.
     Raft = 3,
+}
+
+impl Service {
+    /// How long each step of connecting may take. On the link of a storage node, it waits behind the data of all clients.
+    fn connect_deadline(self) -> Duration {
+        if self == Service::Store { SHARD_DEADLINE } else { CONNECT_DEADLINE }
+    }
 }
 
 /// The leader, as far as the answering node knows.

@@ -6,16 +6,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::meta::{ClusterMap, MetaQuery, MetaStore, NodeState, QueryReply};
 use crate::metrics::{CLIENT_RECEIVED_BYTES, InstanceCounter};
-use crate::settings::CONNECT_DEADLINE;
+use crate::settings::{CONNECT_DEADLINE, SHARD_DEADLINE};
 use crate::shard::{ShardStore, ShardStores};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Minimum time between two requests for the map.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,6 +72,27 @@ impl StorePool {
         }
     }
 
+    /// Returns when a node that is being connected to has been silent for too long. A node that is up gets more time,
+    /// because its link may be full.
+    async fn given_up(&self, node: NodeId) -> Error {
+        let began = Instant::now();
+        loop {
+            sleep(CONNECT_DEADLINE).await;
+            // Without an answer, the last known state counts.
+            drop(timeout(REFRESH_INTERVAL, self.refresh()).await);
+            if let Some((state, client)) = self.member(node) {
+                let deadline = if state == NodeState::Down { CONNECT_DEADLINE } else { SHARD_DEADLINE };
+                let silence = client.last_progress().map_or(began, |last| last.max(began)).elapsed();
+                // The lookup of a name has its own deadline.
+                if silence < deadline || is_first_lookup_recent(client.addr()) {
+                    continue;
+                }
+            }
+            let message = format!("storage node {node} cannot be reached within {} s", began.elapsed().as_secs());
+            return Error::new(ErrorKind::Unavailable, message);
+        }
+    }
+
     fn follow(&self, map: ClusterMap) {
         let mut known = self.known.lock();
         known.asked = Some(Instant::now());
@@ -127,16 +147,10 @@ impl ShardStores for StorePool {
                 Err(error) => Err(unreachable(node, error)),
             }
         };
-        let mut connected = pin!(connected);
-        loop {
-            if let Ok(connected) = timeout(CONNECT_DEADLINE, &mut connected).await {
-                return connected;
-            }
-            // The lookup of a name has its own deadline.
-            if !self.member(node).is_some_and(|(_, client)| is_first_lookup_recent(client.addr())) {
-                let message = format!("storage node {node} cannot be reached within {} s", CONNECT_DEADLINE.as_secs());
-                return Err(Error::new(ErrorKind::Unavailable, message));
-            }
+        tokio::select! {
+            biased;
+            connected = connected => connected,
+            error = self.given_up(node) => Err(error),
         }
     }
 }

@@ -109,8 +109,9 @@ pub trait ShardStores: Debug + Send + Sync + 'static {
     /// Returns the node's store.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), naming the node, if it is down, unreachable or unknown. Must
-    /// not take longer than [`CONNECT_DEADLINE`](crate::settings::CONNECT_DEADLINE).
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), naming the node, if it is down, unreachable or unknown. A node
+    /// that is down may be silent for [`CONNECT_DEADLINE`](crate::settings::CONNECT_DEADLINE), another one for
+    /// [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE).
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>>;
 
     /// The bytes that have arrived from all nodes, also in answers that nobody waited for any more. 0 without a network.

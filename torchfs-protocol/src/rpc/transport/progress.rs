@@ -33,6 +33,11 @@ impl ConnectionProgress {
         *self.last.lock()
     }
 
+    /// Records progress, such as a step of the handshake that the peer has answered.
+    pub(in crate::rpc) fn note(&self) {
+        *self.last.lock() = Some(Instant::now());
+    }
+
     /// Returns when there was no progress for `silence`, counted from `since` at the earliest.
     pub(in crate::rpc) async fn silent_for(&self, silence: Duration, mut since: Instant) {
         loop {
@@ -49,7 +54,7 @@ impl ConnectionProgress {
         let steps = *total_bytes / STEP_BYTES;
         *total_bytes += bytes as u64;
         if *total_bytes / STEP_BYTES > steps {
-            *self.last.lock() = Some(Instant::now());
+            self.note();
         }
     }
 }
