@@ -2,6 +2,7 @@
 
 use super::authority_certificates::AuthorityCertificates;
 use super::subject::{Role, Subject, TokenId, TokenSecret, authority_name, cluster_of_authority};
+use super::verification::verify;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, MetaId};
 use rcgen::{
@@ -163,7 +164,7 @@ impl CertificateAuthority {
     fn verify_own_key(&self) -> Result<()> {
         let subject = Subject { cluster: self.cluster, role: Role::Admin, token: TokenId::NONE };
         let issued = self.issue(&subject, &PublicKey(self.key.der_bytes().to_vec()))?;
-        super::credentials::verify(&issued, self.certificate()).map(drop)
+        verify(&issued, self.certificate()).map(drop)
     }
 
     /// Issues a certificate for the owner of a key. It is valid for a year.

@@ -15,6 +15,7 @@ mod seen_certificates;
 mod subject;
 mod tls;
 mod token;
+mod verification;
 
 pub use authority::{AuthorityPem, CertificateAuthority, PublicKey};
 pub use authority_certificates::{AuthorityCertificates, AuthorityFingerprint};

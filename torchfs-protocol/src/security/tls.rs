@@ -5,8 +5,9 @@
 //! choice. No session tickets are sent: they would arrive among the plain bytes.
 
 use super::authority_certificates::AuthorityCertificates;
-use super::credentials::{TlsCredentials, subject_of};
+use super::credentials::TlsCredentials;
 use super::subject::{CertificateId, Subject, cluster_of_authority, meta_name, store_name};
+use super::verification::subject_of;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use std::str::FromStr;
