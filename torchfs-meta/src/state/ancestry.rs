@@ -4,11 +4,10 @@
 //! An entry that takes long to apply blocks the whole cluster. Therefore the walks of one command may visit only a
 //! limited number of directories.
 
+use super::directory_setting::PROFILE;
 use super::inode::{get_named, parent_of};
 use super::record::{EntryRecord, InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::FileKind;
 use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
@@ -29,49 +28,28 @@ pub(super) struct Ancestry {
     pub profile: Profile,
 }
 
-/// The results of all walks of one command, so that a batch walks each path once.
-#[derive(Debug, Default)]
-pub(super) struct AncestryCache {
-    known: RefCell<BTreeMap<InodeId, Ancestry>>,
-    steps: Cell<usize>,
-    /// The last directory whose retention was read, and the retention in seconds.
-    pub(super) retention: Cell<Option<(InodeId, u32)>>,
-}
-
-impl AncestryCache {
-    /// Clears the cache. An operation that moves a directory, or changes its profile or its retention, must call this as
-    /// its last step.
-    pub(super) fn forget(&mut self) {
-        self.known.get_mut().clear();
-        self.retention.set(None);
-    }
-}
-
 /// The ancestry of a directory that has a name.
 pub(super) fn ancestry(tx: &Tx<'_>, ino: InodeId, directory: &InodeRecord) -> TxResult<Ancestry> {
     let mut below = Vec::new();
     let mut at = (ino, directory.clone());
-    let mut ancestry = loop {
-        if let Some(known) = tx.ancestry_cache.known.borrow().get(&at.0) {
+    let mut depth = loop {
+        if let Some(known) = tx.walks.depths.borrow().get(&at.0) {
             break *known;
         }
         match at.1.body {
-            InodeBody::Directory { profile: Some(profile), .. } if at.0 == InodeId::ROOT => {
-                break Ancestry { depth: 0, profile };
-            }
-            InodeBody::Directory { parent, profile } if at.0 != InodeId::ROOT => {
-                below.push((at.0, profile));
+            InodeBody::Directory { profile: Some(_), .. } if at.0 == InodeId::ROOT => break 0,
+            InodeBody::Directory { parent, .. } if at.0 != InodeId::ROOT => {
+                below.push(at.0);
                 at = (parent, step(tx, parent)?);
             }
             _ => return broken(format!("inode {} is above a directory and is none, or has no profile", at.0)),
         }
     };
-    let mut known = tx.ancestry_cache.known.borrow_mut();
-    for (ino, own) in below.into_iter().rev() {
-        ancestry = Ancestry { depth: ancestry.depth + 1, profile: own.unwrap_or(ancestry.profile) };
-        known.insert(ino, ancestry);
+    for ino in below.into_iter().rev() {
+        depth += 1;
+        tx.walks.depths.borrow_mut().insert(ino, depth);
     }
-    Ok(ancestry)
+    Ok(Ancestry { depth, profile: PROFILE.effective(tx, ino)?.value })
 }
 
 /// Whether `above` is `ino` or a directory above it.
@@ -107,8 +85,8 @@ pub(super) fn check_move(tx: &Tx<'_>, moved: EntryRecord, to: InodeId) -> TxResu
 
 /// Reads one more directory of a walk.
 fn step(tx: &Tx<'_>, ino: InodeId) -> TxResult<InodeRecord> {
-    tx.ancestry_cache.steps.set(tx.ancestry_cache.steps.get() + 1);
-    if tx.ancestry_cache.steps.get() > STEPS_MAX && tx.format_level()? >= BOUNDED_FROM {
+    tx.walks.steps.set(tx.walks.steps.get() + 1);
+    if tx.walks.steps.get() > STEPS_MAX && tx.format_level()? >= BOUNDED_FROM {
         let message = format!(
             "the directories of this request have more than {STEPS_MAX} others above them; send fewer operations at a \
              time, or move the directories closer to the root"

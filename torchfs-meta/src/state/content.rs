@@ -7,7 +7,7 @@ use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{lock, members, retention, stripe, xattr};
+use super::{directory_setting, lock, members, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{Attr, ContentChange, SetTime, Timestamp, VersionEnd};
@@ -254,7 +254,7 @@ fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize>
     xattr::clear(tx, ino)?;
     lock::clear(tx, ino)?;
     if inode.is_directory() {
-        retention::forget(tx, ino)?;
+        directory_setting::forget(tx, ino)?;
     }
     tx.delete(keys::orphan(since, ino));
     tx.delete(keys::inode(ino));

@@ -26,7 +26,18 @@ pub fn format_level(view: &dyn KvRead) -> Result<u32> {
     Ok(read(&Tx::new(view))?)
 }
 
-pub(super) fn read(tx: &Tx<'_>) -> TxResult<u32> {
+impl Tx<'_> {
+    /// The format level at which the command is applied.
+    pub(super) fn format_level(&self) -> TxResult<u32> {
+        if let Some(level) = self.known_format_level.get() {
+            return Ok(*level);
+        }
+        let level = read(self)?;
+        Ok(*self.known_format_level.get_or_init(|| level))
+    }
+}
+
+fn read(tx: &Tx<'_>) -> TxResult<u32> {
     match tx.get::<ActiveLevel>(&keys::format_level())? {
         Some(active) => check(active.level, &active.release).map(|()| active.level),
         None => Ok(1),

@@ -10,7 +10,7 @@ use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{retention, version};
+use super::{directory_setting, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -179,9 +179,9 @@ impl RecordChecker {
         self.expect(listed == queued, || format!("earlier versions are {listed:?}, in the queue {queued:?}"));
         let found = version::totals(tx)?;
         self.expect(found == totals, || format!("totals of earlier versions are {found:?}, should be {totals:?}"));
-        for directory in retention::read_all(tx)?.0.into_keys() {
+        for (directory, setting) in directory_setting::directories(tx)? {
             let is_directory = self.inodes.get(&directory.0).map(InodeRecord::is_directory);
-            self.expect(is_directory, || format!("inode {directory} has a retention and is no directory"));
+            self.expect(is_directory, || format!("inode {directory} has a {setting} and is no directory"));
         }
         Ok(())
     }

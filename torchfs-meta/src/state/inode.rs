@@ -1,13 +1,16 @@
 //! Inodes: access to their records, counts of their names, and changes of their attributes.
 
 use super::EntryTimes;
+use super::directory_setting::{PROFILE, RETENTION};
 use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
 use super::{keys, retention};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{Attr, AttrChange, FORMAT_LEVEL_VERSIONS, Name, SetTime, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{
+    Attr, AttrChange, FORMAT_LEVEL_VERSIONS, Name, RETENTION_MAX, SetTime, Timestamp, VersionEnd,
+};
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 
 /// The permission bits, with suid, sgid and sticky.
@@ -201,18 +204,17 @@ pub(super) fn set_profile(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, prof
     if profile.is_none() && ino == InodeId::ROOT {
         return fail(ErrorKind::InvalidInput, "the root folder has nothing to inherit a profile from; give it one");
     }
-    if let InodeBody::Directory { profile: own, .. } = &mut inode.body {
-        *own = profile;
-    }
     inode.ctime = times.wall;
     put(tx, ino, &inode)?;
-    tx.ancestry_cache.forget();
-    Ok(())
+    PROFILE.set(tx, ino, profile)
 }
 
 pub(super) fn set_retention(tx: &mut Tx<'_>, ino: InodeId, retention: Option<Duration>) -> TxResult<()> {
     directory(tx, ino)?;
-    retention::set(tx, ino, retention)
+    if retention.is_some_and(|retention| retention > RETENTION_MAX) {
+        return fail(ErrorKind::InvalidInput, format!("deleted files can be kept for at most {RETENTION_MAX:?}"));
+    }
+    RETENTION.set(tx, ino, retention.map(|retention| retention.as_secs() as u32))
 }
 
 pub(super) fn require_file(ino: InodeId, inode: &InodeRecord) -> TxResult<()> {

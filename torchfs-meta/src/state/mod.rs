@@ -16,6 +16,7 @@ mod cluster;
 mod content;
 mod dedup;
 mod dir;
+mod directory_setting;
 mod extent;
 mod format;
 mod fsck;
@@ -50,6 +51,7 @@ mod untrusted_test;
 mod version;
 #[cfg(test)]
 mod version_test;
+mod walk_cache;
 mod xattr;
 
 pub use balance::{BalancePlan, balance_plan, is_rebalancing};

@@ -1,14 +1,15 @@
 //! Answers queries that depend only on the state.
 
+use super::directory_setting::RETENTION;
 use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, fail};
 use super::{
-    ancestry, dir, extent, health, list, lock, moved, resolve, retention, security, stripe, totals, undelete, version,
-    xattr,
+    ancestry, dir, extent, health, list, lock, moved, resolve, security, stripe, totals, undelete, version, xattr,
 };
 use crate::kv::KvRead;
 use std::collections::BTreeSet;
+use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{Content, MetaQuery, Name, QueryReply};
 use torchfs_protocol::{ErrorKind, InodeId, Result, StripeId};
@@ -72,8 +73,8 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         }
         MetaQuery::Retention(ino) => {
             inode::directory(tx, *ino)?;
-            let (retention, own) = retention::effective(tx, *ino)?;
-            Ok(QueryReply::Retention(retention, own))
+            let seconds = RETENTION.effective(tx, *ino)?;
+            Ok(QueryReply::Retention(Duration::from_secs(seconds.value.into()), seconds.distance == 0))
         }
         MetaQuery::RetainedTotals => version::totals(tx).map(QueryReply::RetainedTotals),
         MetaQuery::FsStat

@@ -113,6 +113,6 @@ pub(super) fn update_moved(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, new
     }
     inode::note_directory(tx, &mut inode, new_parent)?;
     inode::put(tx, ino, &inode)?;
-    tx.ancestry_cache.forget();
+    tx.walks.forget();
     Ok(inode.attr(ino))
 }

@@ -430,6 +430,27 @@ fn directories_end_at_a_stated_depth_and_a_batch_walks_up_once() {
     machine.sound();
 }
 
+/// Replicas of earlier releases have the same limit. Only moves make trees this deep.
+#[test]
+fn a_retention_reaches_1099_levels_down_whatever_a_batch_has_walked_before() {
+    for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
+        let mut machine = Machine::founded();
+        let (upper, lower) = (chain(&mut machine, "upper", 1000), chain(&mut machine, "lower", 102));
+        machine.run(rename((InodeId::ROOT, "lower"), (upper[1000], "lower"))).expect("moves");
+        let own = std::time::Duration::from_secs(50);
+        machine.run(MetaOp::SetRetention { ino: upper[1], retention: Some(own) }).expect("sets");
+        let default = torchfs_protocol::meta::RETENTION_DEFAULT;
+        let expected = order.map(|number| (lower[100 + number], if number == 0 { own } else { default }));
+        machine.batch(expected.map(|(parent, _)| create(parent, "f", Some(one_stripe(parent.0 - 1000, 0, 9)))).into());
+        machine.batch(expected.map(|(parent, _)| MetaOp::Unlink { parent, name: name("f") }).into());
+        for (ino, retention) in expected {
+            let reply = query(&machine.kv, &MetaQuery::Versions { ino, name: Some(name("f")), after: None });
+            let Ok(QueryReply::Versions(listing)) = reply else { panic!("{reply:?}") };
+            assert_eq!(listing.versions[0].kept_until, time(machine.now).plus(retention), "{order:?}");
+        }
+    }
+}
+
 #[test]
 fn a_batch_sees_the_profile_that_it_has_changed() {
     let mut machine = Machine::founded();

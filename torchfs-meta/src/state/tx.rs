@@ -3,7 +3,7 @@
 //! The state machine accesses the store only through this type. It turns every failure of the store into
 //! [`TxError::Broken`], which cannot be confused with the outcome of an operation.
 
-use super::ancestry::AncestryCache;
+use super::walk_cache::WalkCache;
 use crate::kv::{KeyValue, KvRead, WriteBatch};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -80,8 +80,9 @@ pub(super) struct Tx<'a> {
     pending: BTreeMap<Vec<u8>, PendingValue>,
     /// The previous pending value of each written key, newest last.
     undo: Vec<(Vec<u8>, Option<PendingValue>)>,
-    format_level: OnceCell<u32>,
-    pub(super) ancestry_cache: AncestryCache,
+    /// The value of [`Tx::format_level`], once it is read.
+    pub(super) known_format_level: OnceCell<u32>,
+    pub(super) walks: WalkCache,
     /// The client whose command is applied.
     pub(super) client: Option<ClientId>,
     /// How many extent chunks the command has read so far: see [`super::extent`].
@@ -96,26 +97,17 @@ pub(super) struct Savepoint(usize);
 
 impl<'a> Tx<'a> {
     pub(super) fn new(base: &'a dyn KvRead) -> Self {
-        let (pending, undo, ancestry_cache) = Default::default();
+        let (pending, undo, walks) = Default::default();
         Tx {
             base,
             pending,
             undo,
-            format_level: OnceCell::new(),
-            ancestry_cache,
+            known_format_level: OnceCell::new(),
+            walks,
             client: None,
             extent_chunks_read: 0,
             first_new_inode: None,
         }
-    }
-
-    /// The format level at which the command is applied.
-    pub(super) fn format_level(&self) -> TxResult<u32> {
-        if let Some(level) = self.format_level.get() {
-            return Ok(*level);
-        }
-        let level = super::format::read(self)?;
-        Ok(*self.format_level.get_or_init(|| level))
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, key: &[u8]) -> TxResult<Option<T>> {

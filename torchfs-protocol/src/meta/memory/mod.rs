@@ -6,6 +6,7 @@
 
 mod cluster;
 mod content;
+mod directory_setting;
 mod names;
 mod paths;
 mod security;

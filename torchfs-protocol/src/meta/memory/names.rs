@@ -4,7 +4,6 @@ use super::content::{at, check_time};
 use super::{Inode, NamespaceModel, fail, list_bytes};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::layout::Profile;
 use crate::meta::{
     Attr, AttrChange, ContentChange, DirEntry, FileKind, IfExists, Listing, Name, NewInode, NewKind, OpReply,
     RenameMode, SetTime, VersionEnd, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName,
@@ -306,34 +305,6 @@ impl NamespaceModel {
         }
         inode.ctime = now;
         Ok(())
-    }
-
-    pub(super) fn set_profile(&mut self, ino: InodeId, profile: Option<Profile>) -> Result<()> {
-        profile.map(Profile::checked).transpose()?;
-        self.entries(ino)?;
-        if ino == InodeId::ROOT && profile.is_none() {
-            return fail(ErrorKind::InvalidInput, "the root directory has nothing to inherit a profile from");
-        }
-        let now = self.now;
-        let inode = self.inode_mut(ino)?;
-        (inode.profile, inode.ctime) = (profile, now);
-        Ok(())
-    }
-
-    /// The effective profile, and whether the directory itself sets it.
-    pub(super) fn profile(&self, ino: InodeId) -> Result<(Profile, bool)> {
-        let inode = self.inode(ino)?;
-        match (inode.kind.kind(), inode.profile) {
-            (FileKind::File, Some(profile)) => Ok((profile, false)),
-            (FileKind::Directory, own) => {
-                self.entries(ino)?;
-                own.map_or_else(
-                    || self.profile(inode.parent).map(|(profile, _)| (profile, false)),
-                    |own| Ok((own, true)),
-                )
-            }
-            _ => fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no profile")),
-        }
     }
 
     pub(super) fn list(&self, ino: InodeId, after: Option<&Name>, limit: u32, extents: bool) -> Result<Listing> {

@@ -5,13 +5,10 @@ use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::{Extent, ExtentMap};
 use crate::meta::{
-    ContentChange, DROPPED_AGE, FileKind, FileVersion, Name, OpReply, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals,
-    SetTime, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd, VersionListing, surplus_version,
+    ContentChange, DROPPED_AGE, FileKind, FileVersion, Name, OpReply, RetainedTotals, SetTime, Timestamp,
+    VERSIONS_DROPPED_MAX, VersionEnd, VersionListing, surplus_version,
 };
 use std::time::Duration;
-
-/// Maximum number of directories with a retention of their own.
-const RETENTIONS_MAX: usize = 1024;
 
 /// A directory and a name in it, or a file without a name for its earlier content.
 pub(super) type VersionKey = (InodeId, Option<Name>);
@@ -31,20 +28,6 @@ pub(super) fn bytes_in(inode: &Inode) -> u64 {
 }
 
 impl NamespaceModel {
-    /// The retention in effect, and whether the directory itself sets it.
-    pub(super) fn retention(&self, directory: InodeId) -> (Duration, bool) {
-        let (mut at, mut own) = (directory, true);
-        loop {
-            match (self.retentions.get(&at), self.inodes.get(&at)) {
-                (Some(retention), _) => return (*retention, own),
-                _ if at == InodeId::ROOT => return (RETENTION_DEFAULT, false),
-                (None, Some(inode)) if inode.is_directory() => at = inode.parent,
-                (None, _) => at = InodeId::ROOT,
-            }
-            own = false;
-        }
-    }
-
     /// The longest retention of the deleted directories below an inode.
     pub(super) fn retention_below(&self, ino: InodeId) -> Duration {
         let deleted_in =
@@ -52,19 +35,6 @@ impl NamespaceModel {
         let is_below = |directory| std::iter::successors(Some(directory), deleted_in).any(|at| at == ino);
         let below = self.retentions.iter().filter(|(directory, _)| is_below(**directory));
         below.map(|(_, retention)| *retention).max().unwrap_or_default()
-    }
-
-    pub(super) fn set_retention(&mut self, directory: InodeId, retention: Option<Duration>) -> Result<()> {
-        self.entries(directory)?;
-        match retention {
-            Some(retention) if retention > RETENTION_MAX => return fail(ErrorKind::InvalidInput, "too long"),
-            Some(_) if self.retentions.len() >= RETENTIONS_MAX && !self.retentions.contains_key(&directory) => {
-                return fail(ErrorKind::TooLarge, "too many directories have a retention");
-            }
-            Some(retention) => self.retentions.insert(directory, Duration::from_secs(retention.as_secs())),
-            None => self.retentions.remove(&directory),
-        };
-        Ok(())
     }
 
     /// Adds an inode without a name to the versions of `key`, or only marks it as deleted if the retention is zero.

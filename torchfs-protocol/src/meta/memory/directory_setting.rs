@@ -1,0 +1,73 @@
+//! Settings that a directory has of its own, or inherits.
+
+use super::{NamespaceModel, fail};
+use crate::error::{ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::layout::Profile;
+use crate::meta::{FileKind, RETENTION_DEFAULT, RETENTION_MAX};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Maximum number of directories in the table of a setting.
+const DIRECTORIES_MAX: usize = 1024;
+
+impl NamespaceModel {
+    /// The `own` value of the nearest directory that has one, and whether that is `directory` itself.
+    fn inherited<T>(&self, directory: InodeId, default: T, own: impl Fn(InodeId) -> Option<T>) -> (T, bool) {
+        let parent = |at: &InodeId| {
+            let inode = self.inodes.get(at).filter(|inode| inode.is_directory());
+            (*at != InodeId::ROOT).then(|| inode.map_or(InodeId::ROOT, |inode| inode.parent))
+        };
+        let mut upwards = std::iter::successors(Some(directory), parent);
+        upwards.find_map(|at| Some((own(at)?, at == directory))).unwrap_or((default, false))
+    }
+
+    /// The profile in effect, and whether the directory itself sets it.
+    pub(super) fn profile(&self, ino: InodeId) -> Result<(Profile, bool)> {
+        let inode = self.inode(ino)?;
+        match (inode.kind.kind(), inode.profile) {
+            (FileKind::File, Some(profile)) => Ok((profile, false)),
+            (FileKind::Directory, _) => {
+                self.entries(ino)?;
+                Ok(self.inherited(ino, Profile::DEFAULT, |at| self.inodes.get(&at)?.profile))
+            }
+            _ => fail(ErrorKind::InvalidInput, format!("inode {ino} has no content and no profile")),
+        }
+    }
+
+    pub(super) fn set_profile(&mut self, ino: InodeId, profile: Option<Profile>) -> Result<()> {
+        profile.map(Profile::checked).transpose()?;
+        self.entries(ino)?;
+        if ino == InodeId::ROOT && profile.is_none() {
+            return fail(ErrorKind::InvalidInput, "the root directory has nothing to inherit a profile from");
+        }
+        let now = self.now;
+        let inode = self.inode_mut(ino)?;
+        (inode.profile, inode.ctime) = (profile, now);
+        Ok(())
+    }
+
+    /// The retention in effect, and whether the directory itself sets it.
+    pub(super) fn retention(&self, directory: InodeId) -> (Duration, bool) {
+        self.inherited(directory, RETENTION_DEFAULT, |at| self.retentions.get(&at).copied())
+    }
+
+    pub(super) fn set_retention(&mut self, directory: InodeId, retention: Option<Duration>) -> Result<()> {
+        self.entries(directory)?;
+        if retention.is_some_and(|retention| retention > RETENTION_MAX) {
+            return fail(ErrorKind::InvalidInput, "too long");
+        }
+        set_own(&mut self.retentions, directory, retention.map(|retention| Duration::from_secs(retention.as_secs())))
+    }
+}
+
+fn set_own<T>(table: &mut BTreeMap<InodeId, T>, directory: InodeId, value: Option<T>) -> Result<()> {
+    match value {
+        Some(_) if table.len() >= DIRECTORIES_MAX && !table.contains_key(&directory) => {
+            return fail(ErrorKind::TooLarge, "too many directories have this setting");
+        }
+        Some(value) => table.insert(directory, value),
+        None => table.remove(&directory),
+    };
+    Ok(())
+}
