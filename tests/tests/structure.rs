@@ -209,14 +209,5 @@ fn modules_do_not_import_each_other() {
     let has = |from: &str, to: &str| imports.get(from).is_some_and(|targets| targets.contains(to));
     let pairs = imports.iter().flat_map(|(&from, targets)| targets.iter().map(move |&to| (from, to)));
     let circles: Vec<(&str, &str)> = pairs.filter(|&(from, to)| from < to && has(to, from)).collect();
-    // Three groups are left. Add none; remove a pair here when its files no longer import each other.
-    let known = [
-        ("torchfs-meta/src/health.rs", "torchfs-meta/src/service.rs"),
-        ("torchfs-meta/src/numbers.rs", "torchfs-meta/src/service.rs"),
-        ("torchfs-meta/src/raft/consensus.rs", "torchfs-meta/src/raft/peer.rs"),
-        ("torchfs-meta/src/raft/consensus.rs", "torchfs-meta/src/raft/report.rs"),
-        ("torchfs-meta/src/raft/network.rs", "torchfs-meta/src/raft/report.rs"),
-        ("torchfs-meta/src/state/ancestry.rs", "torchfs-meta/src/state/tx.rs"),
-    ];
-    assert_eq!(circles, known, "if two files import each other, move what both need into a third one");
+    assert_eq!(circles, [], "if two files import each other, move what both need into a third one");
 }

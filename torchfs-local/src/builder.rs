@@ -25,6 +25,14 @@ pub struct Builder {
     encryption: Encryption,
 }
 
+impl LocalCluster {
+    /// Returns the default options.
+    #[must_use]
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+}
+
 impl Builder {
     /// Number of metadata nodes. Default: 3.
     #[must_use]

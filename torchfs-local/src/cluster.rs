@@ -2,7 +2,6 @@
 //!
 //! Nodes are numbered from 1, like their directories: `meta-1`, `store-1`.
 
-use crate::Builder;
 use crate::layout::{BoundLayout, ClusterLayout, listen};
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
@@ -61,12 +60,6 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Returns the default options.
-    #[must_use]
-    pub fn builder() -> Builder {
-        Builder::default()
-    }
-
     /// Returns whether a data directory holds a cluster.
     #[must_use]
     pub fn is_in(data: &std::path::Path) -> bool {

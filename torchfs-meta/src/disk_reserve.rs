@@ -6,8 +6,8 @@
 //! Other programs can still fill the disk. Therefore the file `reserve` holds a part of the space. A node that starts
 //! on a full disk deletes this file.
 
-use crate::raft::DiskUsage;
 use rustix::fs::FallocateFlags;
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use torchfs_protocol::{Error, IoContext, Result};
@@ -21,6 +21,27 @@ const RESERVE_SHARE: u64 = 2;
 /// deletions.
 const FILE_BYTES: u64 = 32 << 20;
 const FILE_SHARE: u64 = 8;
+
+/// How full a file system is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskUsage {
+    /// The total size.
+    pub capacity_bytes: u64,
+    /// The free space. In a report, only what clients may use.
+    pub available_bytes: u64,
+}
+
+impl DiskUsage {
+    /// Measures the file system that holds `path`.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn of(path: &Path) -> Result<Self> {
+        let stat = rustix::fs::statvfs(path).io(|| format!("statvfs {}", path.display()))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        Ok(DiskUsage { capacity_bytes: bytes(stat.f_blocks), available_bytes: bytes(stat.f_bavail) })
+    }
+}
 
 /// The reserve in one data directory.
 #[derive(Debug)]

@@ -3,12 +3,13 @@
 //!
 //! Reads are answered from a view of the state taken after a read barrier: see [`Consensus::read_barrier`].
 
+mod health;
+mod numbers;
+
 use crate::client_activity::ClientActivity;
-use crate::health::SurveyCache;
 use crate::kv::KvRead;
 use crate::node_security::NodeSecurity;
 use crate::node_tracker::{self, NodeTracker, Presence};
-use crate::numbers::TermNumbers;
 use crate::open_backup::OpenBackup;
 use crate::open_files::OpenFileTracker;
 use crate::propose::{Proposer, check_shards};
@@ -19,6 +20,8 @@ use crate::settings::MetaSettings;
 use crate::state::{self, Totals};
 use crate::stripe_ids::RESERVE;
 use async_trait::async_trait;
+use health::SurveyCache;
+use numbers::TermNumbers;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -65,14 +68,14 @@ pub struct MetadataServer {
     reads: Arc<Semaphore>,
     open_files: Mutex<OpenFileTracker>,
     client_activity: Mutex<ClientActivity>,
-    pub(crate) surveys: SurveyCache,
+    surveys: SurveyCache,
     /// Allows one removal of a storage node at a time.
     pub(crate) removing: Semaphore,
     /// Allows one change of the metadata nodes at a time.
     pub(crate) changing_members: Semaphore,
     pub(crate) backup: OpenBackup,
     pub(crate) leases: Leases,
-    pub(crate) numbers: TermNumbers,
+    numbers: TermNumbers,
     pub(crate) reclaim: Mutex<ReclaimProgress>,
 }
 

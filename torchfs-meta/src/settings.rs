@@ -1,6 +1,5 @@
 //! Settings of a metadata node, with defaults.
 
-use crate::raft::Compaction;
 use std::time::Duration;
 use torchfs_protocol::meta::FORMAT_LEVEL;
 use torchfs_protocol::settings::{
@@ -22,6 +21,21 @@ pub const FORMAT_LEVEL_XATTR_LIMIT: u32 = 8;
 
 /// From this format level on, the confirmation of a restore ends the access of tokens that are not listed.
 pub const FORMAT_LEVEL_LISTED_ACCESS: u32 = 8;
+
+/// When the log is compacted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compaction {
+    /// Number of entries after which a snapshot is made.
+    pub entries: u64,
+    /// Number of entries before the snapshot that are kept for followers that lag a little.
+    pub keep: u64,
+}
+
+impl Default for Compaction {
+    fn default() -> Self {
+        Compaction { entries: 20_000, keep: 5_000 }
+    }
+}
 
 /// Intervals, timeouts and limits, which tests reduce. All nodes of a cluster must use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use super::gate::{AdmissionGate, RaftAdmission};
 use super::members::MembershipReader;
 use super::network::{Network, RaftPeers};
-use super::peer::PeerService;
 use super::report::NodeReports;
 use super::{LogStore, Proposal, ProposalOutcome, StateMachine, StateStore, TypeConfig};
 use crate::identity::Incarnations;
+use crate::settings::Compaction;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
@@ -18,7 +18,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_protocol::rpc::RaftService;
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 
@@ -63,21 +62,6 @@ pub struct MemberStatus {
     pub addr: String,
     /// `leader`, `follower`, `outdated`, `joining`, `learner` or `down`.
     pub state: &'static str,
-}
-
-/// When the log is compacted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compaction {
-    /// Number of entries after which a snapshot is made.
-    pub entries: u64,
-    /// Number of entries before the snapshot that are kept for followers that lag a little.
-    pub keep: u64,
-}
-
-impl Default for Compaction {
-    fn default() -> Self {
-        Compaction { entries: 20_000, keep: 5_000 }
-    }
 }
 
 /// The Raft instance of one node.
@@ -164,12 +148,6 @@ impl Consensus {
     #[must_use]
     pub fn id(&self) -> MetaId {
         self.id
-    }
-
-    /// The service that answers the other nodes.
-    #[must_use]
-    pub fn service(&self) -> Arc<dyn RaftService> {
-        Arc::new(PeerService::new(self))
     }
 
     /// Proposes a command. Returns after a majority has stored it and this node has applied it.

@@ -21,17 +21,17 @@
 use super::consensus::Consensus;
 use super::gate::{AdmissionGate, RaftAdmission};
 use super::network::{GreetingRefusal, GreetingReply, PeerRequest, PeerResponse};
-use super::peer::committed;
 use super::recovery::{self, RecoveryDecision};
 use super::{LogId, StateMachine, TypeConfig, Vote, stopped};
 use crate::identity::{Incarnations, PeerMatch};
 use futures::future::join_all;
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
+use openraft::{Raft, ReadPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
@@ -380,6 +380,17 @@ impl Consensus {
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
         let done = spawn_blocking(work).await;
         done.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))?
+    }
+}
+
+/// The index of the last committed entry, if this node leads and a majority confirms it.
+pub(super) async fn committed(raft: &Raft<TypeConfig, StateMachine>) -> Result<Option<u64>> {
+    // This asks a majority now. An earlier confirmation may be older than the start of the process that asks.
+    let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex);
+    match timeout(META_ATTEMPT_DEADLINE / 2, confirmed).await {
+        Ok(Ok(read)) => Ok(Some(read.read_log_id().index())),
+        Ok(Err(RaftError::APIError(_))) | Err(_) => Ok(None),
+        Ok(Err(fatal)) => Err(stopped(fatal)),
     }
 }
 

@@ -21,21 +21,24 @@ mod peer_levels;
 mod raft_test;
 mod recovery;
 mod report;
+mod report_exchange;
 mod restore;
 mod snapshot;
 mod space;
 mod synced;
 
-pub use self::consensus::{Compaction, Consensus, ConsensusError, LogPosition, MemberStatus};
+pub use self::consensus::{Consensus, ConsensusError, LogPosition, MemberStatus};
 pub use self::joining::JoinOptions;
 pub use self::log::{LogEnd, LogStore, last_entry};
 pub use self::machine::{StateMachine, StateStore};
 pub use self::members::Members;
 pub use self::network::RaftPeers;
 pub use self::recovery::DirectoryReport;
-pub use self::report::{DiskUsage, NodeReport, NodeReports, OwnDirectory, ReceivedReport};
+pub use self::report::{NodeReport, NodeReports, OwnDirectory, ReceivedReport};
 pub use self::restore::BackupSnapshot;
 pub use self::snapshot::SnapshotFile;
+pub use crate::disk_reserve::DiskUsage;
+pub use crate::settings::Compaction;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

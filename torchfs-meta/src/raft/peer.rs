@@ -2,7 +2,7 @@
 
 use super::consensus::Consensus;
 use super::gate::AdmissionGate;
-use super::joining::recover_from;
+use super::joining::{committed, recover_from};
 use super::network::{
     Envelope, GreetingRefusal, GreetingReply, INSTALL_DEADLINE, PeerRequest, PeerResponse, RaftPeers, SnapshotChunk,
 };
@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use openraft::errors::RaftError;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::Snapshot;
-use openraft::{EntryPayload, Raft, ReadPolicy};
+use openraft::{EntryPayload, Raft};
 use parking_lot::Mutex;
 use std::fmt;
 use std::fs::File;
@@ -27,7 +27,6 @@ use tokio::time::{Instant, sleep, timeout};
 use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::rpc::{Payload, RaftService};
-use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result};
 
 /// How long another process of the same node may take to answer, or to end.
@@ -40,7 +39,7 @@ const CHECKED_INLINE_BYTES_MAX: usize = 256 * 1024;
 const PRESENCE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The Raft service of one node.
-pub(super) struct PeerService {
+struct PeerService {
     id: MetaId,
     raft: Raft<TypeConfig, StateMachine>,
     snapshots: Arc<SnapshotReceiver>,
@@ -58,9 +57,17 @@ impl fmt::Debug for PeerService {
     }
 }
 
+impl Consensus {
+    /// The service that answers the other nodes.
+    #[must_use]
+    pub fn service(&self) -> Arc<dyn RaftService> {
+        Arc::new(PeerService::new(self))
+    }
+}
+
 impl PeerService {
     /// Creates the service of a node.
-    pub(super) fn new(of: &Consensus) -> Self {
+    fn new(of: &Consensus) -> Self {
         let snapshots = Arc::new(SnapshotReceiver { state: of.state.clone(), partial: Mutex::default() });
         let (peers, gate, incarnations) = (of.peers.clone(), of.gate.clone(), of.incarnations.clone());
         let (raft, reports) = (of.raft.clone(), of.reports.clone());
@@ -279,17 +286,6 @@ pub(super) fn check_entries(entries: &[LogEntry]) -> Result<(), (u64, Error)> {
         }
     }
     Ok(())
-}
-
-/// The index of the last committed entry, if this node leads and a majority confirms it.
-pub(super) async fn committed(raft: &Raft<TypeConfig, StateMachine>) -> Result<Option<u64>> {
-    // This asks a majority now. An earlier confirmation may be older than the start of the process that asks.
-    let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex);
-    match timeout(META_ATTEMPT_DEADLINE / 2, confirmed).await {
-        Ok(Ok(read)) => Ok(Some(read.read_log_id().index())),
-        Ok(Err(RaftError::APIError(_))) | Err(_) => Ok(None),
-        Ok(Err(fatal)) => Err(stopped(fatal)),
-    }
 }
 
 fn cancelled() -> Error {

@@ -1,44 +1,25 @@
 //! [`NodeReports`]: the last report of each metadata node about its release, clock, disk and data directory.
 //!
-//! Every node asks every peer once a second, so that a new leader knows its peers from the start. A node whose release
-//! does not know the request answers with an error, and counts as one of format level 1.
+//! A node whose release does not know the request answers with an error, and counts as one of format level 1.
 
-use super::consensus::Consensus;
-use super::network::{PeerRequest, PeerResponse};
-use super::recovery::{self, DirectoryReport};
+use super::recovery::DirectoryReport;
 use super::{LogEnd, LogId};
 use crate::clock::{ClockReading, WallClock};
-use crate::disk_reserve::DiskReserve;
+use crate::disk_reserve::{DiskReserve, DiskUsage};
 use crate::identity::Incarnations;
-use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
-use tokio::time::{Instant, sleep, timeout};
-use torchfs_protocol::blocking::spawn_blocking;
+use tokio::time::Instant;
 use torchfs_protocol::meta::Timestamp;
 use torchfs_protocol::rpc::ExpectedCluster;
-use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result};
-use tracing::{debug, error};
-
-/// Time between two requests to each peer.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Time between two requests while a peer does not answer. A new cluster waits for the first reports.
-const REPORT_RETRY: Duration = Duration::from_millis(200);
+use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 
 /// Maximum age of a report on which a decision is based.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
-
-/// How often a node logs why the cluster has no leader.
-const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// How long a peer may take to answer. The clock reading in a slower answer would be too inaccurate.
-const REPORT_DEADLINE: Duration = Duration::from_millis(500);
 
 /// A metadata node's report about itself. New fields must be added at the end, because earlier releases ignore trailing
 /// bytes.
@@ -54,27 +35,6 @@ pub struct NodeReport {
     pub directory: DirectoryReport,
     /// The client that looks for an older cluster at this address, while this node has no cluster.
     pub expected_cluster: Option<String>,
-}
-
-/// How full a file system is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskUsage {
-    /// The total size.
-    pub capacity_bytes: u64,
-    /// The free space. In a report, only what clients may use.
-    pub available_bytes: u64,
-}
-
-impl DiskUsage {
-    /// Measures the file system that holds `path`.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn of(path: &Path) -> Result<Self> {
-        let stat = rustix::fs::statvfs(path).io(|| format!("statvfs {}", path.display()))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(DiskUsage { capacity_bytes: bytes(stat.f_blocks), available_bytes: bytes(stat.f_bavail) })
-    }
 }
 
 /// An answer of a peer, with its times.
@@ -172,7 +132,7 @@ impl NodeReports {
 
     /// Compares this node's clock with those of its peers. `own` is this node, `nodes` the number of all metadata
     /// nodes.
-    fn compare_clocks(&self, own: MetaId, nodes: usize) {
+    pub(super) fn compare_clocks(&self, own: MetaId, nodes: usize) {
         let mut readings = vec![ClockReading { node: own, at: Instant::now(), time: SystemTime::now().into() }];
         readings.extend(self.lock().iter().filter_map(|(&node, ReceivedReport { asked, received, report })| {
             let time = report.as_ref().ok().filter(|_| received.elapsed() < REPORT_AGE_MAX)?.clock;
@@ -186,7 +146,7 @@ impl NodeReports {
     }
 
     /// The highest format level that this node and all of `others` have recently reported.
-    fn common_format_level(&self, others: impl IntoIterator<Item = MetaId>) -> u32 {
+    pub(super) fn common_format_level(&self, others: impl IntoIterator<Item = MetaId>) -> u32 {
         let peers = self.lock();
         let level = |peer| match peers.get(&peer) {
             Some(ReceivedReport { received, report: Ok(report), .. }) if received.elapsed() < REPORT_AGE_MAX => {
@@ -228,93 +188,7 @@ impl NodeReports {
         *self.shortage.lock() = shortage;
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MetaId, ReceivedReport>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<MetaId, ReceivedReport>> {
         self.peers.lock()
-    }
-}
-
-impl Consensus {
-    /// The reports of all metadata nodes.
-    #[must_use]
-    pub fn reports(&self) -> &NodeReports {
-        &self.reports
-    }
-
-    /// The highest format level that every metadata node supports. A node that does not answer counts as one of the
-    /// first release.
-    #[must_use]
-    pub fn common_format_level(&self) -> u32 {
-        self.reports.common_format_level(self.peers.others())
-    }
-
-    /// Instructions for the operator if too few metadata nodes have an intact data directory to elect a leader.
-    #[must_use]
-    pub fn advice(&self) -> Option<String> {
-        let peers = self.reports.peers().into_iter();
-        let mut directories: BTreeMap<MetaId, DirectoryReport> =
-            peers.filter_map(|(id, answer)| Some((id, answer.report.ok()?.directory))).collect();
-        directories.insert(self.id, self.reports.directory());
-        // A node that votes may still consider the last leader the current one.
-        if self.leader().is_some() && !directories.values().any(|directory| directory.lacks_leader) {
-            return None;
-        }
-        recovery::advice(1 + self.peers.others().count(), &directories)
-    }
-
-    /// Logs [`Consensus::advice`] until dropped.
-    pub async fn log_advice(&self) {
-        loop {
-            sleep(ADVICE_INTERVAL).await;
-            if let Some(advice) = self.advice() {
-                error!("{advice}");
-            }
-        }
-    }
-
-    /// Requests a report from every node now, including this one.
-    pub(super) async fn ask_reports(&self) -> BTreeMap<MetaId, Result<NodeReport>> {
-        let peers: Vec<MetaId> = self.peers.others().collect();
-        let answers = join_all(peers.iter().map(|peer| async { (*peer, self.ask_report(*peer).await.report) })).await;
-        let reports = self.reports.clone();
-        let own = spawn_blocking(move || reports.own()).await;
-        let own = own.unwrap_or_else(|_| Err(Error::new(ErrorKind::Cancelled, "the node is shutting down")));
-        answers.into_iter().chain([(self.id, own)]).collect()
-    }
-
-    /// Requests reports from the peers until dropped.
-    pub async fn collect_reports(&self) {
-        loop {
-            let peers: Vec<MetaId> = self.peers.others().collect();
-            let reports = join_all(peers.iter().map(|peer| async { (*peer, self.ask_report(*peer).await) })).await;
-            if self.incarnations.is_admitted() && !self.members().addrs.contains_key(&self.id) {
-                // The peers confirm that this node was removed.
-                self.peers.greet_all_again();
-            }
-            let all_answer = reports.iter().all(|(_, received)| received.report.is_ok());
-            self.reports.lock().extend(reports);
-            self.reports.compare_clocks(self.id, peers.len() + 1);
-            if let Err(error) = self.compare_disks().await {
-                debug!(%error, "cannot compare the disks of the metadata nodes");
-            }
-            sleep(REPORT_RETRY).await;
-            if all_answer {
-                // A restarted peer must report before it takes part, so this wait ends early.
-                timeout(REPORT_INTERVAL - REPORT_RETRY, self.peers.levels.missing()).await.ok();
-            }
-        }
-    }
-
-    pub(super) async fn ask_report(&self, peer: MetaId) -> ReceivedReport {
-        let (asked, start) = (Instant::now(), self.incarnations.start_of(peer));
-        let answer = self.peers.ask(peer, PeerRequest::Report, REPORT_DEADLINE).await;
-        let report = match answer {
-            Ok(PeerResponse::Report(report)) => {
-                start.iter().for_each(|start| self.peers.levels.note(peer, *start, report.format_level));
-                Ok(report)
-            }
-            Ok(_) => Err(Error::new(ErrorKind::Protocol, format!("metadata node {peer} did not answer with a report"))),
-            Err(error) => Err(error),
-        };
-        ReceivedReport { asked, received: Instant::now(), report }
     }
 }

@@ -4,7 +4,8 @@
 //! majority. One node with a full disk does not matter.
 
 use super::consensus::{Consensus, ConsensusError};
-use super::report::{DiskUsage, NodeReport};
+use super::report::NodeReport;
+use crate::disk_reserve::DiskUsage;
 use crate::state;
 use postcard::experimental::serialized_size;
 use std::collections::BTreeMap;

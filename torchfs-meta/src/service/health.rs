@@ -4,8 +4,8 @@
 //! recently deleted files. Concurrent queries share one survey. The result of a long survey is reused for ten times its
 //! duration.
 
+use super::MetadataServer;
 use crate::raft::NodeReport;
-use crate::service::MetadataServer;
 use crate::state::{self, Totals};
 use std::sync::Arc;
 use std::time::Duration;

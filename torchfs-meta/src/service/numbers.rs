@@ -3,7 +3,7 @@
 //! Clients, caches and storage nodes may remember numbers that a restored state does not know. Therefore a leader
 //! derives the first number of its term from the time. All earlier numbers are lower.
 
-use crate::service::MetadataServer;
+use super::MetadataServer;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
