@@ -5,7 +5,7 @@
 use crate::layout::{BoundLayout, ClusterLayout, listen};
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -155,13 +155,13 @@ impl LocalCluster {
     /// The numbers of the stopped metadata nodes.
     #[must_use]
     pub fn stopped_metas(&self) -> Vec<usize> {
-        stopped(&lock(&self.metas))
+        stopped(&self.metas.lock())
     }
 
     /// The numbers of the stopped storage nodes.
     #[must_use]
     pub fn stopped_stores(&self) -> Vec<usize> {
-        stopped(&lock(&self.stores))
+        stopped(&self.stores.lock())
     }
 
     /// Stops a metadata node at once, as if its process were killed. Stopping a stopped node does nothing.
@@ -169,7 +169,7 @@ impl LocalCluster {
     /// # Errors
     /// `NotFound` if there is no such node.
     pub fn stop_meta(&self, number: usize) -> Result<()> {
-        drop(slot(&mut lock(&self.metas), "meta", number)?.take());
+        drop(slot(&mut self.metas.lock(), "meta", number)?.take());
         Ok(())
     }
 
@@ -178,7 +178,7 @@ impl LocalCluster {
     /// # Errors
     /// `NotFound` if there is no such node, `Exists` if it runs, or the error of its start.
     pub async fn start_meta(&self, number: usize) -> Result<()> {
-        must_be_stopped(slot(&mut lock(&self.metas), "meta", number)?.is_some(), "meta", number)?;
+        must_be_stopped(slot(&mut self.metas.lock(), "meta", number)?.is_some(), "meta", number)?;
         let released = Instant::now() + RELEASE_DEADLINE;
         loop {
             let started = async {
@@ -197,7 +197,7 @@ impl LocalCluster {
     /// # Errors
     /// `NotFound` if there is no such node.
     pub fn stop_store(&self, number: usize) -> Result<()> {
-        drop(slot(&mut lock(&self.stores), "store", number)?.take());
+        drop(slot(&mut self.stores.lock(), "store", number)?.take());
         Ok(())
     }
 
@@ -206,7 +206,7 @@ impl LocalCluster {
     /// # Errors
     /// `NotFound` if there is no such node, `Exists` if it runs, or the error of its start.
     pub async fn start_store(&self, number: usize) -> Result<()> {
-        must_be_stopped(slot(&mut lock(&self.stores), "store", number)?.is_some(), "store", number)?;
+        must_be_stopped(slot(&mut self.stores.lock(), "store", number)?.is_some(), "store", number)?;
         let released = Instant::now() + RELEASE_DEADLINE;
         loop {
             let started = async {
@@ -226,7 +226,7 @@ impl LocalCluster {
     /// `NotFound` if there is no such node or it is stopped, or the error of the node.
     pub async fn collect_garbage(&self, number: usize) -> Result<usize> {
         let collection = {
-            let mut stores = lock(&self.stores);
+            let mut stores = self.stores.lock();
             let node = slot(&mut stores, "store", number)?.as_ref();
             node.map(StoreNode::collect_garbage)
         };
@@ -268,8 +268,8 @@ impl LocalCluster {
     }
 
     fn failure(&self) -> Option<Error> {
-        let meta = first_failure("meta", &lock(&self.metas), |node| node.wait().now_or_never());
-        meta.or_else(|| first_failure("store", &lock(&self.stores), |node| node.wait().now_or_never()))
+        let meta = first_failure("meta", &self.metas.lock(), |node| node.wait().now_or_never());
+        meta.or_else(|| first_failure("store", &self.stores.lock(), |node| node.wait().now_or_never()))
     }
 
     /// Stops all nodes in order: storage nodes first. Nodes that do not stop in time are dropped.
@@ -277,12 +277,12 @@ impl LocalCluster {
     /// # Errors
     /// None at present.
     pub async fn shutdown(self) -> Result<()> {
-        let stores = std::mem::take(&mut *lock(&self.stores));
+        let stores = std::mem::take(&mut *self.stores.lock());
         let stopping = stores.into_iter().flatten().map(|node| async move {
             let _ = timeout(SHUTDOWN_DEADLINE, node.shutdown()).await;
         });
         join_all(stopping).await;
-        let metas = std::mem::take(&mut *lock(&self.metas));
+        let metas = std::mem::take(&mut *self.metas.lock());
         let stopping = metas.into_iter().flatten().map(|node| async move {
             let _ = timeout(SHUTDOWN_DEADLINE, node.shutdown()).await;
         });
@@ -305,7 +305,7 @@ impl LocalCluster {
         };
         let name = format!("start meta-{number}");
         let node = in_time(MetaNode::start_with(config, self.meta_settings, listener)).await.context(|| name)?;
-        *slot(&mut lock(&self.metas), "meta", number)? = Some(node);
+        *slot(&mut self.metas.lock(), "meta", number)? = Some(node);
         Ok(())
     }
 
@@ -326,7 +326,7 @@ impl LocalCluster {
         };
         let name = format!("start store-{number}");
         let node = in_time(StoreNode::start(config, listener)).await.context(|| name)?;
-        *slot(&mut lock(&self.stores), "store", number)? = Some(node);
+        *slot(&mut self.stores.lock(), "store", number)? = Some(node);
         Ok(())
     }
 }
@@ -334,10 +334,6 @@ impl LocalCluster {
 async fn in_time<T>(start: impl Future<Output = Result<T>>) -> Result<T> {
     let late = || Error::new(ErrorKind::Timeout, format!("not ready after {} s", START_DEADLINE.as_secs()));
     timeout(START_DEADLINE, Box::pin(start)).await.unwrap_or_else(|_| Err(late()))
-}
-
-fn lock<T>(nodes: &Mutex<T>) -> MutexGuard<'_, T> {
-    nodes.lock()
 }
 
 fn slot<'a, T>(nodes: &'a mut [Option<T>], kind: &str, number: usize) -> Result<&'a mut Option<T>> {

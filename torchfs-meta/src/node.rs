@@ -15,6 +15,7 @@ use crate::raft::{
 use crate::service::MetadataServer;
 use crate::settings::MetaSettings;
 use crate::space_reclaimer::SpaceReclaimer;
+use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::{blocking, spawn_blocking};
 use torchfs_protocol::disk_monitor::DiskMonitor;
 use torchfs_protocol::rpc::{ExpectedCluster, Listener, MetaService, Security, Server};
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result};
@@ -135,40 +136,18 @@ impl MetaNode {
             .meta(server.clone())
             .raft(consensus.service());
         tasks.spawn(rpc_server.run(listener, stop.clone()));
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(security.run()).await;
-        });
-        let leader_tasks = LeaderTasks::new(server.clone(), config.profile);
-        let stopped = stop.clone();
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(leader_tasks.run()).await;
-        });
-        let (reporting, stopped) = (consensus.clone(), stop.clone());
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(reporting.collect_reports()).await;
-        });
-        let (reclaimer, stopped) = (SpaceReclaimer::new(consensus.clone(), files), stop.clone());
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(reclaimer.run()).await;
-        });
-        let (advising, stopped) = (consensus.clone(), stop.clone());
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(advising.log_advice()).await;
-        });
-        let (updating, stopped) = (gauges::update(consensus.clone(), state.clone()), stop.clone());
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(updating).await;
-        });
-        let (counting, stopped) = (gauges::count_stripes(server.clone()), stop.clone());
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(counting).await;
-        });
         let disk = Arc::new(DiskMonitor::new(&config.data, PROBE_DEADLINE));
-        let (monitoring, stopped) = (disk.clone(), stop.clone());
-        tasks.spawn(async move {
-            stopped.run_until_cancelled(monitoring.run()).await;
-        });
+        let (reporting, advising, monitoring) = (consensus.clone(), consensus.clone(), disk.clone());
+        let leader_tasks = LeaderTasks::new(server.clone(), config.profile);
+        let reclaimer = SpaceReclaimer::new(consensus.clone(), files);
+        tasks.spawn(until(&stop, async move { security.run().await }));
+        tasks.spawn(until(&stop, async move { leader_tasks.run().await }));
+        tasks.spawn(until(&stop, async move { reporting.collect_reports().await }));
+        tasks.spawn(until(&stop, async move { reclaimer.run().await }));
+        tasks.spawn(until(&stop, async move { advising.log_advice().await }));
+        tasks.spawn(until(&stop, gauges::update(consensus.clone(), state.clone())));
+        tasks.spawn(until(&stop, gauges::count_stripes(server.clone())));
+        tasks.spawn(until(&stop, async move { monitoring.run().await }));
         let supervisor = NodeSupervisor {
             consensus,
             disk,
@@ -281,10 +260,14 @@ impl MetaNode {
     }
 }
 
+/// Runs a task of the node until the node stops.
+fn until<F: Future>(stop: &CancellationToken, task: F) -> impl Future<Output = ()> + use<F> {
+    stop.clone().run_until_cancelled_owned(task).map(drop)
+}
+
 async fn open(engine: Arc<dyn KvEngine>, config: &MetaConfig) -> Result<OpenedDirectory> {
     let config = config.clone();
-    let opened = spawn_blocking(move || open_directory(&*engine, &config, config.accept_damage)).await;
-    opened.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))?
+    blocking(move || open_directory(&*engine, &config, config.accept_damage)).await
 }
 
 /// Opens the stores. Damaged stores are set aside. With `uses_damaged`, their readable part is used instead.

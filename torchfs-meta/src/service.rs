@@ -30,7 +30,7 @@ use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp, Leases,
     MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
-    OpenFilesReport, QueryReply, Status, StoreStatus, Watch, WatchAnswer, taken_over,
+    OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_protocol::rpc::{MetaFault, MetaService, Peer};
@@ -157,22 +157,7 @@ impl MetadataServer {
         let leader = self.consensus.id();
         let mut node_tracker = self.node_tracker();
         let node_tracker = node_tracker.for_term(term);
-        let stores =
-            map.nodes.into_iter().map(|record| StoreStatus { load: node_tracker.load(record.id), record }).collect();
-        Status {
-            cluster: map.cluster,
-            leader,
-            metas,
-            stores,
-            files: totals.files,
-            bytes: totals.bytes,
-            stored_bytes: totals.stored_bytes,
-            stripes: totals.stripes,
-            degraded_stripes: totals.degraded_stripes,
-            bad_shards: totals.bad_shards,
-            map: map.version,
-            deleted_bytes: totals.deleted_bytes,
-        }
+        totals.status(map, leader, metas, |node| node_tracker.load(node))
     }
 
     /// Returns unused stripe ids. They are reserved through Raft.

@@ -10,7 +10,7 @@
 
 use super::damage;
 use super::file::{KnownPeer, MetaIdentity, StoreDamage};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -70,10 +70,6 @@ struct ProcessState {
     joining: BTreeMap<MetaId, Instant>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl Incarnations {
     pub(super) fn new(directory: PathBuf, identity: MetaIdentity, is_restored: bool) -> Self {
         let (writing, process) = (Mutex::default(), Mutex::default());
@@ -82,16 +78,16 @@ impl Incarnations {
 
     /// Changes the identity. The change is on disk when this returns.
     fn change<T>(&self, change: impl FnOnce(&mut MetaIdentity) -> Result<T>) -> Result<T> {
-        let is_over = lock(&self.writing);
+        let is_over = self.writing.lock();
         if *is_over {
             return Err(Error::new(ErrorKind::Cancelled, "this metadata node is out of date and stops"));
         }
-        let mut identity = lock(&self.identity).clone();
+        let mut identity = self.identity.lock().clone();
         let before = identity.clone();
         let result = change(&mut identity)?;
         if identity != before {
             identity.write(&self.directory)?;
-            *lock(&self.identity) = identity;
+            *self.identity.lock() = identity;
         }
         Ok(result)
     }
@@ -99,8 +95,8 @@ impl Incarnations {
     /// How this node introduces itself to a peer.
     #[must_use]
     pub fn introduction(&self, to: MetaId) -> Introduction {
-        let is_first = !lock(&self.process).greeted.contains(&to);
-        let identity = lock(&self.identity);
+        let is_first = !self.process.lock().greeted.contains(&to);
+        let identity = self.identity.lock();
         let (start, before) = match identity.starts.split_last() {
             Some((start, before)) => (*start, before.to_vec()),
             None => (0, Vec::new()),
@@ -112,7 +108,7 @@ impl Incarnations {
     /// The start id of this process.
     #[must_use]
     pub fn start(&self) -> u128 {
-        lock(&self.identity).starts.last().copied().unwrap_or_default()
+        self.identity.lock().starts.last().copied().unwrap_or_default()
     }
 
     /// Whether this process found that its data directory was copied, or restored from a backup.
@@ -124,25 +120,25 @@ impl Incarnations {
     /// The current start id of a peer. Messages of its other starts are refused.
     #[must_use]
     pub fn start_of(&self, peer: MetaId) -> Option<u128> {
-        lock(&self.identity).met.get(&peer)?.start
+        self.identity.lock().met.get(&peer)?.start
     }
 
     /// Whether a peer has ever greeted this node, or answered its greeting.
     #[must_use]
     pub fn has_met(&self, peer: MetaId) -> bool {
-        lock(&self.identity).met.contains_key(&peer)
+        self.identity.lock().met.contains_key(&peer)
     }
 
     /// Whether this node may vote.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
-        lock(&self.identity).admitted
+        self.identity.lock().admitted
     }
 
     /// How long ago a peer reported that it does not vote yet, if that was its last report.
     #[must_use]
     pub fn joining(&self, peer: MetaId) -> Option<Duration> {
-        lock(&self.process).joining.get(&peer).map(Instant::elapsed)
+        self.process.lock().joining.get(&peer).map(Instant::elapsed)
     }
 
     /// Allows this node to vote. All damaged data has been replaced.
@@ -182,14 +178,14 @@ impl Incarnations {
     /// The path of the damaged stores, if they were moved aside.
     #[must_use]
     pub fn damaged_stores(&self) -> Option<PathBuf> {
-        let is_set_aside = lock(&self.identity).damage.as_ref().is_some_and(|damage| damage.is_set_aside);
+        let is_set_aside = self.identity.lock().damage.as_ref().is_some_and(|damage| damage.is_set_aside);
         is_set_aside.then(|| damage::directory(&self.directory))
     }
 
     /// The damage of the data directory, until the node has received everything again.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
-        lock(&self.identity).damage.as_ref().map(|damage| damage.description.clone())
+        self.identity.lock().damage.as_ref().map(|damage| damage.description.clone())
     }
 
     /// Moves damaged stores aside, unless this is already done. New stores can then be created.
@@ -244,9 +240,9 @@ impl Incarnations {
     }
 
     fn end_with(&self, change: impl FnOnce(&mut MetaIdentity)) -> Result<()> {
-        let mut is_over = lock(&self.writing);
+        let mut is_over = self.writing.lock();
         *is_over = true;
-        let mut identity = lock(&self.identity).clone();
+        let mut identity = self.identity.lock().clone();
         change(&mut identity);
         identity.write(&self.directory)
     }
@@ -257,7 +253,7 @@ impl Incarnations {
     /// An I/O error.
     pub fn note_greeted(&self, peer: MetaId, others: &BTreeSet<MetaId>) -> Result<()> {
         let do_all_know = {
-            let mut process = lock(&self.process);
+            let mut process = self.process.lock();
             process.greeted.insert(peer);
             others.is_subset(&process.greeted)
         };
@@ -284,7 +280,7 @@ impl Incarnations {
             Ok(met)
         })?;
         if met != PeerMatch::Outdated {
-            let joining = &mut lock(&self.process).joining;
+            let joining = &mut self.process.lock().joining;
             if peer.admitted {
                 joining.remove(&peer.from);
             } else {
@@ -300,7 +296,7 @@ impl Incarnations {
     /// # Errors
     /// As [`Incarnations::meet`].
     pub fn compare_only(&self, peer: &Introduction) -> Result<(PeerMatch, bool)> {
-        let identity = lock(&self.identity);
+        let identity = self.identity.lock();
         let known = identity.met.get(&peer.from).and_then(|known| known.start);
         Ok((compare(&identity, peer)?, known.is_some_and(|known| known != peer.start)))
     }

@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 use tracing::{error, info, warn};
@@ -191,7 +191,7 @@ impl Consensus {
 
     async fn admit(&self) -> Result<()> {
         let incarnations = self.incarnations.clone();
-        self.blocking(move || incarnations.admit()).await?;
+        blocking(move || incarnations.admit()).await?;
         self.gate.set(RaftAdmission::Admitted);
         self.raft.runtime_config().elect(true);
         // The peers learn from the greeting that this node votes.
@@ -261,9 +261,9 @@ impl Consensus {
         match self.peers.ask(peer, PeerRequest::Greeting(own), GREETING_DEADLINE).await {
             Ok(PeerResponse::Greeting(known)) => {
                 let their = known.own.clone();
-                let met = self
-                    .blocking(move || incarnations.note_greeted(peer, &others).and_then(|()| incarnations.meet(&their)))
-                    .await?;
+                let met =
+                    blocking(move || incarnations.note_greeted(peer, &others).and_then(|()| incarnations.meet(&their)))
+                        .await?;
                 if met == PeerMatch::Outdated {
                     // The peer learns it when it greets this node.
                     return Err(Error::new(ErrorKind::Unavailable, "a later start of the peer is known"));
@@ -271,7 +271,7 @@ impl Consensus {
                 Ok(known)
             }
             Ok(PeerResponse::Refused(GreetingRefusal::Outdated)) => {
-                self.blocking(move || incarnations.renew()).await?;
+                blocking(move || incarnations.renew()).await?;
                 Err(self.outdated(peer))
             }
             Ok(PeerResponse::Refused(GreetingRefusal::Running(addr))) => Err(self.runs_already(&addr)),
@@ -344,7 +344,7 @@ impl Consensus {
             metrics.changed().await.map_err(stopped)?;
         }
         let state = self.state.clone();
-        self.blocking(move || state.sync()).await
+        blocking(move || state.sync()).await
     }
 
     /// The index of the last committed entry, according to a leader that a majority has just confirmed.
@@ -376,11 +376,6 @@ impl Consensus {
             sleep(ASK_AGAIN.1).await;
         }
     }
-
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-        let done = spawn_blocking(work).await;
-        done.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))?
-    }
 }
 
 /// The index of the last committed entry, if this node leads and a majority confirms it.
@@ -409,8 +404,7 @@ pub(super) async fn recover_from(
             longest.map_or(0, |longest| longest.index)
         );
         let incarnations = incarnations.clone();
-        let kept = spawn_blocking(move || incarnations.keep_damaged()).await;
-        kept.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))??;
+        blocking(move || incarnations.keep_damaged()).await?;
     }
     if gate.is_reviving() {
         raft.runtime_config().elect(last >= longest);

@@ -14,14 +14,14 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::rpc::{Endpoint, Payload, RaftClient};
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 
@@ -308,13 +308,13 @@ impl RaftPeers {
 
     fn client(&self, target: u64, addr: &str, channel: Channel) -> Arc<RaftClient> {
         let addr = self.configured.get(&MetaId(target)).map_or(addr, String::as_str).to_owned();
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let client = || Arc::new(RaftClient::new(addr, self.endpoint.clone()));
         clients.entry((target, channel)).or_insert_with(client).clone()
     }
 
     fn note_outcome(&self, peer: MetaId, outcome: Option<&Error>) {
-        let mut foreign_peers = lock(&self.foreign_peers);
+        let mut foreign_peers = self.foreign_peers.lock();
         match outcome {
             None => {
                 foreign_peers.remove(&peer.0);
@@ -330,10 +330,6 @@ impl RaftPeers {
             Some(_) => {}
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 /// Creates connections for openraft.
@@ -381,8 +377,7 @@ impl PeerConnection {
         let mut offset = 0;
         loop {
             let file = snapshot.clone();
-            let read = spawn_blocking(move || file.read_at(offset, CHUNK_BYTES)).await;
-            let bytes: bytes::Bytes = read.map_err(|_| cancelled())??.into();
+            let bytes: bytes::Bytes = blocking(move || file.read_at(offset, CHUNK_BYTES)).await?.into();
             let end = offset + bytes.len() as u64;
             let last = end >= snapshot.bytes();
             let deadline = if last { INSTALL_DEADLINE } else { CHUNK_DEADLINE };
@@ -473,8 +468,4 @@ fn failed(answer: Result<PeerResponse>) -> RPCError<TypeConfig> {
 
 fn unexpected() -> Error {
     Error::new(ErrorKind::Protocol, "a metadata node gave an answer of the wrong kind")
-}
-
-fn cancelled() -> Error {
-    Error::new(ErrorKind::Cancelled, "the node is shutting down")
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::rpc::{Payload, RaftService};
 use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result};
@@ -107,7 +107,7 @@ impl PeerService {
             PeerRequest::Committed => committed(&self.raft).await.map(PeerResponse::Committed),
             PeerRequest::Report => {
                 let reports = self.reports.clone();
-                let own = spawn_blocking(move || reports.own()).await.map_err(|_| cancelled())?;
+                let own = blocking(move || reports.own()).await;
                 own.map(PeerResponse::Report)
             }
         }
@@ -124,7 +124,7 @@ impl PeerService {
                 let checked = check_entries(&request.entries);
                 (request, checked)
             };
-            spawn_blocking(check).await.map_err(|_| cancelled())?
+            blocking(move || Ok(check())).await?
         };
         if let Err((index, error)) = checked {
             if self.refused.swap(index, Ordering::Relaxed) != index {
@@ -146,7 +146,7 @@ impl PeerService {
         }
         let incarnations = self.incarnations.clone();
         let meet = move || incarnations.meet(&peer);
-        let met = spawn_blocking(meet).await.map_err(|_| cancelled())??;
+        let met = blocking(meet).await?;
         if met == PeerMatch::Outdated {
             return Ok(PeerResponse::Refused(GreetingRefusal::Outdated));
         }
@@ -226,8 +226,7 @@ impl PeerService {
     async fn receive_chunk(&self, chunk: SnapshotChunk) -> Result<PeerResponse> {
         let vote = chunk.vote;
         let snapshots = self.snapshots.clone();
-        let taken = spawn_blocking(move || snapshots.add_chunk(chunk)).await;
-        let Some((meta, snapshot)) = taken.map_err(|_| cancelled())?? else {
+        let Some((meta, snapshot)) = blocking(move || snapshots.add_chunk(chunk)).await? else {
             return Ok(PeerResponse::Stored);
         };
         let install = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot });
@@ -286,10 +285,6 @@ pub(super) fn check_entries(entries: &[LogEntry]) -> Result<(), (u64, Error)> {
         }
     }
     Ok(())
-}
-
-fn cancelled() -> Error {
-    Error::new(ErrorKind::Cancelled, "the node is shutting down")
 }
 
 /// Assembles the chunks of a snapshot. A new transfer replaces an unfinished one.

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 use tracing::{debug, error};
 
@@ -68,8 +68,7 @@ impl Consensus {
         let peers: Vec<MetaId> = self.peers.others().collect();
         let answers = join_all(peers.iter().map(|peer| async { (*peer, self.ask_report(*peer).await.report) })).await;
         let reports = self.reports.clone();
-        let own = spawn_blocking(move || reports.own()).await;
-        let own = own.unwrap_or_else(|_| Err(Error::new(ErrorKind::Cancelled, "the node is shutting down")));
+        let own = blocking(move || reports.own()).await;
         answers.into_iter().chain([(self.id, own)]).collect()
     }
 

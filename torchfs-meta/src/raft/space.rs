@@ -9,7 +9,7 @@ use crate::disk_reserve::DiskUsage;
 use crate::state;
 use postcard::experimental::serialized_size;
 use std::collections::BTreeMap;
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::Command;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 
@@ -98,8 +98,7 @@ impl Consensus {
     /// Compares the disks. If only the leader's disk is full, another node takes over.
     pub(super) async fn compare_disks(&self) -> Result<()> {
         let reports = self.reports.clone();
-        let looked = spawn_blocking(move || (reports.own(), reports.disk().refill())).await;
-        let (own, refilled) = looked.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))?;
+        let (own, refilled) = blocking(move || Ok((reports.own(), reports.disk().refill()))).await?;
         let peers = self.reports.peers();
         let mut nodes: BTreeMap<MetaId, DiskFullness> =
             peers.iter().map(|(id, answer)| (*id, DiskFullness::from(&answer.report))).collect();

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{Health, MetaHealth, NodeState, Status, StorageHealth, Timestamp};
-use torchfs_protocol::{Error, ErrorKind, MapVersion, MetaId, Result};
+use torchfs_protocol::{MapVersion, MetaId, Result};
 
 /// A long survey is reused for this many times its duration.
 const REUSE_FACTOR: u32 = 10;
@@ -60,7 +60,7 @@ impl MetadataServer {
         // The blocking task owns the lock. It finishes the survey even if this query is cancelled.
         let mut last = self.surveys.0.clone().lock_owned().await;
         let (began, view) = (Instant::now(), self.state.view()?);
-        let survey = spawn_blocking(move || {
+        let survey = blocking(move || {
             let map = state::map(&*view)?.version;
             let is_fresh = |last: &Survey| {
                 let is_reused = last.took >= LONG_SURVEY && last.began.elapsed() < last.took * (REUSE_FACTOR + 1);
@@ -73,21 +73,21 @@ impl MetadataServer {
             let survey = Survey { map, began, took: began.elapsed(), totals, profile, storage };
             Ok(*last.insert(survey))
         });
-        survey.await.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))?
+        survey.await
     }
 
     async fn meta_health(&self) -> Result<Vec<MetaHealth>> {
         let consensus = self.consensus.clone();
-        let reports = spawn_blocking(move || {
+        let reports = blocking(move || {
             // The leader's own clock may be wrong, so this uses the clock that most nodes agree on.
             let now = consensus.reports().wall_time();
             let own = consensus.reports().own().map(|report| meta_health(consensus.id(), &report, now));
             let peers = consensus.reports().peers().into_iter().filter_map(|(id, answer)| {
                 answer.report.ok().map(|report| meta_health(id, &report, now.minus(answer.received.elapsed())))
             });
-            own.into_iter().chain(peers).collect()
+            Ok(own.into_iter().chain(peers).collect())
         });
-        reports.await.map_err(|_| Error::new(ErrorKind::Cancelled, "the node is shutting down"))
+        reports.await
     }
 }
 

@@ -10,7 +10,7 @@ use crate::kv::KvRead;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{NodeRecord, NodeState, OpReply};
 use torchfs_protocol::placement::FailureDomain;
-use torchfs_protocol::{ClusterId, Error, ErrorKind, InodeId, MapVersion, NodeId, NodeUuid, Result, StripeId, Version};
+use torchfs_protocol::{ClusterId, Error, ErrorKind, InodeId, MapVersion, NodeId, NodeUuid, Result, StripeId};
 
 /// Maximum length of `host:port`. A DNS name has at most 253 bytes.
 const ADDR_BYTES_MAX: usize = 260;
@@ -59,22 +59,8 @@ pub(super) fn found(tx: &mut Tx<'_>, times: EntryTimes, cluster: ClusterId, prof
         return Ok(());
     }
     tx.put(keys::cluster(), &cluster)?;
-    let root = InodeRecord {
-        body: InodeBody::Directory { parent: InodeId::ROOT, profile: Some(profile) },
-        mode: 0o755,
-        nlink: 2,
-        uid: 0,
-        gid: 0,
-        size: 0,
-        allocated: 0,
-        atime: times.wall,
-        mtime: times.wall,
-        ctime: times.wall,
-        version: Version(0),
-        xattr_bytes: 0,
-        orphan_since: None,
-    };
-    tx.put(keys::inode(InodeId::ROOT), &root)?;
+    let root = InodeBody::Directory { parent: InodeId::ROOT, profile: Some(profile) };
+    tx.put(keys::inode(InodeId::ROOT), &InodeRecord::new(root, 0o755, times.wall))?;
     let counters = StateCounters {
         next_inode: InodeId::ROOT.0 + 1,
         next_stripe: StripeId(1),

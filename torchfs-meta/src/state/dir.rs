@@ -10,7 +10,7 @@ use super::tx::{Tx, TxResult, fail};
 use crate::settings::FORMAT_LEVEL_NAMING;
 use torchfs_protocol::meta::{Attr, ContentChange, FileKind, IfExists, Name, NewInode, NewKind, VersionEnd};
 use torchfs_protocol::settings::{LINKS_MAX, PATH_BYTES_MAX};
-use torchfs_protocol::{Error, ErrorKind, InodeId, Result, Version};
+use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 
 /// A directory and a name in it.
 pub(super) type EntryLocation<'a> = (InodeId, &'a Name);
@@ -82,19 +82,10 @@ fn create_new(
     let directory = kind == FileKind::Directory;
     let inherited = if directory { parent.mode & SGID } else { 0 };
     let mut inode = InodeRecord {
-        body: InodeBody::new(&new.kind, location.0, above.profile),
-        mode: new.mode | inherited,
-        nlink: if directory { 2 } else { 1 },
         uid: new.uid,
         gid: new_gid(parent, new),
         size: if let NewKind::Symlink(target) = &new.kind { target.len() as u64 } else { 0 },
-        allocated: 0,
-        atime: times.wall,
-        mtime: times.wall,
-        ctime: times.wall,
-        version: Version(0),
-        xattr_bytes: 0,
-        orphan_since: None,
+        ..InodeRecord::new(InodeBody::new(&new.kind, location.0, above.profile), new.mode | inherited, times.wall)
     };
     inode::note_directory(tx, &mut inode, location.0)?;
     inode::count(tx, &inode, CountChange::Add)?;

@@ -140,6 +140,25 @@ impl InodeBody {
 }
 
 impl InodeRecord {
+    /// An empty inode of root with one name.
+    pub(super) fn new(body: InodeBody, mode: u32, now: Timestamp) -> Self {
+        InodeRecord {
+            nlink: if body.kind() == FileKind::Directory { 2 } else { 1 },
+            body,
+            mode,
+            uid: 0,
+            gid: 0,
+            size: 0,
+            allocated: 0,
+            atime: now,
+            mtime: now,
+            ctime: now,
+            version: Version(0),
+            xattr_bytes: 0,
+            orphan_since: None,
+        }
+    }
+
     pub(super) fn kind(&self) -> FileKind {
         self.body.kind()
     }

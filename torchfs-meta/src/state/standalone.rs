@@ -11,7 +11,7 @@ use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ChangeFeed, Command, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, MetaOp,
     MetaQuery, MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RequestChanges, Status,
-    StoreStatus, Timestamp, Watch, WatchAnswer, taken_over,
+    Timestamp, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::settings::{GARBAGE_GRACE, WATCH_GATHER};
 use torchfs_protocol::{ClientId, ClusterId, Error, ErrorKind, MetaId, NodeId, RequestId, Result, StripeId};
@@ -121,21 +121,8 @@ impl StandaloneMetaStore {
         let down = map.nodes.iter().filter(|node| node.state == NodeState::Down).map(|node| node.id);
         let totals = totals(self.view(), &down.collect::<BTreeSet<_>>())?;
         let leader = MetaId(1);
-        let load = |id| inner.loads.get(&id).copied();
-        Ok(Status {
-            cluster: map.cluster,
-            leader,
-            metas: vec![MetaStatus { id: leader, addr: String::new(), state: "leader".to_owned() }],
-            stores: map.nodes.into_iter().map(|record| StoreStatus { load: load(record.id), record }).collect(),
-            files: totals.files,
-            bytes: totals.bytes,
-            stored_bytes: totals.stored_bytes,
-            stripes: totals.stripes,
-            degraded_stripes: totals.degraded_stripes,
-            bad_shards: totals.bad_shards,
-            map: map.version,
-            deleted_bytes: totals.deleted_bytes,
-        })
+        let metas = vec![MetaStatus { id: leader, addr: String::new(), state: "leader".to_owned() }];
+        Ok(totals.status(map, leader, metas, |node| inner.loads.get(&node).copied()))
     }
 
     /// Allocates stripes on the nodes that are up, in rotation.

@@ -11,8 +11,10 @@ use super::version;
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use torchfs_protocol::meta::{ClusterMap, FsStat, NodeLoad, NodeRecord, NodeState, Timestamp};
-use torchfs_protocol::{ClusterId, ErrorKind, InodeId, NodeId, Result, ShardId, StripeId};
+use torchfs_protocol::meta::{
+    ClusterMap, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, Status, StoreStatus, Timestamp,
+};
+use torchfs_protocol::{ClusterId, ErrorKind, InodeId, MetaId, NodeId, Result, ShardId, StripeId};
 
 /// Number of keys that one scan reads.
 const PAGE: usize = 4096;
@@ -37,6 +39,33 @@ pub struct Totals {
     pub bad_shards: u64,
     /// Total shard size of all other stripes.
     pub deleted_bytes: u64,
+}
+
+impl Totals {
+    /// The status of a cluster with these totals.
+    pub(crate) fn status(
+        self,
+        map: ClusterMap,
+        leader: MetaId,
+        metas: Vec<MetaStatus>,
+        load: impl Fn(NodeId) -> Option<NodeLoad>,
+    ) -> Status {
+        let Totals { files, bytes, stored_bytes, stripes, degraded_stripes, bad_shards, deleted_bytes } = self;
+        Status {
+            cluster: map.cluster,
+            leader,
+            metas,
+            stores: map.nodes.into_iter().map(|record| StoreStatus { load: load(record.id), record }).collect(),
+            files,
+            bytes,
+            stored_bytes,
+            stripes,
+            degraded_stripes,
+            bad_shards,
+            map: map.version,
+            deleted_bytes,
+        }
+    }
 }
 
 /// Computes the totals. Stripes on nodes in `down` and stripes of deleted files are counted one by one. The other

@@ -10,7 +10,7 @@ use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, Stri
 use crate::layout::Profile;
 use crate::meta::{
     AttrChange, ContentChange, FileLock, IfExists, InternalOp, LeaseRequest, LockAction, LockMode, LockOwner, MetaOp,
-    NewInode, NewKind, NodeLoad, RenameMode, SetTime, XattrMode,
+    NewInode, NewKind, NodeLoad, RenameMode, XattrMode,
 };
 use crate::placement::FailureDomain;
 use crate::security::{
@@ -166,14 +166,7 @@ fn name(text: &str) -> crate::meta::Name {
 fn operations() -> Vec<(MetaOp, &'static [Role])> {
     let (ino, parent) = (InodeId(2), InodeId::ROOT);
     let inode = NewInode { kind: NewKind::Directory, mode: 0o755, uid: 0, gid: 0, mtime: None };
-    let change = ContentChange {
-        keep_bytes: None,
-        extents: Vec::new(),
-        holes: Vec::new(),
-        stripes: Vec::new(),
-        size_min: 0,
-        mtime: SetTime::Now,
-    };
+    let change = ContentChange::nothing();
     let label = crate::meta::XattrName::new("user.label").expect("a name");
     let owner = LockOwner { client: ClientId(1), number: 1 };
     let lock = FileLock { owner, pid: 1, mode: LockMode::Shared, start: 0, end: 1 };
