@@ -5,10 +5,12 @@ use crate::cluster::ClusterAccess;
 use crate::layout::{ClusterLayout, ClusterOptions};
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tempfile::TempDir;
 use torchfs_core::layout::Profile;
+use torchfs_core::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_core::security::{CertificateAuthority, Encryption};
 use torchfs_core::{ClusterId, IoContext, Result, private_dir};
 use torchfs_meta::MetaSettings;
@@ -21,9 +23,14 @@ pub struct Builder {
     data: Option<PathBuf>,
     capacity: Option<u64>,
     meta_settings: MetaSettings,
+    placement: Option<Arc<dyn PlacementPolicy>>,
     is_insecure: bool,
     encryption: Encryption,
 }
+
+// A placement policy is pure, so a panic cannot leave it half changed.
+impl UnwindSafe for Builder {}
+impl RefUnwindSafe for Builder {}
 
 impl LocalCluster {
     /// Returns the default options.
@@ -106,6 +113,37 @@ impl Builder {
         self
     }
 
+    /// Chooses the storage nodes of new and restored shards. Default: [`LeastLoaded`]. The data directory does not store
+    /// the policy, and rebalancing does not ask it.
+    ///
+    /// ```no_run
+    /// use torchfs_core::NodeId;
+    /// use torchfs_core::placement::{Candidate, LeastLoaded, PlacementPolicy, Placing};
+    /// use torchfs_local::LocalCluster;
+    ///
+    /// /// Uses node 1 only where the others do not suffice.
+    /// #[derive(Debug)]
+    /// struct SpareFirstNode;
+    ///
+    /// impl PlacementPolicy for SpareFirstNode {
+    ///     fn place(&self, nodes: &[Candidate], placing: &Placing) -> Vec<NodeId> {
+    ///         let mut order = LeastLoaded.place(nodes, placing);
+    ///         order.sort_by_key(|&node| node == NodeId(1));
+    ///         order
+    ///     }
+    /// }
+    ///
+    /// # async fn run() -> torchfs_core::Result<()> {
+    /// let cluster = LocalCluster::builder().stores(7).placement(SpareFirstNode).start().await?;
+    /// # cluster.shutdown().await
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn placement(mut self, policy: impl PlacementPolicy + 'static) -> Self {
+        self.placement = Some(Arc::new(policy));
+        self
+    }
+
     /// Starts all nodes. When this returns, a leader is elected and every storage node is registered.
     ///
     /// # Errors
@@ -135,7 +173,8 @@ impl Builder {
             false => None,
         };
         let access = ClusterAccess { authority, is_insecure: self.is_insecure, encryption: self.encryption };
-        LocalCluster::start(bound, data, capacity, self.meta_settings, access, temporary).await
+        let placement = self.placement.unwrap_or_else(|| Arc::new(LeastLoaded));
+        LocalCluster::start(bound, data, capacity, self.meta_settings, placement, access, temporary).await
     }
 }
 

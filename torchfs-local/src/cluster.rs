@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 use torchfs_core::meta::NodeState;
+use torchfs_core::placement::PlacementPolicy;
 use torchfs_core::security::{CertificateAuthority, Encryption, Keyring, KnownCluster};
 use torchfs_core::{Client, ClientBuilder, Context, Error, ErrorKind, MetaId, Result};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
@@ -53,6 +54,7 @@ pub struct LocalCluster {
     data: PathBuf,
     store_capacity: Capacity,
     meta_settings: MetaSettings,
+    placement: Arc<dyn PlacementPolicy>,
     access: ClusterAccess,
     keyring: Keyring,
     /// Removed after the nodes have stopped.
@@ -71,6 +73,7 @@ impl LocalCluster {
         data: PathBuf,
         store_capacity: Capacity,
         meta_settings: MetaSettings,
+        placement: Arc<dyn PlacementPolicy>,
         access: ClusterAccess,
         temporary: Option<TempDir>,
     ) -> Result<LocalCluster> {
@@ -82,6 +85,7 @@ impl LocalCluster {
             data,
             store_capacity,
             meta_settings,
+            placement,
             access,
             keyring,
             _temporary: temporary,
@@ -304,7 +308,8 @@ impl LocalCluster {
             encryption: self.access.encryption,
         };
         let name = format!("start meta-{number}");
-        let node = in_time(MetaNode::start_with(config, self.meta_settings, listener)).await.context(|| name)?;
+        let starting = MetaNode::start_with_placement(config, self.meta_settings, self.placement.clone(), listener);
+        let node = in_time(starting).await.context(|| name)?;
         *slot(&mut self.metas.lock(), "meta", number)? = Some(node);
         Ok(())
     }

@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use torchfs_protocol::blocking::{blocking, spawn_blocking};
 use torchfs_protocol::disk_monitor::DiskMonitor;
+use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_protocol::rpc::{ExpectedCluster, Listener, MetaService, Security, Server};
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result};
 use tracing::{error, warn};
@@ -92,6 +93,22 @@ impl MetaNode {
         MetaNode::start_on(Arc::new(FjallEngine), config, settings, listener).await
     }
 
+    /// As [`MetaNode::start_with`], with another policy than [`LeastLoaded`] for the nodes of new and restored shards.
+    ///
+    /// The policy of the current leader decides, so give all metadata nodes the same one. It is not stored. Rebalancing
+    /// does not ask it.
+    ///
+    /// # Errors
+    /// As [`MetaNode::start`].
+    pub async fn start_with_placement(
+        config: MetaConfig,
+        settings: MetaSettings,
+        placement: Arc<dyn PlacementPolicy>,
+        listener: impl Listener,
+    ) -> Result<MetaNode> {
+        MetaNode::launch(Arc::new(FjallEngine), config, settings, placement, listener).await
+    }
+
     /// As [`MetaNode::start_with`], with the log and the state in another key-value store.
     ///
     /// # Errors
@@ -100,6 +117,16 @@ impl MetaNode {
         engine: Arc<dyn KvEngine>,
         config: MetaConfig,
         settings: MetaSettings,
+        listener: impl Listener,
+    ) -> Result<MetaNode> {
+        MetaNode::launch(engine, config, settings, Arc::new(LeastLoaded), listener).await
+    }
+
+    async fn launch(
+        engine: Arc<dyn KvEngine>,
+        config: MetaConfig,
+        settings: MetaSettings,
+        placement: Arc<dyn PlacementPolicy>,
         listener: impl Listener,
     ) -> Result<MetaNode> {
         config.profile.checked()?;
@@ -125,7 +152,8 @@ impl MetaNode {
             Ok(consensus) => consensus,
             Err(error) => return Err(damage.explain(error).await),
         };
-        let server = Arc::new(MetadataServer::new(consensus.clone(), state.clone(), settings, security.clone()));
+        let server =
+            Arc::new(MetadataServer::new(consensus.clone(), state.clone(), settings, security.clone(), placement));
 
         let stop = CancellationToken::new();
         let (end_sender, end) = watch::channel(None);

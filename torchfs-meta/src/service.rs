@@ -32,7 +32,7 @@ use torchfs_protocol::meta::{
     MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
     OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
 };
-use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
+use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject};
 use torchfs_protocol::shard::space_is_being_freed;
@@ -61,7 +61,7 @@ pub struct MetadataServer {
     pub(crate) proposer: Proposer,
     pub(crate) settings: MetaSettings,
     pub(crate) security: Arc<NodeSecurity>,
-    pub(crate) policy: Box<dyn PlacementPolicy>,
+    pub(crate) policy: Arc<dyn PlacementPolicy>,
     node_tracker: Mutex<NodeTracker>,
     repairs: Mutex<RepairPlanner>,
     watchers: Semaphore,
@@ -87,9 +87,10 @@ impl MetadataServer {
         state: Arc<StateStore>,
         settings: MetaSettings,
         security: Arc<NodeSecurity>,
+        policy: Arc<dyn PlacementPolicy>,
     ) -> Self {
         let proposer = Proposer::new(consensus.clone(), state.clone());
-        let (policy, node_tracker) = (Box::new(LeastLoaded), Mutex::new(NodeTracker::new(0, Instant::now())));
+        let node_tracker = Mutex::new(NodeTracker::new(0, Instant::now()));
         let watchers = Semaphore::new(WATCHERS_MAX);
         let leases = Leases::new(settings.lease);
         let open_files = Mutex::new(OpenFileTracker::new(settings.open_files_expiry, Instant::now()));

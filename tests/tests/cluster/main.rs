@@ -33,6 +33,7 @@ mod node_identity;
 mod open_files;
 mod operations;
 mod outages;
+mod placement;
 mod prefetch;
 mod python;
 mod races;
