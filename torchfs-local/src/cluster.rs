@@ -3,8 +3,8 @@
 //! Nodes are numbered from 1, like their directories: `meta-1`, `store-1`.
 
 use crate::layout::{BoundLayout, ClusterLayout, listen};
-use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
+use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -183,17 +183,8 @@ impl LocalCluster {
     /// `NotFound` if there is no such node, `Exists` if it runs, or the error of its start.
     pub async fn start_meta(&self, number: usize) -> Result<()> {
         must_be_stopped(slot(&mut self.metas.lock(), "meta", number)?.is_some(), "meta", number)?;
-        let released = Instant::now() + RELEASE_DEADLINE;
-        loop {
-            let started = async {
-                let listener = listen(&format!("meta-{number}"), self.layout.metas[number - 1]).await?;
-                self.run_meta(number, listener).await
-            };
-            match started.await {
-                Err(_) if Instant::now() < released => sleep(POLL_INTERVAL).await,
-                outcome => return outcome,
-            }
-        }
+        restart(format!("meta-{number}"), self.layout.metas[number - 1], |listener| self.run_meta(number, listener))
+            .await
     }
 
     /// Stops a storage node at once, as if its process were killed. Stopping a stopped node does nothing.
@@ -211,17 +202,8 @@ impl LocalCluster {
     /// `NotFound` if there is no such node, `Exists` if it runs, or the error of its start.
     pub async fn start_store(&self, number: usize) -> Result<()> {
         must_be_stopped(slot(&mut self.stores.lock(), "store", number)?.is_some(), "store", number)?;
-        let released = Instant::now() + RELEASE_DEADLINE;
-        loop {
-            let started = async {
-                let listener = listen(&format!("store-{number}"), self.layout.stores[number - 1]).await?;
-                self.run_store(number, listener).await
-            };
-            match started.await {
-                Err(_) if Instant::now() < released => sleep(POLL_INTERVAL).await,
-                outcome => return outcome,
-            }
-        }
+        restart(format!("store-{number}"), self.layout.stores[number - 1], |listener| self.run_store(number, listener))
+            .await
     }
 
     /// Makes a storage node delete the shards that no file needs from it. Returns their number.
@@ -360,6 +342,20 @@ fn first_failure<T>(kind: &str, nodes: &[Option<T>], ended: impl Fn(&T) -> Optio
 
 fn stopped<T>(nodes: &[Option<T>]) -> Vec<usize> {
     (1..).zip(nodes).filter_map(|(number, node)| node.is_none().then_some(number)).collect()
+}
+
+/// Starts a node at its old address, as soon as the stopped one has released the port and the directory.
+async fn restart<F>(name: String, addr: SocketAddr, run: impl Fn(TcpListener) -> F) -> Result<()>
+where
+    F: Future<Output = Result<()>>,
+{
+    let released = Instant::now() + RELEASE_DEADLINE;
+    loop {
+        match listen(&name, addr).and_then(&run).await {
+            Err(_) if Instant::now() < released => sleep(POLL_INTERVAL).await,
+            outcome => return outcome,
+        }
+    }
 }
 
 fn must_be_stopped(runs: bool, kind: &str, number: usize) -> Result<()> {

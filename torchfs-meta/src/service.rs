@@ -26,7 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp, Leases,
     MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
@@ -142,15 +142,15 @@ impl MetadataServer {
         &self,
         work: impl FnOnce(&dyn KvRead) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let is_stopping = || Error::new(ErrorKind::Cancelled, "the node is shutting down");
+        let is_stopping = |_| Error::new(ErrorKind::Cancelled, "the node is shutting down");
         // The thread keeps the permit, because it continues if the client gives up.
-        let permit = self.reads.clone().acquire_owned().await.map_err(|_| is_stopping())?;
+        let permit = self.reads.clone().acquire_owned().await.map_err(is_stopping)?;
         let view = self.state.view()?;
-        let read = spawn_blocking(move || {
+        let read = blocking(move || {
             let _permit = permit;
             work(&*view)
         });
-        read.await.map_err(|_| is_stopping())?
+        read.await
     }
 
     pub(crate) fn status_of(&self, term: u64, map: ClusterMap, totals: Totals) -> Status {
