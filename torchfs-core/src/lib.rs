@@ -175,6 +175,13 @@ pub use torchfs_protocol::{backoff, meta, observe, patience, rpc, security, shar
 pub use torchfs_protocol::{blocking, descriptors, disk_monitor, latency, lock_file, metrics, private_dir, waits};
 pub use torchfs_protocol::{checksum, integrity, layout, placement, settings, text};
 
+// Names of an earlier release.
+#[cfg(feature = "cache")]
+mod deprecated;
+#[cfg(feature = "cache")]
+#[doc(hidden)]
+pub use deprecated::prefetch;
+
 // Modules whose items are at the top of this crate, or are not part of its interface.
 #[cfg(feature = "client")]
 use torchfs_protocol::gather;

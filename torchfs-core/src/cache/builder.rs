@@ -77,6 +77,6 @@ impl CacheBuilder {
     /// `Conflict` if sixteen processes use the directory, `InvalidInput` if it contains other data, or what the
     /// operating system reports.
     pub fn open(self) -> Result<Cache> {
-        Cache::open(self)
+        Cache::new(self)
     }
 }

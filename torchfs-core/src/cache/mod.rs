@@ -76,6 +76,8 @@ mod warm;
 mod write_back;
 mod writers;
 
+#[doc(hidden)]
+pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
 pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
@@ -309,7 +311,7 @@ impl Cache {
         CacheBuilder::new(dir.into())
     }
 
-    fn open(settings: CacheBuilder) -> Result<Cache> {
+    fn new(settings: CacheBuilder) -> Result<Cache> {
         let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes } = settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
         let (disk, records) = Disk::open(&dir, cluster)?;
