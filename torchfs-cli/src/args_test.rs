@@ -274,3 +274,11 @@ fn plots_must_be_svg_files() {
     let refused = parse(&["trace", "summary", "a.trace", "--plot", "opens.png"]).expect_err("it would be no PNG");
     assert!(refused.to_string().contains("ends in .svg"), "{refused}");
 }
+
+#[test]
+fn the_command_lines_of_the_last_release_are_accepted() {
+    for line in include_str!("../../tests/compatibility/d3f96c7/commands.txt").lines() {
+        let words: Vec<&str> = line.split(' ').collect();
+        parse(&words).unwrap_or_else(|error| panic!("torchfs {line}: {error}"));
+    }
+}

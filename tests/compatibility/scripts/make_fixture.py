@@ -68,7 +68,6 @@ def write_files(cluster: Cluster) -> None:
     shutil.rmtree(images)
     cluster.run("policy", "set", "/wide", "--ec", "2+2")
     cluster.run("policy", "set", "/kept", "--keep-deleted", "3650d")
-    cluster.run("token", "create", "client", "--read-only", "--days", "3650")
 
     data, root = cluster.mountpoint / "data", cluster.mountpoint
     (data / "large.bin").write_bytes(content("large", 10_240_000))
@@ -111,6 +110,8 @@ def main(program: str, stem: str) -> None:
                 unsaved.write("not stored anywhere" * 1000)
             wait_until("the write is kept", lambda: cluster.json("recover", "list", "--cache-dir", cluster.cache) != [[]])
             cluster.unmount()
+            # A token that was used stays listed after it has expired.
+            cluster.run("connect", cluster.run("token", "create", "client", "--read-only").strip())
         # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
         left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount"]
         options = [f"--exclude={pattern}" for pattern in left_out]

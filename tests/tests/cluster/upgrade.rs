@@ -2,20 +2,24 @@
 //!
 //! The archives in `tests/fixtures` hold clusters whose processes were killed: three metadata nodes, four storage nodes
 //! with 2+1, and the cache of a mount with pinned files and one file that could not be stored. A text file beside each
-//! archive lists its contents.
+//! archive lists its contents. `tests/compatibility` has the script that makes one.
 
 use std::fmt::Write as _;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::Client;
 use torchfs_core::meta::{Attr, FileKind, XattrName};
-use torchfs_tests::{Cluster, ClusterOptions, CommandOutput, run, wait_until};
+use torchfs_tests::{Cluster, ClusterOptions, Mount, binary, fuse_or_skip, run, wait_until};
 
 /// A cluster of the first format level.
 const FIXTURE: &str = "format-1-d9b5c61.tar.gz";
 
-fn cluster() -> Cluster {
-    let fixture = Some(FIXTURE);
+/// A cluster with certificates. Its cache has all its files.
+const LAST_RELEASE: &str = "format-7-d3f96c7.tar.gz";
+
+fn cluster(fixture: &'static str) -> Cluster {
+    let fixture = Some(fixture);
     Cluster::start_with(ClusterOptions { stores: 4, ec: "2+1", fixture, ..ClusterOptions::default() })
 }
 
@@ -57,21 +61,17 @@ async fn label(client: &Client, attr: &Attr) -> String {
     format!(" user.label={}", String::from_utf8_lossy(&value))
 }
 
-fn in_cache_of_fixture(cluster: &Cluster, args: &[&str]) -> CommandOutput {
-    run(cluster.command(args).arg("--cache-dir").arg(cluster.dir().join("cache")))
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_an_earlier_release_stored_is_there() {
-    let mut cluster = cluster();
-    let expected = include_str!("../../fixtures/format-1-d9b5c61.txt");
+/// Compares all files with the list, stores the unsaved write of the cache, and restarts all nodes.
+async fn assert_whole(cluster: &mut Cluster, expected: &str, cache: &str) {
     let client = cluster.client_builder().connect().await.expect("connects");
     assert_eq!(list_tree(&client).await, expected);
 
-    let unsaved = in_cache_of_fixture(&cluster, &["recover"]).ok();
-    assert!(unsaved.contains("unsaved (inode 43)"), "{unsaved}");
+    let in_cache = |args: &[&str]| run(cluster.command(args).arg("--cache-dir").arg(cluster.dir().join(cache))).ok();
+    let unsaved = in_cache(&["recover"]);
+    let ino = client.open("/scratch/unsaved").await.expect("opens").ino();
+    assert!(unsaved.contains(&format!("unsaved (inode {ino})")), "{unsaved}");
     let id = unsaved.lines().nth(1).and_then(|line| line.split_whitespace().next()).expect("an id");
-    in_cache_of_fixture(&cluster, &["recover", "put", id]).ok();
+    in_cache(&["recover", "put", id]);
     assert_eq!(client.read_file("/scratch/unsaved").await.expect("reads"), "not stored anywhere".repeat(1000));
 
     // Data written by this release survives when all nodes are killed again.
@@ -81,6 +81,61 @@ async fn everything_an_earlier_release_stored_is_there() {
     cluster.start_all();
     cluster.wait_until_up();
     assert_eq!(list_tree(&client).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn everything_an_earlier_release_stored_is_there() {
+    assert_whole(&mut cluster(FIXTURE), include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_the_last_release_stored_is_there() {
+    let mut cluster = cluster(LAST_RELEASE);
+    assert_whole(&mut cluster, include_str!("../../fixtures/format-7-d3f96c7.txt"), "mount-cache").await;
+
+    let output = |args: &[&str]| cluster.torchfs(args).ok();
+    assert!(output(&["stat", "--json", "/wide/below"]).contains("\"2+2\""));
+    let policy = output(&["policy", "get", "/kept/below"]);
+    assert!(policy.contains("2+1") && policy.contains("3650"), "{policy}");
+    let tokens = output(&["token", "ls"]);
+    assert!(tokens.contains("read-only"), "{tokens}");
+    for (path, content) in [("/kept/below/replaced", "the first version"), ("/kept/below/deleted", "a deleted file")] {
+        output(&["undelete", path]);
+        assert_eq!(output(&["cat", path]), content);
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_cache_of_the_last_release_has_its_files_and_pins() {
+    if !fuse_or_skip() {
+        return;
+    }
+    let cluster = cluster(LAST_RELEASE);
+    let mount = Mount::start(&cluster, "mount");
+    let listed = include_str!("../../fixtures/format-7-d3f96c7.txt").lines();
+    for (path, attributes) in listed.filter_map(|line| line[1..].split_once(": File ")) {
+        let content = std::fs::read(mount.join(path)).expect("reads");
+        assert!(attributes.contains(&format!(" {:08x}", crc32c::crc32c(&content))), "{path}");
+    }
+    let cache = &mount.stats()["cache"];
+    assert_eq!((cache["files"].as_u64(), cache["storage_bytes"].as_u64()), (Some(18), Some(0)), "{cache}");
+    wait_until("the pin covers the images", || {
+        let pins = run(cluster.command(["pin", "--list", "--json"]).arg(mount.path())).ok();
+        let pins: serde_json::Value = serde_json::from_str(&pins).expect("JSON");
+        pins[0]["path"].as_str().is_some_and(|path| path.ends_with("data/images")) && pins[0]["cached_files"] == 11
+    });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_json_fields_of_the_last_release_are_there() {
+    if fuse_or_skip() {
+        let mut python = Command::new("python3");
+        python.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/compatibility"));
+        run(python.args(["-B", "scripts/json_fields.py"]).arg(binary()).arg("d3f96c7/json.txt")).ok();
+    }
 }
 
 /// Writes and reads files one after the other until it is dropped.
