@@ -285,7 +285,12 @@ impl Cluster {
         let none = |count| (0..count).map(|_| None).collect();
         let (metas, stores) = (none(options.metas), none(options.stores));
         let mut cluster = Cluster { options, address, dir, metas, stores };
+        let has_authority = cluster.options.fixture.is_some() && cluster.meta_dir(0).join("authority.pem").exists();
         (0..cluster.metas.len()).for_each(|number| cluster.start_meta(number));
+        if has_authority {
+            // The storage nodes of a fixture have no certificates. They get new ones with these credentials.
+            wait_until("the metadata nodes have saved credentials", || cluster.try_status().is_some());
+        }
         (0..cluster.stores.len()).for_each(|number| cluster.start_store(number));
         cluster.wait_until_up();
         cluster

@@ -435,12 +435,12 @@ fn directories_end_at_a_stated_depth_and_a_batch_walks_up_once() {
 fn a_retention_reaches_1099_levels_down_whatever_a_batch_has_walked_before() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
         let mut machine = Machine::founded();
-        let (upper, lower) = (chain(&mut machine, "upper", 1000), chain(&mut machine, "lower", 102));
-        machine.run(rename((InodeId::ROOT, "lower"), (upper[1000], "lower"))).expect("moves");
+        let (upper, lower) = (chain(&mut machine, "upper", 999), chain(&mut machine, "lower", 103));
+        machine.run(rename((InodeId::ROOT, "lower"), (upper[999], "lower"))).expect("moves");
         let own = std::time::Duration::from_secs(50);
         machine.run(MetaOp::SetRetention { ino: upper[1], retention: Some(own) }).expect("sets");
         let default = torchfs_protocol::meta::RETENTION_DEFAULT;
-        let expected = order.map(|number| (lower[100 + number], if number == 0 { own } else { default }));
+        let expected = order.map(|number| (lower[101 + number], if number == 0 { own } else { default }));
         machine.batch(expected.map(|(parent, _)| create(parent, "f", Some(one_stripe(parent.0 - 1000, 0, 9)))).into());
         machine.batch(expected.map(|(parent, _)| MetaOp::Unlink { parent, name: name("f") }).into());
         for (ino, retention) in expected {
