@@ -1,6 +1,9 @@
-//! Rules of the source tree that the compiler does not check: which files may use which external library.
+//! Rules of the source tree that the compiler does not check, such as which files may use which others.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod imports;
+
+use imports::{ImportGraph, is_test, without_tests};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 fn root() -> PathBuf {
@@ -185,29 +188,18 @@ fn comments_and_documents_name_their_subjects() {
 
 #[test]
 fn modules_do_not_import_each_other() {
-    let files = rust_files();
-    let mut imports: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (path, text) in &files {
-        let Some((own_crate, _)) = path.split_once("/src/") else { continue };
-        let production = text.split("#[cfg(test)]").next().unwrap_or_default();
-        for line in production.lines().filter_map(|line| line.strip_prefix("use ")) {
-            let own = path.trim_end_matches(".rs").trim_end_matches("/mod");
-            let (base, module) = match (line.strip_prefix("crate::"), line.strip_prefix("super::")) {
-                (Some(module), _) => (format!("{own_crate}/src"), module),
-                (_, Some(module)) => (own.rsplit_once('/').map_or("", |(parent, _)| parent).to_owned(), module),
-                _ => continue,
-            };
-            let module = module.split("::").take_while(|part| part.starts_with(char::is_lowercase));
-            let target = module.fold(base, |target, part| format!("{target}/{part}"));
-            let target =
-                [format!("{target}.rs"), format!("{target}/mod.rs")].into_iter().find(|path| files.contains_key(path));
-            if let Some((target, _)) = target.and_then(|target| files.get_key_value(&target)) {
-                imports.entry(path).or_default().insert(target);
-            }
-        }
-    }
-    let has = |from: &str, to: &str| imports.get(from).is_some_and(|targets| targets.contains(to));
-    let pairs = imports.iter().flat_map(|(&from, targets)| targets.iter().map(move |&to| (from, to)));
-    let circles: Vec<(&str, &str)> = pairs.filter(|&(from, to)| from < to && has(to, from)).collect();
-    assert_eq!(circles, [], "if two files import each other, move what both need into a third one");
+    let cycles = ImportGraph::new(&rust_files()).cycles();
+    assert!(cycles.is_empty(), "move what the modules of a group need into a module below them: {cycles:#?}");
+}
+
+/// Front ends use the client's namespace, so that none bypasses its cache, its locks or its pending changes.
+#[test]
+fn front_ends_send_no_metadata_requests_themselves() {
+    let front_ends = ["fuse", "cli", "agent", "transfer", "trace"].map(|name| format!("torchfs-{name}/src/"));
+    let mut files = rust_files();
+    files.retain(|path, text| {
+        let is_front_end = front_ends.iter().any(|directory| path.starts_with(directory));
+        is_front_end && !is_test(path) && without_tests(text).contains(".meta()")
+    });
+    assert!(files.is_empty(), "add a function to torchfs-core instead: {:#?}", files.keys());
 }
