@@ -86,7 +86,7 @@ class Links:
         return sum(map(int, re.findall(r"Sent (\d+) bytes", shown)))
 
     def settled_bytes(self) -> int:
-        """Like `carried_bytes`, when the links have become idle: answers that nobody waits for count too."""
+        """Like `carried_bytes`, when the links have become idle: answers to abandoned requests count too."""
         carried = self.carried_bytes()
         for _ in range(600):
             time.sleep(0.5)

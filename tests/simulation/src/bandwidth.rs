@@ -28,7 +28,7 @@ const FILE_BYTES: usize = STORES * (16 << 20);
 /// With the parity of 4+2.
 const STORED_PER_BYTE: f64 = 1.5;
 
-/// Time in which answers that nobody waits for still count.
+/// Time in which answers to abandoned requests still count.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
 const PATH: &str = "/large";

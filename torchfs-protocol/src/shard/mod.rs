@@ -114,7 +114,7 @@ pub trait ShardStores: Debug + Send + Sync + 'static {
     /// [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE).
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>>;
 
-    /// The bytes that have arrived from all nodes, also in answers that nobody waited for any more. 0 without a network.
+    /// The bytes that have arrived from all nodes, also in answers to abandoned requests. 0 without a network.
     fn received_bytes(&self) -> u64 {
         0
     }

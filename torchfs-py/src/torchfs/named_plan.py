@@ -43,7 +43,7 @@ class NamedPlan:
                 self._order.begin(epoch)
                 return
             except OSError as error:
-                # Somebody has forgotten all orders.
+                # All orders were withdrawn from the mount.
                 if error.errno != errno.EINVAL:
                     raise
         self._announce(epoch, order, begins=True)

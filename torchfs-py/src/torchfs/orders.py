@@ -172,7 +172,7 @@ class _Claim:
     def release(self) -> None:
         with _lock:
             if self.is_ours():
-                # The mount may be gone, and the garbage collector has nobody to report to.
+                # The mount may be gone, and the garbage collector cannot report an error.
                 with suppress(OSError):
                     self.withdraw()
                 del _claims[self.name]

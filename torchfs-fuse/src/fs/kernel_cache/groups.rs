@@ -10,7 +10,7 @@ use torchfs_core::meta::Attr;
 /// Maximum number of remembered pairs of a user and a group.
 const MEMBERSHIPS_MAX: usize = 4096;
 
-/// Whom the attributes that the kernel has let use an inode.
+/// The users that may use an inode, according to the attributes that the kernel has.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessRule {
     owner: u32,
