@@ -176,7 +176,7 @@ async fn writes_over_slow_links_send_each_shard_once() {
 #[tokio::test(start_paused = true)]
 async fn a_node_with_a_small_share_of_the_link_still_gets_its_shards() {
     let links = LinkRig::new(20.0 * MB, Duration::ZERO).await;
-    links.stores.links[2].lock().bytes_per_second = 2.5 * MB;
+    links.stores.set_rate(NodeId(3), 2.5 * MB);
     let (io, shape) = (links.client(), StripeShape::for_content(Profile::DEFAULT, STRIPE_BYTES.into()));
     for _ in 0..3 {
         let stripe = io.write(shape, links.content.clone()).await.expect("write");
