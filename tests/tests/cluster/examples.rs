@@ -2,6 +2,10 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
+use torchfs_core::meta::LockMode;
+use torchfs_local::LocalCluster;
+use torchfs_meta::MetaSettings;
 use torchfs_tests::run;
 
 /// The binary of an example, from the same build as the tests.
@@ -44,6 +48,36 @@ fn assert_prefetches(loader: &str) {
     assert_eq!(column("schedule", MEBIBYTES)[0], 31, "each byte once: {text}");
     assert!(column("schedule", MEBIBYTES)[1] <= 24, "what was kept is not fetched again: {text}");
     assert!(text.ends_with("every byte was right\n"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn a_program_without_a_mount_has_a_lease_and_a_lock_that_outlasts_the_expiry() {
+    let program = example("training_client");
+    let settings = MetaSettings { lock_expiry: Duration::from_secs(4), ..MetaSettings::default() };
+    let cluster = LocalCluster::builder().meta_settings(settings).start().await.expect("starts");
+    let file = cluster.client().await.expect("connects").create("/f").await.expect("creates");
+    let deadline = Instant::now() + Duration::from_secs(120);
+    // Until its metadata nodes know each other, a new cluster has no locks.
+    while let Err(error) = file.lock(LockMode::Shared).await {
+        assert!(Instant::now() < deadline, "{error}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let output = |lock_seconds: &str| {
+        let mut command = Command::new(&program);
+        command.env("TORCHFS_META", cluster.meta_addrs().join(","));
+        run(command.env("TORCHFS_CREDENTIALS", cluster.keyring().directory()).arg(lock_seconds)).ok()
+    };
+    let mut text = output("9");
+    for line in ["the lock lasted 9 s, and its next holder reads b\"weights\"", "matches 10 files", "health: "] {
+        assert!(text.contains(line), "{text}");
+    }
+    // On a busy machine, a lease may end before it is renewed.
+    while !text.contains("epoch 1: 100 files, 0 metadata requests") {
+        assert!(Instant::now() < deadline, "{text}");
+        text = output("0");
+    }
+    cluster.shutdown().await.expect("shuts down");
 }
 
 #[test]

@@ -74,3 +74,30 @@ async fn a_silent_client_loses_its_locks_and_one_that_watches_keeps_them_when_th
     watchers.iter().for_each(tokio::task::JoinHandle::abort);
     cluster.shutdown().await.expect("shuts down");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn a_program_that_has_lost_its_lock_commits_nothing_until_it_has_closed_the_file() {
+    let settings = MetaSettings { lock_expiry: EXPIRY, ..MetaSettings::default() };
+    let cluster = LocalCluster::builder().meta_settings(settings).start().await.expect("starts");
+    let (silent, other) = (cluster.client().await.expect("a client"), cluster.client().await.expect("a client"));
+    let (holder, start) = (silent.create("/f").await.expect("creates"), Instant::now());
+    while let Err(error) = holder.lock(LockMode::Exclusive).await {
+        assert!(error.kind() == ErrorKind::Unsupported && start.elapsed() < PATIENCE, "{error}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    holder.write_at(0, "late".into()).await.expect("writes");
+    silent.namespace().leave().await;
+    let waiter = other.open("/f").await.expect("opens");
+    tokio::time::timeout(PATIENCE, waiter.lock(LockMode::Exclusive)).await.expect("in time").expect("locks");
+
+    assert_eq!(holder.unlock().await.expect_err("it is lost").kind(), ErrorKind::LockLost);
+    assert_eq!(holder.close().await.expect_err("it is still open").kind(), ErrorKind::LockLost);
+    assert_eq!(other.read_file("/f").await.expect("reads"), "");
+    // Metadata learns of the close in the background.
+    while let Err(error) = silent.meta().commit(waiter.ino(), ContentChange::nothing()).await {
+        assert!(error.kind() == ErrorKind::LockLost && start.elapsed() < PATIENCE, "{error}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    cluster.shutdown().await.expect("shuts down");
+}
