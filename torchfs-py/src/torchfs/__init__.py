@@ -9,6 +9,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, List
 
+from torchfs import _adapters
 from torchfs.array_records import npy_records, token_records
 from torchfs.batches import read_many
 from torchfs.files import FileDataset, file_dataset, listing
@@ -35,6 +36,8 @@ __all__ = [
 if find_spec("torch"):
     __all__.extend(_LAZY)
 
+_adapters.install()
+
 
 def __dir__() -> List[str]:
     return sorted({*globals(), *__all__})
@@ -45,6 +48,6 @@ def __getattr__(name: str) -> Any:
         return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
     if name == "ImageFolder":
         return import_module("torchfs.image_folder").ImageFolder
-    if name in ("lightning", "pytorch_lightning", "transformers"):
+    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "transformers"):
         return import_module(f"torchfs.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,0 +1,194 @@
+"""A writer and a reader for `torch.distributed.checkpoint`. They keep the format of PyTorch's own classes."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import math
+import mmap
+import pickle
+import posixpath
+import re
+import uuid
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint._fsspec_filesystem import FileSystem, FsspecReader, FsspecWriter
+from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
+from torch.futures import Future
+
+from torchfs._file_objects import ReadableFile
+
+__all__ = ["CheckpointReader", "CheckpointWriter"]
+
+# A stored tensor is a ZIP archive. Its two ends describe it, and its middle has the elements.
+_END_BYTES = 8 << 10
+# A part of a stored tensor is read alone if that saves this much.
+_SAVED_BYTES_MIN = 64 << 10
+
+
+class CheckpointWriter(FsspecWriter):
+    """`dcp.save(state, storage_writer=CheckpointWriter("torchfs:///run/step-100"))`.
+
+    A checkpoint at the same URL stays whole until the new one is complete: data files get new names, and one rename
+    replaces the metadata. The options are those of `FileSystemWriter`, and of the file system.
+    """
+
+    def __init__(self, path: str, **options: Any) -> None:
+        # Closing a file makes it durable. With `sync_files`, PyTorch would sync all local disks.
+        super().__init__(path, **{**options, "sync_files": False})
+        self.fs: Any = _AtomicFiles(self.fs.fs)
+
+    def write_data(self, plan: Any, planner: Any) -> Future:
+        names = dataclasses.replace(plan.storage_data, prefix=f"{plan.storage_data.prefix}{uuid.uuid4().hex[:12]}_")
+        future = super().write_data(dataclasses.replace(plan, storage_data=names), planner)
+        # PyTorch only prints the errors of its further threads.
+        if len(future.value()) != len(plan.items):
+            raise OSError(f"{self.path}: only {len(future.value())} of {len(plan.items)} items were written")
+        return future
+
+    def finish(self, metadata: Any, results: Any) -> None:
+        super().finish(metadata, results)
+        # Without collectives, each rank has metadata of its own.
+        ranks = r"\d+" if getattr(self, "use_collectives", True) else str(self.rank)
+        data_file = re.compile(rf"__{ranks}_[0-9a-f_]+\.distcp")
+        used = {stored.relative_path for stored in metadata.storage_data.values()}
+        for path in self.fs.ls(self.path):
+            name = posixpath.basename(path)
+            if data_file.fullmatch(name) and name not in used:
+                self.fs.fs.rm_file(path)
+
+
+class CheckpointReader(FsspecReader):
+    """`dcp.load(state, storage_reader=CheckpointReader("torchfs:///run/step-100"))`.
+
+    A rank reads the byte ranges that its plan needs, `batch_bytes` in one request. Of a stored tensor that it needs in
+    part, it reads from the first needed element to the last. Other options are those of the file system.
+    """
+
+    def __init__(self, path: str, *, batch_bytes: int = 64 << 20, **options: Any) -> None:
+        super().__init__(path, **options)
+        self.fs: Any = _AtomicFiles(self.fs.fs)
+        self._batch_bytes = batch_bytes
+        self._stored_values: dict[str, Any] = {}
+        self._fetched: dict[tuple[int, int], bytes] = {}
+
+    def set_up_storage_reader(self, metadata: Any, *args: Any, **kwargs: Any) -> None:
+        super().set_up_storage_reader(metadata, *args, **kwargs)
+        self._stored_values = metadata.state_dict_metadata
+
+    def read_data(self, plan: Any, planner: Any) -> Future:
+        by_file = defaultdict(list)
+        for item in plan.items:
+            by_file[self.storage_data[item.storage_index].relative_path].append(item)
+        for name, items in by_file.items():
+            with self.fs.fs.open(posixpath.join(self.path, name)) as file:
+                for batch in self._batches(self._locate(file, items)):
+                    self._load(file, batch, plan, planner)
+        done = Future()
+        done.set_result(None)
+        return done
+
+    def _locate(self, file: ReadableFile, items: list[ReadItem]) -> list[_ItemRange]:
+        """The range of each item, in the order of the file."""
+        whole: list[_ItemRange] = []
+        partial: list[_ItemRange] = []
+        for item in items:
+            stored = self.storage_data[item.storage_index]
+            located = _ItemRange(item, stored.offset, stored.length)
+            (partial if self._needs_small_part(item, stored) else whole).append(located)
+        starts = [start for each in partial for start in (each.offset, each.offset + each.length - _END_BYTES)]
+        ends = _read_exactly(file, [(start, _END_BYTES) for start in starts])
+        narrowed = map(_narrow, partial, ends[::2], ends[1::2])
+        return sorted([*whole, *narrowed], key=lambda each: each.offset)
+
+    def _needs_small_part(self, item: ReadItem, stored: Any) -> bool:
+        if item.type != LoadItemType.TENSOR or getattr(stored, "transform_descriptors", None):
+            return False
+        needed = math.prod(item.lengths) * self._stored_values[item.storage_index.fqn].properties.dtype.itemsize
+        return 0 < needed <= stored.length - _SAVED_BYTES_MIN
+
+    def _batches(self, ranges: list[_ItemRange]) -> Iterator[list[_ItemRange]]:
+        batch: list[_ItemRange] = []
+        size = 0
+        for each in ranges:
+            if batch and size + each.length > self._batch_bytes:
+                yield batch
+                batch, size = [], 0
+            batch.append(each)
+            size += each.length
+        yield batch
+
+    def _load(self, file: ReadableFile, batch: list[_ItemRange], plan: Any, planner: Any) -> None:
+        ranges = list(dict.fromkeys((each.offset, each.length) for each in batch))
+        self._fetched = dict(zip(ranges, _read_exactly(file, ranges)))
+        try:
+            whole = [each.item for each in batch if each.part is None]
+            super().read_data(dataclasses.replace(plan, items=whole), planner)
+            for each in batch:
+                if each.part is not None:
+                    elements = torch.frombuffer(bytearray(self._fetched[each.offset, each.length]), dtype=each.part.dtype)
+                    target = planner.resolve_tensor(each.item).detach()
+                    if target.size() != each.part.size():
+                        raise ValueError(f"{each.item.storage_index}: expected {target.size()}, found {each.part.size()}")
+                    target.copy_(elements.as_strided(each.part.size(), each.part.stride()))
+                    planner.commit_tensor(each.item, target)
+        finally:
+            self._fetched = {}
+
+    def _slice_file(self, file: Any, stored: Any) -> io.BytesIO:
+        return io.BytesIO(self._fetched[stored.offset, stored.length])
+
+
+@dataclasses.dataclass
+class _ItemRange:
+    """The bytes to read for an item. With `part`, they are the bare elements of a tensor with that type, size and strides."""
+
+    item: ReadItem
+    offset: int
+    length: int
+    part: torch.Tensor | None = None
+
+
+def _narrow(whole: _ItemRange, head: bytes, tail: bytes) -> _ItemRange:
+    """The range of the needed elements, or `whole` if the two ends of the archive describe no plain tensor."""
+    # The pages between the ends take no memory.
+    with mmap.mmap(-1, whole.length, flags=mmap.MAP_PRIVATE) as archive:
+        archive[: len(head)], archive[-len(tail) :] = head, tail
+        try:
+            part = torch.load(archive, map_location="meta", weights_only=True)
+        except (RuntimeError, pickle.UnpicklingError):
+            return whole
+    if type(part) is not torch.Tensor or part.layout != torch.strided or part.is_quantized or part.is_conj() or part.is_neg():
+        return whole
+    # Older versions of PyTorch do not tell it.
+    elements_offset = getattr(part.untyped_storage(), "_checkpoint_offset", None)
+    if elements_offset is None:
+        return whole
+    for dimension, (start, length) in enumerate(zip(whole.item.storage_offsets, whole.item.lengths)):
+        part = part.narrow(dimension, start, length)
+    count = 1 + sum((size - 1) * stride for size, stride in zip(part.size(), part.stride()))
+    offset = whole.offset + elements_offset + part.storage_offset() * part.element_size()
+    return _ItemRange(whole.item, offset, count * part.element_size(), part)
+
+
+def _read_exactly(file: ReadableFile, ranges: list[tuple[int, int]]) -> list[bytes]:
+    needed = max((offset + length for offset, length in ranges), default=0)
+    if needed > file.size:
+        raise OSError(f"{file.path} has {file.size} bytes, but the metadata of the checkpoint expects at least {needed}")
+    return file.read_ranges(ranges)
+
+
+class _AtomicFiles(FileSystem):
+    """PyTorch's access to files, without the steps that lose an old file or the options of the file system."""
+
+    def __init__(self, fs: Any) -> None:
+        self.fs = fs
+
+    def init_path(self, path: str, **_: Any) -> str:
+        return path
+
+    def rm_file(self, path: str) -> None:
+        """PyTorch removes a file after a failed write, and before it renames another one to it. Neither is needed."""
