@@ -1,0 +1,188 @@
+"""Checkpoints by URL: `torch.save`, Lightning, and `torch.distributed.checkpoint`."""
+
+import os
+import threading
+from functools import partial
+from importlib import import_module
+
+import fsspec
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from programs import page_code, run_code, run_ranks
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from urls import counted, new_directory
+
+from torchfs.checkpoint import CheckpointReader, CheckpointWriter
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
+
+ROWS = torch.arange(1201 * 512, dtype=torch.float32).reshape(1201, 512)
+# The tensors of a checkpoint, and how ranks divide them.
+TENSORS = {
+    "rows": (ROWS, Shard(0)),
+    "columns": (ROWS[:64].to(torch.bfloat16), Shard(1)),
+    "cube": (ROWS[:96].reshape(2, 96, 256).to(torch.int64), Shard(1)),
+    "replicated": (ROWS[0], Replicate()),
+    **{f"small {number}": (ROWS[number], Shard(0)) for number in range(40)},
+}
+
+
+@pytest.fixture
+def fs(agent):
+    return fsspec.filesystem("torchfs")
+
+
+@pytest.fixture
+def url(fs):
+    return f"torchfs://{new_directory(fs)}"
+
+
+def test_torch_save_to_an_open_file(fs, url):
+    with fsspec.open(f"{url}/model.pt", "wb") as file:
+        torch.save({"rows": ROWS}, file)
+    with pytest.raises(TypeError, match="pickle"), fsspec.open(f"{url}/model.pt", "wb") as file:
+        torch.save({"rows": -ROWS, "lock": threading.Lock()}, file)
+    with fsspec.open(f"{url}/model.pt") as file:
+        assert torch.equal(torch.load(file)["rows"], ROWS)
+
+
+def fit(lightning, url, epochs, ckpt_path):
+    """Returns the epochs that it trained."""
+    trained = []
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.linear = torch.nn.Linear(1, 1)
+
+        def training_step(self, batch):
+            trained.append(self.current_epoch)
+            self.log("score", float(self.current_epoch))
+            return self.linear(batch).sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    saver = lightning.callbacks.ModelCheckpoint(url, "{epoch}", monitor="score", mode="max", save_top_k=2, save_last=True)
+    logger = lightning.loggers.CSVLogger(f"{url}-logs", flush_logs_every_n_steps=1)
+    trainer = lightning.Trainer(max_epochs=epochs, callbacks=[saver], logger=logger, log_every_n_steps=1, accelerator="cpu")
+    trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(1, 1)), ckpt_path=ckpt_path)
+    return trained
+
+
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+def test_lightning_saves_keeps_the_best_and_resumes(package, fs, url):
+    train = partial(fit, import_module(package), url)
+    assert run_ranks(partial(train, 3, "last")) == [[0, 1, 2]]
+    assert run_ranks(partial(train, 4, f"{url}/last.ckpt")) == [[3]]
+    assert run_ranks(partial(train, 6, "last")) == [[4, 5]]
+    assert [os.path.basename(name) for name in fs.ls(url, detail=False)] == ["epoch=4.ckpt", "epoch=5.ckpt", "last.ckpt"]
+    assert len(fs.read_text(f"{url}-logs/lightning_logs/version_0/metrics.csv").splitlines()) == 4
+
+
+def distributed(change=torch.clone):
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    return {name: distribute_tensor(change(full), mesh, [place], src_data_rank=None) for name, (full, place) in TENSORS.items()}
+
+
+def save(url):
+    state = {**distributed(), "step": 7}
+    dcp.save(state, storage_writer=CheckpointWriter(f"{url}/ours"))
+    # It would sync all disks of this machine.
+    os.sync = lambda: None
+    dcp.save(state, checkpoint_id=f"{url}/plain")
+
+
+def load(url, agent):
+    """Returns what the three ranks together read with the reader of TorchFS."""
+    expected = distributed()
+    for name in ("plain", "ours"):
+        for options in ({"checkpoint_id": f"{url}/{name}"}, {"storage_reader": CheckpointReader(f"{url}/{name}")}):
+            state = {**distributed(torch.zeros_like), "step": 0}
+            dist.barrier()
+            with counted(agent) as counts:
+                dist.barrier()
+                dcp.load(state, **options)
+                dist.barrier()
+            assert state["step"] == 7 and all(torch.equal(state[key].to_local(), expected[key].to_local()) for key in TENSORS)
+    return counts
+
+
+def test_a_checkpoint_of_two_ranks_loads_in_three(agent, fs, url):
+    run_ranks(partial(save, url), 2)
+    counts = run_ranks(partial(load, url, agent), 3)[0]
+    stored = fs.du(f"{url}/ours")
+    # Whole stored tensors would be twice the checkpoint, and one request for each more than 170.
+    assert 0.9 * stored < counts["bytes_read"] < 1.35 * stored and counts["requests"] < 80
+
+
+def test_a_partial_load_reads_only_its_tensors_in_bounded_batches(agent, url):
+    dcp.save({str(number): ROWS[number * 100 :][:100] for number in range(12)}, storage_writer=CheckpointWriter(url))
+    requests = []
+    for batch_bytes in (1 << 20, 1):
+        state = {str(number): torch.zeros(100, 512) for number in (1, 5, 9)}
+        with counted(agent) as counts:
+            dcp.load(state, storage_reader=CheckpointReader(url, batch_bytes=batch_bytes))
+        assert torch.equal(state["5"], ROWS[500:600]) and counts["bytes_read"] < 1.05 * 3 * ROWS[:100].nbytes
+        requests.append(counts["requests"])
+    assert requests[0] < requests[1]
+
+
+def loaded(url):
+    state = {"a": torch.zeros(3), "b": torch.zeros(3)}
+    dcp.load(state, storage_reader=CheckpointReader(url))
+    return {value.item() for tensor in state.values() for value in tensor}
+
+
+def filled(value):
+    return {"a": torch.full((3,), value), "b": torch.full((3,), value)}
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_failed_save_leaves_the_old_checkpoint_and_a_good_one_replaces_it(fs, url):
+    thread_failed = threading.Event()
+
+    class FailsForOneFile(dcp.DefaultSavePlanner):
+        def resolve_data(self, item):
+            if item.index.fqn == "b":
+                raise KeyError
+            return super().resolve_data(item)
+
+    class FailsInThread(dcp.DefaultSavePlanner):
+        def resolve_data(self, item):
+            if threading.current_thread() is not threading.main_thread():
+                thread_failed.set()
+                raise KeyError
+            assert thread_failed.wait(600)
+            return super().resolve_data(item)
+
+    dcp.save(filled(1.0), storage_writer=CheckpointWriter(url, single_file_per_rank=False))
+    for planner, options in ((FailsForOneFile(), {"single_file_per_rank": False}), (FailsInThread(), {"thread_count": 2})):
+        with pytest.raises(dcp.CheckpointException):
+            dcp.save(filled(2.0), storage_writer=CheckpointWriter(url, **options), planner=planner)
+        assert loaded(url) == {1.0}
+    dcp.async_save(filled(3.0), storage_writer=CheckpointWriter(url)).result(600)
+    assert loaded(url) == {3.0} and len(fs.ls(url)) == 2
+
+
+def test_a_truncated_checkpoint_is_an_error(fs, url):
+    dcp.save(filled(1.0), storage_writer=CheckpointWriter(url))
+    (data,) = fs.glob(f"{url}/*.distcp")
+    fs.pipe(data, fs.cat(data)[:-1])
+    with pytest.raises(dcp.CheckpointException, match="expects at least"):
+        loaded(url)
+
+
+def test_the_quick_start_runs(fs, url, tmp_path):
+    code = page_code("../../README.md", "")[0].replace("torchfs://", url)
+    assert run_ranks(lambda: run_code(code, tmp_path)["batch"]) == [[b"content"] * 4] and fs.isfile(f"{url}/run/model.pt")
+
+
+def test_the_programs_of_the_page_run(url, tmp_path):
+    code = "\n".join(page_code("../fsspec.md", "")).replace("torchfs://", url)
+    assert run_ranks(lambda: run_code(code, tmp_path)["state"]["step"]) == [100]
