@@ -9,6 +9,7 @@ from itertools import islice
 import numpy
 import pytest
 import torch
+import webdataset
 from agents import kill, private_agent
 from PIL import Image
 from programs import page_code, run_code, run_jobs, run_ranks
@@ -33,6 +34,9 @@ def local(nodes, agent, tmp_path_factory):
         for number in range(count):
             (root / f"images/{name}/{number % 2}").mkdir(parents=True, exist_ok=True)
             Image.new("L", (8, 8), number).save(root / f"images/{name}/{number % 2}/{number}.png")
+    for number in range(3):
+        with webdataset.TarWriter(str(root / f"{number}.tar")) as shard:
+            shard.write({"__key__": str(number), "txt": "text"})
     (root / "tokens").mkdir()
     (root / "tokens/0.bin").write_bytes(LARGE)
     nodes.put(root)
@@ -150,6 +154,15 @@ def test_an_order_that_exceeds_a_request_is_cut_with_a_warning(local, monkeypatc
         with pytest.warns(RuntimeWarning, match="only the first 4096 samples"):
             next(iter(loader))
         assert orders(type(dataset).__name__)[0]["entries"] == 4096
+
+
+def test_shards_with_urls_are_announced(local):
+    def keys():
+        shards = webdataset.WebDataset(URL + "/{0..2}.tar", shardshuffle=False)
+        return [sample["__key__"] for sample in torchfs.announce(DataLoader(shards, None), name="web")]
+
+    assert run_ranks(keys) == [["0", "1", "2"]]
+    assert [(row["entries"], row["opens"]) for row in torchfs.stats(URL)["epochs"] if "web" in str(row["name"])] == [(3, 3)]
 
 
 def run(code, folder):
