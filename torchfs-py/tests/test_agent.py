@@ -121,13 +121,21 @@ if __name__ == "__main__":
     assert done.stdout == "5000\n", done.stderr
 
 
+def is_stopped(pid):
+    try:
+        return all("State:\tT" in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status"))
+    except (FileNotFoundError, ProcessLookupError):
+        # A thread has ended since it was listed.
+        return False
+
+
 @pytest.fixture
 def stopped(agent, url, no_collection):
     """An agent that does not answer until the returned function is called."""
     pid = pid_of(agent)
     os.kill(pid, signal.SIGSTOP)
     deadline = time.monotonic() + 60
-    while not all("State:\tT" in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status")):
+    while not is_stopped(pid):
         assert time.monotonic() < deadline
         time.sleep(0.01)
     yield lambda: os.kill(pid, signal.SIGCONT)
