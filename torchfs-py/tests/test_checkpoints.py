@@ -121,7 +121,7 @@ def test_a_checkpoint_of_two_ranks_loads_in_three(agent, fs, url):
     assert 0.9 * stored < counts["bytes_read"] < 1.35 * stored and counts["requests"] < 80
 
 
-def test_a_partial_load_reads_only_its_tensors_in_bounded_batches(agent, url):
+def test_a_partial_load_reads_only_its_tensors_in_bounded_batches(agent, url, no_collection):
     dcp.save({str(number): ROWS[number * 100 :][:100] for number in range(12)}, storage_writer=CheckpointWriter(url))
     requests = []
     for batch_bytes in (1 << 20, 1):
