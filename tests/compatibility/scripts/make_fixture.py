@@ -104,8 +104,10 @@ def main(program: str, stem: str) -> None:
             write_files(cluster)
             cluster.run("pin", cluster.mountpoint / "data/images")
             cluster.run("warm", cluster.mountpoint / "data/large.bin")
-            with contextlib.suppress(OSError), open(cluster.mountpoint / "scratch/unsaved", "w") as unsaved:
-                Path(f"{stem}.txt").write_text(listing(cluster.mountpoint))
+            # Listed while it is closed: a mount shows times of open files that it has not stored.
+            (cluster.mountpoint / "scratch/unsaved").touch()
+            Path(f"{stem}.txt").write_text(listing(cluster.mountpoint))
+            with contextlib.suppress(OSError), open(cluster.mountpoint / "scratch/unsaved", "a") as unsaved:
                 cluster.kill(*(f"store-{number}" for number in range(4)))
                 unsaved.write("not stored anywhere" * 1000)
             wait_until("the write is kept", lambda: cluster.json("recover", "list", "--cache-dir", cluster.cache) != [[]])
