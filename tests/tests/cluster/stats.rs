@@ -122,8 +122,12 @@ fn mounts_that_share_a_cache_folder_fetch_a_file_once_between_them() {
     let source = cluster.dir().join("source");
     fs::write(&source, &content).expect("writes");
     cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/file"]).ok();
+    // `used_bytes` already counts room that is reserved. Other mounts see a file when the index has its record.
+    let index_bytes = || fs::metadata(cluster.dir().join("mnt-cache/index")).expect("an index").len();
+    let empty_index_bytes = index_bytes();
     assert!(fs::read(one.join("file")).expect("reads") == content);
-    wait_until("it is whole in the cache", || number(&one.stats(), "/cache/used_bytes") == 9_000_000);
+    wait_until("it is whole in the cache", || index_bytes() > empty_index_bytes);
+    assert_eq!(number(&one.stats(), "/cache/used_bytes"), 9_000_000);
     assert!(fs::read(two.join("file")).expect("reads") == content);
     let of_two = two.stats();
     assert_eq!(number(&of_two, "/cache/storage_bytes"), 0, "{of_two}");
