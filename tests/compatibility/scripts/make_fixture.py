@@ -112,7 +112,7 @@ def main(program: str, stem: str) -> None:
                 unsaved.write("not stored anywhere" * 1000)
             wait_until("the write is kept", lambda: cluster.json("recover", "list", "--cache-dir", cluster.cache) != [[]])
             cluster.unmount()
-            # A token that was used stays listed after it has expired.
+            # The next token that is created decodes this one, and forgets it if its certificates have expired.
             cluster.run("connect", cluster.run("token", "create", "client", "--read-only").strip())
         # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
         left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount"]

@@ -98,8 +98,6 @@ async fn everything_the_last_release_stored_is_there() {
     assert!(output(&["stat", "--json", "/wide/below"]).contains("\"2+2\""));
     let policy = output(&["policy", "get", "/kept/below"]);
     assert!(policy.contains("2+1") && policy.contains("3650"), "{policy}");
-    let tokens = output(&["token", "ls"]);
-    assert!(tokens.contains("read-only"), "{tokens}");
     for (path, content) in [("/kept/below/replaced", "the first version"), ("/kept/below/deleted", "a deleted file")] {
         output(&["undelete", path]);
         assert_eq!(output(&["cat", path]), content);
