@@ -1,0 +1,1 @@
+//! Objects in buckets, on the Hugging Face Hub and on web servers.
