@@ -1,0 +1,133 @@
+//! [`AzureSigner`]: account, endpoint and credentials for Azure Blob Storage.
+
+use super::{INSTANCE_ORIGIN, checked_endpoint, checked_secret, credentials_error, refusal_hint, token_retries};
+use crate::access::{Access, read_settings};
+use crate::object_url::is_plain_name;
+use crate::transport::{Connections, RequestSigner, StoreConnector, store_error};
+use async_trait::async_trait;
+use http::HeaderValue;
+use object_store::azure::{AzureAuthorizer, AzureConfigKey, AzureCredentialProvider, MicrosoftAzureBuilder};
+use object_store::client::HttpRequest;
+use std::sync::Arc;
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+/// Without a version, Azure answers anonymous requests in the format of 2009.
+const API_VERSION: HeaderValue = HeaderValue::from_static("2023-11-03");
+
+pub(crate) struct AzureSigner {
+    pub(crate) account: String,
+    pub(crate) endpoint: String,
+    /// With their origin, for messages.
+    credentials: Option<(AzureCredentialProvider, &'static str)>,
+}
+
+/// The value of AZURE_STORAGE_CONNECTION_STRING.
+struct ConnectionString(String);
+
+impl ConnectionString {
+    fn get(&self, wanted: &str) -> Option<String> {
+        let mut fields = self.0.split(';').filter_map(|field| field.split_once('='));
+        fields.find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim().to_owned())
+    }
+
+    fn account(&self) -> Option<String> {
+        self.get("AccountName")
+            .or_else(|| Some(self.get("BlobEndpoint")?.split_once("://")?.1.split_once('.')?.0.into()))
+    }
+}
+
+impl AzureSigner {
+    pub(crate) fn new(access: &Access, connections: &Arc<Connections>) -> Result<Self> {
+        let environment = &access.environment;
+        let mut connection = ConnectionString(environment.get("AZURE_STORAGE_CONNECTION_STRING").unwrap_or_default());
+        let account = access.account.clone().or_else(|| connection.account());
+        let account = account.or_else(|| environment.first(&["AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"]));
+        let Some(account) = account.filter(|account| is_plain_name(account)) else {
+            let message = "az:// needs the name of a storage account: set AZURE_STORAGE_ACCOUNT or \
+                           AZURE_STORAGE_CONNECTION_STRING";
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        };
+        if connection.account().is_some_and(|other| other != account) {
+            connection.0.clear();
+        }
+        let endpoint = access.endpoint.clone().or_else(|| connection.get("BlobEndpoint"));
+        let endpoint = endpoint.or_else(|| environment.get("AZURE_STORAGE_ENDPOINT")).unwrap_or_else(|| {
+            let suffix = connection.get("EndpointSuffix");
+            format!("https://{account}.blob.{}", suffix.as_deref().unwrap_or("core.windows.net"))
+        });
+        let credentials = if access.anonymous { None } else { find_credentials(access, &connection, connections)? };
+        Ok(AzureSigner { account, endpoint: checked_endpoint(&endpoint)?, credentials })
+    }
+}
+
+#[async_trait]
+impl RequestSigner for AzureSigner {
+    async fn sign(&self, mut request: HttpRequest) -> Result<HttpRequest> {
+        request.headers_mut().entry("x-ms-version").or_insert(API_VERSION);
+        if let Some((provider, origin)) = &self.credentials {
+            let credential = provider.get_credential().await.map_err(|error| credentials_error(origin, &error))?;
+            let signed = AzureAuthorizer::new(&credential, &self.account).try_authorize(&mut request);
+            signed.map_err(|error| store_error(&error, ErrorKind::InvalidInput))?;
+        }
+        Ok(request)
+    }
+
+    fn hint(&self) -> String {
+        let ways =
+            "set AZURE_STORAGE_KEY, AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_CONNECTION_STRING, or run `az login`";
+        refusal_hint(self.credentials.as_ref().map(|(_, origin)| *origin), ways)
+    }
+}
+
+fn find_credentials(
+    access: &Access,
+    connection: &ConnectionString,
+    connections: &Arc<Connections>,
+) -> Result<Option<(AzureCredentialProvider, &'static str)>> {
+    let environment = &access.environment;
+    let settings = [
+        (AzureConfigKey::ClientId, "AZURE_CLIENT_ID"),
+        (AzureConfigKey::AuthorityId, "AZURE_TENANT_ID"),
+        (AzureConfigKey::AuthorityHost, "AZURE_AUTHORITY_HOST"),
+    ];
+    let settings = settings.into_iter().filter_map(|(key, name)| Some((key, environment.get(name)?)));
+    let builder = settings.fold(MicrosoftAzureBuilder::new(), |builder, (key, value)| builder.with_config(key, value));
+    let connector = StoreConnector::Tokens(connections.clone());
+    // With a type of credentials, the builder uses that type or fails.
+    let (builder, origin) = match find_secret(access, connection) {
+        Some((kind, key, secret, origin)) => {
+            let secret = if key == AzureConfigKey::AccessKey { checked_secret(&secret, origin)? } else { secret };
+            (builder.with_credential_type(kind).with_config(key, secret).with_http_connector(connector), origin)
+        }
+        None if has_user_login(access)? => {
+            (builder.with_credential_type("azure_cli").with_http_connector(connector), "`az login`")
+        }
+        None if access.instance_credentials => (builder.with_credential_type("managed_identity"), INSTANCE_ORIGIN),
+        None => return Ok(None),
+    };
+    let store = builder.with_account("unused").with_container_name("unused").with_retry(token_retries()).build();
+    Ok(Some((store.map_err(|error| credentials_error(origin, &error))?.credentials().clone(), origin)))
+}
+
+/// Returns the type of the first credentials that are set, their setting, its value, and the variable.
+fn find_secret(
+    access: &Access,
+    connection: &ConnectionString,
+) -> Option<(&'static str, AzureConfigKey, String, &'static str)> {
+    let field = |kind, key, name| Some((kind, key, connection.get(name)?, "AZURE_STORAGE_CONNECTION_STRING"));
+    let variable = |kind, key, name| Some((kind, key, access.environment.get(name)?, name));
+    field("access_key", AzureConfigKey::AccessKey, "AccountKey")
+        .or_else(|| field("sas_token", AzureConfigKey::SasKey, "SharedAccessSignature"))
+        .or_else(|| variable("access_key", AzureConfigKey::AccessKey, "AZURE_STORAGE_KEY"))
+        .or_else(|| variable("access_key", AzureConfigKey::AccessKey, "AZURE_STORAGE_ACCOUNT_KEY"))
+        .or_else(|| variable("sas_token", AzureConfigKey::SasKey, "AZURE_STORAGE_SAS_TOKEN"))
+        .or_else(|| variable("client_secret", AzureConfigKey::ClientSecret, "AZURE_CLIENT_SECRET"))
+        .or_else(|| variable("workload_identity", AzureConfigKey::FederatedTokenFile, "AZURE_FEDERATED_TOKEN_FILE"))
+}
+
+/// Whether the program `az` is signed in, and not with the identity of the machine.
+fn has_user_login(access: &Access) -> Result<bool> {
+    let directory = access.environment.path("AZURE_CONFIG_DIR").or_else(|| access.environment.in_home(".azure"));
+    let profile = read_settings(directory.map(|directory| directory.join("azureProfile.json")))?;
+    Ok(profile.contains("\"user\"") && !profile.contains("AssignedIdentity"))
+}

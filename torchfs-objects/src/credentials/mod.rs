@@ -1,0 +1,64 @@
+//! Finds endpoints and credentials as the tools of each cloud do, and signs requests.
+//!
+//! A builder of `object_store` that has no credentials asks the instance metadata service. So these modules call a
+//! builder only with settings that select another kind of credentials, or if `Access::instance_credentials` is set.
+
+pub(crate) mod aws;
+mod aws_profile;
+pub(crate) mod azure;
+pub(crate) mod google;
+
+use crate::transport::store_error;
+use http::HeaderValue;
+use object_store::RetryConfig;
+use torchfs_protocol::{Error, ErrorKind, Result};
+use url::Url;
+
+/// Checks an endpoint and returns it without a slash at its end. Errors do not repeat it: it may have a password.
+pub(crate) fn checked_endpoint(text: &str) -> Result<String> {
+    let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let reason = match url {
+        None => "the endpoint must be a URL that begins with https:// or http://",
+        Some(url) if !url.username().is_empty() || url.password().or(url.query()).or(url.fragment()).is_some() => {
+            "the endpoint must have no user, password or query; credentials come from the environment"
+        }
+        Some(url) => return Ok(url.as_str().trim_end_matches('/').to_owned()),
+    };
+    Err(Error::new(ErrorKind::InvalidInput, reason))
+}
+
+/// Returns a key or token without spaces around it, if it fits into a header.
+pub(crate) fn checked_secret(secret: &str, name: &str) -> Result<String> {
+    if secret.trim().bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(secret.trim().to_owned());
+    }
+    Err(Error::new(ErrorKind::InvalidInput, format!("{name} has spaces or other characters that no credential has")))
+}
+
+pub(crate) fn bearer_header(token: &str) -> Result<HeaderValue> {
+    let mut value = HeaderValue::try_from(format!("Bearer {}", checked_secret(token, "the token")?))
+        .map_err(|error| Error::caused(ErrorKind::InvalidInput, "invalid token", error))?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+/// The hint for a refused request. `origin` names the credentials that it had, and `ways` how to give some.
+fn refusal_hint(origin: Option<&str>, ways: &str) -> String {
+    match origin {
+        Some(origin) => format!("the credentials came from {origin}; public data may need --anonymous"),
+        None => format!(
+            "the request had no credentials: {ways}, or pass --instance-credentials to use the role of this machine"
+        ),
+    }
+}
+
+fn credentials_error(origin: &str, error: &object_store::Error) -> Error {
+    store_error(error, ErrorKind::PermissionDenied).context(format!("get credentials from {origin}"))
+}
+
+/// How often a request for a token is repeated.
+fn token_retries() -> RetryConfig {
+    RetryConfig { max_retries: 3, ..RetryConfig::default() }
+}
+
+const INSTANCE_ORIGIN: &str = "the instance metadata service";

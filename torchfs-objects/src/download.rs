@@ -1,0 +1,135 @@
+//! [`ObjectDownload`]: reads a range of one version of an object. It continues a cut answer where that ended. It checks
+//! version, size and offset of every answer, because some servers ignore conditions and ranges.
+
+use crate::object_info::ObjectInfo;
+use crate::provider::{ObjectProvider, content_length, content_range};
+use crate::transport::{HttpAnswer, RetryBudget, next_chunk};
+use bytes::{Buf, Bytes};
+use http::{HeaderValue, StatusCode};
+use std::ops::Range;
+use std::sync::Arc;
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+pub(crate) struct ObjectDownload {
+    provider: Arc<dyn ObjectProvider>,
+    object: ObjectInfo,
+    /// What has not been delivered.
+    pub(crate) range: Range<u64>,
+    body: Option<DownloadBody>,
+    budget: RetryBudget,
+}
+
+struct DownloadBody {
+    answer: HttpAnswer,
+    /// Bytes that have arrived and were not used yet.
+    chunk: Bytes,
+    /// The offset of `chunk` in the object.
+    offset: u64,
+}
+
+impl ObjectDownload {
+    pub(crate) fn new(provider: Arc<dyn ObjectProvider>, object: ObjectInfo, range: Range<u64>) -> Self {
+        ObjectDownload { provider, object, range, body: None, budget: RetryBudget::new() }
+    }
+
+    /// Sends the request. Returns whether the server sends the whole object.
+    pub(crate) async fn start(&mut self) -> Result<bool> {
+        let body = self.request().await.map_err(|error| self.describe(error))?;
+        Ok(self.body.insert(body).answer.response.status() != StatusCode::PARTIAL_CONTENT)
+    }
+
+    /// Stops counting the present answer as a request in flight, because its reader may pause for long.
+    pub(crate) fn release_permit(&mut self) {
+        if let Some(body) = &mut self.body {
+            body.answer.permit = None;
+        }
+    }
+
+    /// Returns the next `length` bytes, or all that remain.
+    pub(crate) async fn read(&mut self, length: u64) -> Result<Bytes> {
+        let length = length.min(self.range.end - self.range.start) as usize;
+        let mut bytes = Vec::new();
+        bytes.try_reserve_exact(length).map_err(|error| Error::caused(ErrorKind::TooLarge, "read an object", error))?;
+        while bytes.len() < length {
+            let mut body = match self.body.take() {
+                Some(body) => body,
+                None => self.request().await.map_err(|error| self.describe(error))?,
+            };
+            match self.receive(&mut body, &mut bytes, length).await {
+                Ok(()) => self.body = (!self.range.is_empty()).then_some(body),
+                Err(error) if error.kind().is_transient() => {
+                    drop(body);
+                    self.budget.pause(error).await.map_err(|error| self.describe(error))?;
+                }
+                Err(error) => return Err(self.describe(error)),
+            }
+        }
+        Ok(bytes.into())
+    }
+
+    async fn request(&mut self) -> Result<DownloadBody> {
+        let ObjectInfo { key, size, etag, .. } = &self.object;
+        let mut request = self.provider.object_request(key, Some(etag)).await?;
+        if self.range != (0..*size) {
+            let range = HeaderValue::try_from(format!("bytes={}-{}", self.range.start, self.range.end - 1));
+            request.headers_mut().extend(range.map(|range| (http::header::RANGE, range)));
+        }
+        let transport = self.provider.transport();
+        let answer = transport.send(&request, &mut self.budget).await?.map_err(|refusal| transport.error(&refusal));
+        let answer = answer.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => error.with_kind(ErrorKind::Stale).context("the object was deleted"),
+            ErrorKind::Stale => error.context("the object has changed"),
+            _ => error,
+        })?;
+        let headers = answer.response.headers();
+        let (offset, present_size) = match answer.response.status() {
+            StatusCode::PARTIAL_CONTENT => content_range(headers)?,
+            _ => (0, content_length(headers).unwrap_or(*size)),
+        };
+        if let Some(present) = self.provider.etag(headers).filter(|present| !etag.is_empty() && present != etag) {
+            return Err(changed(format!("its ETag is {present:?}, not {etag:?}")));
+        }
+        if present_size != *size {
+            return Err(changed(format!("it has {present_size} bytes, not {size}")));
+        }
+        if offset > self.range.start {
+            let message = format!("the answer begins at byte {offset}, not {}", self.range.start);
+            return Err(Error::new(ErrorKind::Protocol, message));
+        }
+        Ok(DownloadBody { answer, chunk: Bytes::new(), offset })
+    }
+
+    /// Appends to `bytes` until it has `length` bytes.
+    async fn receive(&mut self, body: &mut DownloadBody, bytes: &mut Vec<u8>, length: usize) -> Result<()> {
+        let response = &mut body.answer.response;
+        while bytes.len() < length {
+            if body.chunk.is_empty() {
+                let ended = || Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset));
+                body.chunk = next_chunk(response).await?.ok_or_else(ended)?;
+            }
+            let skipped = (self.range.start - body.offset).min(body.chunk.len() as u64) as usize;
+            let used = (body.chunk.len() - skipped).min(length - bytes.len());
+            bytes.extend_from_slice(&body.chunk[skipped..skipped + used]);
+            body.chunk.advance(skipped + used);
+            body.offset += (skipped + used) as u64;
+            self.range.start += used as u64;
+            if used > 0 {
+                self.budget = RetryBudget::new();
+            }
+        }
+        // An answer without a length shows only at its end that the object has grown.
+        let is_unchecked = body.offset == self.object.size && content_length(response.headers()).is_none();
+        if is_unchecked && (!body.chunk.is_empty() || matches!(next_chunk(response).await, Ok(Some(_)))) {
+            return Err(changed(format!("it has more than {} bytes", self.object.size)));
+        }
+        Ok(())
+    }
+
+    fn describe(&self, error: Error) -> Error {
+        error.context(format!("read {}", self.provider.shown(&self.object.key)))
+    }
+}
+
+fn changed(reason: String) -> Error {
+    Error::new(ErrorKind::Stale, format!("the object has changed: {reason}"))
+}

@@ -1,0 +1,26 @@
+//! [`ObjectInfo`]: one version of one object.
+
+use std::time::SystemTime;
+
+/// One version of one object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ObjectInfo {
+    /// The key below the prefix of the source, exactly as the provider has it. It may be empty, end with a slash, or
+    /// contain `//`, `.`, `..` and control characters. So check it before it becomes a path.
+    pub key: String,
+    /// The length in bytes.
+    pub size: u64,
+    /// The time of the last change. Listings of the Hub and some web servers have none.
+    pub modified: Option<SystemTime>,
+    /// Names the version, and is the same from listings, heads and uploads. It is empty only if a web server sends
+    /// neither an ETag nor a time.
+    pub etag: String,
+}
+
+impl ObjectInfo {
+    /// Describes an object with all that a read needs.
+    pub fn new(key: impl Into<String>, size: u64, etag: impl Into<String>) -> Self {
+        ObjectInfo { key: key.into(), size, modified: None, etag: etag.into() }
+    }
+}

@@ -1,0 +1,143 @@
+//! [`BucketProvider`]: a prefix in a bucket of S3, Google or Azure.
+
+use super::{ObjectPage, ObjectProvider, bare_etag, bucket_page, check_addressable, require_etag};
+use crate::access::Access;
+use crate::credentials::aws::AwsSigner;
+use crate::credentials::azure::AzureSigner;
+use crate::credentials::google::GoogleSigner;
+use crate::object_url::{Cloud, ObjectUrl, encode_component, encode_path};
+use crate::transport::{Connections, HttpTransport, RequestSigner, header, new_request};
+use async_trait::async_trait;
+use http::{HeaderMap, HeaderValue, Method};
+use object_store::client::HttpRequest;
+use std::sync::Arc;
+use torchfs_protocol::{ErrorKind, Result};
+
+pub(crate) struct BucketProvider {
+    url: ObjectUrl,
+    access: Access,
+    pub(crate) prefix: String,
+    /// The URL of the bucket, without a slash at its end.
+    pub(crate) bucket_url: String,
+    pub(crate) signer: CloudSigner,
+    pub(crate) transport: Arc<HttpTransport>,
+}
+
+pub(crate) enum CloudSigner {
+    S3(Arc<AwsSigner>),
+    Google(Arc<GoogleSigner>),
+    Azure(Arc<AzureSigner>),
+}
+
+impl BucketProvider {
+    pub(crate) fn new(cloud: Cloud, bucket: &str, url: &ObjectUrl, access: &Access) -> Result<Self> {
+        let mut connections = Arc::new(Connections::default());
+        let (bucket_url, any_signer, signer): (_, Arc<dyn RequestSigner>, _) = match cloud {
+            Cloud::S3 => {
+                let signer = Arc::new(AwsSigner::new(bucket, access)?);
+                connections = signer.connections.clone();
+                (signer.bucket_url(), signer.clone(), CloudSigner::S3(signer))
+            }
+            Cloud::Google => {
+                let signer = Arc::new(GoogleSigner::new(access, &connections)?);
+                (format!("{}/{bucket}", signer.endpoint), signer.clone(), CloudSigner::Google(signer))
+            }
+            Cloud::Azure => {
+                let signer = Arc::new(AzureSigner::new(access, &connections)?);
+                (format!("{}/{bucket}", signer.endpoint), signer.clone(), CloudSigner::Azure(signer))
+            }
+        };
+        let transport = Arc::new(HttpTransport::new(connections, Some(any_signer), access.requests_max));
+        Ok(BucketProvider {
+            url: url.clone(),
+            access: access.clone(),
+            prefix: url.prefix(),
+            bucket_url,
+            signer,
+            transport,
+        })
+    }
+
+    pub(crate) fn request(&self, method: Method, key: &str) -> Result<HttpRequest> {
+        let key = format!("{}{key}", self.prefix);
+        check_addressable(&key)?;
+        new_request(method, &format!("{}/{}", self.bucket_url, encode_path(&key)))
+    }
+
+    fn endpoint(&self) -> String {
+        match &self.signer {
+            CloudSigner::S3(signer) => signer.endpoint(),
+            CloudSigner::Google(signer) => signer.endpoint.clone(),
+            CloudSigner::Azure(signer) => signer.endpoint.clone(),
+        }
+    }
+}
+
+#[async_trait]
+impl ObjectProvider for BucketProvider {
+    fn transport(&self) -> &HttpTransport {
+        &self.transport
+    }
+
+    async fn page(&self, cursor: Option<&str>) -> Result<ObjectPage> {
+        let (query, cursor_name, parse): (_, _, fn(&[u8], &str) -> Result<ObjectPage>) = match self.signer {
+            CloudSigner::Azure(_) => ("restype=container&comp=list", "marker", bucket_page::parse_azure),
+            // XML cannot contain all characters of keys.
+            _ => ("list-type=2&encoding-type=url", "continuation-token", bucket_page::parse_s3),
+        };
+        let mut url = format!("{}?{query}", self.bucket_url);
+        for (name, value) in [("prefix", self.prefix.as_str()), (cursor_name, cursor.unwrap_or_default())] {
+            if !value.is_empty() {
+                url += &format!("&{name}={}", encode_component(value));
+            }
+        }
+        let page = async {
+            let (_, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
+            let prefix = self.prefix.clone();
+            super::parse_page(move || parse(&document, &prefix)).await
+        };
+        page.await.map_err(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::Protocol | ErrorKind::InvalidInput | ErrorKind::Unsupported => {
+                error.context(format!("at the endpoint {}", self.endpoint()))
+            }
+            _ => error,
+        })
+    }
+
+    async fn object_request(&self, key: &str, etag: Option<&str>) -> Result<HttpRequest> {
+        let mut request = self.request(Method::GET, key)?;
+        if let Some(etag) = etag.filter(|etag| !etag.is_empty()) {
+            require_etag(&mut request, etag)?;
+        }
+        if let CloudSigner::Google(_) = self.signer {
+            // Otherwise Google decompresses objects that are stored with gzip, and ignores ranges.
+            request.headers_mut().insert(http::header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        Ok(request)
+    }
+
+    fn etag(&self, headers: &HeaderMap) -> Option<String> {
+        header(headers, "etag").map(bare_etag)
+    }
+
+    async fn portable(&self) -> Result<(ObjectUrl, Access)> {
+        let mut access = self.access.clone();
+        match &self.signer {
+            CloudSigner::S3(signer) => {
+                // The first answer corrects the region.
+                if !self.transport.has_succeeded() {
+                    self.page(None).await?;
+                }
+                access.region = Some(signer.region().to_string());
+            }
+            CloudSigner::Google(_) => (),
+            CloudSigner::Azure(signer) => access.account = Some(signer.account.clone()),
+        }
+        access.endpoint = Some(self.endpoint());
+        Ok((self.url.clone(), access))
+    }
+
+    fn shown(&self, key: &str) -> String {
+        self.url.join(key).shown()
+    }
+}

@@ -1,0 +1,147 @@
+//! Parses pages of listings. `object_store` alters or rejects unusual keys, so its parser is not used. A page that does
+//! not prove to be the last one has a cursor, or is an error.
+
+use super::{ObjectPage, bare_etag, relative_key};
+use crate::object_info::ObjectInfo;
+use crate::transport::http_time;
+use crate::xml::{self, XmlElement};
+use percent_encoding::percent_decode_str;
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+/// The fields of an object while they are read.
+#[derive(Default)]
+struct ListedFields {
+    key: Option<String>,
+    size: Option<u64>,
+    modified: Option<std::time::SystemTime>,
+    etag: String,
+    is_directory: bool,
+}
+
+impl ListedFields {
+    fn finish(&mut self) -> Result<ObjectInfo> {
+        let ListedFields { key: Some(mut key), size: Some(size), modified, etag, is_directory } = std::mem::take(self)
+        else {
+            return Err(incomplete("an object has no key or no size"));
+        };
+        if is_directory && !key.ends_with('/') {
+            key.push('/');
+        }
+        Ok(ObjectInfo { key, size, modified, etag })
+    }
+}
+
+/// Parses the answer to ListObjectsV2 of S3 or Google.
+pub(super) fn parse_s3(document: &[u8], prefix: &str) -> Result<ObjectPage> {
+    let (mut page, mut fields) = (ObjectPage::default(), ListedFields::default());
+    let (mut is_truncated, mut is_encoded) = (None, false);
+    xml::walk(document, |element| {
+        match below_root(element, "ListBucketResult")? {
+            ["Contents", "Key"] => fields.key = Some(element.text()?),
+            ["Contents", "Size"] => fields.size = element.text()?.parse().ok(),
+            ["Contents", "ETag"] => fields.etag = bare_etag(&element.text()?),
+            ["Contents", "LastModified"] => {
+                fields.modified = chrono::DateTime::parse_from_rfc3339(&element.text()?).ok().map(Into::into);
+            }
+            ["Contents"] => page.objects.push(fields.finish()?),
+            ["IsTruncated"] => is_truncated = element.text()?.parse::<bool>().ok(),
+            ["NextContinuationToken"] => page.next = Some(element.text()?).filter(|token| !token.is_empty()),
+            ["EncodingType"] => is_encoded = element.text()? == "url",
+            _ => (),
+        }
+        Ok(())
+    })?;
+    match is_truncated {
+        Some(false) => page.next = None,
+        _ if page.next.is_some() => (),
+        _ => return Err(incomplete("the server neither ends it nor says where it continues")),
+    }
+    for object in &mut page.objects {
+        if is_encoded {
+            object.key = decode(&object.key.replace('+', " "))?;
+        }
+        object.key = relative_key(&object.key, prefix)?;
+    }
+    Ok(page)
+}
+
+/// Parses the answer to List Blobs of Azure.
+pub(super) fn parse_azure(document: &[u8], prefix: &str) -> Result<ObjectPage> {
+    let (mut page, mut fields) = (ObjectPage::default(), ListedFields::default());
+    xml::walk(document, |element| {
+        match below_root(element, "EnumerationResults")? {
+            ["Blobs", "Blob", "Name"] if element.tag.contains("Encoded=\"true\"") => {
+                fields.key = Some(decode(&element.text()?)?);
+            }
+            ["Blobs", "Blob", "Name"] => fields.key = Some(element.text()?),
+            ["Blobs", "Blob", "Properties", "Content-Length"] => fields.size = element.text()?.parse().ok(),
+            ["Blobs", "Blob", "Properties", "Etag"] => fields.etag = bare_etag(&element.text()?),
+            ["Blobs", "Blob", "Properties", "Last-Modified"] => fields.modified = http_time(&element.text()?),
+            ["Blobs", "Blob", "Properties", "ResourceType"] => fields.is_directory = element.text()? == "directory",
+            ["Blobs", "Blob"] => page.objects.push(fields.finish()?),
+            ["NextMarker"] => page.next = Some(element.text()?).filter(|marker| !marker.is_empty()),
+            _ => (),
+        }
+        Ok(())
+    })?;
+    for object in &mut page.objects {
+        object.key = relative_key(&object.key, prefix)?;
+    }
+    Ok(page)
+}
+
+fn below_root<'a>(element: &XmlElement<'a>, root: &str) -> Result<&'a [&'a str]> {
+    match element.path {
+        [first, rest @ ..] if *first == root => Ok(rest),
+        _ => Err(Error::new(ErrorKind::Protocol, "the answer is not the listing of a bucket")),
+    }
+}
+
+fn decode(key: &str) -> Result<String> {
+    let decoded = percent_decode_str(key).decode_utf8();
+    decoded.map(Into::into).map_err(|_| Error::new(ErrorKind::Protocol, format!("the key {key:?} is not UTF-8")))
+}
+
+fn incomplete(reason: &str) -> Error {
+    Error::new(ErrorKind::Protocol, format!("the listing is incomplete: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn s3_page(keys: &[&str], end: &str) -> String {
+        let object = |key| format!("<Contents><Key>{key}</Key><Size>1</Size><ETag>&quot;e&#34;</ETag></Contents>");
+        let objects: String = keys.iter().map(object).collect();
+        format!("<?xml version=\"1.0\"?>\n<ListBucketResult xmlns=\"x\"><Prefix/>{objects}{end}</ListBucketResult>")
+    }
+
+    fn keys(page: Result<ObjectPage>) -> Vec<String> {
+        page.unwrap().objects.into_iter().map(|object| object.key).collect()
+    }
+
+    #[test]
+    fn keys_are_delivered_as_they_are() {
+        let last = "<IsTruncated>false</IsTruncated>";
+        let plain = s3_page(&["p/", "p//a", "p/../b", "p/ c ", "p/d+%20&amp;&#x1;"], last);
+        assert_eq!(keys(parse_s3(plain.as_bytes(), "p/")), ["", "/a", "../b", " c ", "d+%20&\u{1}"]);
+        let encoded = s3_page(&["p/a+b%2B%0A"], &format!("{last}<EncodingType>url</EncodingType>"));
+        assert_eq!(keys(parse_s3(encoded.as_bytes(), "p/")), ["a b+\n"]);
+        let azure = "\u{feff}<EnumerationResults><Blobs><Blob><Name Encoded=\"true\">a%EF%BF%BF</Name><Properties>\
+                     <Content-Length>0</Content-Length><ResourceType>directory</ResourceType></Properties></Blob></Blobs>\
+                     <NextMarker /></EnumerationResults>";
+        assert_eq!(keys(parse_azure(azure.as_bytes(), "")), ["a\u{ffff}/"]);
+    }
+
+    #[test]
+    fn a_page_that_ends_early_is_an_error() {
+        let whole = s3_page(&["a", "ü"], "<IsTruncated>false</IsTruncated>");
+        for length in 0..whole.len() {
+            assert!(parse_s3(&whole.as_bytes()[..length], "").is_err(), "{length}");
+        }
+        for bad in [s3_page(&["a"], "<IsTruncated>true</IsTruncated>"), s3_page(&["a"], ""), "<html></html>".into()] {
+            assert!(parse_s3(bad.as_bytes(), "").is_err() && parse_azure(bad.as_bytes(), "").is_err(), "{bad}");
+        }
+        assert!(parse_s3(whole.as_bytes(), "other/").is_err());
+    }
+}

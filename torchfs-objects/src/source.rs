@@ -1,0 +1,238 @@
+//! [`ObjectSource`]: lists and reads the objects below a prefix. It sends no request that changes anything.
+
+use crate::access::Access;
+use crate::download::ObjectDownload;
+use crate::object_info::ObjectInfo;
+use crate::object_url::{ObjectUrl, UrlRoot};
+use crate::provider::bucket::BucketProvider;
+use crate::provider::hub::HubProvider;
+use crate::provider::web::{WebProvider, no_listing};
+use crate::provider::{self, ObjectPage, ObjectProvider};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use std::collections::HashSet;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+const PIECE_BYTES: u64 = 8 << 20;
+const PIECES_IN_FLIGHT: usize = 8;
+
+/// The objects below a prefix. Clones share connections and the limit of requests in flight.
+#[derive(Clone)]
+pub struct ObjectSource {
+    url: Arc<ObjectUrl>,
+    provider: Arc<dyn ObjectProvider>,
+}
+
+impl ObjectSource {
+    /// Opens `url` as a prefix. It reads files with settings, and sends no request.
+    ///
+    /// # Errors
+    /// Settings or credentials are invalid.
+    pub fn open(url: &ObjectUrl, access: &Access) -> Result<Self> {
+        let provider: Result<Arc<dyn ObjectProvider>> = match &url.root {
+            UrlRoot::Bucket(cloud, bucket) => {
+                BucketProvider::new(*cloud, bucket, url, access).map(|p| Arc::new(p) as _)
+            }
+            UrlRoot::Hub(repository) => HubProvider::new(repository, url, access).map(|p| Arc::new(p) as _),
+            UrlRoot::Web(_) | UrlRoot::List => Ok(Arc::new(WebProvider::new(url, access))),
+        };
+        Ok(Self::new(url, provider.map_err(|error| error.context(url.shown()))?))
+    }
+
+    pub(crate) fn new(url: &ObjectUrl, provider: Arc<dyn ObjectProvider>) -> Self {
+        ObjectSource { url: Arc::new(url.clone()), provider }
+    }
+
+    /// Finds out whether `url` names one object. If so, returns the source of its parent and the object. Otherwise
+    /// returns the source of the prefix, which may be empty.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open) and [`head`](Self::head). `NotFound` only for a file of a web server.
+    pub async fn locate(url: &ObjectUrl, access: &Access) -> Result<(Self, Option<ObjectInfo>)> {
+        let (Some(parent), Some(name), false) = (url.parent(), url.name(), url.ends_with_slash()) else {
+            return match url.root {
+                UrlRoot::Web(_) => Err(no_listing().context(url.shown())),
+                _ => Ok((Self::open(url, access)?, None)),
+            };
+        };
+        if let UrlRoot::Web(file) = &url.root {
+            let source = Self::new(&parent, Arc::new(WebProvider::new(&parent, access).with_file(name, file)));
+            let object = source.head(name).await?;
+            return Ok((source, Some(object)));
+        }
+        let (parent, prefix) = (Self::open(&parent, access)?, Self::open(url, access)?);
+        match parent.head(name).await {
+            Ok(object) if object.size > 0 => Ok((parent, Some(object))),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok((prefix, None)),
+            Err(error) if error.kind().is_transient() => Err(error),
+            // An empty object may mark a directory, and a policy may allow only the keys below the prefix.
+            head => match prefix.provider.page(None).await {
+                Ok(page) if !page.objects.is_empty() || page.next.is_some() => Ok((prefix, None)),
+                Err(error) if error.kind().is_transient() => Err(error.context(url.shown())),
+                _ => Ok((parent, Some(head?))),
+            },
+        }
+    }
+
+    /// The prefix.
+    #[must_use]
+    pub fn url(&self) -> &ObjectUrl {
+        &self.url
+    }
+
+    /// Lists all objects below the prefix, in no particular order. An error is the last item, and means that the listing
+    /// is incomplete. A prefix without objects has an empty listing, and a missing bucket is `NotFound`.
+    #[must_use]
+    pub fn list(&self) -> BoxStream<'static, Result<ObjectInfo>> {
+        let url = self.url.clone();
+        let listing = PagedListing::new(self.provider.clone());
+        let pages = stream::try_unfold(listing, |mut listing| async move {
+            Ok::<_, Error>(listing.next_page().await?.map(|objects| (stream::iter(objects).map(Ok), listing)))
+        });
+        pages.try_flatten().map_err(move |error: Error| error.context(format!("list {}", url.shown()))).boxed()
+    }
+
+    /// Asks for the present size and version of an object.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such object.
+    pub async fn head(&self, key: &str) -> Result<ObjectInfo> {
+        let object = Box::pin(provider::head(&*self.provider, key)).await;
+        object.map_err(|error| error.context(self.provider.shown(key)))
+    }
+
+    /// Asks for the label with which an [`ObjectTarget`](crate::ObjectTarget) wrote an object.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such object.
+    pub async fn label(&self, key: &str) -> Result<Option<String>> {
+        let label = Box::pin(provider::label(&*self.provider, key)).await;
+        label.map_err(|error| error.context(self.provider.shown(key)))
+    }
+
+    /// Reads exactly the bytes of `range` of that version, with one request unless it fails. An empty range needs none.
+    ///
+    /// # Errors
+    /// `Stale` if the object was changed or deleted. `InvalidInput` if the range exceeds the object.
+    pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
+        self.check_range(object, &range)?;
+        let mut download = ObjectDownload::new(self.provider.clone(), object.clone(), range);
+        Box::pin(async move { download.read(u64::MAX).await }).await
+    }
+
+    /// Like [`read`](Self::read), in order and in pieces of up to 8 MiB. Eight pieces are fetched in parallel. From a
+    /// server without ranges, all pieces come from one request.
+    #[must_use]
+    pub fn stream(&self, object: &ObjectInfo, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
+        let (source, object) = (self.clone(), object.clone());
+        let pieces = stream::once(Box::pin(source.start_stream(object, range))).try_flatten().boxed();
+        // Nothing follows an error.
+        stream::try_unfold(pieces, |mut pieces| async { Ok(pieces.try_next().await?.map(|piece| (piece, pieces))) })
+            .boxed()
+    }
+
+    /// Returns what another machine passes to [`open`](Self::open) to reach the same keys. Endpoint, region and account
+    /// are filled in, a revision of the Hub becomes its commit, and a list of URLs becomes their common prefix.
+    ///
+    /// # Errors
+    /// `Unsupported` for web URLs that may have secrets, and for a list with several servers.
+    pub async fn portable(&self) -> Result<(ObjectUrl, Access)> {
+        self.provider.portable().await.map_err(|error| error.context(self.url.shown()))
+    }
+
+    async fn start_stream(self, object: ObjectInfo, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
+        self.check_range(&object, &range)?;
+        if range.is_empty() {
+            return Ok(stream::empty().boxed());
+        }
+        let end = range.end;
+        let piece = move |start: u64| start..end.min(start.saturating_add(PIECE_BYTES));
+        let mut first = ObjectDownload::new(self.provider.clone(), object.clone(), piece(range.start));
+        if first.start().await? {
+            first.range.end = end;
+            let pieces = stream::try_unfold(first, |mut download| async move {
+                let bytes = Box::pin(download.read(PIECE_BYTES)).await?;
+                download.release_permit();
+                Ok((!bytes.is_empty()).then_some((bytes, download)))
+            });
+            return Ok(pieces.boxed());
+        }
+        let others = (first.range.end..end).step_by(PIECE_BYTES as usize);
+        let others = others.map(move |start| ObjectDownload::new(self.provider.clone(), object.clone(), piece(start)));
+        // Tasks receive their pieces while the reader is busy.
+        let tasks =
+            std::iter::once(first).chain(others).map(|mut next| spawn(async move { next.read(u64::MAX).await }));
+        Ok(stream::iter(tasks).map(join).buffered(PIECES_IN_FLIGHT).boxed())
+    }
+
+    fn check_range(&self, object: &ObjectInfo, range: &Range<u64>) -> Result<()> {
+        if range.start <= range.end && range.end <= object.size {
+            return Ok(());
+        }
+        let message = format!("{} has {} bytes, so no range {range:?}", self.provider.shown(&object.key), object.size);
+        Err(Error::new(ErrorKind::InvalidInput, message))
+    }
+}
+
+impl fmt::Debug for ObjectSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ObjectSource({:?})", self.url)
+    }
+}
+
+/// Fetches each page while the reader works on the one before.
+struct PagedListing {
+    provider: Arc<dyn ObjectProvider>,
+    has_started: bool,
+    next: Option<AbortOnDropHandle<Result<ObjectPage>>>,
+    cursors: HashSet<String>,
+    first_failure: Option<Error>,
+    failures: usize,
+}
+
+impl PagedListing {
+    fn new(provider: Arc<dyn ObjectProvider>) -> Self {
+        PagedListing {
+            provider,
+            has_started: false,
+            next: None,
+            cursors: HashSet::new(),
+            first_failure: None,
+            failures: 0,
+        }
+    }
+
+    async fn next_page(&mut self) -> Result<Option<Vec<ObjectInfo>>> {
+        let page = match (std::mem::replace(&mut self.has_started, true), self.next.take()) {
+            (false, _) => self.provider.page(None).await?,
+            (true, Some(task)) => join(task).await?,
+            (true, None) => {
+                let summary = |first: Error| first.context(format!("{} of the URLs failed, such as", self.failures));
+                return self.first_failure.take().map(summary).map_or(Ok(None), Err);
+            }
+        };
+        if let Some(cursor) = page.next {
+            if !self.cursors.insert(cursor.clone()) {
+                return Err(Error::new(ErrorKind::Protocol, "the server sends the same page again"));
+            }
+            let provider = self.provider.clone();
+            self.next = Some(spawn(async move { provider.page(Some(&cursor)).await }));
+        }
+        self.failures += page.failures.len();
+        self.first_failure = self.first_failure.take().or(page.failures.into_iter().next());
+        Ok(Some(page.objects))
+    }
+}
+
+fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
+    AbortOnDropHandle::new(tokio::spawn(future))
+}
+
+async fn join<T>(task: AbortOnDropHandle<Result<T>>) -> Result<T> {
+    task.await.map_err(|error| Error::caused(ErrorKind::Cancelled, "a request was stopped", error))?
+}
