@@ -11,7 +11,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use torchfs_protocol::meta::{Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp};
+use torchfs_protocol::meta::{
+    Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp, check_format_level,
+};
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
 use torchfs_protocol::settings::BATCH_OPS_MAX;
@@ -106,7 +108,7 @@ impl Proposer {
     async fn propose_unchecked(&self, command: Command) -> Result<(MetaResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
-        self.check_format_level(&command.op)?;
+        check_format_level(command.op.format_level(), self.state.format_level())?;
         let has_two_times = self.state.format_level() >= FORMAT_LEVEL_TWO_TIMES;
         let wall = has_two_times.then(|| self.consensus.reports().wall_time());
         let proposal = Proposal::new(self.cluster_time(), wall, &command)?;
@@ -129,20 +131,6 @@ impl Proposer {
         let (applied, position) = outcome.map_err(|refused| self.fault(refused))?;
         META_PROPOSAL_SECONDS.record(proposed.elapsed());
         Ok((applied.0?, position))
-    }
-
-    /// Refuses operations that a node of an earlier release could not apply.
-    fn check_format_level(&self, request: &MetaRequest) -> Result<()> {
-        let (needed, active) = (request.format_level(), self.state.format_level());
-        if needed <= active {
-            return Ok(());
-        }
-        let message = format!(
-            "this change needs format level {needed}, and the metadata cluster uses level {active}: install torchfs \
-             {} or later on every metadata node",
-            env!("CARGO_PKG_VERSION")
-        );
-        Err(Error::new(ErrorKind::Unsupported, message))
     }
 
     /// The cluster time, which measures ages in the state. It stands still while no majority follows this node.

@@ -28,8 +28,8 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::{
-    Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp, Leases,
-    MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
+    AddedQuery, Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp,
+    Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
     OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
@@ -396,6 +396,7 @@ impl MetaService for MetadataServer {
             | MetaQuery::Versions { .. }
             | MetaQuery::Retention(_)
             | MetaQuery::Profile(_) => Ok(self.read(move |view| state::query(view, &query)).await?),
+            _ if AddedQuery::of(&query).is_some() => Ok(self.read(move |view| state::query(view, &query)).await?),
             MetaQuery::Lock { lock, .. } => match state::query(&*self.state.view()?, &query)? {
                 QueryReply::Lock(conflict) => {
                     Ok(QueryReply::Lock(conflict.map(|conflict| conflict.for_client(lock.owner.client))))

@@ -1,16 +1,16 @@
 //! File content: commits, and the removal of inodes that have no name.
 
 use super::EntryTimes;
-use super::extent::{self, ExtentRewrite};
+use super::extent::{self, ExtentRewrite, LiveChange};
 use super::inode::{self, edit_counters};
 use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{directory_setting, lock, members, retention, stripe, xattr};
+use super::{directory_setting, lock, members, origin, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::{Attr, ContentChange, SetTime, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{Attr, ContentChange, OriginObjectId, SetTime, Timestamp, VersionEnd};
 use torchfs_protocol::settings::FILE_BYTES_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result, Version};
 
@@ -100,6 +100,8 @@ pub(super) fn keep_replaced(
     let version = inode::new_id(tx)?;
     extent::move_all(tx, ino, version)?;
     let mut earlier = InodeRecord { nlink: 0, xattr_bytes: 0, ..inode.clone() };
+    let origin_bytes = origin::bytes_of(tx, ino, inode)?;
+    origin::transfer(tx, (ino, inode), (version, &earlier), origin_bytes)?;
     let owner = VersionOwner { ino, name: None };
     let ended = EndedVersion { owner, end: VersionEnd::Overwritten, retention_seconds };
     version::enqueue(tx, times, version, &mut earlier, ended)?;
@@ -146,10 +148,8 @@ pub(super) fn change(
 ) -> TxResult<()> {
     stripe::admit(tx, change)?;
     let ExtentRewrite { live, detached } = extent::rewrite(tx, ino, change)?;
-    let detached_bytes = detach(tx, times, inode, &detached)?;
-    for (&id, &bytes) in &live {
-        stripe::adjust(tx, times.cluster, id, bytes)?;
-    }
+    let detached_bytes = detach(tx, times, ino, inode, &detached)?;
+    adjust(tx, times.cluster, ino, inode, &live)?;
     let old_size = inode.size;
     let cut = change.keep_bytes.map_or(old_size, |keep| keep.min(old_size));
     let reach = change.extents.last().map_or(0, Extent::end);
@@ -166,6 +166,21 @@ pub(super) fn change(
     Ok(())
 }
 
+/// Updates the stripes and objects of which a file has gained or lost bytes. See [`stripe::adjust`] for `time`.
+fn adjust(tx: &mut Tx<'_>, time: Timestamp, ino: InodeId, inode: &InodeRecord, live: &LiveChange) -> TxResult<()> {
+    let mut origin_bytes = 0;
+    for (&id, &bytes) in live {
+        match OriginObjectId::of(id) {
+            Some(object) => {
+                origin::adjust_object(tx, object, bytes)?;
+                origin_bytes += bytes;
+            }
+            None => stripe::adjust(tx, time, id, bytes)?,
+        }
+    }
+    origin::adjust_file(tx, ino, inode, origin_bytes)
+}
+
 /// A version that the file has never had, even if metadata has lost some versions: see `SkipNumbers`. Files with higher
 /// inode numbers are newer than the loss.
 fn next_version(tx: &Tx<'_>, ino: InodeId, version: Version) -> TxResult<Version> {
@@ -176,7 +191,13 @@ fn next_version(tx: &Tx<'_>, ino: InodeId, version: Version) -> TxResult<Version
 
 /// Moves extents that a file has lost to a new inode without a name, which is collected in small steps. Returns their
 /// size.
-fn detach(tx: &mut Tx<'_>, times: EntryTimes, file: &InodeRecord, chunks: &[Vec<Extent>]) -> TxResult<u64> {
+fn detach(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    from: InodeId,
+    file: &InodeRecord,
+    chunks: &[Vec<Extent>],
+) -> TxResult<u64> {
     if chunks.is_empty() {
         return Ok(0);
     }
@@ -186,6 +207,8 @@ fn detach(tx: &mut Tx<'_>, times: EntryTimes, file: &InodeRecord, chunks: &[Vec<
     let orphan_since = Some(times.cluster);
     let orphan = InodeRecord { nlink: 0, allocated, xattr_bytes: 0, orphan_since, ..file.clone() };
     inode::put(tx, ino, &orphan)?;
+    let at_origin = chunks.iter().flatten().filter(|extent| OriginObjectId::of(extent.stripe).is_some());
+    origin::transfer(tx, (from, file), (ino, &orphan), at_origin.map(|extent| u64::from(extent.len)).sum())?;
     tx.put(keys::orphan(times.cluster, ino), &())?;
     Ok(allocated)
 }
@@ -243,9 +266,7 @@ fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize>
         return broken(format!("inode {ino} is to be collected and has a name"));
     };
     let (live, extents) = extent::clear(tx, ino, extents_max)?;
-    for (&id, &bytes) in &live {
-        stripe::adjust(tx, since, id, bytes)?;
-    }
+    adjust(tx, since, ino, &inode, &live)?;
     inode.allocated = inode.allocated.saturating_add_signed(live.values().sum());
     if inode.allocated > 0 {
         inode::put(tx, ino, &inode)?;

@@ -88,7 +88,7 @@ fn create_new(
         ..InodeRecord::new(InodeBody::new(&new.kind, location.0, above.profile), new.mode | inherited, times.wall)
     };
     inode::note_directory(tx, &mut inode, location.0)?;
-    inode::count(tx, &inode, CountChange::Add)?;
+    inode::count(tx, ino, &inode, CountChange::Add)?;
     if let Some(content) = content {
         content::change(tx, times, ino, &mut inode, content)?;
     }

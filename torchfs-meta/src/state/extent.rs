@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::ops::Range;
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_VERSIONS};
+use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_VERSIONS, OriginObjectId};
 use torchfs_protocol::{ErrorKind, InodeId, StripeId};
 
 /// Maximum number of extents in one chunk, which is about 16 KiB.
@@ -25,6 +25,9 @@ const DETACHED_EXTENTS_MIN: usize = 2048;
 /// After the changes of one command have read this many chunks, further changes are refused. A single change is never
 /// refused.
 const CHUNKS_READ_MAX: usize = 8192;
+
+/// So many extents that a command creates count as one chunk that it reads.
+const NEW_EXTENTS_PER_CHUNK_READ: usize = 32;
 
 /// The change in the total length of the extents that name each stripe.
 pub(super) type LiveChange = BTreeMap<StripeId, i64>;
@@ -122,6 +125,11 @@ fn count_chunks(tx: &mut Tx<'_>, count: usize) -> TxResult<()> {
     Ok(())
 }
 
+/// Counts extents that the command creates without containing them, so that a short command cannot take long.
+pub(super) fn count_new(tx: &mut Tx<'_>, extents: usize) -> TxResult<()> {
+    count_chunks(tx, extents / NEW_EXTENTS_PER_CHUNK_READ)
+}
+
 /// Stores chunks. They must be in file order.
 pub(super) fn put<'a>(tx: &mut Tx<'_>, ino: InodeId, chunks: impl Iterator<Item = &'a [Extent]>) -> TxResult<()> {
     for chunk in chunks {
@@ -177,7 +185,8 @@ pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResu
 pub(super) fn live(tx: &Tx<'_>, ino: InodeId) -> TxResult<BTreeMap<StripeId, u64>> {
     let mut live = BTreeMap::new();
     for (_, chunk) in load(tx, ino, 0..u64::MAX)? {
-        chunk.iter().for_each(|extent| *live.entry(extent.stripe).or_default() += u64::from(extent.len));
+        let stored = chunk.iter().filter(|extent| OriginObjectId::of(extent.stripe).is_none());
+        stored.for_each(|extent| *live.entry(extent.stripe).or_default() += u64::from(extent.len));
     }
     Ok(live)
 }

@@ -5,17 +5,21 @@ use super::inode::counters;
 use super::keys;
 use super::lock;
 use super::parity::ParityCounts;
-use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, StripeRecord, VersionOwner, VersionRecord};
+use super::record::{
+    EntryRecord, InodeBody, InodeRecord, ObjectRecord, StateCounters, StripeRecord, VersionOwner, VersionRecord,
+};
 use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{directory_setting, version};
+use super::{directory_setting, origin, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::{FileKind, Name, NodeRecord, RetainedTotals, VERSIONS_MAX, XattrName};
+use torchfs_protocol::meta::{
+    FileKind, Name, NodeRecord, OriginObjectId, OriginRecord, RetainedTotals, VERSIONS_MAX, XattrName,
+};
 use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::{InodeId, NodeId, Result, StripeId};
 
@@ -31,6 +35,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.orphans(&tx)?;
     check.versions(&tx)?;
     check.contents();
+    check.origins(&tx)?;
     check.xattrs(&tx)?;
     check.stripes(&tx)?;
     check.locks(&tx)?;
@@ -196,7 +201,9 @@ impl RecordChecker {
                         format!("inode {ino}: {extent:?} is out of order")
                     });
                     end = extent.end();
-                    *live.entry(extent.stripe.0).or_default() += u64::from(extent.len);
+                    if OriginObjectId::of(extent.stripe).is_none() {
+                        *live.entry(extent.stripe.0).or_default() += u64::from(extent.len);
+                    }
                 }
                 self.expect(*key_end == end, || format!("inode {ino}: a chunk ends at {end}, its key says {key_end}"));
             }
@@ -219,6 +226,35 @@ impl RecordChecker {
             self.expect(record.live_bytes == found, || format!("stripe {id} counts {} of {found}", record.live_bytes));
             self.expect(garbage == (found == 0), || format!("stripe {id}: garbage {garbage}, {found} live bytes"));
         }
+    }
+
+    fn origins(&mut self, tx: &Tx<'_>) -> TxResult<()> {
+        let origins = numbered::<OriginRecord>(tx, keys::ORIGINS)?;
+        for (id, origin) in &origins {
+            self.expect(origin.id().0 == *id, || format!("origin {} has the wrong id {id:016x}", origin.url));
+        }
+        let (mut of_objects, mut of_files): (BTreeMap<u64, u64>, BTreeMap<u64, u64>) = Default::default();
+        for (ino, chunks) in &self.extents {
+            for extent in chunks.iter().flat_map(|(_, chunk)| chunk) {
+                let Some(object) = OriginObjectId::of(extent.stripe) else { continue };
+                *of_objects.entry(object.0).or_default() += u64::from(extent.len);
+                *of_files.entry(*ino).or_default() += u64::from(extent.len);
+            }
+        }
+        for (id, ObjectRecord { object, live_bytes }) in numbered(tx, keys::OBJECTS)? {
+            let found = of_objects.remove(&id);
+            self.expect(found == Some(live_bytes), || format!("object {id} counts {live_bytes} of {found:?}"));
+            self.expect(origins.contains_key(&object.origin.0), || format!("object {id} has no origin"));
+            self.expect(id < self.counters.next_stripe.0, || format!("object {id} was never handed out"));
+        }
+        self.expect(of_objects.is_empty(), || format!("objects are named and not there: {of_objects:?}"));
+        let counted = numbered::<u64>(tx, keys::ORIGIN_BYTES)?;
+        self.expect(counted == of_files, || "the bytes of files at origins are not what the extents say".to_owned());
+        of_files.retain(|ino, _| self.inodes.get(ino).is_some_and(|inode| inode.nlink > 0));
+        let expected = (of_files.len() as u64, of_files.into_values().map(u128::from).sum());
+        let totals = origin::totals(tx)?;
+        self.expect((totals.files, totals.bytes) == expected, || format!("{totals:?}, should be {expected:?}"));
+        Ok(())
     }
 
     fn xattrs(&mut self, tx: &Tx<'_>) -> TxResult<()> {

@@ -5,7 +5,7 @@ use super::directory_setting::{PROFILE, RETENTION};
 use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{keys, retention};
+use super::{keys, origin, retention};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
@@ -100,7 +100,12 @@ pub(super) fn note_directory(tx: &Tx<'_>, inode: &mut InodeRecord, parent: Inode
 }
 
 /// Adds an inode to the totals of the namespace, or removes it.
-pub(super) fn count(tx: &mut Tx<'_>, inode: &InodeRecord, change: CountChange) -> TxResult<()> {
+pub(super) fn count(tx: &mut Tx<'_>, ino: InodeId, inode: &InodeRecord, change: CountChange) -> TxResult<()> {
+    match (origin::bytes_of(tx, ino, inode)?, change) {
+        (0, _) => {}
+        (bytes, CountChange::Add) => origin::recount(tx, 0, bytes)?,
+        (bytes, CountChange::Remove) => origin::recount(tx, bytes, 0)?,
+    }
     let file = matches!(inode.body, InodeBody::File { .. });
     edit_counters(tx, |counters| match change {
         CountChange::Add => {
@@ -144,7 +149,7 @@ pub(super) fn drop_name(
         };
         let owner = VersionOwner { ino: location.0, name: Some(location.1.clone()) };
         version::enqueue(tx, times, ino, &mut inode, EndedVersion { owner, end, retention_seconds: seconds })?;
-        count(tx, &inode, CountChange::Remove)?;
+        count(tx, ino, &inode, CountChange::Remove)?;
     }
     put(tx, ino, &inode)?;
     Ok(inode.attr(ino))
@@ -155,7 +160,7 @@ pub(super) fn restore(tx: &mut Tx<'_>, ino: InodeId, inode: &mut InodeRecord) ->
     if let Some(since) = inode.orphan_since.take() {
         version::unlist(tx, ino, since)?;
         tx.delete(keys::orphan(since, ino));
-        count(tx, inode, CountChange::Add)?;
+        count(tx, ino, inode, CountChange::Add)?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The keys of all records: one prefix byte per table, then big-endian numbers. `docs/metadata-state.md` lists them.
 
 use super::tx::{TxResult, broken};
-use torchfs_protocol::meta::{ChangedObject, Name, Timestamp, XattrName};
+use torchfs_protocol::meta::{ChangedObject, Name, OriginId, OriginObjectId, Timestamp, XattrName};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, InodeId, NodeId, NodeUuid, ShardId, StripeId};
 
@@ -36,6 +36,9 @@ pub(super) const TOKENS: u8 = 0x18;
 pub(super) const ACCESS: u8 = 0x19;
 pub(super) const VERSIONS: u8 = 0x1a;
 pub(super) const XATTR_TOTALS: u8 = 0x1b;
+pub(super) const ORIGINS: u8 = 0x1c;
+pub(super) const OBJECTS: u8 = 0x1d;
+pub(super) const ORIGIN_BYTES: u8 = 0x1e;
 
 pub(super) fn cluster() -> Vec<u8> {
     vec![META, 0]
@@ -83,6 +86,10 @@ pub(super) fn retentions() -> Vec<u8> {
 
 pub(super) fn last_backup() -> Vec<u8> {
     vec![META, 11]
+}
+
+pub(super) fn origin_totals() -> Vec<u8> {
+    vec![META, 12]
 }
 
 pub(super) fn plain_access() -> Vec<u8> {
@@ -145,6 +152,18 @@ pub(super) fn xattr_total(ino: InodeId) -> Vec<u8> {
 
 pub(super) fn xattr(ino: InodeId, name: &XattrName) -> Vec<u8> {
     [&xattrs(ino), name.as_bytes()].concat()
+}
+
+pub(super) fn origin(id: OriginId) -> Vec<u8> {
+    number(ORIGINS, id.0)
+}
+
+pub(super) fn object(id: OriginObjectId) -> Vec<u8> {
+    number(OBJECTS, id.0)
+}
+
+pub(super) fn origin_bytes(ino: InodeId) -> Vec<u8> {
+    number(ORIGIN_BYTES, ino.0)
 }
 
 pub(super) fn stripe(id: StripeId) -> Vec<u8> {

@@ -5,7 +5,7 @@ use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::{extent, inode, keys, stripe, xattr};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::{Extent, Stripe};
-use torchfs_protocol::meta::{DirEntry, Listing, Name};
+use torchfs_protocol::meta::{DirEntry, Listing, Name, OriginObjectId};
 use torchfs_protocol::settings::{LIST_BYTES_MAX, LIST_ENTRIES_MAX};
 use torchfs_protocol::{ErrorKind, InodeId, StripeId};
 
@@ -138,7 +138,7 @@ impl ListPage {
     }
 
     fn add_stripe(&mut self, tx: &Tx<'_>, id: StripeId) -> TxResult<()> {
-        if !self.stripes.contains_key(&id) {
+        if OriginObjectId::of(id).is_none() && !self.stripes.contains_key(&id) {
             let stripe = stripe::get_named(tx, id)?.stripe;
             self.bytes += size_of::<Stripe>() + stripe.nodes.len() * 6 + size_of_val(&stripe.hashes[..]);
             self.stripes.insert(id, stripe);

@@ -23,6 +23,7 @@ mod fsck;
 mod health;
 mod inode;
 pub mod keys;
+mod lazy_file;
 mod list;
 mod lock;
 mod members;
@@ -31,6 +32,7 @@ mod model_test;
 mod moved;
 #[cfg(test)]
 mod nodes_test;
+mod origin;
 mod parity;
 mod query;
 mod record;
@@ -78,11 +80,11 @@ pub use version::next_versions;
 
 use crate::kv::{KvRead, WriteBatch};
 use torchfs_protocol::meta::{
-    Attr, ChangedObject, Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp,
+    AddedOp, Attr, ChangedObject, Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp,
 };
 use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
-use tx::{Tx, TxError, TxResult, fail};
+use tx::{Tx, TxError, TxResult, broken, fail};
 
 /// Maximum length of an error text in a stored answer.
 const ERROR_CHARS_MAX: usize = 1024;
@@ -214,9 +216,10 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         MetaOp::SetXattr { ino, name, value, mode } => xattr::set(tx, times, *ino, name, value, *mode).map(done),
         MetaOp::RemoveXattr { ino, name } => xattr::remove(tx, times, *ino, name).map(done),
         MetaOp::SetProfile { ino, profile } => inode::set_profile(tx, times, *ino, *profile).map(done),
-        MetaOp::NestedBatch(_) => {
-            fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves")
-        }
+        MetaOp::NestedBatch(_) => match op.added() {
+            Some(op) => run_added(tx, times, op),
+            None => fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves"),
+        },
         MetaOp::ReportShards(shards) => stripe::mark_bad(tx, shards).map(done),
         MetaOp::Register { uuid, addr, domain, capacity_bytes } => {
             cluster::register(tx, *uuid, addr, domain, *capacity_bytes)
@@ -235,6 +238,17 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         }
         MetaOp::DropVersions(versions) => undelete::drop_versions(tx, times.cluster, versions).map(done),
         MetaOp::SetRetention { ino, retention } => inode::set_retention(tx, *ino, *retention).map(done),
+    }
+}
+
+fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<OpReply> {
+    match op {
+        AddedOp::CreateOrigin(record) => origin::create(tx, record).map(done),
+        AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
+            let attr = lazy_file::create(tx, times, (*parent, name), inode, *if_exists, object, xattr.as_ref())?;
+            named(tx, *parent, attr)
+        }
+        _ => broken(format!("the state machine cannot apply {op:?}")),
     }
 }
 

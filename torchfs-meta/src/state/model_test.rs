@@ -14,9 +14,9 @@ use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_protocol::meta::memory::MemoryMeta;
 use torchfs_protocol::meta::{
-    AttrChange, Command, ContentChange, FileLock, IfExists, InternalOp, Listing, LockAction, LockMode, LockOwner,
-    MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewInode, NewKind, NodeState, QueryReply,
-    RenameMode, SetTime, Timestamp, XattrMode, XattrName,
+    AddedOp, AddedQuery, AttrChange, Command, ContentChange, FileLock, IfExists, InternalOp, Listing, LockAction,
+    LockMode, LockOwner, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewInode, NewKind, NodeState,
+    OriginObject, OriginObjectId, OriginRecord, QueryReply, RenameMode, SetTime, Timestamp, XattrMode, XattrName,
 };
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::security::{
@@ -84,6 +84,7 @@ fn start() -> Vec<MetaOp> {
         make(2, "b", file.clone()),
         make(4, "c", file),
         make(3, "d", NewKind::Symlink(b"../a/a".to_vec())),
+        AddedOp::CreateOrigin(origin(1)).into(),
     ]
 }
 
@@ -208,6 +209,28 @@ fn security() -> impl Strategy<Value = SecurityOp> {
     ]
 }
 
+/// The first one is invalid.
+fn origin(number: usize) -> OriginRecord {
+    OriginRecord::new(["", "s3://a", "s3://b"][number], "options")
+}
+
+fn added_op() -> impl Strategy<Value = AddedOp> {
+    let exists = select(vec![IfExists::Fail, IfExists::Keep, IfExists::Replace, IfExists::Replace]);
+    let size = prop_oneof![12 => 0u64..600, 1 => Just(5 << 30), 1 => Just(u64::MAX)];
+    let object = (select(vec![1, 1, 1, 2]), size).prop_map(|(at, size)| OriginObject::new(origin(at).id(), "k", size));
+    let xattr = proptest::option::of((attribute(), vec(any::<u8>(), 0..4)));
+    let create = (directory(), name(), new_inode(), exists, object, xattr);
+    prop_oneof![
+        1 => (0usize..3).prop_map(|number| AddedOp::CreateOrigin(origin(number))),
+        9 => create.prop_map(|(parent, name, mut inode, if_exists, object, xattr)| {
+            if name.as_bytes() != b"d" {
+                inode.kind = NewKind::File;
+            }
+            AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr }
+        }),
+    ]
+}
+
 fn simple_op() -> impl Strategy<Value = MetaOp> {
     let exists = select(vec![IfExists::Fail, IfExists::Keep, IfExists::Replace]);
     let create = (directory(), name(), new_inode(), exists, proptest::option::weighted(0.4, content()));
@@ -222,6 +245,7 @@ fn simple_op() -> impl Strategy<Value = MetaOp> {
             let content = content.filter(|_| inode.kind == NewKind::File || name.as_bytes() == b"d");
             MetaOp::Create { parent, name, inode, if_exists, content }
         }),
+        6 => added_op().prop_map(MetaOp::from),
         3 => (file(), directory(), name()).prop_map(|(ino, parent, name)| MetaOp::Link { ino, parent, name }),
         3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Unlink { parent, name }),
         3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Rmdir { parent, name }),
@@ -415,6 +439,10 @@ impl ComparedStores {
         ] {
             self.ask(query).expect("answers");
         }
+        let objects = |first, following| AddedQuery::OriginObjects { first: OriginObjectId(first), following };
+        for query in [AddedQuery::Origin(origin(1).id()), AddedQuery::OriginTotals, objects(0, 255), objects(16, 1)] {
+            self.ask(query.to_query().expect("encodes")).expect("answers");
+        }
     }
 
     fn same_pages(&self, ino: InodeId) {
@@ -524,6 +552,7 @@ fn random_operations_often_succeed_and_often_fail() {
         "MoveShard",
         "RestoreVersion",
         "SetRetention",
+        "NestedBatch",
     ];
     for op in all {
         assert!(count(op, None) >= 5, "{op} succeeds too rarely: {done:?}");

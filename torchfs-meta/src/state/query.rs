@@ -5,13 +5,14 @@ use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, fail};
 use super::{
-    ancestry, dir, extent, health, list, lock, moved, resolve, security, stripe, totals, undelete, version, xattr,
+    ancestry, dir, extent, health, list, lock, moved, origin, resolve, security, stripe, totals, undelete, version,
+    xattr,
 };
 use crate::kv::KvRead;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
-use torchfs_protocol::meta::{Content, MetaQuery, Name, QueryReply};
+use torchfs_protocol::meta::{AddedQuery, Content, MetaQuery, Name, OriginObjectId, QueryReply};
 use torchfs_protocol::{ErrorKind, InodeId, Result, StripeId};
 
 /// Answers a query. [`MetaQuery::FsStat`], [`MetaQuery::Status`] and [`MetaQuery::Health`] also need data from
@@ -22,6 +23,9 @@ use torchfs_protocol::{ErrorKind, InodeId, Result, StripeId};
 /// The error of the query; [`ErrorKind::Corrupt`] or an error of the store if the store fails.
 pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
     let tx = Tx::new(view);
+    if let Some(query) = AddedQuery::of(query) {
+        return Ok(answer_added(&tx, &query)?);
+    }
     match query {
         MetaQuery::Map => return totals::map(view).map(QueryReply::Map),
         MetaQuery::Security => return security::security_state(view).map(QueryReply::Security),
@@ -94,6 +98,15 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
     }
 }
 
+fn answer_added(tx: &Tx<'_>, query: &AddedQuery) -> TxResult<QueryReply> {
+    Ok(match query {
+        AddedQuery::Origin(id) => AddedQuery::reply(&origin::get(tx, *id)?)?,
+        AddedQuery::OriginObjects { first, following } => AddedQuery::reply(&origin::objects(tx, *first, *following)?)?,
+        AddedQuery::OriginTotals => AddedQuery::reply(&origin::totals(tx)?)?,
+        _ => return fail(ErrorKind::Unsupported, format!("the state cannot answer {query:?}")),
+    })
+}
+
 fn lookup(tx: &Tx<'_>, parent: InodeId, name: &Name) -> TxResult<QueryReply> {
     inode::directory(tx, parent)?;
     let entry = dir::existing(tx, (parent, name))?;
@@ -108,9 +121,10 @@ fn open(tx: &Tx<'_>, ino: InodeId) -> TxResult<QueryReply> {
     Ok(QueryReply::Opened(inode.attr(ino), Content { extents, stripes }))
 }
 
-/// The stripes that the extents refer to, without duplicates, ordered by id.
+/// The stripes that the extents refer to, without duplicates, ordered by id. Objects at origins are left out.
 pub(super) fn stripes_of<'a>(tx: &Tx<'_>, extents: impl Iterator<Item = &'a Extent>) -> TxResult<Vec<Stripe>> {
-    let ids: BTreeSet<StripeId> = extents.map(|extent| extent.stripe).collect();
+    let ids: BTreeSet<StripeId> =
+        extents.map(|extent| extent.stripe).filter(|id| OriginObjectId::of(*id).is_none()).collect();
     ids.into_iter().map(|id| Ok(stripe::get_named(tx, id)?.stripe)).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::layout::{Profile, Stripe};
-use torchfs_protocol::meta::{Attr, FileKind, Name, NewKind, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{Attr, FileKind, Name, NewKind, OriginObject, Timestamp, VersionEnd};
 use torchfs_protocol::{InodeId, MapVersion, NodeId, StripeId, Version};
 
 /// The next free numbers, and running totals of the tables.
@@ -254,4 +254,12 @@ pub(super) struct ClientRecord {
     pub floor: u64,
     /// When the client was last heard of, accurate to one minute.
     pub seen: Timestamp,
+}
+
+/// An object at an origin that extents name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ObjectRecord {
+    pub object: OriginObject,
+    /// The sum of the lengths of these extents.
+    pub live_bytes: u64,
 }

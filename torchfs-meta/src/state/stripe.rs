@@ -7,10 +7,12 @@
 use super::inode::{counters, edit_counters};
 use super::record::{StateCounters, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{keys, parity};
+use super::{keys, origin, parity};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
-use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_REPAIR, NodeRecord, Redundancy, StripeCondition, Timestamp};
+use torchfs_protocol::meta::{
+    ContentChange, FORMAT_LEVEL_REPAIR, NodeRecord, OriginObjectId, Redundancy, StripeCondition, Timestamp,
+};
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
 pub(super) fn find(tx: &Tx<'_>, id: StripeId) -> TxResult<Option<StripeRecord>> {
@@ -78,6 +80,11 @@ fn given_stripes(change: &ContentChange) -> TxResult<BTreeMap<StripeId, &Stripe>
 
 /// Checks or adds a stripe that an extent names. Returns the length of its data.
 fn admit_one(tx: &mut Tx<'_>, id: StripeId, given: Option<&Stripe>) -> TxResult<u32> {
+    if let Some(object) = OriginObjectId::of(id)
+        && origin::is_new(tx, object)?
+    {
+        return Ok(u32::MAX);
+    }
     if let Some(known) = find(tx, id)? {
         if known.garbage_since.is_some() {
             return stale(id);

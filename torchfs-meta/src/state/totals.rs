@@ -3,6 +3,7 @@
 use super::extent;
 use super::inode::{self, counters};
 use super::keys;
+use super::origin;
 use super::parity::ParityCounts;
 use super::record::{InodeBody, StateCounters};
 use super::stripe;
@@ -192,7 +193,8 @@ pub fn orphans_with_data(view: &dyn KvRead, due: Range<Timestamp>, limit: usize)
         if found.len() == limit {
             break;
         }
-        found.extend((inode::get(&tx, ino)?.allocated > 0).then_some(ino));
+        let inode = inode::get(&tx, ino)?;
+        found.extend((inode.allocated > origin::bytes_of(&tx, ino, &inode)?).then_some(ino));
     }
     Ok(found)
 }

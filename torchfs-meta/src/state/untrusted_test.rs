@@ -5,7 +5,7 @@ use crate::kv::Durability;
 use crate::kv::memory::MemoryKv;
 use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{IfExists, Name, NewInode, NewKind};
+use torchfs_protocol::meta::{IfExists, Name, NewInode, NewKind, OriginRecord};
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::rpc::MetaRpcRequest;
 use torchfs_protocol::{ClientId, ClusterId, NodeUuid, RequestId};
@@ -26,6 +26,7 @@ fn populated() -> StandaloneMetaStore {
         let (addr, domain) = (format!("n{number}:1"), FailureDomain::default());
         run(MetaOp::Register { uuid: NodeUuid(number), addr, domain, capacity_bytes: 1 << 30 });
     }
+    run(AddedOp::CreateOrigin(OriginRecord::new("s3://bucket", "")).into());
     let mut create = |parent, name: &str, kind| {
         let inode = NewInode { kind, mode: 0o755, uid: 0, gid: 0, mtime: None };
         let name = Name::new(name).expect("a name");

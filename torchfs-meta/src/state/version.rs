@@ -3,6 +3,7 @@
 
 use super::EntryTimes;
 use super::keys;
+use super::origin;
 use super::record::{InodeRecord, VersionOwner, VersionRecord};
 use super::tx::{Tx, TxResult, broken, decode, successor};
 use crate::kv::KvRead;
@@ -34,8 +35,8 @@ pub(super) fn enqueue(
     ended: EndedVersion,
 ) -> TxResult<()> {
     let EndedVersion { owner, end, retention_seconds } = ended;
-    let record =
-        VersionRecord { ino, end, since: times.cluster, ended: times.wall, retention_seconds, bytes: inode.allocated };
+    let bytes = inode.allocated - origin::bytes_of(tx, ino, inode)?;
+    let record = VersionRecord { ino, end, since: times.cluster, ended: times.wall, retention_seconds, bytes };
     inode.orphan_since = Some(record.kept_until());
     if retention_seconds == 0 {
         return tx.put(keys::orphan(times.cluster, ino), &());

@@ -3,6 +3,8 @@
 //! There are two kinds of store: the RPC client of a metadata cluster ([`crate::rpc`]), and `memory::MemoryMeta`, a
 //! simple store in this process. The state machine of the cluster is tested against the latter.
 
+mod added_op;
+mod added_query;
 mod cache;
 #[cfg(any(test, feature = "test-util"))]
 pub mod conformance;
@@ -18,17 +20,21 @@ mod name;
 mod nested_batch;
 mod op;
 mod open_files;
+mod origin;
 mod permissions;
 mod query;
 mod repair;
 mod request;
 mod session;
+mod session_origins;
 mod session_storage;
 mod subdirectory;
 mod types;
 mod uncommitted_stripes;
 mod versions;
 
+pub use added_op::AddedOp;
+pub use added_query::AddedQuery;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
@@ -40,10 +46,11 @@ pub use members::{BACKUP_HOLD, BackupPart, MembersReply, MembersRequest, MetaMem
 pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
 pub use op::{
-    FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, IfExists,
-    MetaOp, OpReply, OpRules, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode,
+    FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, MetaOp,
+    OpReply, OpRules, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level,
 };
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
+pub use origin::{FORMAT_LEVEL_ORIGINS, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 pub use query::{MetaQuery, QueryReply};
 pub use repair::{RepairStatus, ShardMove};
 pub use request::{Command, MetaRequest, MetaResponse};
@@ -51,8 +58,8 @@ pub use session::MetaSession;
 pub use subdirectory::Subdirectory;
 pub use types::{
     Allocate, Allocation, Attr, AttrChange, ClusterMap, Content, ContentChange, DirEntry, FileKind, FsStat, Heartbeat,
-    HeartbeatReply, Listing, MetaStatus, NewInode, NewKind, NodeLoad, NodeRecord, NodeState, Resolved, SetTime, Status,
-    StoreStatus, Timestamp, taken_over,
+    HeartbeatReply, IfExists, Listing, MetaStatus, NewInode, NewKind, NodeLoad, NodeRecord, NodeState, Resolved,
+    SetTime, Status, StoreStatus, Timestamp, taken_over,
 };
 pub use uncommitted_stripes::UncommittedStripes;
 pub use versions::{

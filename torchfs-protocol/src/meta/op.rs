@@ -1,15 +1,18 @@
 //! All mutations of metadata.
 //!
 //! [`MetaOp`] is the write request, the Raft log entry, the input of the state machine's `match`, and the alphabet of
-//! the property tests. Their encoding depends on the order of the variants, so append new ones. [`MetaOp::rules`] is a
-//! table of their permissions and format levels. CONTRIBUTING.md lists the steps for a new operation.
+//! the property tests. [`MetaOp::rules`] is a table of their permissions and format levels. Programs match the enum
+//! without a wildcard, so new operations belong to [`AddedOp`]. CONTRIBUTING.md lists the steps.
 
+use super::added_op::AddedOp;
 use super::feed::ChangedObject;
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
 use super::name::{Name, XattrName};
-use super::nested_batch::{NestedBatch, NoBatch};
-use super::types::{Attr, AttrChange, ContentChange, NewInode};
+use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
+use super::origin::FORMAT_LEVEL_ORIGINS;
+use super::types::{Attr, AttrChange, ContentChange, IfExists, NewInode};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, NodeId, NodeUuid, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::Profile;
@@ -43,18 +46,6 @@ const SHORT_CHANGE_MAX: usize = 64;
 
 /// Maximum size of an extended attribute's value in an operation that is batched with others.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
-
-/// How to create a name that already exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum IfExists {
-    /// Fail with [`ErrorKind::Exists`](crate::ErrorKind::Exists).
-    Fail,
-    /// Answer with the existing inode if it has the same kind, else fail with `Exists`.
-    Keep,
-    /// Replace a regular file by a regular file. The inode and its links stay. Mode, owner, mtime and content are those
-    /// of the new file, as one new version. Any other combination fails with `Exists` or `IsDirectory`.
-    Replace,
-}
 
 /// The treatment of an existing target in a rename.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,7 +162,7 @@ pub enum MetaOp {
         /// The profile.
         profile: Option<Profile>,
     },
-    /// Always refused; see [`NestedBatch`].
+    /// Carries an [added operation](MetaOp::added). Otherwise it is refused; see [`NestedBatch`].
     NestedBatch(NestedBatch),
     /// Reports shards that a client found damaged or missing. Answers `Done`. Shards of unknown stripes are ignored.
     ReportShards(Vec<ShardId>),
@@ -333,12 +324,34 @@ pub struct OpRules {
     pub adds_records: bool,
 }
 
+/// Checks that a cluster at the format level `active` can apply a change that needs the level `needed`.
+///
+/// # Errors
+/// `Unsupported`, with the advice to upgrade.
+pub fn check_format_level(needed: u32, active: u32) -> Result<()> {
+    if needed <= active {
+        return Ok(());
+    }
+    let message = format!(
+        "this change needs format level {needed}, and the metadata cluster uses level {active}: install torchfs {} or \
+         later on every metadata node",
+        env!("CARGO_PKG_VERSION")
+    );
+    Err(Error::new(ErrorKind::Unsupported, message))
+}
+
 /// Whether a change of content is small enough to be batched.
 fn is_short(change: &ContentChange) -> bool {
     change.extents.len() + change.stripes.len() <= SHORT_CHANGE_MAX
 }
 
 impl MetaOp {
+    /// The operation that this one carries, if that is newer than this enum.
+    #[must_use]
+    pub fn added(&self) -> Option<&AddedOp> {
+        if let MetaOp::NestedBatch(NestedBatch(NestedContent::Added(op))) = self { Some(op) } else { None }
+    }
+
     /// Whether clients may propose the operation.
     #[must_use]
     pub fn is_public(&self) -> bool {
@@ -396,7 +409,7 @@ impl MetaOp {
             MetaOp::Security(SecurityOp::ReplaceAuthority(_)) => OpRules { format_level: 5, ..cluster },
             MetaOp::Security(_) => OpRules { format_level: 4, ..cluster },
             MetaOp::Internal(op) => OpRules { format_level: op.format_level(), ..cluster },
-            MetaOp::NestedBatch(_) => cluster,
+            MetaOp::NestedBatch(_) => self.added().map_or(cluster, |op| op.rules(file, cluster)),
         }
     }
 
@@ -455,7 +468,8 @@ impl MetaOp {
             | MetaOp::RemoveXattr { ino, .. }
             | MetaOp::SetProfile { ino, .. }
             | MetaOp::SetRetention { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            MetaOp::NestedBatch(_) | MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
+            MetaOp::NestedBatch(_) => self.added().map(AddedOp::touches).unwrap_or_default(),
+            MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
             MetaOp::MoveShard { .. } | MetaOp::ReportHashes { .. } | MetaOp::SetDraining { .. } => Vec::new(),
             MetaOp::SetRebalancing(_) | MetaOp::DropVersions(_) => Vec::new(),
@@ -481,11 +495,50 @@ impl MetaOp {
             | MetaOp::SetProfile { ino, .. }
             | MetaOp::SetRetention { ino, .. }
             | MetaOp::SetLock { ino, .. } => vec![ino],
+            MetaOp::NestedBatch(NestedBatch(NestedContent::Added(op))) => op.inodes_mut(),
             MetaOp::NestedBatch(_) | MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
             MetaOp::Security(_) => Vec::new(),
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
             MetaOp::MoveShard { .. } | MetaOp::ReportHashes { .. } | MetaOp::SetDraining { .. } => Vec::new(),
             MetaOp::SetRebalancing(_) | MetaOp::DropVersions(_) => Vec::new(),
+        }
+    }
+}
+
+impl From<AddedOp> for MetaOp {
+    fn from(op: AddedOp) -> Self {
+        MetaOp::NestedBatch(NestedBatch(NestedContent::Added(Box::new(op))))
+    }
+}
+
+impl AddedOp {
+    /// The rows of [`MetaOp::rules`]. `file` and `cluster` are the usual rules for changes of files and of the cluster.
+    fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
+        match self {
+            AddedOp::CreateOrigin(_) => OpRules { format_level: FORMAT_LEVEL_ORIGINS, adds_records: true, ..cluster },
+            AddedOp::CreateLazy { object, xattr, .. } => {
+                let is_batched = object.extent_count() <= SHORT_CHANGE_MAX as u64
+                    && xattr.as_ref().is_none_or(|(_, value)| value.len() <= SHORT_VALUE_BYTES_MAX);
+                OpRules { format_level: FORMAT_LEVEL_ORIGINS, is_batched, adds_records: true, ..file }
+            }
+        }
+    }
+
+    /// See [`MetaOp::touches`].
+    fn touches(&self) -> Vec<ChangedObject> {
+        match self {
+            AddedOp::CreateOrigin(_) => Vec::new(),
+            AddedOp::CreateLazy { parent, name, .. } => {
+                vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
+            }
+        }
+    }
+
+    /// The inode numbers in the operation.
+    fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
+        match self {
+            AddedOp::CreateOrigin(_) => Vec::new(),
+            AddedOp::CreateLazy { parent, .. } => vec![parent],
         }
     }
 }

@@ -1,6 +1,6 @@
 //! All queries of metadata, and their answers.
 //!
-//! Their encoding depends on the order of the variants, so append new ones.
+//! Programs match these enums without a wildcard, so new queries belong to [`AddedQuery`](super::AddedQuery).
 
 use super::health::{Health, NodeShard, StripeCondition, StripeUsage};
 use super::lock::FileLock;

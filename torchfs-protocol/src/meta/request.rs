@@ -3,12 +3,14 @@
 //! The types rule out a batch inside a batch, so input cannot nest deeply. The encoding is that of earlier releases, in
 //! which a batch was a variant of [`MetaOp`] and of [`OpReply`].
 
+use super::added_op::AddedOp;
 use super::feed::ChangedObject;
+use super::nested_batch::{ADDED_OP_MARK, NestedBatch, NestedContent, next};
 use super::op::{MetaOp, OpReply};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, RequestId};
 use serde::de::value::EnumAccessDeserializer;
-use serde::de::{DeserializeSeed, EnumAccess, Error as _, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
+use serde::de::{DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
@@ -176,7 +178,7 @@ impl Serialize for MetaResponse {
 
 impl<'de> Deserialize<'de> for MetaRequest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let batch = |BatchOps(ops)| MetaRequest::Batch(ops);
+        let batch = |BatchOps(request)| request;
         let visitor = SingleOrBatch { batch_variant: BATCH_OP, single: MetaRequest::Single, batch };
         deserializer.deserialize_enum("MetaOp", &[], visitor)
     }
@@ -225,8 +227,9 @@ impl<'de, A: VariantAccess<'de>> EnumAccess<'de> for KnownVariant<A> {
     }
 }
 
-/// The operations of a batch. Nested batches are read and dropped without recursion, whatever their depth.
-struct BatchOps(Vec<MetaOp>);
+/// The operations of a batch, or a single [`AddedOp`], which has the same variant number. Nested batches are read and
+/// dropped without recursion, whatever their depth.
+struct BatchOps(MetaRequest);
 
 impl<'de> Deserialize<'de> for BatchOps {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -246,26 +249,25 @@ impl<'de> Visitor<'de> for BatchOpsVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<BatchOps, A::Error> {
         let count: u64 = next(&mut items)?;
+        if count == ADDED_OP_MARK {
+            return Ok(BatchOps(MetaRequest::Single(next::<AddedOp, A>(&mut items)?.into())));
+        }
         let mut ops = Vec::new();
         for _ in 0..count {
             let mut op: MetaOp = next(&mut items)?;
-            if let MetaOp::NestedBatch(nested) = &mut op {
-                let mut dropped = std::mem::take(&mut nested.ops);
+            if let MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(nested))) = &mut op {
+                let mut dropped = std::mem::take(nested);
                 while dropped > 0 {
                     dropped -= 1;
-                    if let MetaOp::NestedBatch(nested) = next(&mut items)? {
-                        dropped = dropped.saturating_add(nested.ops);
+                    if let MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(nested))) = next(&mut items)? {
+                        dropped = dropped.saturating_add(nested);
                     }
                 }
             }
             ops.push(op);
         }
-        Ok(BatchOps(ops))
+        Ok(BatchOps(MetaRequest::Batch(ops)))
     }
-}
-
-fn next<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(items: &mut A) -> Result<T, A::Error> {
-    items.next_element()?.ok_or_else(|| A::Error::custom("the batch is cut short"))
 }
 
 #[cfg(test)]

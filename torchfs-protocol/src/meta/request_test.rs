@@ -2,8 +2,7 @@
 
 use super::*;
 use crate::ids::{ClientId, InodeId, NodeUuid, RequestId, StripeId, Version};
-use crate::meta::nested_batch::NestedBatch;
-use crate::meta::{Attr, Command, FileKind, InternalOp, Name, Timestamp};
+use crate::meta::{Attr, Command, FileKind, InternalOp, Name, OriginRecord, Timestamp};
 use crate::placement::FailureDomain;
 use serde::de::DeserializeOwned;
 
@@ -79,7 +78,7 @@ fn answers_of_earlier_releases_are_understood() {
 fn a_batch_in_a_batch_is_dropped_and_the_rest_is_read() {
     let encoded = "bcb5e2b3c5c604c801c7010a03020101610a03020101620a01020101630a0002010164";
     let read: Command = postcard::from_bytes(&from_hex(encoded)).expect("decodes");
-    let nested = MetaOp::NestedBatch(NestedBatch { ops: 0 });
+    let nested = MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(0)));
     assert_eq!(read, command(MetaRequest::Batch(vec![unlink("a"), nested, unlink("d")])));
     assert_eq!(hex(&postcard::to_allocvec(&read).expect("encodes")), "bcb5e2b3c5c604c801c7010a03020101610a0002010164");
 }
@@ -91,11 +90,20 @@ fn a_deeply_nested_batch_is_read_without_recursion() {
     let mut encoded = [0x0a, 0x01].repeat(LEVELS);
     encoded.extend([0x0b, 0x00]);
     let read: MetaRequest = postcard::from_bytes(&encoded).expect("decodes");
-    assert_eq!(read, MetaRequest::Batch(vec![MetaOp::NestedBatch(NestedBatch { ops: 0 })]));
+    assert_eq!(read, MetaRequest::Batch(vec![MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(0)))]));
     // The encoded length may be anything.
     assert!(postcard::from_bytes::<MetaRequest>(&encoded[..encoded.len() - 2]).is_err());
     encoded.splice(2..4, [0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01]);
     assert!(postcard::from_bytes::<MetaRequest>(&encoded).is_err());
     let nested_answers = [0x02, 0x01, 0x00].repeat(LEVELS);
     assert!(postcard::from_bytes::<MetaResponse>(&nested_answers).is_err());
+}
+
+#[test]
+fn an_added_operation_is_encoded_alone_and_in_a_batch() {
+    let added = MetaOp::from(AddedOp::CreateOrigin(OriginRecord::new("u", "o")));
+    let encoded = "0affffffffffffffffff01000175016f";
+    is_encoded_as(&added, encoded);
+    is_encoded_as(&MetaRequest::Single(added.clone()), encoded);
+    is_encoded_as(&MetaRequest::Batch(vec![added, unlink("a")]), &format!("0a02{encoded}02010161"));
 }

@@ -191,6 +191,18 @@ impl NewInode {
     }
 }
 
+/// How to create a name that already exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IfExists {
+    /// Fail with [`ErrorKind::Exists`](crate::ErrorKind::Exists).
+    Fail,
+    /// Answer with the existing inode if it has the same kind, else fail with `Exists`.
+    Keep,
+    /// Replace a regular file by a regular file. The inode and its links stay. Mode, owner, mtime and content are those
+    /// of the new file, as one new version. Any other combination fails with `Exists` or `IsDirectory`.
+    Replace,
+}
+
 /// The kind of a new inode, with its link target or device number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewKind {

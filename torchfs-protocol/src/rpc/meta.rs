@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::meta::{
     Allocate, Allocation, Command, FORMAT_LEVEL_HASHES, Heartbeat, HeartbeatReply, MembersReply, MembersRequest,
-    MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer, check_format_level,
 };
 use crate::patience::Patience;
 use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
@@ -33,7 +33,7 @@ use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -71,6 +71,8 @@ pub struct MetaClient {
     nodes: Mutex<NodeConnections>,
     patience: Patience,
     hash_support: HashSupport,
+    /// The highest format level that a node has reported.
+    format_level: AtomicU32,
     member_query: member_addrs::MemberQuery,
 }
 
@@ -134,6 +136,7 @@ impl MetaClient {
             nodes: Mutex::new(NodeConnections { all, next }),
             patience: Patience::default(),
             hash_support: HashSupport::default(),
+            format_level: AtomicU32::new(0),
             member_query: member_addrs::MemberQuery::default(),
         };
         client.supports_hashes().await;
@@ -149,6 +152,19 @@ impl MetaClient {
             }
         }
         self.hash_support.is_known()
+    }
+
+    /// Refuses an [added operation](crate::meta::MetaOp::added) below its format level. A node of an earlier release cannot decode
+    /// it, and would close the connection without a reason.
+    async fn require_format_level(&self, needed: u32) -> Result<()> {
+        if self.format_level.load(Ordering::Relaxed) >= needed {
+            return Ok(());
+        }
+        let take = |response| if let MetaRpcResponse::FormatLevel(level) = response { Some(Ok(level)) } else { None };
+        let attempt = || self.ask_once(&|| MetaRpcRequest::FormatLevel {}, take, META_DEADLINE);
+        let active = self.patience.repeat(WaitCause::Metadata, attempt).await?;
+        self.format_level.fetch_max(active, Ordering::Relaxed);
+        check_format_level(needed, active)
     }
 
     /// Makes changes and queries wait for a leader. The same request is repeated, so a change is made once.
@@ -368,6 +384,9 @@ macro_rules! taking {
 #[async_trait]
 impl MetaStore for MetaClient {
     async fn apply(&self, mut command: Command) -> Result<MetaResponse> {
+        if command.op.ops().iter().any(|op| op.added().is_some()) {
+            self.require_format_level(command.op.format_level()).await?;
+        }
         if command.op.format_level() >= FORMAT_LEVEL_HASHES && !self.supports_hashes().await {
             hash_support::remove_from_request(&mut command.op);
         }

@@ -9,6 +9,7 @@ mod errors;
 mod locks;
 mod names;
 mod once;
+mod origins;
 mod stripes;
 mod tokens;
 mod watch;
@@ -49,6 +50,9 @@ where
     Box::pin(content::changes(case().await)).await;
     Box::pin(content::replace(case().await)).await;
     Box::pin(content::refusals(case().await)).await;
+    Box::pin(origins::filling(case().await)).await;
+    Box::pin(origins::versions(case().await)).await;
+    Box::pin(origins::many(case().await)).await;
     Box::pin(locks::requests(case().await)).await;
     Box::pin(stripes::accounting(case().await)).await;
     Box::pin(stripes::hashes(case().await)).await;

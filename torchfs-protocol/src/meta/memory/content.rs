@@ -6,8 +6,8 @@ use crate::ids::{InodeId, NodeId, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::{Extent, Stripe};
 use crate::meta::{
-    Attr, Content, ContentChange, FileKind, NodeShard, QueryReply, Redundancy, SetTime, StripeCondition, StripeUsage,
-    Timestamp,
+    Attr, Content, ContentChange, FileKind, NodeShard, OriginObjectId, QueryReply, Redundancy, SetTime,
+    StripeCondition, StripeUsage, Timestamp,
 };
 use crate::settings::FILE_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,8 @@ impl NamespaceModel {
                 return fail(ErrorKind::InvalidInput, format!("stripe {} is given twice and differently", stripe.id));
             }
         }
-        for extent in &change.extents {
+        let new_object = self.new_object.map(OriginObjectId::stripe);
+        for extent in change.extents.iter().filter(|extent| Some(extent.stripe) != new_object) {
             let given = change.stripes.iter().find(|stripe| stripe.id == extent.stripe);
             let stripe = self.check_named(extent.stripe, given)?;
             if u64::from(extent.stripe_offset) + u64::from(extent.len) > u64::from(stripe.shape.data_bytes) {

@@ -8,14 +8,16 @@ mod cluster;
 mod content;
 mod directory_setting;
 mod names;
+mod origins;
 mod paths;
 mod security;
 mod versions;
 
 use super::{
-    Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, FileKind, FileLocks, Heartbeat, HeartbeatReply,
-    InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewKind, NodeRecord, OpReply,
-    QueryReply, RepairStatus, RequestChanges, Timestamp, Watch, WatchAnswer, XattrName,
+    AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, FileKind, FileLocks, Heartbeat,
+    HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewKind,
+    NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, RepairStatus,
+    RequestChanges, Timestamp, Watch, WatchAnswer, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, ShardId, StripeId, Version};
@@ -164,6 +166,11 @@ struct NamespaceModel {
     versions: BTreeMap<VersionKey, Vec<ModelVersion>>,
     /// The directories that set how long versions are kept.
     retentions: BTreeMap<InodeId, Duration>,
+    origins: BTreeMap<OriginId, OriginRecord>,
+    /// All objects that ever existed. Queries leave out those that no extent names.
+    objects: BTreeMap<OriginObjectId, OriginObject>,
+    /// The object that the current operation creates. Extents may name no other.
+    new_object: Option<OriginObjectId>,
     tokens: BTreeMap<TokenId, TokenRecord>,
     /// Whether connections without TLS are possible, if that was ever set.
     allows_plain: Option<bool>,
@@ -246,6 +253,9 @@ impl NamespaceModel {
             locks: BTreeMap::new(),
             versions: BTreeMap::new(),
             retentions: BTreeMap::new(),
+            origins: BTreeMap::new(),
+            objects: BTreeMap::new(),
+            new_object: None,
             tokens: BTreeMap::new(),
             allows_plain: None,
             backup_held_until: None,
@@ -288,7 +298,10 @@ impl NamespaceModel {
 
     fn run(&mut self, op: &MetaOp) -> Result<OpReply> {
         match op {
-            MetaOp::NestedBatch(_) => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
+            MetaOp::NestedBatch(_) => match op.added() {
+                Some(op) => self.run_added(op),
+                None => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
+            },
             MetaOp::Create { parent, name, inode, if_exists, content } => {
                 let attr = self.create(*parent, name, inode, *if_exists, content.as_ref())?;
                 self.named_reply(*parent, attr)
@@ -420,6 +433,9 @@ impl NamespaceModel {
     }
 
     fn query(&self, query: &MetaQuery) -> Result<QueryReply> {
+        if let Some(query) = AddedQuery::of(query) {
+            return self.query_added(&query);
+        }
         match query {
             MetaQuery::Lookup { parent, name } => {
                 let ino = self.existing(*parent, name)?;

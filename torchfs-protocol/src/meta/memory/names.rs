@@ -272,9 +272,7 @@ impl NamespaceModel {
     }
 
     pub(super) fn set_xattr(&mut self, ino: InodeId, name: &XattrName, value: &[u8], mode: XattrMode) -> Result<()> {
-        if value.len() > XATTR_BYTES_MAX {
-            return fail(ErrorKind::TooLarge, format!("attribute '{name}' of {} bytes", value.len()));
-        }
+        check_value(name, value)?;
         let now = self.now;
         let inode = self.inode_mut(ino)?;
         match (mode, inode.xattrs.contains_key(name)) {
@@ -284,14 +282,7 @@ impl NamespaceModel {
             }
             _ => {}
         }
-        let names: BTreeSet<&XattrName> = inode.xattrs.keys().chain([name]).collect();
-        if list_bytes(names) > XATTR_BYTES_MAX {
-            return fail(ErrorKind::TooLarge, "the names of all attributes are too long together");
-        }
-        let others = inode.xattrs.iter().filter(|(other, _)| *other != name).map(|(_, value)| value.len());
-        if others.sum::<usize>() + value.len() > XATTR_VALUES_BYTES_MAX {
-            return fail(ErrorKind::TooLarge, "the values of all attributes are too long together");
-        }
+        check_xattr(&inode.xattrs, name, value)?;
         inode.xattrs.insert(name.clone(), value.to_vec());
         inode.ctime = now;
         Ok(())
@@ -354,4 +345,25 @@ fn check_new(new: &NewInode, content: Option<&ContentChange>) -> Result<()> {
 
 fn check_mode(mode: u32) -> Result<()> {
     if mode <= 0o7777 { Ok(()) } else { fail(ErrorKind::InvalidInput, format!("impossible mode {mode:o}")) }
+}
+
+fn check_value(name: &XattrName, value: &[u8]) -> Result<()> {
+    if value.len() > XATTR_BYTES_MAX {
+        return fail(ErrorKind::TooLarge, format!("attribute '{name}' of {} bytes", value.len()));
+    }
+    Ok(())
+}
+
+/// Checks that an inode with these attributes has room for another value.
+pub(super) fn check_xattr(xattrs: &BTreeMap<XattrName, Vec<u8>>, name: &XattrName, value: &[u8]) -> Result<()> {
+    check_value(name, value)?;
+    let names: BTreeSet<&XattrName> = xattrs.keys().chain([name]).collect();
+    if list_bytes(names) > XATTR_BYTES_MAX {
+        return fail(ErrorKind::TooLarge, "the names of all attributes are too long together");
+    }
+    let others = xattrs.iter().filter(|(other, _)| *other != name).map(|(_, value)| value.len());
+    if others.sum::<usize>() + value.len() > XATTR_VALUES_BYTES_MAX {
+        return fail(ErrorKind::TooLarge, "the values of all attributes are too long together");
+    }
+    Ok(())
 }

@@ -1,0 +1,76 @@
+//! The methods of [`MetaSession`] for origins and their objects.
+
+use super::{AddedOp, AddedQuery, MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+use crate::error::{ErrorKind, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of queries in flight for one call.
+const QUERIES_MAX: usize = 16;
+
+impl MetaSession {
+    /// [`AddedOp::CreateOrigin`]. If the origin exists, nothing is sent that needs an administrator.
+    ///
+    /// # Errors
+    /// `PermissionDenied` for other roles. `Unsupported` until all metadata nodes are upgraded.
+    pub async fn create_origin(&self, origin: OriginRecord) -> Result<OriginId> {
+        let id = origin.id();
+        match self.origin(id).await {
+            Ok(known) if known == origin => Ok(id),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => self.apply_for_done(AddedOp::CreateOrigin(origin).into()).await.map(|()| id),
+        }
+    }
+
+    /// [`AddedQuery::Origin`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn origin(&self, id: OriginId) -> Result<OriginRecord> {
+        self.query_added(AddedQuery::Origin(id)).await
+    }
+
+    /// Returns the records of objects. One request reads up to 256 that were created one after the other. An object is
+    /// left out if no extent names it any more, because its file was filled, replaced or collected.
+    ///
+    /// # Errors
+    /// The error of a query.
+    pub async fn origin_objects(
+        &self,
+        ids: &BTreeSet<OriginObjectId>,
+    ) -> Result<BTreeMap<OriginObjectId, OriginObject>> {
+        let mut runs: Vec<(OriginObjectId, u8)> = Vec::new();
+        for &id in ids {
+            match runs.last_mut().filter(|(first, _)| id.0 - first.0 <= u8::MAX.into()) {
+                Some((first, following)) => *following = (id.0 - first.0) as u8,
+                None => runs.push((id, 0)),
+            }
+        }
+        let read = |(first, following)| {
+            self.query_added::<Vec<(OriginObjectId, OriginObject)>>(AddedQuery::OriginObjects { first, following })
+        };
+        let (mut pages, mut objects) = (stream::iter(runs).map(read).buffer_unordered(QUERIES_MAX), BTreeMap::new());
+        while let Some(page) = pages.try_next().await? {
+            objects.extend(page.into_iter().filter(|(id, _)| ids.contains(id)));
+        }
+        Ok(objects)
+    }
+
+    /// [`AddedQuery::OriginTotals`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn origin_totals(&self) -> Result<OriginTotals> {
+        match self.query_added(AddedQuery::OriginTotals).await {
+            // A leader of a release without origins has no such files.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(OriginTotals::default()),
+            totals => totals,
+        }
+    }
+
+    /// Bypasses the cache, because watching does not report when these answers change.
+    async fn query_added<T: DeserializeOwned>(&self, query: AddedQuery) -> Result<T> {
+        AddedQuery::answer(&self.store().query(query.to_query()?).await?)
+    }
+}
