@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, io};
 use torchfs_protocol::{Error, Result};
 
 /// How to reach a provider. Options that are not set come from the environment and from profiles.
@@ -88,13 +88,8 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// Reads a file of settings or credentials. One that does not exist is empty.
+/// Reads a file of settings or credentials. One that does not exist, or is in a closed directory, is empty.
 pub(crate) fn read_settings(path: Option<PathBuf>) -> Result<String> {
-    let Some(path) = path else { return Ok(String::new()) };
-    match std::fs::read_to_string(&path) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(String::new())
-        }
-        result => result.map_err(|error| Error::io(format!("read {}", path.display()), error)),
-    }
+    let Some(path) = path.filter(|path| path.exists()) else { return Ok(String::new()) };
+    std::fs::read_to_string(&path).map_err(|error| Error::io(format!("read {}", path.display()), error))
 }

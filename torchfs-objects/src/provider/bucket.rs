@@ -81,6 +81,10 @@ impl ObjectProvider for BucketProvider {
 
     async fn page(&self, cursor: Option<&str>) -> Result<ObjectPage> {
         let (query, cursor_name, parse): (_, _, fn(&[u8], &str) -> Result<ObjectPage>) = match self.signer {
+            // Later pages have 5,000 objects. A smaller first one arrives sooner.
+            CloudSigner::Azure(_) if cursor.is_none() => {
+                ("restype=container&comp=list&maxresults=1000", "marker", bucket_page::parse_azure)
+            }
             CloudSigner::Azure(_) => ("restype=container&comp=list", "marker", bucket_page::parse_azure),
             // XML cannot contain all characters of keys.
             _ => ("list-type=2&encoding-type=url", "continuation-token", bucket_page::parse_s3),

@@ -6,7 +6,7 @@ use crate::access::{Access, read_settings};
 use crate::credentials::{bearer_header, checked_endpoint};
 use crate::object_info::ObjectInfo;
 use crate::object_url::{HubRepository, ObjectUrl, UrlRoot, encode_component, encode_path};
-use crate::transport::{HttpTransport, RequestSigner, header, new_request, origin, parse_uri};
+use crate::transport::{HttpTransport, LINKED_ETAG, RequestSigner, header, new_request, origin, parse_uri};
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, Method};
 use object_store::client::HttpRequest;
@@ -130,7 +130,7 @@ impl ObjectProvider for HubProvider {
     }
 
     fn etag(&self, headers: &HeaderMap) -> Option<String> {
-        let etag = header(headers, "x-linked-etag").or_else(|| header(headers, "etag"));
+        let etag = header(headers, LINKED_ETAG).or_else(|| header(headers, "etag"));
         etag.map(bare_etag).filter(|etag| is_hash(etag))
     }
 

@@ -49,6 +49,10 @@ impl RequestLimit {
         permit
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state.lock().paused_until.is_some_and(|end| end > Instant::now())
+    }
+
     /// Holds all new requests back until `end`.
     pub(crate) fn pause_until(&self, end: Instant) {
         let mut state = self.state.lock();

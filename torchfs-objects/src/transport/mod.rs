@@ -4,6 +4,7 @@
 mod adapter;
 mod connections;
 mod limit;
+mod redirect;
 mod refusal;
 mod retry;
 
@@ -19,11 +20,15 @@ use connections::read_body;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use limit::RequestLimit;
 use object_store::client::{HttpRequest, HttpRequestBody};
+use redirect::RedirectCache;
+use retry::FAILING_MAX;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::time::Instant;
 use torchfs_protocol::{Error, ErrorKind, Result};
-use url::Url;
 
+/// The header with which the Hub names the version of a file in its redirect.
+pub(crate) const LINKED_ETAG: &str = "x-linked-etag";
 const REQUESTS_MAX: usize = 256;
 const REDIRECTS_MAX: usize = 10;
 const DOCUMENT_BYTES_MAX: usize = 256 << 20;
@@ -52,7 +57,9 @@ pub(crate) struct HttpTransport {
     follows_redirects: bool,
     limit: Arc<RequestLimit>,
     has_answered: AtomicBool,
-    has_succeeded: AtomicBool,
+    successes: AtomicU64,
+    failures: AtomicU64,
+    redirects: RedirectCache,
 }
 
 /// A successful answer whose body has not been read.
@@ -71,8 +78,17 @@ impl HttpTransport {
         requests_max: Option<usize>,
     ) -> Self {
         let limit = RequestLimit::new(requests_max.unwrap_or(REQUESTS_MAX));
-        let (has_answered, has_succeeded) = Default::default();
-        HttpTransport { connections, signer, follows_redirects: false, limit, has_answered, has_succeeded }
+        let (has_answered, successes, failures, redirects) = Default::default();
+        HttpTransport {
+            connections,
+            signer,
+            follows_redirects: false,
+            limit,
+            has_answered,
+            successes,
+            failures,
+            redirects,
+        }
     }
 
     pub(crate) fn following_redirects(self) -> Self {
@@ -80,7 +96,7 @@ impl HttpTransport {
     }
 
     pub(crate) fn has_succeeded(&self) -> bool {
-        self.has_succeeded.load(Ordering::Relaxed)
+        self.successes.load(Ordering::Relaxed) > 0
     }
 
     pub(crate) fn error(&self, refusal: &HttpRefusal) -> Error {
@@ -121,7 +137,7 @@ impl HttpTransport {
     pub(crate) async fn send(&self, request: &HttpRequest, budget: &mut RetryBudget) -> Result<Answered<HttpAnswer>> {
         let mut corrections = 0;
         loop {
-            let permit = self.limit.acquire().await;
+            let permit = self.acquire(budget).await?;
             let signed = match &self.signer {
                 Some(signer) => signer.sign(request.clone()).await?,
                 None => request.clone(),
@@ -129,7 +145,7 @@ impl HttpTransport {
             let next_attempt = match Box::pin(self.attempt(signed)).await {
                 Ok(Ok(response)) => {
                     permit.record_success();
-                    self.has_succeeded.store(true, Ordering::Relaxed);
+                    self.successes.fetch_add(1, Ordering::Relaxed);
                     return Ok(Ok(HttpAnswer { response, permit: Some(permit) }));
                 }
                 Ok(Err(refusal)) if self.error(&refusal).kind().is_transient() => {
@@ -154,23 +170,20 @@ impl HttpTransport {
         refusal: &HttpRefusal,
         permit: &RequestPermit,
         budget: &mut RetryBudget,
-    ) -> Result<tokio::time::Instant> {
+    ) -> Result<Instant> {
+        self.failures.fetch_add(1, Ordering::Relaxed);
         if refusal.is_throttling() {
             permit.record_overload();
         }
         let next_attempt = budget.next_attempt(self.error(refusal), refusal.retry_after)?;
         if let Some(pause) = refusal.retry_after {
-            self.limit.pause_until(tokio::time::Instant::now() + pause);
+            self.limit.pause_until(Instant::now() + pause);
         }
         Ok(next_attempt)
     }
 
-    fn after_failure(
-        &self,
-        error: Error,
-        permit: &RequestPermit,
-        budget: &mut RetryBudget,
-    ) -> Result<tokio::time::Instant> {
+    fn after_failure(&self, error: Error, permit: &RequestPermit, budget: &mut RetryBudget) -> Result<Instant> {
+        self.failures.fetch_add(1, Ordering::Relaxed);
         let is_unknown = !self.has_answered.load(Ordering::Relaxed);
         if !error.kind().is_transient() || (is_unknown && budget.failures() >= FIRST_CONTACT_RETRIES) {
             return Err(error);
@@ -181,25 +194,55 @@ impl HttpTransport {
         budget.next_attempt(error, None)
     }
 
+    /// Waits for the right to send. Fails if the requests ahead of it only fail.
+    async fn acquire(&self, budget: &mut RetryBudget) -> Result<RequestPermit> {
+        let (start, mut permit) = (Instant::now(), std::pin::pin!(self.limit.acquire()));
+        let counts = || (self.successes.load(Ordering::Relaxed), self.failures.load(Ordering::Relaxed));
+        loop {
+            let before = counts();
+            match (tokio::time::timeout(FAILING_MAX, &mut permit).await, counts()) {
+                (Ok(permit), _) => {
+                    budget.excuse(start.elapsed());
+                    return Ok(permit);
+                }
+                (Err(_), now) if now.0 == before.0 && now.1 > before.1 && !self.limit.is_paused() => {
+                    let message = format!("all requests to the server have failed for {} s", FAILING_MAX.as_secs());
+                    return Err(Error::new(ErrorKind::Unavailable, message));
+                }
+                (Err(_), _) => (),
+            }
+        }
+    }
+
     /// Sends a request once, and follows its redirects.
-    async fn attempt(&self, mut request: HttpRequest) -> Result<Answered<reqwest::Response>> {
-        let mut linked_etag = None;
+    async fn attempt(&self, first: HttpRequest) -> Result<Answered<reqwest::Response>> {
+        if let Some((request, linked_etag)) = self.redirects.get(&first) {
+            let response = self.connections.send(request).await.ok();
+            if let Some(mut response) = response.filter(|response| response.status().is_success()) {
+                response.headers_mut().insert(LINKED_ETAG, linked_etag);
+                return Ok(Ok(response));
+            }
+            self.redirects.remove(&first);
+        }
+        let (mut request, mut linked_etag) = (first.clone(), None);
         for _ in 0..REDIRECTS_MAX {
             let mut response = self.connections.send(request.clone()).await?;
             self.has_answered.store(true, Ordering::Relaxed);
-            // The Hub names the version in its redirect.
-            linked_etag = linked_etag.or_else(|| response.headers().get("x-linked-etag").cloned());
+            linked_etag = linked_etag.or_else(|| response.headers().get(LINKED_ETAG).cloned());
             let status = response.status();
             if status.is_success() {
                 if let Some(etag) = linked_etag {
-                    response.headers_mut().insert("x-linked-etag", etag);
+                    if request.uri().authority() != first.uri().authority() {
+                        self.redirects.insert(&first, request.uri(), &etag);
+                    }
+                    response.headers_mut().insert(LINKED_ETAG, etag);
                 }
                 return Ok(Ok(response));
             }
             // The status is enough if the body is cut.
             let body = read_body(&mut response, REFUSAL_BYTES_MAX).await.unwrap_or_default();
-            match header(response.headers(), "location").filter(|_| status.is_redirection() && self.follows_redirects) {
-                Some(location) => redirect(&mut request, response.url(), location)?,
+            match response.headers().get("location").filter(|_| status.is_redirection() && self.follows_redirects) {
+                Some(location) => redirect::follow(&mut request, location)?,
                 None => return Ok(Err(Box::new(HttpRefusal::new(status, response.headers(), &body)))),
             }
         }
@@ -223,21 +266,4 @@ pub(crate) fn parse_uri(url: &str) -> Result<Uri> {
 pub(crate) fn origin(uri: &Uri) -> String {
     let host = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next());
     format!("{}://{}", uri.scheme_str().unwrap_or_default(), host.unwrap_or_default())
-}
-
-fn redirect(request: &mut HttpRequest, from: &Url, location: &str) -> Result<()> {
-    let refused = |reason| Error::new(ErrorKind::Protocol, format!("the server redirects to {reason}"));
-    let mut to = from.join(location).map_err(|_| refused("an invalid URL"))?;
-    if to.scheme() != "https" && to.scheme() != from.scheme() {
-        return Err(refused("a URL without https"));
-    }
-    if to.origin() != from.origin() {
-        request.headers_mut().remove(http::header::AUTHORIZATION);
-    } else if let Ok(first) = Url::parse(&request.uri().to_string()) {
-        // These fail only for URLs without a host.
-        let _ = (to.set_username(first.username()), to.set_password(first.password()));
-    }
-    to.set_fragment(None);
-    *request.uri_mut() = parse_uri(to.as_str())?;
-    Ok(())
 }

@@ -313,6 +313,7 @@ async fn googles_protocol_conforms_on_minio() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn the_hub_conforms() {
     let hub = MockHub::start().await;
     let proxy = TestProxy::start(hub.address()).await;

@@ -1,0 +1,78 @@
+//! Redirects. Credentials do not follow one to another server, and https never becomes http.
+
+use super::parse_uri;
+use http::header::{AUTHORIZATION, RANGE};
+use http::{HeaderValue, Uri};
+use object_store::client::HttpRequest;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use torchfs_protocol::{Error, ErrorKind, Result};
+use url::Url;
+
+const REMEMBERED_MAX: usize = 1024;
+
+/// Where the Hub has redirected reads of parts of files. It counts each request against a limit, so the further parts
+/// are read from there until that is refused.
+#[derive(Default)]
+pub(super) struct RedirectCache(Mutex<HashMap<Uri, (Uri, HeaderValue)>>);
+
+impl RedirectCache {
+    pub(super) fn insert(&self, request: &HttpRequest, target: &Uri, linked_etag: &HeaderValue) {
+        if request.headers().contains_key(RANGE) {
+            let mut targets = self.0.lock();
+            if targets.len() >= REMEMBERED_MAX {
+                targets.clear();
+            }
+            targets.insert(request.uri().clone(), (target.clone(), linked_etag.clone()));
+        }
+    }
+
+    /// Returns the request for the remembered server, and the version that the Hub has named.
+    pub(super) fn get(&self, request: &HttpRequest) -> Option<(HttpRequest, HeaderValue)> {
+        let (target, linked_etag) = self.0.lock().get(request.uri())?.clone();
+        let mut request = request.clone();
+        request.headers_mut().remove(AUTHORIZATION);
+        *request.uri_mut() = target;
+        Some((request, linked_etag))
+    }
+
+    pub(super) fn remove(&self, request: &HttpRequest) {
+        self.0.lock().remove(request.uri());
+    }
+}
+
+/// Points a request at the target of its redirect.
+pub(super) fn follow(request: &mut HttpRequest, location: &HeaderValue) -> Result<()> {
+    let refused = |reason| Error::new(ErrorKind::Protocol, format!("the server redirects to {reason}"));
+    let from = Url::parse(&request.uri().to_string()).map_err(|_| refused("an invalid URL"))?;
+    let mut to = from.join(&String::from_utf8_lossy(location.as_bytes())).map_err(|_| refused("an invalid URL"))?;
+    if to.scheme() != "https" && to.scheme() != from.scheme() {
+        return Err(refused("a URL without https"));
+    }
+    if to.origin() == from.origin() {
+        // These fail only for URLs without a host.
+        let _ = (to.set_username(from.username()), to.set_password(from.password()));
+    } else {
+        request.headers_mut().remove(AUTHORIZATION);
+    }
+    to.set_fragment(None);
+    *request.uri_mut() = parse_uri(to.as_str())?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::new_request;
+
+    #[test]
+    fn passwords_stay_with_their_server_and_https_stays() {
+        let target = |location: &'static str| {
+            let mut request = new_request(http::Method::GET, "https://user:password@host/a").unwrap();
+            follow(&mut request, &HeaderValue::from_static(location)).ok().map(|()| request.uri().to_string())
+        };
+        assert_eq!(target("https://host/b").unwrap(), "https://user:password@host/b");
+        assert_eq!(target("//other/b").unwrap(), "https://other/b");
+        assert_eq!(target("http://host/b"), None);
+    }
+}
