@@ -51,6 +51,9 @@ fn outside_libraries_stay_where_they_belong() {
     assert_eq!(strays("reed_solomon_erasure", &["torchfs-core/src/erasure/gf8"]), none);
     // The benchmark compares the external crate with this repository's code.
     assert_eq!(strays("reed_solomon_novelpoly", &["torchfs-core/src/erasure/novelpoly", "benches/"]), none);
+    for library in ["object_store", "reqwest"] {
+        assert_eq!(strays(library, &["torchfs-objects/src/"]), none);
+    }
     assert_eq!(strays("clap", &["torchfs-cli/"]), none);
     assert_eq!(strays("metrics_exporter_prometheus", &["torchfs-cli/src/cmd/metrics.rs"]), none);
 }
@@ -77,6 +80,11 @@ fn the_library_depends_on_no_server_and_no_kernel_interface() {
 #[test]
 fn metadata_nodes_contain_no_client() {
     assert_independent("torchfs-meta", &["torchfs-core", "reed-solomon-erasure"]);
+}
+
+#[test]
+fn access_to_providers_knows_no_cluster() {
+    assert_independent("torchfs-objects", &["torchfs-core", "torchfs-meta", "torchfs-store"]);
 }
 
 #[test]
