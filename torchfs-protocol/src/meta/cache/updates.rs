@@ -59,6 +59,14 @@ impl CacheUpdates {
                 self.entry(*parent, name, moved);
                 self.removed.extend(other);
             }
+            // An added operation may have created each name that it mentions.
+            (MetaOp::NestedBatch(_), _) => {
+                for touched in op.touches() {
+                    if let ChangedObject::Name(parent, name) = touched {
+                        self.names.push((parent, name));
+                    }
+                }
+            }
             (_, OpReply::Attr(attr)) => self.attr(attr),
             _ => {}
         }
@@ -75,5 +83,22 @@ impl CacheUpdates {
         if attr.nlink > 0 {
             self.pieces.push((AnswerKey::Attr(attr.ino), AnswerPart::Attr(Box::new(attr.clone()))));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::{AddedOp, IfExists, NewInode, NewKind, OriginId, OriginObject};
+
+    /// Otherwise a client that knows all names of the directory would not find its own file.
+    #[test]
+    fn the_name_of_a_new_lazy_file_is_among_those_of_its_directory() {
+        let (parent, name) = (InodeId::ROOT, Name::new("a").expect("a name"));
+        let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0, mtime: None };
+        let (if_exists, object) = (IfExists::Fail, OriginObject::new(OriginId(1), "a", 1));
+        let op =
+            MetaOp::from(AddedOp::CreateLazy { parent, name: name.clone(), inode, if_exists, object, xattr: None });
+        assert_eq!(CacheUpdates::by(&op.into(), &OpReply::Done.into()).names, [(parent, name)]);
     }
 }

@@ -574,6 +574,12 @@ impl Inode {
         }
     }
 
+    /// The bytes of a file that are only at an origin.
+    fn origin_bytes(&self) -> u64 {
+        let extents = self.extents.extents().iter().filter(|extent| OriginObjectId::of(extent.stripe).is_some());
+        extents.map(|extent| u64::from(extent.len)).sum()
+    }
+
     fn is_directory(&self) -> bool {
         self.kind.kind() == FileKind::Directory
     }

@@ -7,12 +7,6 @@ use crate::meta::{
     XattrMode,
 };
 
-/// The bytes of a file that are only at an origin.
-pub(super) fn origin_bytes(inode: &Inode) -> u64 {
-    let extents = inode.extents.extents().iter().filter(|extent| OriginObjectId::of(extent.stripe).is_some());
-    extents.map(|extent| u64::from(extent.len)).sum()
-}
-
 impl NamespaceModel {
     pub(super) fn run_added(&mut self, op: &AddedOp) -> Result<OpReply> {
         match op {
@@ -70,7 +64,7 @@ impl NamespaceModel {
             }
             AddedQuery::OriginTotals => {
                 let named = self.inodes.values().filter(|inode| inode.orphan_since.is_none());
-                let bytes: Vec<u64> = named.map(origin_bytes).filter(|bytes| *bytes > 0).collect();
+                let bytes: Vec<u64> = named.map(Inode::origin_bytes).filter(|bytes| *bytes > 0).collect();
                 let files = bytes.len() as u64;
                 AddedQuery::reply(&OriginTotals { files, bytes: bytes.into_iter().map(u128::from).sum() })
             }

@@ -45,7 +45,7 @@ impl NamespaceModel {
         if retention.is_zero() {
             return;
         }
-        let bytes = bytes_in(inode) - super::origins::origin_bytes(inode);
+        let bytes = bytes_in(inode) - inode.origin_bytes();
         let versions = self.versions.entry(key).or_default();
         versions.push(ModelVersion { ino, end, ended: now, retention, bytes });
         let ended: Vec<Timestamp> = versions.iter().map(|version| version.ended).collect();
