@@ -2,6 +2,7 @@
 //! known number. This module does no I/O; the driver sends the batches.
 
 use crate::walk::{Slot, TARGET_PARENT};
+use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use torchfs_core::layout::Stripe;
@@ -26,6 +27,15 @@ pub struct PendingOp {
     pub what: OpKind,
     /// The slot that receives the inode number in the reply.
     pub slot: Option<Slot>,
+    /// Extended attributes that the inode in the reply gets.
+    pub xattrs: Xattrs,
+}
+
+impl PendingOp {
+    /// An operation without extended attributes.
+    pub fn new(path: PathBuf, what: OpKind, slot: Option<Slot>) -> Self {
+        PendingOp { path, what, slot, xattrs: Xattrs::new() }
+    }
 }
 
 /// A metadata operation with slots in place of inode numbers.
@@ -56,7 +66,7 @@ pub enum OpKind {
     /// Sets an extended attribute.
     Xattr {
         /// The inode.
-        of: Slot,
+        ino: InodeId,
         /// The name of the attribute.
         name: XattrName,
         /// The value of the attribute.
@@ -213,9 +223,7 @@ impl OpQueue {
             OpKind::Link { of, parent, name } => {
                 MetaOp::Link { ino: self.number(of), parent: self.number(parent), name }
             }
-            OpKind::Xattr { of, name, value } => {
-                MetaOp::SetXattr { ino: self.number(of), name, value, mode: XattrMode::Either }
-            }
+            OpKind::Xattr { ino, name, value } => MetaOp::SetXattr { ino, name, value, mode: XattrMode::Either },
             OpKind::SetAttr { of, change } => MetaOp::SetAttr { ino: self.number(of), change },
         }
     }
@@ -224,16 +232,22 @@ impl OpQueue {
     ///
     /// # Errors
     /// If the error concerns the cluster rather than this operation.
-    pub fn process_reply(&mut self, op: PendingOp, reply: Result<OpReply>) -> Result<Vec<OpOutcome>> {
+    pub fn process_reply(&mut self, mut op: PendingOp, reply: Result<OpReply>) -> Result<Vec<OpOutcome>> {
         let failed = match reply {
-            Ok(reply) => match (op.slot, reply.attr()) {
-                (Some(slot), Some(attr)) => self.resolve_slot(slot, attr.ino),
+            Ok(reply) => match reply.attr() {
+                Some(attr) => {
+                    let set = |(name, value)| OpKind::Xattr { ino: attr.ino, name, value };
+                    let xattrs = std::mem::take(&mut op.xattrs).into_iter().map(set);
+                    let mut failed = self.sort(xattrs.map(|what| PendingOp::new(op.path.clone(), what, None)).collect());
+                    failed.extend(op.slot.into_iter().flat_map(|slot| self.resolve_slot(slot, attr.ino)));
+                    failed
+                }
                 // Other operations wait for an inode number that this reply lacks.
-                (Some(_), None) => {
+                None if op.slot.is_some() || !op.xattrs.is_empty() => {
                     let message = format!("unexpected reply from metadata: {reply:?}");
                     return Err(Error::new(ErrorKind::Protocol, message).context(op.path.display()));
                 }
-                (None, _) => Vec::new(),
+                None => Vec::new(),
             },
             Err(error) if is_of_the_cluster(error.kind()) => return Err(error.context(op.path.display())),
             Err(error) if error.kind() == ErrorKind::Exists && op.what.can_replace() => {
@@ -271,11 +285,12 @@ pub fn is_of_the_cluster(kind: ErrorKind) -> bool {
 impl OpKind {
     fn needs(&self) -> impl Iterator<Item = Slot> + use<> {
         let (first, second) = match self {
-            OpKind::Create { parent, .. } => (*parent, None),
-            OpKind::Link { of, parent, .. } => (*parent, Some(*of)),
-            OpKind::Xattr { of, .. } | OpKind::SetAttr { of, .. } => (*of, None),
+            OpKind::Create { parent, .. } => (Some(*parent), None),
+            OpKind::Link { of, parent, .. } => (Some(*parent), Some(*of)),
+            OpKind::SetAttr { of, .. } => (Some(*of), None),
+            OpKind::Xattr { .. } => (None, None),
         };
-        std::iter::once(first).chain(second)
+        first.into_iter().chain(second)
     }
 
     fn can_replace(&self) -> bool {
@@ -322,11 +337,8 @@ mod tests {
     fn make(parent: Slot, slot: Option<Slot>, kind: NewKind) -> PendingOp {
         let inode = NewInode { kind, mode: 0o755, uid: 0, gid: 0, mtime: None };
         let name = Name::new(format!("in {parent}")).unwrap();
-        PendingOp {
-            path: format!("{parent}/{slot:?}").into(),
-            what: OpKind::Create { parent, name, inode, if_exists: IfExists::Fail, content: None },
-            slot,
-        }
+        let what = OpKind::Create { parent, name, inode, if_exists: IfExists::Fail, content: None };
+        PendingOp::new(format!("{parent}/{slot:?}").into(), what, slot)
     }
 
     fn attr(ino: u64) -> Result<OpReply> {
@@ -367,7 +379,7 @@ mod tests {
     fn a_link_waits_for_its_file_and_its_directory() {
         let mut queue = OpQueue::new(InodeId(10));
         let name = Name::new("link").unwrap();
-        queue.submit(PendingOp { path: "link".into(), what: OpKind::Link { of: 2, parent: 1, name }, slot: None });
+        queue.submit(PendingOp::new("link".into(), OpKind::Link { of: 2, parent: 1, name }, None));
         queue.resolve_slot(2, InodeId(22));
         assert!(queue.take(0).is_none());
         queue.resolve_slot(1, InodeId(11));

@@ -13,6 +13,7 @@ use crate::source_walk::{Destination, SourceWalk};
 use crate::stream::store;
 use crate::tasks::{blocking, joined, stripes_in_flight};
 use crate::walk::{EntryContent, Slot, SourceEntry, SourceTree, WalkEvent};
+use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 use std::fs::Metadata;
 use std::ops::Range;
@@ -24,7 +25,7 @@ use tokio::task::JoinSet;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, SetTime};
 use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
+use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Queued metadata operations; a few megabytes.
@@ -55,7 +56,7 @@ pub async fn put_tree(
     let destination = Destination::find(client.namespace(), target.as_ref(), found.is_dir()).await?;
     let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
     let SourceWalk { source, found, task } = SourceWalk::start(client, source, &destination, None).await?;
-    let report = TreeUpload::new(client, profile, source, &destination, options).run(found).await;
+    let report = TreeUpload::new(client, profile, Some(source), &destination, options).run(found).await;
     joined(task.await)?;
     report
 }
@@ -76,6 +77,7 @@ fn resolve_source(source: PathBuf, link: SourceLink) -> Result<(PathBuf, Metadat
 enum UploadTask {
     Pack(PackedStripe<FileItem>),
     Part { file: u64, item: Arc<FileItem>, ranges: Vec<Range<u64>> },
+    PackMemory(PackedStripe<MemoryFile>),
     Again(Box<FileItem>, Error),
     Stream(Box<SourceEntry>, FileId),
 }
@@ -84,10 +86,14 @@ enum UploadTask {
 #[derive(Debug)]
 enum UploadResult {
     Pack(PackedData, Option<Stripe>),
+    PackMemory(Vec<(Box<SourceEntry>, Extent)>, Stripe),
     Part { file: u64, stored: Result<(Stripe, Vec<Extent>)> },
     Again(Result<FileItem, SkippedFile>),
     Stream(Box<SourceEntry>, Result<ContentChange>),
 }
+
+/// A small file with its bytes.
+type MemoryFile = (Box<SourceEntry>, Bytes);
 
 /// A batch of operations with its replies.
 type BatchReply = (Vec<PendingOp>, Result<Vec<Result<OpReply>>>);
@@ -108,13 +114,15 @@ struct LargeUpload {
 pub struct TreeUpload<'a> {
     client: &'a Client,
     profile: Profile,
-    source: Arc<SourceTree>,
+    /// `None` if no entry is a local file.
+    source: Option<Arc<SourceTree>>,
     options: TreeOptions,
     report: TreeReport,
     /// The existing target directory, until the walker reports the source directory.
     existing_target: Option<InodeId>,
     existing_permissions: ExistingPermissions,
     packer: StripePacker<FileItem>,
+    memory_packer: StripePacker<MemoryFile>,
     tasks: VecDeque<UploadTask>,
     cutting: VecDeque<(u64, StripeSplitter)>,
     large: HashMap<u64, LargeUpload>,
@@ -130,7 +138,7 @@ impl<'a> TreeUpload<'a> {
     pub fn new(
         client: &'a Client,
         profile: Profile,
-        source: Arc<SourceTree>,
+        source: Option<Arc<SourceTree>>,
         destination: &Destination,
         options: TreeOptions,
     ) -> Self {
@@ -144,6 +152,7 @@ impl<'a> TreeUpload<'a> {
             existing_target: destination.existing_target,
             existing_permissions,
             packer: StripePacker::new(profile),
+            memory_packer: StripePacker::new(profile),
             tasks: VecDeque::new(),
             cutting: VecDeque::new(),
             large: HashMap::new(),
@@ -169,7 +178,7 @@ impl<'a> TreeUpload<'a> {
         let mut entries = Vec::new();
         loop {
             if !walking && self.has_room() {
-                self.tasks.extend(self.packer.finish().map(UploadTask::Pack));
+                self.flush_packers();
             }
             self.start_work();
             self.start_commits();
@@ -204,21 +213,27 @@ impl<'a> TreeUpload<'a> {
     /// Starts the remaining work when nothing is running and no more entries are accepted: first the partly filled
     /// stripe, which other operations may wait for, then the modification times of directories.
     fn start_remaining_work(&mut self) -> bool {
-        if let Some(packed) = self.packer.finish() {
-            self.tasks.push_back(UploadTask::Pack(packed));
+        self.flush_packers();
+        if !self.tasks.is_empty() {
             return self.start_work();
         }
         for (path, of, change) in std::mem::take(&mut self.directories) {
             // A failure of the directory itself is already reported.
-            drop(self.ops.submit(PendingOp { path, what: OpKind::SetAttr { of, change }, slot: None }));
+            drop(self.ops.submit(PendingOp::new(path, OpKind::SetAttr { of, change }, None)));
         }
         self.start_commits()
+    }
+
+    fn flush_packers(&mut self) {
+        self.tasks.extend(self.packer.finish().map(UploadTask::Pack));
+        self.tasks.extend(self.memory_packer.finish().map(UploadTask::PackMemory));
     }
 
     fn add_found(&mut self, found: WalkEvent) {
         match found {
             WalkEvent::Failed(path, error) => self.report.failed.push((path, error)),
             WalkEvent::DirectoryEnd { .. } => {}
+            WalkEvent::Flush => self.flush_packers(),
             WalkEvent::Kept { slot, ino } => {
                 let failed = self.ops.resolve_slot(slot, ino);
                 self.report_failed(failed);
@@ -244,7 +259,7 @@ impl<'a> TreeUpload<'a> {
 
     fn add_plain(&mut self, mut entry: SourceEntry) {
         if let (NewKind::Directory, Some(slot)) = (&entry.inode.kind, entry.slot) {
-            if self.existing_target != Some(InodeId::ROOT) {
+            if self.existing_target != Some(InodeId::ROOT) && entry.inode.mtime.is_some() {
                 self.directories.push((entry.path.clone(), slot, only_mtime(&entry.inode)));
             }
             if let Some(ino) = self.existing_target.take() {
@@ -257,8 +272,14 @@ impl<'a> TreeUpload<'a> {
         match std::mem::replace(&mut entry.what, EntryContent::Plain) {
             EntryContent::LinkTo(of) => {
                 let what = OpKind::Link { of, parent: entry.parent, name: entry.name };
-                self.submit(PendingOp { path: entry.path, what, slot: entry.slot });
+                self.submit(PendingOp::new(entry.path, what, entry.slot));
             }
+            EntryContent::Memory(data) if data.is_empty() => self.create_with(entry, 0, Vec::new(), Vec::new()),
+            EntryContent::Memory(data) => {
+                let len = data.len() as u32;
+                self.tasks.extend(self.memory_packer.push((Box::new(entry), data), len).map(UploadTask::PackMemory));
+            }
+            EntryContent::Stored(content) => self.create_with(entry, content.size_min, content.extents, content.stripes),
             _ => self.create(entry, None),
         }
     }
@@ -286,10 +307,13 @@ impl<'a> TreeUpload<'a> {
     }
 
     fn create_file(&mut self, item: FileItem, extents: Vec<Extent>, stripes: Vec<Stripe>) {
-        let mtime = mtime_of(&item.entry);
-        let size_min = item.content.stamp.size;
+        self.create_with(*item.entry, item.content.stamp.size, extents, stripes);
+    }
+
+    fn create_with(&mut self, entry: SourceEntry, size_min: u64, extents: Vec<Extent>, stripes: Vec<Stripe>) {
+        let mtime = mtime_of(&entry);
         let change = ContentChange { keep_bytes: Some(0), extents, holes: Vec::new(), stripes, size_min, mtime };
-        self.create(*item.entry, Some(change));
+        self.create(entry, Some(change));
     }
 
     fn create(&mut self, entry: SourceEntry, content: Option<ContentChange>) {
@@ -307,12 +331,7 @@ impl<'a> TreeUpload<'a> {
             _ => IfExists::Fail,
         };
         let what = OpKind::Create { parent, name, inode, if_exists, content };
-        self.submit(PendingOp { path: path.clone(), what, slot });
-        for (name, value) in xattrs {
-            if let Some(of) = slot {
-                self.submit(PendingOp { path: path.clone(), what: OpKind::Xattr { of, name, value }, slot: None });
-            }
-        }
+        self.submit(PendingOp { path, what, slot, xattrs });
     }
 
     fn submit(&mut self, op: PendingOp) {
@@ -336,7 +355,7 @@ impl<'a> TreeUpload<'a> {
     fn start_work(&mut self) -> bool {
         while self.work.len() < stripes_in_flight(self.client, self.profile) {
             let Some(task) = self.tasks.pop_front().or_else(|| self.next_part()) else { break };
-            self.work.spawn(work(self.client.clone(), self.profile, Arc::clone(&self.source), task));
+            self.work.spawn(work(self.client.clone(), self.profile, self.source.clone(), task));
         }
         !self.work.is_empty()
     }
@@ -383,6 +402,12 @@ impl<'a> TreeUpload<'a> {
     fn finish_task(&mut self, done: UploadResult) {
         match done {
             UploadResult::Pack(read, stripe) => self.finish_pack(read, stripe),
+            UploadResult::PackMemory(files, stripe) => {
+                for (entry, extent) in files {
+                    self.options.progress.bytes.fetch_add(extent.len.into(), Relaxed);
+                    self.create_with(*entry, extent.len.into(), vec![extent], vec![stripe.clone()]);
+                }
+            }
             UploadResult::Part { file, stored } => {
                 if let Some(large) = self.large.get_mut(&file) {
                     large.in_flight -= 1;
@@ -472,7 +497,7 @@ impl<'a> TreeUpload<'a> {
 }
 
 /// Reads and writes one stripe. Errors of the cluster are returned as `Err`, errors of files inside the result.
-async fn work(client: Client, profile: Profile, source: Arc<SourceTree>, task: UploadTask) -> Result<UploadResult> {
+async fn work(client: Client, profile: Profile, source: Option<Arc<SourceTree>>, task: UploadTask) -> Result<UploadResult> {
     match task {
         UploadTask::Pack(packed) => {
             let mut read = blocking(move || read_pack(packed)).await?;
@@ -481,6 +506,21 @@ async fn work(client: Client, profile: Profile, source: Arc<SourceTree>, task: U
             }
             let stripe = client.stripes().write(read.shape, std::mem::take(&mut read.data)).await?;
             Ok(UploadResult::Pack(read, Some(stripe)))
+        }
+        UploadTask::PackMemory(PackedStripe { shape, places }) => {
+            let (data, places) = blocking(move || {
+                let mut data = vec![0; shape.data_bytes as usize];
+                let copy = |PackedFile::<MemoryFile> { file: (entry, bytes), offset, len }| {
+                    data[offset as usize..][..len as usize].copy_from_slice(&bytes);
+                    (entry, offset, len)
+                };
+                let places: Vec<_> = places.into_iter().map(copy).collect();
+                (data, places)
+            })
+            .await?;
+            let stripe = client.stripes().write(shape, data.into()).await?;
+            let located = |(entry, stripe_offset, len)| (entry, Extent { offset: 0, len, stripe: stripe.id, stripe_offset });
+            Ok(UploadResult::PackMemory(places.into_iter().map(located).collect(), stripe))
         }
         UploadTask::Part { file, item, ranges } => {
             let read = blocking(move || (read_part(&item, &ranges), ranges)).await?;
@@ -494,6 +534,7 @@ async fn work(client: Client, profile: Profile, source: Arc<SourceTree>, task: U
             Ok(UploadResult::Part { file, stored: Ok((stripe, extents)) })
         }
         UploadTask::Again(item, error) => {
+            let Some(source) = source else { unreachable!("only local files are read again") };
             Ok(UploadResult::Again(blocking(move || retry_file(*item, error, &source)).await?))
         }
         UploadTask::Stream(entry, file) => {

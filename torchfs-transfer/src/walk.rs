@@ -6,6 +6,7 @@ use crate::exclusions::Exclusions;
 use crate::local_tree::{FileId, LocalTree, inode_on_mount, into_itself, open_directory, open_source, path_of_open};
 use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
+use bytes::Bytes;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, SeekFrom, Stat};
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -17,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
-use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, Timestamp};
+use torchfs_core::meta::{AttrChange, ContentChange, Name, NewInode, NewKind, Timestamp};
 use torchfs_core::{ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
@@ -51,6 +52,8 @@ pub enum WalkEvent {
     Attributes(PathBuf, Slot, AttrChange),
     /// An entry that cannot be copied to its target. Only from a sync.
     Skipped(Box<SourceEntry>, Error),
+    /// The small files so far are stored without waiting for a full stripe.
+    Flush,
 }
 
 /// A file, directory or link to copy.
@@ -81,7 +84,7 @@ impl SourceEntry {
     pub fn listed(&self) -> ListedEntry {
         let size = match &self.what {
             EntryContent::Content(content) => Some(content.stamp.size),
-            EntryContent::Plain | EntryContent::Stream(_) | EntryContent::LinkTo(_) => None,
+            _ => None,
         };
         let mut xattrs = self.xattrs.clone();
         xattrs.sort_unstable();
@@ -101,6 +104,10 @@ pub enum EntryContent {
     Stream(FileId),
     /// Another name of an entry that was found earlier.
     LinkTo(Slot),
+    /// The bytes of a file that is small enough to be packed. The sender counts it in the totals of the progress.
+    Memory(Bytes),
+    /// Content that is on storage nodes already. The sender counts it in the totals and bytes of the progress.
+    Stored(Box<ContentChange>),
 }
 
 /// Location of a file's data, and a stamp that detects changes.
@@ -322,9 +329,6 @@ impl Walker {
                     entry.slot = Some(slot);
                 }
             }
-        }
-        if !entry.xattrs.is_empty() && entry.slot.is_none() {
-            entry.slot = Some(self.next_slot());
         }
         Ok(entry)
     }
