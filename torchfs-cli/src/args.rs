@@ -2,6 +2,7 @@
 
 mod access;
 mod agent;
+mod bucket;
 mod cluster;
 mod files;
 mod meta;
@@ -16,6 +17,7 @@ mod warm;
 
 pub use access::{ConnectArgs, ConnectTarget, TlsArgs, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
 pub use agent::{AgentAction, AgentArgs, AgentOptions};
+pub use bucket::BucketArgs;
 pub use cluster::{CompactArgs, FsckArgs, NodeAction, NodeArgs, RebalanceArgs, RepairArgs, ScrubArgs, StatusArgs};
 pub use files::{
     CatArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs, UndeleteArgs,
@@ -131,11 +133,11 @@ pub enum CliCommand {
     /// Remove pins
     #[command(arg(without_cluster()))]
     Unpin(UnpinArgs),
-    /// Copy files and directories into TorchFS
+    /// Copy files and directories into TorchFS, from this machine or a URL
     Put(PutArgs),
-    /// Copy files and directories out of TorchFS
+    /// Copy files and directories out of TorchFS, to this machine or a bucket
     Get(GetArgs),
-    /// Copy what is new or has changed in a directory, into or out of TorchFS. --delete makes both equal
+    /// Copy what is new or has changed in a directory or bucket, into or out of TorchFS. --delete makes both equal
     Sync(SyncArgs),
     /// List directories
     Ls(LsArgs),

@@ -7,7 +7,7 @@ use crate::provider::{LABEL_NAME, ObjectProvider, bare_etag};
 use crate::source::ObjectSource;
 use crate::transport::{StoreConnector, store_error};
 use bytes::Bytes;
-use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3Builder, AwsCredential};
 use object_store::azure::{AzureCredential, MicrosoftAzureBuilder};
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
@@ -113,7 +113,8 @@ impl ObjectTarget {
             let parts = stream::iter(ranges).then(|range| self.read_part(&read, range)).map_ok(|(memory, bytes)| {
                 upload.put_part(bytes.into()).map_ok(|()| drop(memory)).map_err(protocol_error)
             });
-            parts.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().await?;
+            // Without the box, the compiler cannot prove that callers are `Send`.
+            parts.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().boxed().await?;
             let etag = etag_of(upload.complete().await)?;
             unfinished.upload = None;
             Ok(etag)

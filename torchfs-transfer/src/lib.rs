@@ -1,5 +1,6 @@
 //! Copies between local files and a cluster: whole directory trees with [`put_tree`] and [`get_tree`], single streams
 //! with [`put_stream`] and [`get_stream`]. [`sync_to_cluster`] and [`sync_from_cluster`] copy only what has changed.
+//! [`sync_from_objects`] and [`sync_to_objects`] do that for buckets.
 //!
 //! Small files are packed into shared stripes, and many requests are in flight at a time. Memory stays limited whatever
 //! the size of a tree.
@@ -26,6 +27,7 @@ mod fetch_plan;
 mod get;
 mod local_file;
 mod local_tree;
+mod objects;
 mod op_queue;
 mod options;
 mod put;
@@ -50,6 +52,8 @@ pub use content_reader::ContentReader;
 pub use daily_compaction::compact_if_due;
 pub use exclusions::Exclusions;
 pub use get::get_tree;
+pub use objects::report::{ObjectReport, SkipReason};
+pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_to_objects};
 pub use options::{Progress, SourceLink, TreeOptions};
 pub use put::put_tree;
 pub use report::TreeReport;

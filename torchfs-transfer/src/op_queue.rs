@@ -238,7 +238,8 @@ impl OpQueue {
                 Some(attr) => {
                     let set = |(name, value)| OpKind::Xattr { ino: attr.ino, name, value };
                     let xattrs = std::mem::take(&mut op.xattrs).into_iter().map(set);
-                    let mut failed = self.sort(xattrs.map(|what| PendingOp::new(op.path.clone(), what, None)).collect());
+                    let mut failed =
+                        self.sort(xattrs.map(|what| PendingOp::new(op.path.clone(), what, None)).collect());
                     failed.extend(op.slot.into_iter().flat_map(|slot| self.resolve_slot(slot, attr.ino)));
                     failed
                 }

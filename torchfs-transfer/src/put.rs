@@ -279,7 +279,9 @@ impl<'a> TreeUpload<'a> {
                 let len = data.len() as u32;
                 self.tasks.extend(self.memory_packer.push((Box::new(entry), data), len).map(UploadTask::PackMemory));
             }
-            EntryContent::Stored(content) => self.create_with(entry, content.size_min, content.extents, content.stripes),
+            EntryContent::Stored(content) => {
+                self.create_with(entry, content.size_min, content.extents, content.stripes)
+            }
             _ => self.create(entry, None),
         }
     }
@@ -497,7 +499,12 @@ impl<'a> TreeUpload<'a> {
 }
 
 /// Reads and writes one stripe. Errors of the cluster are returned as `Err`, errors of files inside the result.
-async fn work(client: Client, profile: Profile, source: Option<Arc<SourceTree>>, task: UploadTask) -> Result<UploadResult> {
+async fn work(
+    client: Client,
+    profile: Profile,
+    source: Option<Arc<SourceTree>>,
+    task: UploadTask,
+) -> Result<UploadResult> {
     match task {
         UploadTask::Pack(packed) => {
             let mut read = blocking(move || read_pack(packed)).await?;
@@ -519,7 +526,8 @@ async fn work(client: Client, profile: Profile, source: Option<Arc<SourceTree>>,
             })
             .await?;
             let stripe = client.stripes().write(shape, data.into()).await?;
-            let located = |(entry, stripe_offset, len)| (entry, Extent { offset: 0, len, stripe: stripe.id, stripe_offset });
+            let located =
+                |(entry, stripe_offset, len)| (entry, Extent { offset: 0, len, stripe: stripe.id, stripe_offset });
             Ok(UploadResult::PackMemory(places.into_iter().map(located).collect(), stripe))
         }
         UploadTask::Part { file, item, ranges } => {

@@ -73,7 +73,8 @@ pub async fn sync_to_cluster(
         SourceWalk::start(client, source.clone(), &destination, exclusions).await?;
     let (sender, changes) = mpsc::channel(FOUND_MAX);
     let comparison = ClusterTarget::new(client, &options, source.clone(), root, sender).run(found);
-    let upload = TreeUpload::new(client, profile, Some(tree), &destination, options.copy.clone()).for_sync().run(changes);
+    let upload =
+        TreeUpload::new(client, profile, Some(tree), &destination, options.copy.clone()).for_sync().run(changes);
     let (compared, copied) = tokio::join!(Box::pin(comparison), Box::pin(upload));
     joined(task.await)?;
     // If the upload fails, the comparison is cancelled.

@@ -1,5 +1,6 @@
 //! Arguments of the commands for files and directories.
 
+use super::BucketArgs;
 use clap::{Arg, ArgAction, Args};
 use std::ffi::OsString;
 
@@ -10,8 +11,10 @@ Examples:
   torchfs put -r ./imagenet /imagenet           a directory
   tar c . | torchfs put - /backup.tar           from stdin
   torchfs put <(zcat labels.gz) /labels         the output of a pipe
+  torchfs put s3://models/base.ckpt /models/    an object
+  torchfs put -r hf://OWNER/MODEL /models/      a repository of the Hub
 
-With -r, pipes and devices are copied as pipes and devices. Permissions of new files follow the umask, as with cp.")]
+With -r, pipes and devices are copied as pipes and devices. Permissions of new files follow the umask, as with cp. `torchfs sync --help` lists the kinds of URLs.")]
 pub struct PutArgs {
     /// Copy directories with all their content
     #[arg(short, long)]
@@ -19,9 +22,11 @@ pub struct PutArgs {
     /// Copy permissions exactly, including setuid and setgid bits
     #[arg(short, long)]
     pub preserve_permissions: bool,
-    /// Local files and directories, then the path in TorchFS. An existing directory receives the copies
+    /// Local files, directories or URLs, then the path in TorchFS. An existing directory receives the copies
     #[arg(required = true, num_args = 2.., value_names = ["SRC", "DST"])]
     pub paths: Vec<OsString>,
+    #[command(flatten)]
+    pub bucket: BucketArgs,
 }
 
 #[derive(Debug, Args)]
@@ -32,6 +37,7 @@ Examples:
   torchfs get /backup.tar - | tar x         to stdout
   torchfs get /model.ckpt@1207 old.ckpt     an earlier version
   torchfs get -rp --devices /root /mnt/new  with setuid programs and devices
+  torchfs get /model.ckpt s3://models/v2/   into a bucket
 
 Permissions of new files follow the umask, as with cp. Copies made by root keep their owners.")]
 pub struct GetArgs {
@@ -44,9 +50,11 @@ pub struct GetArgs {
     /// Copy device nodes; requires root
     #[arg(long)]
     pub devices: bool,
-    /// Paths in TorchFS, then the local file or directory. An existing directory receives the copies
+    /// Paths in TorchFS, then the local path or URL. An existing directory, or a URL that ends with /, receives the copies
     #[arg(required = true, num_args = 2.., value_names = ["SRC", "DST"])]
     pub paths: Vec<OsString>,
+    #[command(flatten)]
+    pub bucket: BucketArgs,
 }
 
 /// The flag `--help` alone, for commands whose `-h` means sizes like 1.2G.

@@ -1,11 +1,12 @@
 //! Arguments of `torchfs sync`: [`SyncArgs`], and [`SyncPaths`], which says what is on which side.
 
-use super::RemotePath;
+use super::{BucketArgs, RemotePath};
 use crate::output::shell_quoted;
 use clap::Args;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use torchfs_objects::ObjectUrl;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -15,16 +16,26 @@ Examples:
   torchfs sync /srv/images //data/images         // marks the path in TorchFS
   torchfs sync --delete --dry-run images /data/images
   torchfs sync --exclude '*.tmp' --exclude /build . /projects/a
+  torchfs sync s3://datasets/train /train        from a bucket
+  torchfs sync /runs/7 gs://results/runs/7       into a bucket
+
+URLs:
+  s3://BUCKET/PREFIX          Amazon S3; other providers with --endpoint
+  gs://BUCKET/PREFIX          Google Cloud Storage
+  az://CONTAINER/PREFIX       Azure Blob Storage
+  hf://datasets/OWNER/NAME    the Hugging Face Hub; only as SRC
+  hf://OWNER/NAME@REV/PATH    a directory of a model, at a revision
+  urls://FILE                 a local file with a URL per line; only as SRC
 
 The content of SRC is copied into DST, with or without a / at the end. DST is created if it does not exist.
 
-One of the two directories is in TorchFS, the other one on this machine. A relative path is on this machine. If both \
+One of the two directories is in TorchFS, the other one on this machine or at a URL. A relative path is on this machine. If both \
 paths begin with /, write the one in TorchFS with //. A path below a mountpoint is in TorchFS.
 
-Files with the same size and modification time are skipped. So after an interruption, the same command copies the rest. \
+Files with the same size and modification time are skipped; copies of objects also need the same ETag. So after an interruption, the same command copies the rest. \
 Files that only DST has stay there, unless --delete is given; the summary says how many.
 
-Permissions of copies follow the umask, as with put and get.")]
+Permissions of copies follow the umask, as with put and get. Credentials for URLs come from the usual environment variables and profiles.")]
 pub struct SyncArgs {
     /// Delete what DST has and SRC does not have
     #[arg(long)]
@@ -47,12 +58,14 @@ pub struct SyncArgs {
     /// Print a JSON object
     #[arg(long)]
     pub json: bool,
-    /// The directory to copy from
+    /// The directory or URL to copy from
     #[arg(value_name = "SRC")]
     pub source: OsString,
-    /// The directory to change
+    /// The directory or URL to change
     #[arg(value_name = "DST")]
     pub target: OsString,
+    #[command(flatten)]
+    pub bucket: BucketArgs,
 }
 
 /// The two directories of a sync.
@@ -62,6 +75,10 @@ pub enum SyncPaths {
     Up { source: PathBuf, target: RemotePath },
     /// From TorchFS to this machine.
     Down { source: RemotePath, target: PathBuf },
+    /// From a URL to TorchFS.
+    FromObjects { source: ObjectUrl, target: RemotePath },
+    /// From TorchFS to a bucket.
+    ToObjects { source: RemotePath, target: ObjectUrl },
 }
 
 impl SyncPaths {

@@ -1,6 +1,7 @@
 //! `torchfs get`: copies files and directories out of TorchFS.
 
 use super::cat::to_stdout;
+use super::objects::{check_flags, not_in_torchfs, parse_url};
 use super::paths::{RemotePaths, check_distinct_names};
 use super::put::report_tree;
 use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
@@ -22,6 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::FileKind;
 use torchfs_core::settings::LINKS_FOLLOWED_MAX;
 use torchfs_core::{Client, IoContext};
+use torchfs_objects::ObjectUrl;
 use torchfs_transfer::{Progress, TreeOptions, TreeReport, get_stream, get_tree};
 
 /// A running `get`, for the message after an interruption.
@@ -30,6 +32,20 @@ struct GetState {
     progress: Arc<Progress>,
     /// The source that is being copied, its copy, and the number of sources after it.
     current: Mutex<Option<(RemotePath, PathBuf, usize)>>,
+}
+
+/// The target, if it is a URL.
+///
+/// # Errors
+/// `Usage` if a source is a URL, or a flag does not apply.
+pub fn target_url(args: &GetArgs) -> CommandResult<Option<ObjectUrl>> {
+    let (sources, target) = sources_and_target(&args.paths)?;
+    if sources.iter().any(ObjectUrl::is_url) {
+        return Err(not_in_torchfs("`torchfs put URL PATH` copies objects into TorchFS"));
+    }
+    let url = parse_url(&target)?;
+    check_flags(url.is_some(), &args.bucket, &[("-p", args.preserve_permissions), ("--devices", args.devices)])?;
+    Ok(url)
 }
 
 /// Copies until done or interrupted.

@@ -14,6 +14,7 @@ mod df;
 mod du;
 mod fsck;
 mod get;
+mod get_objects;
 mod listen;
 mod ln;
 mod ls;
@@ -23,6 +24,7 @@ mod mkdir;
 mod mount;
 mod mv;
 mod node;
+mod objects;
 mod paths;
 mod pin;
 mod policy;
@@ -97,7 +99,10 @@ async fn dispatch(cli: Cli) -> CommandResult {
         CliCommand::Agent(args) => agent::run(global, args, &mut stop).await,
         CliCommand::Demo(args) => demo::run(global, args, &mut stop).await,
         CliCommand::Put(args) => put::run(global, args, &mut stop).await,
-        CliCommand::Get(args) => get::run(global, args, &mut stop).await,
+        CliCommand::Get(args) => match get::target_url(&args)? {
+            Some(url) => get_objects::run(global, &args, &url, &mut stop).await,
+            None => get::run(global, args, &mut stop).await,
+        },
         CliCommand::Sync(args) => sync::run(global, args, &mut stop).await,
         CliCommand::Rm(args) => rm::run(global, args, &mut stop).await,
         CliCommand::Warm(args) => warm::run(global, args, &mut stop).await,

@@ -1,13 +1,15 @@
-//! `torchfs put`: copies files, directories and the output of pipes and devices into TorchFS.
+//! `torchfs put`: copies files, directories, objects and the output of pipes and devices into TorchFS.
 
+use super::objects::{check_flags, copy_failure, key_url, not_in_torchfs, note_failed, note_skipped, parse_url};
 use super::paths::{check_distinct_names, find_path};
 use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use super::{CLEANUP_DEADLINE, LinkHandling, TargetPath, check_stdin, needs_recursive, sources_and_target};
 use crate::args::{GlobalArgs, PutArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::printable;
+use crate::output::{count_text, printable, shell_quoted};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
+use futures::TryStreamExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::ffi::{OsStr, OsString};
@@ -20,8 +22,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{self, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OnceCell;
+use torchfs_core::meta::Name;
 use torchfs_core::{Client, IoContext};
-use torchfs_transfer::{Progress, TreeOptions, TreeReport, put_stream, put_tree};
+use torchfs_objects::{Access, ObjectSource, ObjectUrl};
+use torchfs_transfer::{Progress, TreeOptions, TreeReport, put_object, put_objects, put_stream, put_tree};
 
 /// Permissions of a file from stdin or another stream, before the umask.
 const STREAM_MODE: u32 = 0o666;
@@ -36,11 +40,17 @@ struct PutState {
     progress: Arc<Progress>,
     /// The source that is being copied, its copy, and the number of sources after it.
     current: Mutex<Option<(PathBuf, RemotePath, usize)>>,
+    /// The same for a prefix of objects.
+    current_prefix: Mutex<Option<(ObjectUrl, RemotePath, usize)>>,
 }
 
 impl PutState {
     /// How to continue after an interruption.
     fn next_step(&self, flags: &str) -> String {
+        if let Some((url, target, left)) = &*self.current_prefix.lock() {
+            let (source, target) = (shell_quoted(url.to_string().as_bytes()), shell_quoted(target.bytes()));
+            return sync_hint(flags, &source, &target, *left);
+        }
         match &*self.current.lock() {
             Some((source, target, left)) if source.is_dir() => {
                 let (source, target) = sync_arguments(source, target);
@@ -55,16 +65,21 @@ impl PutState {
 pub async fn run(global: &GlobalArgs, args: PutArgs, stop: &mut StopSignals) -> CommandResult {
     let (state, summary) = (PutState::default(), Summary::start(global));
     let target = printable(args.paths.last().map(|path| path.as_bytes()).unwrap_or_default());
-    let flags = if args.preserve_permissions { "-p " } else { "" };
-    let outcome = stop.before(put(global, args, &state, summary)).await;
+    let flags = if args.preserve_permissions { "-p ".to_owned() } else { args.bucket.flags_text() };
+    let outcome = stop.before(Box::pin(put(global, args, &state, summary))).await;
     if let Some(client) = state.client.get() {
         client.release_uncommitted(CLEANUP_DEADLINE).await;
     }
-    outcome.unwrap_or_else(|| summary.interrupted(&state.progress, target, state.next_step(flags)))
+    outcome.unwrap_or_else(|| summary.interrupted(&state.progress, target, state.next_step(&flags)))
 }
 
 async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summary) -> CommandResult {
     let (sources, target) = sources_and_target(&args.paths)?;
+    if ObjectUrl::is_url(&target) {
+        return Err(not_in_torchfs("`torchfs get PATH URL` copies files of TorchFS into a bucket"));
+    }
+    let urls = sources.iter().map(|source| parse_url(source)).collect::<CommandResult<Vec<_>>>()?;
+    check_flags(urls.iter().any(Option::is_some), &args.bucket, &[("-p", args.preserve_permissions)])?;
     let (client, target) = find_path(global, &target).await?;
     // Never set before.
     drop(state.client.set(client.clone()));
@@ -76,14 +91,24 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
     let mut shown = target.clone();
     let target = TargetPath::find(&client, target, sources.len()).await?;
     // cp(1) merges directories.
-    check_distinct_names(sources.iter().map(Path::new).filter(|path| !path.is_dir()).filter_map(Path::file_name))?;
-    let copy = Upload { client, target, links: LinkHandling::for_recursive(args.recursive), options, state };
+    check_distinct_names(sources.iter().zip(&urls).filter_map(|(source, url)| match url {
+        Some(url) => url.name().map(OsStr::new),
+        None => Path::new(source).file_name().filter(|_| !Path::new(source).is_dir()),
+    }))?;
+    let links = LinkHandling::for_recursive(args.recursive);
+    let copy = Upload { client, target, links, options, state, access: args.bucket.access(), is_quiet: global.quiet };
     let bar = ProgressDisplay::start("put", copy.options.progress.clone(), global);
     let (mut results, mut hints) = (BatchResult::new("put"), Vec::new());
     for (number, source) in sources.iter().enumerate() {
-        let copied =
-            if source == "-" { copy.stdin().await } else { copy.local(source, sources.len() - number - 1).await };
-        results.note(copied)?;
+        let left = sources.len() - number - 1;
+        results.note(match &urls[number] {
+            Some(url) => copy.objects(url, left).await,
+            None if source == "-" => copy.stdin().await,
+            None => copy.local(source, left).await,
+        })?;
+        if let Some((_, target, _)) = state.current_prefix.lock().take().filter(|_| sources.len() == 1) {
+            shown = target;
+        }
         let copied = state.current.lock().take().filter(|_| sources.len() == 1);
         if let Some((source, target, _)) = copied {
             hints.extend(copy.nested_hint(&source, &target).await);
@@ -103,6 +128,8 @@ struct Upload<'a> {
     links: LinkHandling,
     options: TreeOptions,
     state: &'a PutState,
+    access: Access,
+    is_quiet: bool,
 }
 
 impl Upload<'_> {
@@ -147,6 +174,36 @@ impl Upload<'_> {
         Some(format!("{directory} existed, so {target} is a directory in it; `{command}` updates {directory} itself"))
     }
 
+    /// Copies an object, or all below a prefix.
+    async fn objects(&self, url: &ObjectUrl, left: usize) -> CommandResult {
+        let (source, object) = ObjectSource::locate(url, &self.access).await.map_err(copy_failure)?;
+        let target = match (&self.target, url.name()) {
+            (TargetPath::Into(directory), None) if object.is_none() => directory.clone(),
+            (_, Some(name)) if Name::new(name).is_err() => self.target.path(None)?,
+            (_, name) => self.target.path(name.map(OsStr::new))?,
+        };
+        let (client, options) = (&self.client, self.options.clone());
+        let copied = match object {
+            Some(object) => put_object(client, &source, object, target.bytes(), options).await,
+            None if self.links == LinkHandling::Copy => {
+                *self.state.current_prefix.lock() = Some((url.clone(), target.clone(), left));
+                put_objects(client, &source, target.bytes(), options).await
+            }
+            None if has_objects(&source).await? => return Err(needs_recursive().context(url)),
+            None => return Err(CommandError::new(Exit::NotFound, "no such object").context(url)),
+        };
+        let (report, name) = (copied.map_err(copy_failure)?, |key: &Path| key_url(source.url(), key));
+        if !self.is_quiet {
+            note_skipped(&report.skipped, name);
+            if report.sync.unchanged > 0 {
+                note!("{url}: {} unchanged", count_text(report.sync.unchanged));
+            }
+        }
+        let mut results = BatchResult::new("put");
+        note_failed(&mut results, report.sync.copied.failed, name)?;
+        results.finish()
+    }
+
     async fn local(&self, source: &OsStr, left: usize) -> CommandResult {
         let shown = printable(source.as_bytes());
         let source = local_source(source, self.links).map_err(|failure| failure.context(&shown))?;
@@ -160,6 +217,10 @@ impl Upload<'_> {
         let report = copied.map_err(|error| CommandError::from(error).context(format!("{shown} to {target}")))?;
         report_tree("put", report, Path::to_path_buf)
     }
+}
+
+async fn has_objects(source: &ObjectSource) -> CommandResult<bool> {
+    Ok(source.list().try_next().await.map_err(copy_failure)?.is_some())
 }
 
 /// A source on this machine.

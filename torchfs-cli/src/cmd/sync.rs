@@ -1,30 +1,30 @@
-//! `torchfs sync`: copies what has changed in a directory, into or out of TorchFS.
+//! `torchfs sync`: copies what has changed in a directory or bucket, into or out of TorchFS.
 
 use super::get::{below, note_left_out};
+use super::objects::{check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url};
 use super::paths::mark_mounted;
 use super::summary::Summary;
 use super::{CLEANUP_DEADLINE, connect};
-use crate::args::{GlobalArgs, SyncArgs, SyncPaths};
-use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
+use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, count_text, json, printable};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use serde::Serialize;
+use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::OnceCell;
 use torchfs_core::{Client, Error, ErrorKind};
-use torchfs_transfer::{Exclusions, PlannedAction, SyncOptions, SyncReport, TreeOptions};
-use torchfs_transfer::{sync_from_cluster, sync_to_cluster};
+use torchfs_objects::{Access, ObjectSource, ObjectTarget, ObjectUrl};
+use torchfs_transfer::{Exclusions, ObjectReport, PlannedAction, SkipReason, SyncOptions, SyncReport, TreeOptions};
+use torchfs_transfer::{sync_from_cluster, sync_from_objects, sync_to_cluster, sync_to_objects};
 
-/// Copies until done or interrupted, then deletes uncommitted data in the cluster.
+/// Copies until done or interrupted, then deletes uncommitted data in the cluster and incomplete uploads.
 pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) -> CommandResult {
-    let (global, source) = mark_mounted(global, &args.source).await?;
-    let (global, target) = mark_mounted(&global, &args.target).await?;
+    let (global, paths) = find_paths(global, &args).await?;
     let global = &global;
-    let paths = SyncPaths::parse(&source, &target);
-    let paths = paths.map_err(|(message, hint)| CommandError::usage(message).hint(hint))?;
     let copy = TreeOptions {
         preserve_permissions: args.preserve_permissions,
         devices: args.devices,
@@ -38,13 +38,60 @@ pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) ->
         exclusions: Exclusions::new(&args.exclude)?,
     };
     let summary = Summary::start(global).unless_json(args.json);
-    let (connected, progress) = (OnceCell::new(), options.copy.progress.clone());
-    let outcome = stop.before(Box::pin(sync(global, &args, &paths, options, summary, &connected))).await;
-    if let Some(client) = connected.get() {
+    let (state, progress) = (SyncState::default(), options.copy.progress.clone());
+    let outcome = stop.before(Box::pin(sync(global, &args, &paths, options, &state))).await;
+    if let Some(client) = state.client.get() {
         client.release_uncommitted(CLEANUP_DEADLINE).await;
     }
-    let next_step = "the same command continues; it skips what is complete";
-    outcome.unwrap_or_else(|| summary.interrupted(&progress, target_text(&paths), next_step))
+    if let Some(bucket) = state.bucket.get() {
+        bucket.finish_aborts().await;
+    }
+    let Some(report) = outcome else {
+        let next_step = "the same command continues; it skips what is complete";
+        return summary.interrupted(&progress, target_text(&paths), next_step);
+    };
+    let style = ReportStyle { command: "sync", is_json: args.json, is_dry_run: args.dry_run, is_quiet: global.quiet };
+    show_report(report?, &paths, summary, style)
+}
+
+/// Finds out what is on which side, and the flags that lead to the cluster.
+async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(GlobalArgs, SyncPaths)> {
+    let urls = (parse_url(&args.source)?, parse_url(&args.target)?);
+    let attribute_flags = [("-p", args.preserve_permissions), ("--devices", args.devices)];
+    check_flags(urls != (None, None), &args.bucket, &attribute_flags)?;
+    match urls {
+        (Some(_), Some(_)) => Err(not_in_torchfs("copy into TorchFS first, and then out of it")),
+        (Some(source), None) => {
+            let (global, target) = beside_url(global, &args.target).await?;
+            Ok((global, SyncPaths::FromObjects { source, target }))
+        }
+        (None, Some(target)) => {
+            let (global, source) = beside_url(global, &args.source).await?;
+            Ok((global, SyncPaths::ToObjects { source, target }))
+        }
+        (None, None) => {
+            let (global, source) = mark_mounted(global, &args.source).await?;
+            let (global, target) = mark_mounted(&global, &args.target).await?;
+            let paths = SyncPaths::parse(&source, &target);
+            Ok((global, paths.map_err(|(message, hint)| CommandError::usage(message).hint(hint))?))
+        }
+    }
+}
+
+/// The path in TorchFS that an argument beside a URL means.
+async fn beside_url(global: &GlobalArgs, argument: &OsStr) -> CommandResult<(GlobalArgs, RemotePath)> {
+    let (global, path) = mark_mounted(global, argument).await?;
+    if !path.as_bytes().starts_with(b"/") {
+        return Err(not_in_torchfs("a path in TorchFS begins with '/', or is below a mountpoint"));
+    }
+    Ok((global, RemotePath::parse(&path)?))
+}
+
+/// What a running `sync` has opened, for the cleanup at its end.
+#[derive(Default)]
+struct SyncState {
+    client: OnceCell<Client>,
+    bucket: OnceCell<ObjectTarget>,
 }
 
 async fn sync(
@@ -52,22 +99,60 @@ async fn sync(
     args: &SyncArgs,
     paths: &SyncPaths,
     options: SyncOptions,
-    summary: Summary,
-    connected: &OnceCell<Client>,
-) -> CommandResult {
-    let client = connected.get_or_try_init(|| connect(global)).await?;
-    let bar = ProgressDisplay::start("sync", options.copy.progress.clone(), global);
-    let done = match paths {
-        SyncPaths::Up { source, target } => sync_to_cluster(client, source, target.bytes(), options).await,
-        SyncPaths::Down { source, target } => sync_from_cluster(client, source.bytes(), target, options).await,
-    };
-    drop(bar);
-    let report = done?;
+    state: &SyncState,
+) -> CommandResult<ObjectReport> {
+    let client = state.client.get_or_try_init(|| connect(global)).await?;
+    let _bar = ProgressDisplay::start("sync", options.copy.progress.clone(), global);
+    let (mut report, access) = (ObjectReport::default(), args.bucket.access());
+    match paths {
+        SyncPaths::Up { source, target } => {
+            report.sync = sync_to_cluster(client, source, target.bytes(), options).await?
+        }
+        SyncPaths::Down { source, target } => {
+            report.sync = sync_from_cluster(client, source.bytes(), target, options).await?;
+        }
+        SyncPaths::FromObjects { source, target } => {
+            let objects = ObjectSource::open(source, &access)?;
+            report = match sync_from_objects(client, &objects, target.bytes(), options).await {
+                Err(error) if error.kind() == ErrorKind::NotFound && is_one_object(source, &access).await => {
+                    let failure = CommandError::new(Exit::WrongType, "is one object, not a directory");
+                    return Err(failure.hint(format!("`{} put` copies it", super::program())).context(source));
+                }
+                done => done.map_err(copy_failure)?,
+            };
+        }
+        SyncPaths::ToObjects { source, target } => {
+            let bucket = state.bucket.get_or_try_init(|| async { ObjectTarget::open(target, &access) }).await?;
+            report = sync_to_objects(client, source.bytes(), bucket, options).await.map_err(copy_failure)?;
+        }
+    }
+    Ok(report)
+}
+
+async fn is_one_object(url: &ObjectUrl, access: &Access) -> bool {
+    matches!(ObjectSource::locate(url, access).await, Ok((_, Some(_))))
+}
+
+/// How a report is printed.
+#[derive(Clone, Copy, Debug)]
+pub struct ReportStyle {
+    /// The command, for messages.
+    pub command: &'static str,
+    pub is_json: bool,
+    pub is_dry_run: bool,
+    pub is_quiet: bool,
+}
+
+/// Prints planned changes, skipped entries, the summary and failures.
+///
+/// # Errors
+/// The exit code of the first failure.
+pub fn show_report(report: ObjectReport, paths: &SyncPaths, summary: Summary, style: ReportStyle) -> CommandResult {
     let mut out = output::stdout();
-    if args.json {
-        json::write(&mut out, &SyncJson::new(&report, args.dry_run))?;
+    if style.is_json {
+        json::write(&mut out, &SyncJson::new(&report, style.is_dry_run))?;
     } else {
-        for (action, path) in &report.planned {
+        for (action, path) in &report.sync.planned {
             let path = if path == Path::new("") { Path::new(".") } else { path };
             write!(out, "{} ", action_text(*action))?;
             out.write_all(&NameStyle::for_stdout().bytes(path.as_os_str().as_bytes()))?;
@@ -75,14 +160,17 @@ async fn sync(
         }
     }
     out.flush()?;
-    let (copied, target) = (&report.copied, target_text(paths));
-    if let (SyncPaths::Down { source, .. }, false) = (paths, global.quiet || args.json) {
-        note_left_out(source, copied);
+    let (copied, target) = (&report.sync.copied, target_text(paths));
+    if !style.is_quiet && !style.is_json {
+        if let SyncPaths::Down { source, .. } = paths {
+            note_left_out(source, copied);
+        }
+        note_skipped(&report.skipped, |path| in_source(paths, path));
     }
-    let prefix = if args.dry_run { "would copy " } else { "" };
+    let prefix = if style.is_dry_run { "would copy " } else { "" };
     let text = summary.text(copied.files, copied.bytes);
-    summary.show(format_args!("{prefix}{text} to {target}{}", other_counts(&report)));
-    report_failures(report, paths)
+    summary.show(format_args!("{prefix}{text} to {target}{}", other_counts(&report.sync)));
+    report_failures(style.command, report.sync, paths)
 }
 
 fn action_text(action: PlannedAction) -> &'static str {
@@ -95,7 +183,8 @@ fn action_text(action: PlannedAction) -> &'static str {
 
 fn target_text(paths: &SyncPaths) -> String {
     match paths {
-        SyncPaths::Up { target, .. } => target.to_string(),
+        SyncPaths::Up { target, .. } | SyncPaths::FromObjects { target, .. } => target.to_string(),
+        SyncPaths::ToObjects { target, .. } => target.to_string(),
         SyncPaths::Down { target, .. } => printable(target.as_os_str().as_bytes()),
     }
 }
@@ -114,11 +203,11 @@ fn other_counts(report: &SyncReport) -> String {
 }
 
 /// Reports what could not be copied or deleted, by its path in the source or target.
-fn report_failures(report: SyncReport, paths: &SyncPaths) -> CommandResult {
-    let mut results = BatchResult::new("sync");
+fn report_failures(command: &'static str, report: SyncReport, paths: &SyncPaths) -> CommandResult {
+    let mut results = BatchResult::new(command);
     let mut note = |path: PathBuf, error: Error| {
         let is_in_the_way = error.kind() == ErrorKind::IsDirectory;
-        let failure = CommandError::from(error).context(printable(path.as_os_str().as_bytes()));
+        let failure = copy_failure(error).context(printable(path.as_os_str().as_bytes()));
         results.note(Err(if is_in_the_way {
             failure.hint("--delete replaces it, unless it has excluded files")
         } else {
@@ -126,20 +215,26 @@ fn report_failures(report: SyncReport, paths: &SyncPaths) -> CommandResult {
         }))
     };
     for (path, error) in report.copied.failed {
-        let path = match paths {
-            SyncPaths::Up { source, .. } => source.join(path),
-            SyncPaths::Down { source, .. } => below(source, &path),
-        };
-        note(path, error)?;
+        note(in_source(paths, &path), error)?;
     }
     for (path, error) in report.not_deleted {
         let path = match paths {
-            SyncPaths::Up { target, .. } => below(target, &path),
+            SyncPaths::Up { target, .. } | SyncPaths::FromObjects { target, .. } => below(target, &path),
             SyncPaths::Down { target, .. } => target.join(path),
+            SyncPaths::ToObjects { target, .. } => key_url(target, &path),
         };
         note(path, error)?;
     }
     results.finish()
+}
+
+/// The whole path or URL of an entry of the source.
+fn in_source(paths: &SyncPaths, path: &Path) -> PathBuf {
+    match paths {
+        SyncPaths::Up { source, .. } => source.join(path),
+        SyncPaths::Down { source, .. } | SyncPaths::ToObjects { source, .. } => below(source, path),
+        SyncPaths::FromObjects { source, .. } => key_url(source, path),
+    }
 }
 
 /// The output of `sync --json`.
@@ -158,6 +253,15 @@ struct SyncJson {
     failed: usize,
     /// Only for a dry run.
     changes: Vec<ChangeJson>,
+    /// Only with a URL: entries that the other side cannot have.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    skipped: Vec<SkippedJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct SkippedJson {
+    path: String,
+    reason: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -167,7 +271,12 @@ struct ChangeJson {
 }
 
 impl SyncJson {
-    fn new(report: &SyncReport, dry_run: bool) -> Self {
+    fn new(report: &ObjectReport, dry_run: bool) -> Self {
+        let skip = |(path, reason): &(PathBuf, SkipReason)| SkippedJson {
+            path: path.to_string_lossy().into_owned(),
+            reason: reason.to_string(),
+        };
+        let (skipped, report) = (report.skipped.iter().map(skip).collect(), &report.sync);
         let change = |(action, path): &(PlannedAction, PathBuf)| ChangeJson {
             action: action_text(*action),
             path: path.to_string_lossy().into_owned(),
@@ -184,6 +293,7 @@ impl SyncJson {
             only_in_dst: report.only_in_target,
             failed: report.copied.failed.len() + report.not_deleted.len(),
             changes: report.planned.iter().map(change).collect(),
+            skipped,
         }
     }
 }

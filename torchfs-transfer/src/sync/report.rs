@@ -83,6 +83,6 @@ impl SyncReport {
 }
 
 /// The error for a directory in place of a file, whose entries the user does not want to delete.
-pub(super) fn in_the_way() -> Error {
+pub fn in_the_way() -> Error {
     Error::new(ErrorKind::IsDirectory, "the target has a directory with files of this name")
 }

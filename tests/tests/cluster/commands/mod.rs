@@ -1,6 +1,7 @@
 //! Commands of the `torchfs` binary, with a cluster in the test process.
 
 mod administration;
+mod buckets;
 mod contexts;
 mod files;
 mod library;

@@ -1,0 +1,60 @@
+//! [`BucketArgs`]: the flags of all commands that take the URL of a bucket.
+
+use crate::output::shell_quoted;
+use clap::Args;
+use torchfs_objects::Access;
+
+/// How a bucket is reached. Keys are never flags, because other users can read a command line.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Access to buckets")]
+pub struct BucketArgs {
+    /// The server of another provider, such as http://minio:9000 [default: $AWS_ENDPOINT_URL, or that of the profile]
+    #[arg(long, value_name = "URL", alias = "endpoint-url")]
+    pub endpoint: Option<String>,
+    /// The region of an S3 bucket [default: $AWS_REGION, or that of the profile]
+    #[arg(long, value_name = "NAME")]
+    pub region: Option<String>,
+    /// A profile of ~/.aws/config and ~/.aws/credentials [default: $AWS_PROFILE]
+    #[arg(long, value_name = "NAME")]
+    pub aws_profile: Option<String>,
+    /// The storage account of an az:// URL [default: $AZURE_STORAGE_ACCOUNT]
+    #[arg(long, value_name = "NAME")]
+    pub azure_account: Option<String>,
+    /// Send no credentials; for public buckets
+    #[arg(long, conflicts_with = "instance_credentials")]
+    pub anonymous: bool,
+    /// Use the role of this cloud machine, from its instance metadata service
+    #[arg(long)]
+    pub instance_credentials: bool,
+    /// Requests in flight at most; fewer are sent while the server throttles [default: 256]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub requests: Option<u16>,
+}
+
+impl BucketArgs {
+    /// The options for the library.
+    pub fn access(&self) -> Access {
+        let mut access = Access::default();
+        access.endpoint.clone_from(&self.endpoint);
+        access.region.clone_from(&self.region);
+        access.profile.clone_from(&self.aws_profile);
+        access.account.clone_from(&self.azure_account);
+        access.anonymous = self.anonymous;
+        access.instance_credentials = self.instance_credentials;
+        access.requests_max = self.requests.map(usize::from);
+        access
+    }
+
+    /// The flags that decide which bucket is reached and how, for a suggested command. Each ends with a space.
+    pub fn flags_text(&self) -> String {
+        let values = [
+            ("--endpoint", &self.endpoint),
+            ("--region", &self.region),
+            ("--aws-profile", &self.aws_profile),
+            ("--azure-account", &self.azure_account),
+        ];
+        let values = values.map(|(flag, value)| Some(format!("{flag} {} ", shell_quoted(value.as_ref()?.as_bytes()))));
+        let switches = [("--anonymous ", self.anonymous), ("--instance-credentials ", self.instance_credentials)];
+        values.into_iter().chain(switches.map(|(flag, is_given)| is_given.then(|| flag.to_owned()))).flatten().collect()
+    }
+}

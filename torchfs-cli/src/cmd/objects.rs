@@ -1,0 +1,88 @@
+//! What `put`, `get`, `sync` and `import` share for URLs: parsing, flags that do not apply, and reports.
+
+use crate::args::BucketArgs;
+use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
+use crate::output::{count_text, printable};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use torchfs_core::Error;
+use torchfs_objects::ObjectUrl;
+use torchfs_transfer::SkipReason;
+
+/// Skipped entries that are listed. Further ones are counted.
+const SKIPPED_SHOWN_MAX: usize = 10;
+
+/// The URL in an argument; `None` if it is a path.
+///
+/// # Errors
+/// `Usage` for a URL that is not valid.
+pub fn parse_url(argument: &OsStr) -> CommandResult<Option<ObjectUrl>> {
+    if !ObjectUrl::is_url(argument) {
+        return Ok(None);
+    }
+    let text = argument.to_str().ok_or_else(|| CommandError::usage("a URL must be UTF-8"))?;
+    Ok(Some(ObjectUrl::parse(text)?))
+}
+
+/// Refuses flags that would have no effect. `attribute_flags` has those for attributes of files, and whether each is
+/// given.
+///
+/// # Errors
+/// `Usage` with the reason.
+pub fn check_flags(has_url: bool, bucket: &BucketArgs, attribute_flags: &[(&str, bool)]) -> CommandResult {
+    if !has_url && *bucket != BucketArgs::default() {
+        let failure = CommandError::usage("the flags for access to buckets need a URL");
+        return Err(failure.hint("a URL looks like s3://bucket/prefix"));
+    }
+    match attribute_flags.iter().find(|(_, is_given)| has_url && *is_given) {
+        Some((flag, _)) => {
+            Err(CommandError::usage(format!("{flag} does not apply to a URL: objects have only content and a time")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The failure for a URL on the side of a copy that must be in TorchFS.
+pub fn not_in_torchfs(hint: &str) -> CommandError {
+    CommandError::usage("one side of a copy must be in TorchFS").hint(hint)
+}
+
+/// A failure of a copy with a URL. If its message names the URL, the cluster is not at fault.
+pub fn copy_failure(error: Error) -> CommandError {
+    let failure = CommandError::from(error);
+    if failure.exit == Exit::Unavailable && failure.message.contains("://") {
+        return failure.hint("check the endpoint and the network; it is safe to try again");
+    }
+    failure
+}
+
+/// The URL of a key below a prefix, for messages.
+pub fn key_url(prefix: &ObjectUrl, key: &Path) -> PathBuf {
+    prefix.join(&key.to_string_lossy()).to_string().into()
+}
+
+/// Reports entries that failed. `name` returns the whole path or URL of one.
+///
+/// # Errors
+/// If stdout is closed.
+pub fn note_failed(
+    results: &mut BatchResult,
+    failed: Vec<(PathBuf, Error)>,
+    name: impl Fn(&Path) -> PathBuf,
+) -> CommandResult {
+    let failure =
+        |(path, error): (PathBuf, Error)| copy_failure(error).context(printable(name(&path).as_os_str().as_bytes()));
+    failed.into_iter().map(failure).try_for_each(|failure| results.note(Err(failure)))
+}
+
+/// Prints entries that have no copy, with the reason.
+pub fn note_skipped(skipped: &[(PathBuf, SkipReason)], name: impl Fn(&Path) -> PathBuf) {
+    for (path, reason) in skipped.iter().take(SKIPPED_SHOWN_MAX) {
+        note!("{}: skipped: {reason}", printable(name(path).as_os_str().as_bytes()));
+    }
+    if skipped.len() > SKIPPED_SHOWN_MAX {
+        let more = count_text((skipped.len() - SKIPPED_SHOWN_MAX) as u64);
+        note!("{more} more skipped; `{} sync --dry-run --json` lists all", super::program());
+    }
+}

@@ -1,0 +1,405 @@
+//! [`ObjectDownload`]: turns a listing of objects into directories and files of the cluster. A [`FileMaker`] supplies the
+//! content of each new file, and the upload of `put` stores and commits it.
+//!
+//! The rules: small files reach the packer in the order of their keys, and nothing is deleted before the listing is
+//! complete. The exception is a file that a directory replaces.
+
+use super::cluster_entry::ClusterEntry;
+use super::comparison::{ComparedName, ListingComparison, check_options, sorted_listing};
+use super::etag::{etag_xattr, is_copy_of, mtime_of};
+use super::report::{ObjectReport, SkipReason};
+use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
+use crate::cluster_page::list_one;
+use crate::options::{Progress, TreeOptions};
+use crate::put::TreeUpload;
+use crate::source_walk::Destination;
+use crate::sync::cluster_removal::ClusterRemoval;
+use crate::sync::options::SyncOptions;
+use crate::sync::report::{PlannedAction, in_the_way};
+use crate::walk::{EntryContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::{Semaphore, mpsc};
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{DirEntry, FileKind, Name, NewInode, NewKind};
+use torchfs_core::settings::PACK_BYTES_MAX;
+use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
+use torchfs_objects::{ObjectInfo, ObjectSource};
+
+/// Fetched files that may wait for the packer.
+const FETCHED_MAX: usize = 32;
+
+/// Files of one packed stripe. A full stripe of tiny files takes so many requests that an interruption would lose much.
+const PACKED_FILES_MAX: u64 = 4096;
+
+/// The step that gives a new file its content.
+pub trait FileMaker: Send + Sync + 'static {
+    /// Whether an existing file may stay if it has the size, time and ETag of its object. The entry has its extents.
+    fn accepts(&self, there: &DirEntry) -> bool;
+
+    /// The memory that [`FileMaker::content`] needs. It limits the files in progress.
+    fn memory_bytes(&self, object: &ObjectInfo) -> u64;
+
+    /// Returns the content of the file for an object, which it may replace by a newer version. The outer error ends the
+    /// copy, the inner one concerns only this file.
+    fn content(
+        &self,
+        object: &mut ObjectInfo,
+        profile: Profile,
+    ) -> impl Future<Output = Result<Result<EntryContent>>> + Send;
+}
+
+/// Handling of a file in the place of a directory, and the reverse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ObstaclePolicy {
+    /// It stays, and the copy fails, as with cp(1).
+    Keep,
+    /// It is removed. A directory with entries needs [`SyncOptions::is_delete`].
+    Remove,
+}
+
+/// Makes a file below the directory `target` for each object of `source`.
+///
+/// # Errors
+/// See [`sync_from_objects`](crate::sync_from_objects).
+pub async fn download_tree(
+    client: &Client,
+    source: &ObjectSource,
+    target: &[u8],
+    options: &SyncOptions,
+    obstacles: ObstaclePolicy,
+    maker: impl FileMaker,
+) -> Result<ObjectReport> {
+    check_options(options)?;
+    let mut listing = sorted_listing(source).await;
+    // A mistyped prefix must not look like an empty directory, which would delete the target.
+    let Some(first) = listing.try_next().await? else {
+        return Err(Error::new(ErrorKind::NotFound, format!("{}: there are no objects below this URL", source.url())));
+    };
+    let directory = match client.stat(target).await {
+        Err(error) if error.kind() == ErrorKind::NotFound && options.is_dry_run => None,
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(client.mkdir_all(target).await?.ino),
+        Ok(attr) if attr.kind != FileKind::Directory => {
+            let message = format!("{}: is not a directory", String::from_utf8_lossy(target));
+            return Err(Error::new(ErrorKind::NotDirectory, message));
+        }
+        found => Some(found?.ino),
+    };
+    let listing = stream::iter([Ok(first)]).chain(listing).boxed();
+    let comparison = ListingComparison::new(client.namespace(), directory, listing, &options.exclusions);
+    // A dry run creates nothing there.
+    let parent = directory.unwrap_or(InodeId::ROOT);
+    Box::pin(run(client, parent, options, maker, DownloadSource::Tree(comparison, obstacles))).await
+}
+
+/// Makes the file `target` for one object.
+///
+/// # Errors
+/// See [`put_object`](crate::put_object).
+pub async fn download_object(
+    client: &Client,
+    object: ObjectInfo,
+    target: &[u8],
+    options: TreeOptions,
+    maker: impl FileMaker,
+) -> Result<ObjectReport> {
+    let namespace = client.namespace();
+    let Destination { parent, name, .. } = Destination::find(namespace, target, false).await?;
+    let there = match namespace.lookup(parent, name.clone()).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        attr => list_one(namespace, attr?).await?.listing.entries.pop(),
+    };
+    let file = ObjectFile { parent: TARGET_PARENT, name, object, there };
+    let options = SyncOptions { copy: options, ..SyncOptions::default() };
+    Box::pin(run(client, parent, &options, maker, DownloadSource::File(file))).await
+}
+
+/// What is copied into the target directory.
+enum DownloadSource<'a> {
+    Tree(ListingComparison<'a>, ObstaclePolicy),
+    File(ObjectFile),
+}
+
+/// Runs the download beside the upload into the cluster. What was fetched is committed, even if the download fails.
+async fn run(
+    client: &Client,
+    parent: InodeId,
+    options: &SyncOptions,
+    maker: impl FileMaker,
+    source: DownloadSource<'_>,
+) -> Result<ObjectReport> {
+    let _retained = client.retain_uncommitted();
+    let (profile, _) = client.namespace().profile(parent).await?;
+    let (changes, found) = mpsc::channel(FETCHED_MAX);
+    let step = FileStep {
+        client: client.clone(),
+        maker,
+        profile,
+        progress: Arc::clone(&options.copy.progress),
+        is_dry_run: options.is_dry_run,
+        queries: Semaphore::new(QUERIES_MAX),
+    };
+    let download = ObjectDownload {
+        options,
+        step: Arc::new(step),
+        changes,
+        tasks: TaskWindow::new(),
+        failures: FailureStreak::default(),
+        packed_files: 0,
+        report: ObjectReport::default(),
+    };
+    // The name is not used, and the modes of the entries are final.
+    let destination = Destination { parent, name: Name::new("objects")?, existing_target: None };
+    let copy = TreeOptions { preserve_permissions: true, ..options.copy.clone() };
+    let mut upload = Box::pin(TreeUpload::new(client, profile, None, &destination, copy).for_sync().run(found));
+    let (report, mut copied) = tokio::select! {
+        report = Box::pin(download.run(source)) => (report, upload.await?),
+        copied = &mut upload => return Err(copied.expect_err("only a failure ends an upload before its source")),
+    };
+    let mut report = report?;
+    if !options.is_dry_run {
+        copied.failed.append(&mut report.sync.copied.failed);
+        report.sync.copied = copied;
+    }
+    Ok(report)
+}
+
+/// An object and its place in the cluster.
+#[derive(Debug)]
+struct ObjectFile {
+    parent: Slot,
+    name: Name,
+    object: ObjectInfo,
+    /// The entry with this name. It is no directory.
+    there: Option<DirEntry>,
+}
+
+/// What became of an [`ObjectFile`].
+#[derive(Debug)]
+enum FileOutcome {
+    Unchanged,
+    /// A dry run would copy the object.
+    Planned(ObjectInfo),
+    Made(Box<SourceEntry>),
+    Failed(PathBuf, Error),
+}
+
+/// The work on one file, which runs as a task.
+struct FileStep<M> {
+    client: Client,
+    maker: M,
+    profile: Profile,
+    progress: Arc<Progress>,
+    is_dry_run: bool,
+    queries: Semaphore,
+}
+
+impl<M: FileMaker> FileStep<M> {
+    async fn run(self: Arc<Self>, file: ObjectFile) -> Result<FileOutcome> {
+        let ObjectFile { parent, name, mut object, there } = file;
+        if let Some(there) = there.as_ref().filter(|there| self.maker.accepts(there)) {
+            let _turn = self.queries.acquire().await;
+            if is_copy_of(self.client.namespace(), &there.attr, &object).await.context(|| object.key.clone())? {
+                return Ok(FileOutcome::Unchanged);
+            }
+        }
+        if self.is_dry_run {
+            return Ok(FileOutcome::Planned(object));
+        }
+        self.progress.files_total.fetch_add(1, Relaxed);
+        let path = PathBuf::from(&object.key);
+        let what = match self.maker.content(&mut object, self.profile).await? {
+            Ok(what) => what,
+            Err(error) => return Ok(FileOutcome::Failed(path, error)),
+        };
+        let mtime = mtime_of(&object);
+        let inode = NewInode { mtime: Some(mtime), ..self.new_inode(NewKind::File, 0o666) };
+        let replaced = there.map(|there| there.attr);
+        let inode = match replaced.as_ref().filter(|attr| attr.kind == FileKind::File) {
+            Some(attr) => inode.with_permissions_of(attr),
+            None => inode,
+        };
+        let needs_new_inode = replaced.is_some_and(|attr| attr.nlink > 1);
+        let xattrs = vec![etag_xattr(&object, mtime)?];
+        let entry = SourceEntry { path, parent, name, slot: None, linked: None, needs_new_inode, inode, what, xattrs };
+        Ok(FileOutcome::Made(Box::new(entry)))
+    }
+
+    fn new_inode(&self, kind: NewKind, mode: u32) -> NewInode {
+        let (uid, gid) = self.client.owner();
+        NewInode { kind, mode: mode & !self.client.umask(), uid, gid, mtime: None }
+    }
+}
+
+/// Starts the work on each object, and passes the results on to the upload.
+struct ObjectDownload<'a, M> {
+    options: &'a SyncOptions,
+    step: Arc<FileStep<M>>,
+    changes: mpsc::Sender<WalkEvent>,
+    tasks: TaskWindow<Result<FileOutcome>>,
+    failures: FailureStreak,
+    packed_files: u64,
+    report: ObjectReport,
+}
+
+impl<M: FileMaker> ObjectDownload<'_, M> {
+    async fn run(mut self, source: DownloadSource<'_>) -> Result<ObjectReport> {
+        match source {
+            DownloadSource::Tree(comparison, obstacles) => self.walk(comparison, obstacles).await?,
+            DownloadSource::File(file) => self.start(file).await?,
+        }
+        self.finish_tasks().await?;
+        Ok(self.report)
+    }
+
+    async fn walk(&mut self, mut comparison: ListingComparison<'_>, obstacles: ObstaclePolicy) -> Result<()> {
+        let (mut open, mut slots) = (vec![TARGET_PARENT], TARGET_PARENT);
+        // What is deleted after the listing, and the files that replace directories then.
+        let (mut extra, mut postponed) = (Vec::new(), Vec::new());
+        loop {
+            let compared = match comparison.next().await {
+                Ok(Some(compared)) => compared,
+                Ok(None) => break,
+                Err(error) => return self.finish_tasks().await.and(Err(error)),
+            };
+            let parent = open.last().copied().unwrap_or(TARGET_PARENT);
+            match compared {
+                ComparedName::Enter { path, name, there } => {
+                    slots += 1;
+                    open.push(slots);
+                    match there {
+                        Some(there) if there.is_directory() => {
+                            self.pass(WalkEvent::Kept { slot: slots, ino: there.entry.attr.ino }).await?;
+                            continue;
+                        }
+                        Some(there) if obstacles == ObstaclePolicy::Remove => self.remove(vec![there.into()]).await?,
+                        _ => {}
+                    }
+                    self.create_directory(path, parent, name, slots).await?;
+                }
+                ComparedName::Leave => drop(open.pop()),
+                ComparedName::Object { name, object, there: Some(there) } if there.is_directory() => {
+                    if obstacles == ObstaclePolicy::Remove && (self.options.is_delete || there.is_empty_directory()) {
+                        extra.push(there.into());
+                        postponed.push(ObjectFile { parent, name, object, there: None });
+                    } else {
+                        self.report.sync.copied.failed.push((there.path, in_the_way()));
+                    }
+                }
+                ComparedName::Object { name, object, there } => {
+                    self.start(ObjectFile { parent, name, object, there: there.map(|there| there.entry) }).await?;
+                }
+                ComparedName::OnlyInCluster(there) if self.options.is_delete => extra.push(there.into()),
+                ComparedName::OnlyInCluster(_) => self.report.sync.only_in_target += 1,
+                ComparedName::Marker(object) => {
+                    self.report.skipped.push((object.key.into(), SkipReason::DirectoryMarker))
+                }
+                ComparedName::Refused(object, error) => self.report.sync.copied.failed.push((object.key.into(), error)),
+            }
+        }
+        self.finish_tasks().await?;
+        self.remove(extra).await?;
+        for file in postponed {
+            self.start(file).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_directory(&mut self, path: PathBuf, parent: Slot, name: Name, slot: Slot) -> Result<()> {
+        if self.options.is_dry_run {
+            self.report.sync.copied.directories += 1;
+            self.report.sync.planned.push((PlannedAction::Copy, path));
+            return Ok(());
+        }
+        let (inode, slot) = (self.step.new_inode(NewKind::Directory, 0o777), Some(slot));
+        let (what, xattrs) = (EntryContent::Plain, Vec::new());
+        let entry = SourceEntry { path, parent, name, slot, linked: None, needs_new_inode: false, inode, what, xattrs };
+        self.pass(WalkEvent::Entry(Box::new(entry))).await
+    }
+
+    async fn start(&mut self, file: ObjectFile) -> Result<()> {
+        while let Some(outcome) = self.tasks.next_due().await? {
+            self.settle(outcome?).await?;
+        }
+        let bytes = self.step.maker.memory_bytes(&file.object);
+        let task = Arc::clone(&self.step).run(file);
+        if bytes <= PACK_BYTES_MAX || self.options.is_dry_run {
+            self.tasks.spawn_ordered(bytes, task);
+        } else {
+            self.tasks.spawn(bytes, task);
+        }
+        Ok(())
+    }
+
+    async fn finish_tasks(&mut self) -> Result<()> {
+        while let Some(outcome) = self.tasks.next().await? {
+            self.settle(outcome?).await?;
+        }
+        Ok(())
+    }
+
+    async fn settle(&mut self, outcome: FileOutcome) -> Result<()> {
+        let report = &mut self.report.sync;
+        match outcome {
+            FileOutcome::Unchanged => report.unchanged += 1,
+            FileOutcome::Planned(object) => {
+                report.copied.files += 1;
+                report.copied.bytes += object.size;
+                report.planned.push((PlannedAction::Copy, object.key.into()));
+            }
+            FileOutcome::Failed(path, error) => {
+                if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) {
+                    self.failures.count(&error)?;
+                }
+                report.copied.failed.push((path, error));
+            }
+            FileOutcome::Made(entry) => {
+                self.failures.reset();
+                self.packed_files += u64::from(matches!(entry.what, EntryContent::Memory(_)));
+                self.pass(WalkEvent::Entry(entry)).await?;
+                if self.packed_files == PACKED_FILES_MAX {
+                    self.packed_files = 0;
+                    self.pass(WalkEvent::Flush).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn pass(&mut self, event: WalkEvent) -> Result<()> {
+        let sent = self.changes.send(event).await;
+        sent.map_err(|_| Error::new(ErrorKind::Cancelled, "the copy was cancelled"))
+    }
+
+    /// Removes entries with everything below them.
+    async fn remove(&mut self, extra: Vec<ExtraEntry>) -> Result<()> {
+        let SyncOptions { exclusions, is_dry_run, .. } = self.options;
+        let mut removal = ClusterRemoval::new(self.step.client.namespace(), exclusions, *is_dry_run);
+        for entries in extra.chunk_by(|one, other| one.parent == other.parent) {
+            let (parent, directory) = (entries[0].parent, entries[0].path.parent().unwrap_or(Path::new("")));
+            removal.remove(parent, directory, entries.iter().map(|extra| extra.entry.clone()).collect()).await?;
+        }
+        if *is_dry_run {
+            self.report.sync.planned.extend(extra.into_iter().map(|extra| (PlannedAction::Delete, extra.path)));
+        }
+        self.report.sync.deleted += removal.removed;
+        self.report.sync.not_deleted.append(&mut removal.failed);
+        Ok(())
+    }
+}
+
+/// An entry to delete, without the locations of its content.
+#[derive(Debug)]
+struct ExtraEntry {
+    parent: InodeId,
+    path: PathBuf,
+    entry: DirEntry,
+}
+
+impl From<ClusterEntry> for ExtraEntry {
+    fn from(there: ClusterEntry) -> Self {
+        ExtraEntry { parent: there.parent, path: there.path, entry: DirEntry { extents: Vec::new(), ..there.entry } }
+    }
+}

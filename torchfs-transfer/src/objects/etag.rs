@@ -1,0 +1,47 @@
+//! The extended attribute that says which version of an object a file is a copy of.
+//!
+//! Its value is the modification time of the copy, a space, and the ETag. So a write to the file invalidates it.
+
+use std::time::SystemTime;
+use torchfs_core::meta::{Attr, FileKind, Timestamp, XattrName};
+use torchfs_core::namespace::Namespace;
+use torchfs_core::{ErrorKind, Result};
+use torchfs_objects::ObjectInfo;
+
+const ETAG_XATTR: &str = "user.torchfs.etag";
+
+/// The modification time of a new copy of an object. It has whole seconds, because only listings have fractions.
+pub fn mtime_of(object: &ObjectInfo) -> Timestamp {
+    Timestamp { nanos: 0, ..object.modified.unwrap_or_else(SystemTime::now).into() }
+}
+
+/// A modification time as text.
+pub fn time_label(time: Timestamp) -> String {
+    format!("{}.{:09}", time.seconds, time.nanos)
+}
+
+/// The attribute of a copy with this modification time.
+///
+/// # Errors
+/// None: the name is valid.
+pub fn etag_xattr(object: &ObjectInfo, mtime: Timestamp) -> Result<(XattrName, Vec<u8>)> {
+    Ok((XattrName::new(ETAG_XATTR)?, format!("{} {}", time_label(mtime), object.etag).into_bytes()))
+}
+
+/// Whether a file is an unchanged copy of this version of an object. Size and time count too, because some servers
+/// give different content the same ETag.
+///
+/// # Errors
+/// Errors of metadata.
+pub async fn is_copy_of(namespace: &Namespace, file: &Attr, object: &ObjectInfo) -> Result<bool> {
+    let has_time = object.modified.is_none() || mtime_of(object) == file.mtime;
+    let has_size = file.kind == FileKind::File && file.size == object.size;
+    if !has_size || !has_time || file.xattr_bytes == 0 || object.etag.is_empty() {
+        return Ok(false);
+    }
+    let (name, expected) = etag_xattr(object, file.mtime)?;
+    match namespace.xattr(file.ino, name).await {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute) => Ok(false),
+        value => Ok(value? == expected),
+    }
+}

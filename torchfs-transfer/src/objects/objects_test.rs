@@ -1,0 +1,359 @@
+//! Copies between objects and an in-memory cluster. The quick tier has a mock of the Hub, the long tier real servers.
+
+use crate::rig_test::{TransferRig, bytes};
+use crate::{Exclusions, ObjectReport, PlannedAction, SkipReason, SyncOptions, TreeOptions};
+use crate::{get_object, get_stream, put_object, put_objects, put_stream, sync_from_objects, sync_to_objects};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use torchfs_core::meta::FileKind;
+use torchfs_core::{ErrorKind, Result};
+use torchfs_objects::testing::{MockHub, ProxyFault, TestProxy, TestServer};
+use torchfs_objects::{ObjectInfo, ObjectSource, ObjectTarget};
+
+/// Content by relative path.
+type Files = BTreeMap<String, Vec<u8>>;
+
+/// Names whose order differs between keys and directories, and sizes on both sides of the limit for packing.
+fn sample_files(large_bytes: usize) -> Files {
+    let sizes =
+        [("a.txt", 10), ("a/b", 2000), ("a/b.d/c", 1), ("a0", 0), ("ä b+%20#?.png", 7), ("z/large", large_bytes)];
+    sizes.into_iter().zip(1..).map(|((key, len), seed)| (key.to_owned(), bytes(seed, len))).collect()
+}
+
+fn deleting() -> SyncOptions {
+    SyncOptions { is_delete: true, ..SyncOptions::default() }
+}
+
+/// Copied, unchanged and deleted entries of a run without failures.
+#[track_caller]
+fn counts(report: Result<ObjectReport>) -> (u64, u64, u64) {
+    let report = report.expect("copies").sync;
+    assert!(report.copied.failed.is_empty() && report.not_deleted.is_empty(), "{report:?}");
+    (report.copied.files, report.unchanged, report.deleted)
+}
+
+fn failed_paths(report: &ObjectReport) -> Vec<String> {
+    let mut paths: Vec<_> =
+        report.sync.copied.failed.iter().map(|(path, _)| path.to_string_lossy().into_owned()).collect();
+    paths.sort();
+    paths
+}
+
+impl TransferRig {
+    async fn write_file(&self, path: &str, content: &[u8]) {
+        self.client.mkdir_all(Path::new(path).parent().unwrap().to_str().unwrap()).await.unwrap();
+        put_stream(&self.client, content, path, 0o644).await.unwrap();
+    }
+
+    async fn files_below(&self, top: &str) -> Files {
+        let (mut files, mut directories) = (Files::new(), vec![String::new()]);
+        while let Some(directory) = directories.pop() {
+            for entry in self.client.list(format!("{top}/{directory}")).await.unwrap() {
+                let path = format!("{directory}{}", entry.name);
+                if entry.attr.kind == FileKind::Directory {
+                    directories.push(format!("{path}/"));
+                } else {
+                    let content = files.entry(path.clone()).or_default();
+                    get_stream(&self.client, format!("{top}/{path}"), content).await.unwrap();
+                }
+            }
+        }
+        files
+    }
+}
+
+async fn hub_with(files: &Files) -> MockHub {
+    let hub = MockHub::start().await;
+    files.iter().for_each(|(key, content)| hub.put(key, content.clone()));
+    hub
+}
+
+/// The newest commit.
+fn source_of(hub: &MockHub) -> ObjectSource {
+    ObjectSource::open(&hub.url(), &hub.access(hub.address())).unwrap()
+}
+
+#[tokio::test]
+async fn a_second_run_copies_only_what_has_changed_on_either_side() {
+    let (rig, mut files) = (TransferRig::new().await, sample_files(1_100_000));
+    let hub = hub_with(&files).await;
+    let sync = async |options| sync_from_objects(&rig.client, &source_of(&hub), "/d/e", options).await;
+    assert_eq!(counts(sync(SyncOptions::default()).await), (6, 0, 0));
+    assert_eq!(counts(sync(deleting()).await), (0, 6, 0));
+
+    files.insert("a/b".to_owned(), bytes(9, 2000));
+    hub.put("a/b", bytes(9, 2000));
+    files.remove("a/b.d/c");
+    hub.delete("a/b.d/c");
+    rig.write_file("/d/e/a.txt", b"same size!").await;
+    let kept = sync(SyncOptions::default()).await.unwrap().sync;
+    assert_eq!((kept.copied.files, kept.copied.bytes, kept.only_in_target), (2, 2010, 1));
+    assert_eq!(counts(sync(deleting()).await), (0, 5, 2));
+    assert!(rig.files_below("/d/e").await == files);
+}
+
+#[tokio::test]
+async fn small_objects_share_a_stripe_in_the_order_of_their_keys() {
+    let files: Files = (0..200).map(|number| (format!("{number:03}"), bytes(number, 100))).collect();
+    let (rig, hub) = (TransferRig::new().await, hub_with(&files).await);
+    counts(put_objects(&rig.client, &source_of(&hub), "/d", TreeOptions::default()).await);
+    let directory = rig.client.stat("/d").await.unwrap().ino;
+    let entries: Vec<_> = rig.client.namespace().list(directory).with_extents().entries().try_collect().await.unwrap();
+    let places: Vec<_> =
+        entries.iter().map(|entry| (entry.extents[0].stripe, entry.extents[0].stripe_offset)).collect();
+    assert_eq!(places, (0..200).map(|number| (places[0].0, number * 100)).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn a_dry_run_and_excluded_names_change_nothing() {
+    let (rig, hub) = (TransferRig::new().await, hub_with(&sample_files(5)).await);
+    rig.write_file("/d/own.txt", b"stays").await;
+    rig.write_file("/d/extra", b"goes").await;
+    let options = SyncOptions { exclusions: Exclusions::new(["*.txt", "a/", "*.png"]).unwrap(), ..deleting() };
+    let (source, before) = (source_of(&hub), rig.files_below("/d").await);
+    let dry_run = SyncOptions { is_dry_run: true, ..options.clone() };
+    let mut planned = sync_from_objects(&rig.client, &source, "/d", dry_run).await.unwrap().sync.planned;
+    planned.sort_by(|one, other| one.1.cmp(&other.1));
+    let (copy, delete) = (PlannedAction::Copy, PlannedAction::Delete);
+    let expected = [(copy, "a0"), (delete, "extra"), (copy, "z"), (copy, "z/large")];
+    assert_eq!(planned, expected.map(|(action, path)| (action, PathBuf::from(path))));
+    assert_eq!(rig.files_below("/d").await, before);
+    assert_eq!(counts(sync_from_objects(&rig.client, &source, "/d", options).await), (2, 0, 1));
+    assert!(rig.files_below("/d").await.keys().eq(["a0", "own.txt", "z/large"]));
+}
+
+#[tokio::test]
+async fn entries_of_another_kind_are_replaced_and_never_followed() {
+    let (rig, files) = (TransferRig::new().await, sample_files(5));
+    let hub = hub_with(&files).await;
+    rig.write_file("/outside/b", b"stays").await;
+    rig.write_file("/d/a0/own", b"in the way").await;
+    rig.client.symlink("/outside", "/d/a").await.unwrap();
+    rig.client.symlink("/outside/b", "/d/a.txt").await.unwrap();
+    rig.client.mkdir("/d/z").await.unwrap();
+    rig.client.link("/outside/b", "/d/z/large").await.unwrap();
+    let source = source_of(&hub);
+    let put = put_objects(&rig.client, &source, "/d", TreeOptions::default()).await.unwrap();
+    assert_eq!(failed_paths(&put), ["a", "a/b", "a/b.d", "a/b.d/c", "a0"]);
+    let kept = sync_from_objects(&rig.client, &source, "/d", SyncOptions::default()).await.unwrap();
+    assert_eq!(failed_paths(&kept), ["a0"]);
+    assert_eq!(counts(sync_from_objects(&rig.client, &source, "/d", deleting()).await), (1, 5, 2));
+    assert_eq!(rig.files_below("/d").await, files);
+    assert_eq!(rig.files_below("/outside").await, Files::from([("b".to_owned(), b"stays".to_vec())]));
+}
+
+#[tokio::test]
+async fn a_dead_link_in_a_list_fails_after_the_others_and_deletes_nothing() {
+    let (rig, hub) = (TransferRig::new().await, hub_with(&sample_files(5)).await);
+    rig.write_file("/d/dead", b"stays").await;
+    let list = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&list, ["z/large", "dead", "a.txt"].map(|path| hub.web_url(path)).join("\n")).unwrap();
+    let url = format!("urls://{}", list.path().display()).parse().unwrap();
+    let source = ObjectSource::open(&url, &hub.access(hub.address())).unwrap();
+    let error = sync_from_objects(&rig.client, &source, "/d", deleting()).await.unwrap_err();
+    assert!(error.to_string().contains("dead"), "{error}");
+    assert!(rig.files_below("/d").await.keys().eq(["a.txt", "dead", "z/large"]));
+}
+
+/// A bucket of a real server behind a proxy, and a cluster.
+struct BucketRig {
+    rig: TransferRig,
+    server: TestServer,
+    proxy: TestProxy,
+}
+
+impl BucketRig {
+    async fn new(server: TestServer) -> Self {
+        BucketRig { rig: TransferRig::new().await, proxy: TestProxy::start(server.address()).await, server }
+    }
+
+    fn target(&self, prefix: &str) -> ObjectTarget {
+        let url = self.server.url(&format!("bucket/{prefix}"));
+        ObjectTarget::open(&url, &self.server.access(self.proxy.address())).unwrap()
+    }
+
+    async fn fill(&self, prefix: &str, files: &Files) {
+        let put = |(key, content): (&String, &Vec<u8>)| {
+            let (key, content) = (format!("{prefix}/{key}"), Bytes::from(content.clone()));
+            async move { self.server.put_raw("bucket", &key, content).await }
+        };
+        futures::StreamExt::for_each_concurrent(futures::stream::iter(files), 16, put).await;
+    }
+
+    async fn objects_below(&self, prefix: &str) -> Files {
+        let (source, mut files) = (self.target(prefix).source().clone(), Files::new());
+        for object in source.list().try_collect::<Vec<_>>().await.unwrap() {
+            files.insert(object.key.clone(), source.read(&object, 0..object.size).await.unwrap().into());
+        }
+        files
+    }
+
+    async fn import(&self, prefix: &str, options: SyncOptions) -> Result<ObjectReport> {
+        sync_from_objects(&self.rig.client, self.target(prefix).source(), format!("/{prefix}"), options).await
+    }
+
+    async fn export(&self, directory: &str, prefix: &str, options: SyncOptions) -> Result<ObjectReport> {
+        sync_to_objects(&self.rig.client, directory, &self.target(prefix), options).await
+    }
+
+    /// Requests that read, write or delete objects since the last call.
+    fn transfers(&self) -> usize {
+        let requests = self.proxy.requests();
+        self.proxy.clear_requests();
+        requests.iter().filter(|line| !line.starts_with("HEAD ") && !line.contains("prefix=")).count()
+    }
+
+    async fn round_trip_with_faults(&self) {
+        let mut files = sample_files(20_000_000);
+        self.fill("in", &files).await;
+        let throttled = ProxyFault::Status { code: 503, retry_after_seconds: None };
+        self.proxy.inject("/in/a/b", 2, throttled);
+        self.proxy.inject("/in/z/large", 1, ProxyFault::Cut { body_bytes: 100_000 });
+        self.proxy.inject("/out/", 3, ProxyFault::Status { code: 429, retry_after_seconds: Some(0) });
+        assert_eq!(counts(self.import("in", deleting()).await), (6, 0, 0));
+        assert_eq!(counts(self.export("/in", "out", deleting()).await), (6, 0, 0));
+        assert!(self.rig.files_below("/in").await == files && self.objects_below("out").await == files);
+        assert!(self.transfers() > 12);
+        assert_eq!(counts(self.import("in", deleting()).await), (0, 6, 0));
+        assert_eq!(counts(self.export("/in", "out", deleting()).await), (0, 6, 0));
+        assert_eq!(counts(self.export("/in", "in", deleting()).await), (0, 6, 0));
+        assert_eq!(self.transfers(), 0);
+
+        // The sizes stay, and perhaps the second.
+        self.server.put_raw("bucket", "in/a/b", bytes(8, 2000).into()).await;
+        assert_eq!(counts(self.import("in", deleting()).await), (1, 5, 0));
+        files.insert("a/b".to_owned(), bytes(8, 2000));
+        assert!(self.rig.files_below("/in").await == files);
+        self.rig.write_file("/in/a/b", &bytes(9, 2000)).await;
+        files.insert("a/b".to_owned(), bytes(9, 2000));
+        self.rig.client.remove_all("/in/z").await.unwrap();
+        files.remove("z/large");
+        let dry_run = self.export("/in", "out", SyncOptions { is_dry_run: true, ..deleting() }).await.unwrap();
+        assert_eq!(
+            dry_run.sync.planned,
+            [(PlannedAction::Copy, "a/b".into()), (PlannedAction::Delete, "z/large".into())]
+        );
+        assert_eq!(counts(self.export("/in", "out", deleting()).await), (1, 4, 1));
+        assert!(self.objects_below("out").await == files);
+    }
+
+    async fn a_changed_object_is_copied_in_its_new_version(&self) {
+        let (client, target) = (&self.rig.client, self.target("one"));
+        for size in [100, 9_000_000] {
+            self.server.put_raw("bucket", "one/key", bytes(1, size).into()).await;
+            let listed: ObjectInfo = target.source().head("key").await.unwrap();
+            self.rig.write_file("/one/new", &bytes(2, size + 1)).await;
+            get_object(client, "/one/new", &target, "key", TreeOptions::default()).await.unwrap();
+            counts(put_object(client, target.source(), listed.clone(), "/one/copy", TreeOptions::default()).await);
+            assert!(self.rig.files_below("/one").await["copy"] == bytes(2, size + 1));
+            target.delete("key").await.unwrap();
+            let gone = put_object(client, target.source(), listed, "/one/gone", TreeOptions::default()).await.unwrap();
+            assert_eq!(gone.sync.copied.failed[0].1.kind(), ErrorKind::NotFound);
+            assert_eq!(client.stat("/one/gone").await.unwrap_err().kind(), ErrorKind::NotFound);
+        }
+    }
+
+    async fn an_interrupted_run_or_listing_deletes_nothing(&self) {
+        let files: Files = (0..1100).map(|number| (format!("{}/{number}", number % 3), bytes(number, 30))).collect();
+        self.fill("many", &files).await;
+        self.rig.write_file("/many/0/0-extra", b"only in the cluster").await;
+        self.rig.write_file("/few/file", b"the only one").await;
+        self.proxy.inject(
+            "continuation-token",
+            usize::MAX,
+            ProxyFault::Status { code: 403, retry_after_seconds: None },
+        );
+        assert_eq!(self.import("many", deleting()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(self.export("/few", "many", deleting()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        self.proxy.clear_faults();
+        let mut partial = self.rig.files_below("/many").await;
+        assert!(partial.remove("0/0-extra").is_some() && (900..=1000).contains(&partial.len()));
+        assert_eq!(self.import("mistyped", deleting()).await.unwrap_err().kind(), ErrorKind::NotFound);
+        assert_eq!(self.rig.client.stat("/mistyped").await.unwrap_err().kind(), ErrorKind::NotFound);
+
+        // Dropping the future is what Ctrl-C does.
+        let options = SyncOptions::default();
+        let progress = options.copy.progress.clone();
+        let has_begun = async {
+            while progress.files_total.load(Relaxed) < 50 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            () = has_begun => {}
+            done = self.import("many", options) => drop(done.unwrap()),
+        }
+        let mut partial = self.rig.files_below("/many").await;
+        assert!(partial.remove("0/0-extra").is_some() && partial.iter().all(|(key, content)| files[key] == *content));
+        let (copied, unchanged, deleted) = counts(self.import("many", deleting()).await);
+        assert!(copied + unchanged == 1100 && unchanged >= 900 && deleted == 1);
+        assert!(self.rig.files_below("/many").await == files);
+    }
+
+    async fn names_that_cannot_be_keys_are_reported(&self) {
+        let client = &self.rig.client;
+        self.rig.write_file("/odd/good", b"good").await;
+        self.rig.write_file("/odd/line\nbreak", b"x").await;
+        put_stream(client, &b"x"[..], b"/odd/\xff", 0o644).await.unwrap();
+        client.mkdir("/odd/empty").await.unwrap();
+        client.symlink("good", "/odd/link").await.unwrap();
+        let report = self.export("/odd", "odd", deleting()).await.unwrap();
+        assert_eq!(failed_paths(&report), ["line\nbreak", "\u{fffd}"]);
+        assert_eq!(
+            report.skipped,
+            [("empty".into(), SkipReason::EmptyDirectory), ("link".into(), SkipReason::SymbolicLink)]
+        );
+        assert!(self.objects_below("odd").await.keys().eq(["good"]));
+    }
+
+    async fn check_all(&self) {
+        Box::pin(self.round_trip_with_faults()).await;
+        Box::pin(self.a_changed_object_is_copied_in_its_new_version()).await;
+        Box::pin(self.names_that_cannot_be_keys_are_reported()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn copies_work_with_minio() {
+    let bucket = BucketRig::new(TestServer::minio().await).await;
+    bucket.check_all().await;
+    Box::pin(bucket.an_interrupted_run_or_listing_deletes_nothing()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn copies_work_with_garage() {
+    let bucket = BucketRig::new(TestServer::garage().await).await;
+    bucket.check_all().await;
+    Box::pin(bucket.an_interrupted_run_or_listing_deletes_nothing()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn copies_work_with_azurite() {
+    BucketRig::new(TestServer::azurite().await).await.check_all().await;
+}
+
+/// MinIO refuses to store most of these keys.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn keys_that_cannot_be_names_are_reported_and_stay_inside_the_target() {
+    let bucket = BucketRig::new(TestServer::garage().await).await;
+    let long = "x".repeat(256);
+    let refused = ["../outside", "a", "b//c", "d/./e", "f/", &long];
+    let mut files: Files =
+        refused.iter().chain(&["a.txt", "a/b", "m/n"]).map(|key| ((*key).to_owned(), vec![1])).collect();
+    files.extend(["", "m", "marker/"].map(|key| (key.to_owned(), Vec::new())));
+    bucket.fill("bad", &files).await;
+    let report = bucket.import("bad", deleting()).await.unwrap();
+    assert_eq!(failed_paths(&report), refused);
+    assert_eq!(report.skipped, [("m".into(), SkipReason::DirectoryMarker)]);
+    assert!(bucket.rig.files_below("").await.keys().eq(["bad/a.txt", "bad/a/b", "bad/m/n"]));
+    assert_eq!(bucket.rig.client.stat("/bad/marker").await.unwrap().kind, FileKind::Directory);
+    assert_eq!(counts(bucket.export("/bad", "bad", deleting()).await), (0, 3, 0));
+}

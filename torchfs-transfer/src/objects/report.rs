@@ -1,0 +1,40 @@
+//! [`ObjectReport`]: the result of a copy between objects and the cluster.
+
+use crate::sync::report::SyncReport;
+use std::fmt;
+use std::path::PathBuf;
+
+/// The result of a copy between objects and the cluster. Paths are relative to source and target.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ObjectReport {
+    /// What was copied and deleted, and what failed.
+    pub sync: SyncReport,
+    /// Entries without content that the other side cannot have.
+    pub skipped: Vec<(PathBuf, SkipReason)>,
+}
+
+/// Why an entry has no copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SkipReason {
+    /// An empty object with the name of a directory.
+    DirectoryMarker,
+    /// A directory of the cluster without entries.
+    EmptyDirectory,
+    /// A symbolic link of the cluster.
+    SymbolicLink,
+    /// A pipe, socket or device node of the cluster.
+    SpecialFile,
+}
+
+impl fmt::Display for SkipReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SkipReason::DirectoryMarker => "an empty object with the name of a directory",
+            SkipReason::EmptyDirectory => "a bucket has no empty directories",
+            SkipReason::SymbolicLink => "a bucket has no symbolic links",
+            SkipReason::SpecialFile => "a bucket has no pipes, sockets or devices",
+        })
+    }
+}

@@ -1,0 +1,368 @@
+//! [`ObjectUpload`]: writes the files of a tree in the cluster as objects. Each object has the modification time of its
+//! file as a label, which a later run compares.
+//!
+//! The rules: the cluster is only read, an object has the bytes of one version, and nothing is deleted before both
+//! sides are listed completely.
+
+use super::cluster_entry::{ClusterEntries, ClusterEntry};
+use super::comparison::{ComparedName, ListingComparison, check_options};
+use super::etag::{is_copy_of, time_label};
+use super::report::{ObjectReport, SkipReason};
+use super::window::{FILE_BYTES_MIN, FailureStreak, QUERIES_MAX, TaskWindow};
+use crate::options::Progress;
+use crate::sync::options::SyncOptions;
+use crate::sync::report::PlannedAction;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::join_all;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::Semaphore;
+use torchfs_core::content::{FileContent, FileRange};
+use torchfs_core::meta::FileKind;
+use torchfs_core::settings::PACK_BYTES_MAX;
+use torchfs_core::{Client, Error, ErrorKind, Result};
+use torchfs_objects::{ObjectInfo, ObjectTarget};
+
+/// Room in the window for small files that are read from the cluster together: up to 64 files.
+const GROUP_BYTES: u64 = 64 * FILE_BYTES_MIN;
+
+/// Writes the files below the directory `source` as objects.
+///
+/// # Errors
+/// See [`sync_to_objects`](crate::sync_to_objects).
+pub async fn upload_tree(
+    client: &Client,
+    source: &[u8],
+    target: &ObjectTarget,
+    options: &SyncOptions,
+) -> Result<ObjectReport> {
+    check_options(options)?;
+    let attr = client.stat(source).await?;
+    if attr.kind != FileKind::Directory {
+        return Err(Error::new(
+            ErrorKind::NotDirectory,
+            format!("{}: is not a directory", String::from_utf8_lossy(source)),
+        ));
+    }
+    let listing = target.source().list();
+    let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
+    let writer =
+        ObjectWriter { is_dry_run: options.is_dry_run, ..ObjectWriter::new(client, target, &options.copy.progress) };
+    let upload = ObjectUpload {
+        options,
+        writer: Arc::new(writer),
+        tasks: TaskWindow::new(),
+        group: Vec::new(),
+        group_bytes: 0,
+        failures: FailureStreak::default(),
+        report: ObjectReport::default(),
+    };
+    upload.run(comparison).await
+}
+
+/// Writes the file `source` as the object `key`.
+///
+/// # Errors
+/// See [`get_object`](crate::get_object).
+pub async fn upload_file(
+    client: &Client,
+    source: &[u8],
+    target: &ObjectTarget,
+    key: &str,
+    progress: &Arc<Progress>,
+) -> Result<()> {
+    let attr = client.stat(source).await?;
+    if attr.kind != FileKind::File {
+        let kind = if attr.kind == FileKind::Directory { ErrorKind::IsDirectory } else { ErrorKind::InvalidInput };
+        return Err(Error::new(kind, format!("{}: is not a regular file", String::from_utf8_lossy(source))));
+    }
+    let content = client.content().open(attr.ino).await?;
+    let writer = ObjectWriter::new(client, target, progress);
+    writer.count_found(&content);
+    writer.write_in_parts(key, &content).await
+}
+
+/// A regular file, and the object with its key.
+#[derive(Debug)]
+struct UploadedFile {
+    key: String,
+    content: FileContent,
+    object: Option<ObjectInfo>,
+}
+
+/// What became of a key.
+#[derive(Debug)]
+enum KeyOutcome {
+    Unchanged,
+    /// The object has this many bytes, or would have them after a dry run.
+    Written(String, u64),
+    Failed(String, Error),
+    Deleted,
+    NotDeleted(String, Error),
+}
+
+/// Starts the work on each file, and counts the results.
+struct ObjectUpload<'a> {
+    options: &'a SyncOptions,
+    writer: Arc<ObjectWriter>,
+    tasks: TaskWindow<Vec<KeyOutcome>>,
+    /// Small files without a task, and the room that they need in the window.
+    group: Vec<UploadedFile>,
+    group_bytes: u64,
+    failures: FailureStreak,
+    report: ObjectReport,
+}
+
+impl ObjectUpload<'_> {
+    async fn run(mut self, mut comparison: ListingComparison<'_>) -> Result<ObjectReport> {
+        let mut extra = Vec::new();
+        while let Some(compared) = comparison.next().await? {
+            let (there, object) = match compared {
+                ComparedName::Enter { there, .. } => (there.filter(|there| !there.is_directory()), None),
+                ComparedName::Object { object, there: Some(there), .. } if !there.is_directory() => {
+                    self.add(there, Some(object)).await?;
+                    continue;
+                }
+                ComparedName::Object { object, there, .. } => (there, Some(object)),
+                ComparedName::OnlyInCluster(there) => (Some(there), None),
+                // It stays, because a file may have its key.
+                ComparedName::Refused(..) | ComparedName::Marker(_) | ComparedName::Leave => (None, None),
+            };
+            match object {
+                Some(object) if self.options.is_delete => extra.push(object.key),
+                object => self.report.sync.only_in_target += u64::from(object.is_some()),
+            }
+            if let Some(there) = there {
+                self.add_tree(there).await?;
+            }
+        }
+        self.start_group().await?;
+        self.finish_tasks().await?;
+        for key in extra {
+            if self.options.is_dry_run {
+                self.report.sync.deleted += 1;
+                self.report.sync.planned.push((PlannedAction::Delete, key.into()));
+            } else {
+                self.make_room().await?;
+                self.tasks.spawn(0, Arc::clone(&self.writer).delete(key));
+            }
+        }
+        self.finish_tasks().await?;
+        Ok(self.report)
+    }
+
+    /// Adds an entry that has no objects yet, with everything below it.
+    async fn add_tree(&mut self, top: ClusterEntry) -> Result<()> {
+        let (mut next, mut directories) = (Some(top), Vec::new());
+        loop {
+            match next {
+                Some(there) if there.is_directory() && !there.is_empty_directory() => {
+                    let namespace = self.writer.client.namespace();
+                    directories.push(ClusterEntries::new(namespace, Some(there.entry.attr.ino), there.path));
+                }
+                Some(there) => self.add(there, None).await?,
+                None => drop(directories.pop()),
+            }
+            let Some(directory) = directories.last_mut() else { return Ok(()) };
+            next = directory.next_through(None, &self.options.exclusions).await?;
+        }
+    }
+
+    /// Adds an entry with nothing below it.
+    async fn add(&mut self, there: ClusterEntry, object: Option<ObjectInfo>) -> Result<()> {
+        let reason = match there.entry.attr.kind {
+            FileKind::File => return self.add_file(there, object).await,
+            FileKind::Directory => SkipReason::EmptyDirectory,
+            FileKind::Symlink => SkipReason::SymbolicLink,
+            _ => SkipReason::SpecialFile,
+        };
+        self.report.skipped.push((there.path, reason));
+        Ok(())
+    }
+
+    async fn add_file(&mut self, there: ClusterEntry, object: Option<ObjectInfo>) -> Result<()> {
+        let Some(key) = there.path.to_str().filter(|key| !key.contains(|c: char| c.is_ascii_control())) else {
+            let error = Error::new(ErrorKind::Unsupported, "a key must be UTF-8 without control characters");
+            self.report.sync.copied.failed.push((there.path, error));
+            return Ok(());
+        };
+        let (file, size) =
+            (UploadedFile { key: key.to_owned(), content: there.content(), object }, there.entry.attr.size);
+        if size > PACK_BYTES_MAX && !self.options.is_dry_run {
+            self.make_room().await?;
+            self.tasks.spawn(size, Arc::clone(&self.writer).write_large(file));
+            return Ok(());
+        }
+        self.group.push(file);
+        self.group_bytes += size.clamp(FILE_BYTES_MIN, PACK_BYTES_MAX);
+        if self.group_bytes >= GROUP_BYTES { self.start_group().await } else { Ok(()) }
+    }
+
+    async fn start_group(&mut self) -> Result<()> {
+        self.make_room().await?;
+        let bytes = std::mem::take(&mut self.group_bytes);
+        let task = Arc::clone(&self.writer).write_group(std::mem::take(&mut self.group));
+        if self.options.is_dry_run {
+            self.tasks.spawn_ordered(bytes, task);
+        } else {
+            self.tasks.spawn(bytes, task);
+        }
+        Ok(())
+    }
+
+    async fn make_room(&mut self) -> Result<()> {
+        while let Some(outcomes) = self.tasks.next_due().await? {
+            outcomes.into_iter().try_for_each(|outcome| self.settle(outcome))?;
+        }
+        Ok(())
+    }
+
+    async fn finish_tasks(&mut self) -> Result<()> {
+        while let Some(outcomes) = self.tasks.next().await? {
+            outcomes.into_iter().try_for_each(|outcome| self.settle(outcome))?;
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self, outcome: KeyOutcome) -> Result<()> {
+        match &outcome {
+            KeyOutcome::Failed(_, error) | KeyOutcome::NotDeleted(_, error) => {
+                if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::PermissionDenied) {
+                    self.failures.count(error)?;
+                }
+            }
+            KeyOutcome::Written(..) | KeyOutcome::Deleted => self.failures.reset(),
+            KeyOutcome::Unchanged => {}
+        }
+        let report = &mut self.report.sync;
+        match outcome {
+            KeyOutcome::Unchanged => report.unchanged += 1,
+            KeyOutcome::Written(key, bytes) => {
+                report.copied.files += 1;
+                report.copied.bytes += bytes;
+                report.planned.extend(self.options.is_dry_run.then(|| (PlannedAction::Copy, key.into())));
+            }
+            KeyOutcome::Failed(key, error) => report.copied.failed.push((key.into(), error)),
+            KeyOutcome::Deleted => report.deleted += 1,
+            KeyOutcome::NotDeleted(key, error) => report.not_deleted.push((key.into(), error)),
+        }
+        Ok(())
+    }
+}
+
+/// The work on objects, which runs as tasks.
+struct ObjectWriter {
+    client: Client,
+    target: ObjectTarget,
+    progress: Arc<Progress>,
+    is_dry_run: bool,
+    queries: Semaphore,
+}
+
+impl ObjectWriter {
+    fn new(client: &Client, target: &ObjectTarget, progress: &Arc<Progress>) -> Self {
+        let (client, target, progress) = (client.clone(), target.clone(), Arc::clone(progress));
+        ObjectWriter { client, target, progress, is_dry_run: false, queries: Semaphore::new(QUERIES_MAX) }
+    }
+
+    /// Writes small files. Those of a packed stripe are read with few requests.
+    async fn write_group(self: Arc<Self>, files: Vec<UploadedFile>) -> Vec<KeyOutcome> {
+        let settled = join_all(files.iter().map(|file| self.settle_without_writing(file))).await;
+        let (mut outcomes, mut changed, mut ranges) = (Vec::new(), Vec::new(), Vec::new());
+        for (file, settled) in files.into_iter().zip(settled) {
+            match settled.map_or_else(|| Ok(file.content.range(0..file.content.attr().size)), Err) {
+                Err(outcome) => outcomes.push(outcome),
+                Ok(Err(error)) => outcomes.push(KeyOutcome::Failed(file.key, error)),
+                Ok(Ok(range)) => {
+                    ranges.push(range);
+                    changed.push(file);
+                }
+            }
+        }
+        let contents = self.client.content().read_many(ranges).await;
+        let writes = changed.into_iter().zip(contents).map(|(file, bytes)| self.write_small(file, bytes));
+        outcomes.extend(join_all(writes).await);
+        outcomes
+    }
+
+    async fn write_small(&self, file: UploadedFile, bytes: Result<Bytes>) -> KeyOutcome {
+        let attr = file.content.attr();
+        let written = async { self.target.put(&file.key, bytes?, &time_label(attr.mtime)).await };
+        match written.await {
+            Ok(_) => {
+                self.progress.files.fetch_add(1, Relaxed);
+                self.progress.bytes.fetch_add(attr.size, Relaxed);
+                KeyOutcome::Written(file.key, attr.size)
+            }
+            Err(error) => KeyOutcome::Failed(file.key, error),
+        }
+    }
+
+    async fn write_large(self: Arc<Self>, file: UploadedFile) -> Vec<KeyOutcome> {
+        if let Some(outcome) = self.settle_without_writing(&file).await {
+            return vec![outcome];
+        }
+        vec![match self.write_in_parts(&file.key, &file.content).await {
+            Ok(()) => KeyOutcome::Written(file.key, file.content.attr().size),
+            Err(error) => KeyOutcome::Failed(file.key, error),
+        }]
+    }
+
+    async fn write_in_parts(&self, key: &str, content: &FileContent) -> Result<()> {
+        let read = |range: Range<u64>| {
+            read_part(self.client.clone(), content.range(range), Arc::clone(&self.progress)).boxed()
+        };
+        let attr = content.attr();
+        self.target.upload(key, attr.size, &time_label(attr.mtime), read).await?;
+        self.progress.files.fetch_add(1, Relaxed);
+        Ok(())
+    }
+
+    /// Returns the outcome for a file that is not written. Counts the others as found.
+    async fn settle_without_writing(&self, file: &UploadedFile) -> Option<KeyOutcome> {
+        match self.is_unchanged(file).await {
+            Ok(true) => Some(KeyOutcome::Unchanged),
+            Ok(false) if self.is_dry_run => Some(KeyOutcome::Written(file.key.clone(), file.content.attr().size)),
+            Ok(false) => {
+                self.count_found(&file.content);
+                None
+            }
+            Err(error) => Some(KeyOutcome::Failed(file.key.clone(), error)),
+        }
+    }
+
+    fn count_found(&self, content: &FileContent) {
+        self.progress.files_total.fetch_add(1, Relaxed);
+        self.progress.bytes_total.fetch_add(content.attr().size, Relaxed);
+    }
+
+    async fn is_unchanged(&self, file: &UploadedFile) -> Result<bool> {
+        let attr = file.content.attr();
+        let Some(object) = file.object.as_ref().filter(|object| object.size == attr.size) else { return Ok(false) };
+        let turn = self.queries.acquire().await;
+        if is_copy_of(self.client.namespace(), attr, object).await? {
+            return Ok(true);
+        }
+        drop(turn);
+        match self.target.source().label(&file.key).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            label => Ok(label? == Some(time_label(attr.mtime))),
+        }
+    }
+
+    async fn delete(self: Arc<Self>, key: String) -> Vec<KeyOutcome> {
+        vec![match self.target.delete(&key).await {
+            Ok(()) => KeyOutcome::Deleted,
+            Err(error) => KeyOutcome::NotDeleted(key, error),
+        }]
+    }
+}
+
+async fn read_part(client: Client, range: Result<FileRange>, progress: Arc<Progress>) -> Result<Bytes> {
+    let mut pieces = client.content().read_pieces(range?).await?;
+    let part = if pieces.len() == 1 { pieces.remove(0) } else { Bytes::from(pieces.concat()) };
+    progress.bytes.fetch_add(part.len() as u64, Relaxed);
+    Ok(part)
+}
