@@ -2,15 +2,15 @@
 //! hint.
 
 use crate::output::{printable, without_tokens};
-use std::fmt;
-use std::io;
+use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
+use std::{fmt, io};
 use torchfs_core::admin::Verdict;
 use torchfs_core::messages::split_hint;
 use torchfs_core::{Error, ErrorKind};
 
 /// The exit codes. Scripts rely on them: a number never gets a new meaning.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Exit {
     Ok = 0,
@@ -93,7 +93,7 @@ impl From<Exit> for ExitCode {
 }
 
 /// An unsuccessful command: exit code, message, and the next step for the user if there is one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandError {
     pub exit: Exit,
     /// The subject of the message: a path or a pair of paths.
@@ -262,6 +262,18 @@ impl BatchResult {
                 Ok(())
             }
         }
+    }
+
+    /// Adds the result of the item `about`, and returns its value if it has succeeded.
+    ///
+    /// # Errors
+    /// As [`BatchResult::note`].
+    pub fn check<T>(
+        &mut self,
+        about: impl fmt::Display,
+        outcome: Result<T, impl Into<CommandError>>,
+    ) -> CommandResult<Option<T>> {
+        outcome.map(Some).or_else(|failure| self.note(Err(failure.into().context(about))).map(|()| None))
     }
 
     /// Whether an item has failed.

@@ -8,6 +8,15 @@ macro_rules! note {
     }};
 }
 
+/// As [`note!`], but prints nothing with `--quiet`.
+macro_rules! remark {
+    ($global:expr, $($arg:tt)*) => {
+        if !$global.quiet {
+            note!($($arg)*)
+        }
+    };
+}
+
 mod args;
 mod cmd;
 mod exit;

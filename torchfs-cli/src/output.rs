@@ -8,6 +8,7 @@ pub use torchfs_core::text::{printable, shell_quoted_bytes as shell_quoted};
 
 use comfy_table::{CellAlignment, Table, presets};
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
+use torchfs_core::latency::LatencyStats;
 use torchfs_core::meta::{FileKind, StripeCondition};
 
 /// Buffered stdout.
@@ -171,6 +172,19 @@ pub fn print_table(table: &Table) -> io::Result<()> {
     let mut out = stdout();
     write_table(&mut out, table)?;
     out.flush()
+}
+
+/// Writes a table of named latencies. `head` is the title of the names.
+///
+/// # Errors
+/// If writing fails.
+pub fn write_latencies(out: &mut impl Write, head: &str, rows: &[(&str, LatencyStats)]) -> io::Result<()> {
+    let mut latencies = table(&[head, "count", "failed", "median", "99 % within"], "<>>>>");
+    for &(name, LatencyStats { requests, failures, p50_us, p99_us }) in rows {
+        let (requests, failures) = (count_text(requests), count_text(failures));
+        latencies.add_row([name.to_owned(), requests, failures, micros_text(p50_us), micros_text(p99_us)]);
+    }
+    write_table(out, &latencies)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Tests of the output formats: names, modes, sizes, times, and the structure of `--json`.
 
-use super::json::{EntryJson, SpaceJson, StatJson, StatusJson};
+use super::json::{SpaceJson, entry, stat as stat_json, status as status_json};
 use super::*;
 use serde_json::{Value, json, to_value};
 use std::time::Duration;
@@ -166,12 +166,12 @@ fn entry_json() -> Value {
 
 #[test]
 fn ls_json_has_its_shape() {
-    assert_eq!(to_value(EntryJson::new(b"/a/b", &attr(), None)).expect("json"), entry_json());
-    let odd = to_value(EntryJson::new(b"/a/\xff", &attr(), Some(b"x"))).expect("json");
+    assert_eq!(to_value(entry(b"/a/b", &attr(), None)).expect("json"), entry_json());
+    let odd = to_value(entry(b"/a/\xff", &attr(), Some(b"x"))).expect("json");
     assert_eq!(odd["name"], "\u{fffd}");
     assert_eq!(odd["path_hex"], "2f612fff");
     assert_eq!(odd["target"], "x");
-    assert_eq!(to_value(EntryJson::new(b"/", &attr(), None)).expect("json")["name"], "/");
+    assert_eq!(to_value(entry(b"/", &attr(), None)).expect("json")["name"], "/");
 }
 
 #[test]
@@ -182,9 +182,7 @@ fn stat_json_says_where_the_content_is() {
         extents: vec![Extent { offset: 0, len: 5, stripe: StripeId(9), stripe_offset: 0 }],
         stripes: vec![Stripe { id: StripeId(9), shape, nodes, hashes: Vec::new() }],
     };
-    let mut stat =
-        StatJson { entry: EntryJson::new(b"/a/b", &attr(), None), policy: None, extents: None, stripes: None };
-    stat.set_content(&content);
+    let stat = stat_json(entry(b"/a/b", &attr(), None), None, Some(&content));
     let mut expected = entry_json();
     expected["extents"] = json!([{ "offset": 0, "len": 5, "stripe": "0000000000000009", "stripe_offset": 0 }]);
     expected["stripes"] = json!([{
@@ -253,7 +251,7 @@ fn status_json_has_its_shape() {
           "map_version": 5, "deleted_bytes": 70, "retained_versions": 2, "retained_bytes": 30, "repair": null,
           "clients": null, "client_count": null, "unfinished_writes": null
     });
-    assert_eq!(to_value(StatusJson::new(&assessment, None)).expect("json"), expected);
+    assert_eq!(to_value(status_json(&assessment, None)).expect("json"), expected);
 
     let repair = RepairStatus {
         waiting_shards: 4,
@@ -264,7 +262,7 @@ fn status_json_has_its_shape() {
         ..RepairStatus::default()
     };
     findings.repair = Some(repair);
-    let found = to_value(StatusJson::new(&findings.into(), None)).expect("json");
+    let found = to_value(status_json(&findings.into(), None)).expect("json");
     let expected = json!({
         "waiting_shards": 4, "waiting_bytes": 900, "homeless_shards": 0, "unreadable_stripes": 0,
         "bytes_per_second": 100, "seconds_left": 9

@@ -12,7 +12,7 @@ use std::io::{IsTerminal, stderr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 use torchfs_transfer::Progress;
 
 const REDRAW: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ const LEFT_MAX: Duration = Duration::from_secs(100 * 3600);
 #[derive(Debug)]
 pub struct ProgressDisplay {
     bar: ProgressBar,
-    redraw: Option<JoinHandle<()>>,
+    _redraw: Option<AbortOnDropHandle<()>>,
 }
 
 impl ProgressDisplay {
@@ -43,19 +43,16 @@ impl ProgressDisplay {
     /// Shows `progress` with a label and another word for the items than "files". Must be called inside a runtime.
     pub fn of(things: &'static str, word: &str, progress: Arc<Progress>, global: &GlobalArgs) -> Self {
         if global.quiet || !stderr().is_terminal() {
-            return ProgressDisplay { bar: ProgressBar::hidden(), redraw: None };
+            return ProgressDisplay { bar: ProgressBar::hidden(), _redraw: None };
         }
         let bar = ProgressBar::no_length().with_style(style(things, word.to_owned(), progress.clone()));
         let redraw = tokio::spawn(redraw(bar.clone(), progress));
-        ProgressDisplay { bar, redraw: Some(redraw) }
+        ProgressDisplay { bar, _redraw: Some(AbortOnDropHandle::new(redraw)) }
     }
 }
 
 impl Drop for ProgressDisplay {
     fn drop(&mut self) {
-        if let Some(redraw) = &self.redraw {
-            redraw.abort();
-        }
         self.bar.finish_and_clear();
     }
 }

@@ -164,6 +164,8 @@ pub use client::{
 pub use progress::Progress;
 #[cfg(feature = "client")]
 pub use remote_path::RemotePath;
+#[doc(hidden)]
+pub use torchfs_protocol::IfFound;
 #[doc(inline)]
 pub use torchfs_protocol::{
     ClientId, ClusterId, Context, Error, ErrorKind, FileKey, InodeId, IoContext, MapVersion, MetaId, NodeId, NodeUuid,

@@ -42,6 +42,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
+use torchfs_core::blocking::blocking;
 use torchfs_core::client::Outage;
 use torchfs_core::{Client, Error, ErrorKind, IoContext, Result};
 
@@ -302,9 +303,7 @@ impl MountSession {
             self.volume.stop_sessions();
             let (mountpoint, device) = (self.mountpoint.clone(), self.device.clone());
             // A blocking thread, because the kernel writes pages back through this file system before the call returns.
-            let unmounted =
-                tokio::task::spawn_blocking(move || unmount::release_device(&mountpoint, device.as_deref())).await;
-            unmounted.unwrap_or_else(|_| Err(Error::new(ErrorKind::Io, "the unmount failed")))?;
+            blocking(move || unmount::release_device(&mountpoint, device.as_deref())).await?;
         }
         self.wait().await
     }

@@ -19,6 +19,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_core::blocking::blocking;
 use torchfs_core::config::mount_table::{MountInfo, mountpoints, topmost_mount};
 use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
@@ -128,10 +129,6 @@ pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Res
         return Err(Error::new(ErrorKind::Timeout, message));
     }
     Ok(UnmountReport { unmounted, ..UnmountReport::default() })
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Io, "the unmount failed")))
 }
 
 async fn wait_while(condition: impl Fn() -> bool, end: Instant) {

@@ -10,7 +10,7 @@ use torchfs_core::blocking::blocking;
 use torchfs_core::layout::Profile;
 use torchfs_core::lock_file::lock_directory;
 use torchfs_core::private_dir::{foreign_entry, replace_file};
-use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_core::{Error, ErrorKind, Result, private_dir};
 
 /// First line of the file. The number is the format version.
 const MAGIC: &str = "torchfs local cluster 1";
@@ -166,11 +166,7 @@ impl ClusterLayout {
 
     fn read(data: &Path) -> Result<Option<ClusterLayout>> {
         let path = data.join(FILE);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Error::io(format!("read {}", path.display()), error)),
-        };
+        let Some(text) = private_dir::read_text(&path)? else { return Ok(None) };
         let damaged =
             || Error::new(ErrorKind::Protocol, format!("{} is damaged or of another version", path.display()));
         ClusterLayout::parse(&text).map(Some).ok_or_else(damaged)

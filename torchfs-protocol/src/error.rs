@@ -309,6 +309,25 @@ impl<T, E: Into<io::Error>> IoContext<T> for std::result::Result<T, E> {
     }
 }
 
+/// For results where a missing file or name is no error.
+#[doc(hidden)]
+pub trait IfFound<T> {
+    /// Turns [`ErrorKind::NotFound`] into `None`.
+    ///
+    /// # Errors
+    /// All other errors.
+    fn if_found(self) -> Result<Option<T>>;
+}
+
+impl<T> IfFound<T> for Result<T> {
+    fn if_found(self) -> Result<Option<T>> {
+        match self {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,7 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ struct WorkerGuard<'a, I, O>(&'a BatcherState<I, O>);
 
 impl<I, O> Drop for WorkerGuard<'_, I, O> {
     fn drop(&mut self) {
-        self.0.queue().is_busy = false;
+        self.0.queue.lock().is_busy = false;
     }
 }
 
@@ -91,7 +91,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     }
 
     fn enqueue(&self, asked: PendingItem<I, O>) {
-        let mut queue = self.shared.queue();
+        let mut queue = self.shared.queue.lock();
         queue.waiting.push_back(asked);
         if std::mem::replace(&mut queue.is_busy, true) {
             return;
@@ -103,18 +103,14 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     }
 }
 
-impl<I, O> BatcherState<I, O> {
-    fn queue(&self) -> MutexGuard<'_, BatchQueue<I, O>> {
-        self.queue.lock()
-    }
-}
+impl<I, O> BatcherState<I, O> {}
 
 /// Serves batches until the queue is empty.
 async fn work<I: Send + 'static, O: Send + 'static>(shared: Arc<BatcherState<I, O>>) {
     let working = WorkerGuard(&shared);
     loop {
         let (items, senders): (Vec<I>, Vec<_>) = {
-            let mut queue = shared.queue();
+            let mut queue = shared.queue.lock();
             // An item whose caller has given up must not be served late.
             queue.waiting.retain(|(_, sender)| !sender.is_closed());
             if queue.waiting.is_empty() {

@@ -57,6 +57,8 @@ pub mod text;
 pub mod waits;
 
 pub use credentials::UserCredentials;
+#[doc(hidden)]
+pub use error::IfFound;
 pub use error::{Context, Error, ErrorKind, IoContext, Result};
 pub use ids::{
     ClientId, ClusterId, FileKey, InodeId, MapVersion, MetaId, NodeId, NodeUuid, RequestId, ShardId, StripeId, Version,

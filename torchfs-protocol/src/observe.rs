@@ -75,10 +75,13 @@ pub(crate) static ANSWERED_REQUESTS: LazyLock<Arc<RequestCounters>> = LazyLock::
 });
 
 /// Counts a request as in flight until it is dropped.
-struct InFlight<'a>(&'a AtomicU64);
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct InFlight<'a>(&'a AtomicU64);
 
 impl<'a> InFlight<'a> {
-    fn new(count: &'a AtomicU64) -> Self {
+    /// Adds one to `count`, until the result is dropped.
+    pub fn new(count: &'a AtomicU64) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         InFlight(count)
     }

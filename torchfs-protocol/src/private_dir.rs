@@ -3,12 +3,12 @@
 //!
 //! Only the user of the process and root can read such a directory or replace it.
 
-use crate::error::{Error, ErrorKind, IoContext, Result};
+use crate::error::{Error, ErrorKind, IfFound, IoContext, Result};
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File, Metadata, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The mode of a directory that only its owner may enter.
 const PRIVATE: u32 = 0o700;
@@ -46,14 +46,9 @@ pub fn make_private(directory: &Path) -> Result<bool> {
     if !is_new {
         // Other users may have put something there before the directory became private, such as a link with the name of
         // a later file.
-        let what = || format!("list {}", directory.display());
-        for entry in std::fs::read_dir(&directory).io(what)? {
+        for path in list(&directory)? {
             // Another process that uses the directory may have removed it meanwhile.
-            if let Err(error) = check_owner(&entry.io(what)?.path())
-                && error.kind() != ErrorKind::NotFound
-            {
-                return Err(error);
-            }
+            check_owner(&path).if_found()?;
         }
     }
     Ok(is_new)
@@ -141,6 +136,53 @@ pub fn foreign_entry(directory: &Path, is_ours: impl Fn(&OsStr) -> bool) -> Resu
         }
     }
     Ok(None)
+}
+
+/// The paths in a directory, sorted. A missing directory has none.
+///
+/// # Errors
+/// The error of the operating system.
+pub fn list(directory: &Path) -> Result<Vec<PathBuf>> {
+    let what = || format!("list {}", directory.display());
+    let entries = std::fs::read_dir(directory).io(what).if_found()?.into_iter().flatten();
+    let mut paths = entries.map(|entry| Ok(entry.io(what)?.path())).collect::<Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+/// As [`list`], but only the paths with this extension.
+///
+/// # Errors
+/// The error of the operating system.
+pub fn list_with_extension(directory: &Path, extension: &str) -> Result<Vec<PathBuf>> {
+    Ok(list(directory)?.into_iter().filter(|path| path.extension().is_some_and(|found| found == extension)).collect())
+}
+
+/// Removes a file. A missing file is no error.
+///
+/// # Errors
+/// The error of the operating system.
+pub fn remove_file(path: &Path) -> Result<()> {
+    std::fs::remove_file(path).io(|| format!("remove {}", path.display())).if_found().map(drop)
+}
+
+/// Reads a file of at most `bytes_max` bytes; `None` if it is missing.
+///
+/// # Errors
+/// If it is larger; the error of the operating system.
+pub fn read_bounded(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
+    let read = |found: Metadata| {
+        if found.len() <= bytes_max { std::fs::read(path) } else { Err(std::io::ErrorKind::FileTooLarge.into()) }
+    };
+    std::fs::metadata(path).and_then(read).io(|| format!("read {}", path.display())).if_found()
+}
+
+/// Reads a file of text; `None` if it is missing.
+///
+/// # Errors
+/// The error of the operating system.
+pub fn read_text(path: &Path) -> Result<Option<String>> {
+    std::fs::read_to_string(path).io(|| format!("read {}", path.display())).if_found()
 }
 
 /// Makes the names in a directory durable: fsync(2).

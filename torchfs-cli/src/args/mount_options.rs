@@ -2,7 +2,7 @@
 
 use super::{ByteSize, CacheSize, MountArgs, address, units};
 use std::ffi::{OsStr, OsString};
-use std::ops::RangeInclusive;
+use std::ops::{Deref, RangeInclusive};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -156,52 +156,53 @@ fn seconds_in(text: &str, range: RangeInclusive<u64>) -> Result<Duration, String
     units::seconds_in(text, range).map(Duration::from_secs)
 }
 
+/// The value of the last option of a kind.
+macro_rules! last {
+    ($args:expr, $kind:ident) => {{
+        let mut latest_first = $args.options.iter().rev();
+        latest_first.find_map(|word| if let MountOption::$kind(value) = word { Some(value) } else { None })
+    }};
+}
+
 impl MountArgs {
     /// The cache directory, if given. Here and below, the last option wins, and options override flags.
     pub fn cache_dir(&self) -> Option<&Path> {
-        let word = self.last(|word| if let MountOption::CacheDir(dir) = word { Some(dir.as_path()) } else { None });
-        word.or(self.cache_dir.as_deref())
+        last!(self, CacheDir).or(self.cache_dir.as_ref()).map(Deref::deref)
     }
 
     /// The size of the cache.
     pub fn cache_size(&self) -> CacheSize {
-        let word = self.last(|word| if let MountOption::CacheSize(size) = word { Some(*size) } else { None });
-        word.unwrap_or(self.cache_size)
+        last!(self, CacheSize).copied().unwrap_or(self.cache_size)
     }
 
     /// The memory for readahead.
     pub fn read_buffer_bytes(&self) -> u64 {
-        let word = self.last(|word| if let MountOption::ReadBuffers(bytes) = word { Some(*bytes) } else { None });
-        word.unwrap_or(READ_BUFFER_BYTES_DEFAULT)
+        last!(self, ReadBuffers).copied().unwrap_or(READ_BUFFER_BYTES_DEFAULT)
     }
 
     /// The eviction policy.
     pub fn eviction(&self) -> EvictionKind {
-        let word =
-            self.last(|word| if let MountOption::EvictionKind(eviction) = word { Some(*eviction) } else { None });
-        word.unwrap_or(self.eviction)
+        last!(self, EvictionKind).copied().unwrap_or(self.eviction)
     }
 
     /// The prefetch policy.
     pub fn prefetch(&self) -> Prefetch {
-        let word = self.last(|word| if let MountOption::Prefetch(prefetch) = word { Some(*prefetch) } else { None });
-        word.unwrap_or(self.prefetch)
+        last!(self, Prefetch).copied().unwrap_or(self.prefetch)
     }
 
     /// Whether the mount is read-only, if given.
     pub fn read_only(&self) -> Option<bool> {
-        self.last(|word| if let MountOption::ReadOnly(only) = word { Some(*only) } else { None })
+        last!(self, ReadOnly).copied()
     }
 
     /// Whether running programs is forbidden, if given.
     pub fn no_exec(&self) -> Option<bool> {
-        self.last(|word| if let MountOption::NoExec(no_exec) = word { Some(*no_exec) } else { None })
+        last!(self, NoExec).copied()
     }
 
     /// Where to serve metrics, if given.
     pub fn metrics(&self) -> Option<&str> {
-        let addr = self.last(|word| if let MountOption::Metrics(addr) = word { Some(addr.as_str()) } else { None });
-        addr.or(self.metrics.as_deref())
+        last!(self, Metrics).or(self.metrics.as_ref()).map(Deref::deref)
     }
 
     /// Whether to change an existing mount.
@@ -211,34 +212,29 @@ impl MountArgs {
 
     /// The interval for committing appended data, if given. Zero disables it.
     pub fn commit_interval(&self) -> Option<Duration> {
-        self.last(|word| if let MountOption::Commit(interval) = word { Some(*interval) } else { None })
+        last!(self, Commit).copied()
     }
 
     /// Whether locks hold on this machine only.
     pub fn has_local_locks(&self) -> bool {
-        self.last(|word| if let MountOption::LocalLocks(local) = word { Some(*local) } else { None }).unwrap_or(false)
+        last!(self, LocalLocks).copied().unwrap_or(false)
     }
 
     /// How long operations wait while the cluster does not answer.
     pub fn patience(&self) -> Duration {
-        let is_soft = self.last(|word| if let MountOption::Soft(soft) = word { Some(*soft) } else { None });
-        let limit = self.last(|word| if let MountOption::Timeout(limit) = word { Some(*limit) } else { None });
+        let is_soft = last!(self, Soft).copied();
+        let limit = last!(self, Timeout).copied();
         if is_soft == Some(true) { limit.unwrap_or(SOFT_TIMEOUT) } else { Duration::MAX }
     }
 
     /// How long an unmount waits for the cluster.
     pub fn unmount_patience(&self) -> Duration {
-        let limit = self.last(|word| if let MountOption::UnmountTimeout(limit) = word { Some(*limit) } else { None });
-        limit.unwrap_or(UNMOUNT_PATIENCE)
+        last!(self, UnmountTimeout).copied().unwrap_or(UNMOUNT_PATIENCE)
     }
 
     /// Whether other users may use the mount, if given.
     pub fn allow_other(&self) -> Option<bool> {
-        self.last(|word| if let MountOption::AllowOther(allow) = word { Some(*allow) } else { None })
-    }
-
-    fn last<'a, T>(&'a self, is: impl Fn(&'a MountOption) -> Option<T>) -> Option<T> {
-        self.options.iter().rev().find_map(is)
+        last!(self, AllowOther).copied()
     }
 }
 

@@ -168,9 +168,7 @@ async fn stop_agents(global: &GlobalArgs, all: bool) -> CommandResult {
         let _starting = files.lock_starting(launch::START_DEADLINE).await?;
         connection.stop().await?;
         files.lock_running(END_DEADLINE).await.context(|| format!("process {pid} does not end"))?;
-        if !global.quiet {
-            note!("stopped the agent in process {pid}");
-        }
+        remark!(global, "stopped the agent in process {pid}");
     }
     Ok(())
 }

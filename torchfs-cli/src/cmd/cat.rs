@@ -20,7 +20,7 @@ pub async fn run(global: &GlobalArgs, args: CatArgs) -> CommandResult {
         }
         let RemotePaths { client, paths, .. } = RemotePaths::expand(global, paths, &mut results).await?;
         for path in &paths {
-            results.note(to_stdout(&client, path).await.map_err(|failure| failure.context(path)))?;
+            results.check(path, to_stdout(&client, path).await)?;
         }
     }
     results.finish()

@@ -8,8 +8,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use tokio_util::sync::CancellationToken;
 use torchfs_core::{Error, ErrorKind, IoContext};
 use torchfs_fuse::control::{ControlAnswer, ControlRequest};
 
@@ -37,23 +36,13 @@ pub async fn send_request(
             };
         }
     };
-    let cancel = CancelOnDrop::default();
-    let is_cancelled = cancel.0.clone();
+    let cancel = CancellationToken::new();
+    let _cancel_on_drop = cancel.clone().drop_guard();
     blocking(move || {
         let file = send(|| open_control_file(&mountpoint), &request, order.as_deref())?;
-        read_answers(BufReader::new(file), &is_cancelled, on_answer)
+        read_answers(BufReader::new(file), &cancel, on_answer)
     })
     .await
-}
-
-/// Stops the listening thread when the caller drops the future.
-#[derive(Default)]
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
 }
 
 /// Writes a request and its order to what `open` returns.
@@ -106,14 +95,14 @@ fn open_control_file(mountpoint: &Path) -> CommandResult<File> {
 
 fn read_answers(
     mut file: impl BufRead,
-    is_cancelled: &AtomicBool,
+    cancel: &CancellationToken,
     mut on_answer: impl FnMut(&ControlAnswer),
 ) -> CommandResult<ControlAnswer> {
     let mut line = String::new();
     loop {
         line.clear();
         file.read_line(&mut line).io(|| "read the answer of the mount")?;
-        if is_cancelled.load(Ordering::Acquire) {
+        if cancel.is_cancelled() {
             return Err(CommandError::silent(Exit::Interrupted));
         }
         let answer = serde_json::from_str(&line).map_err(|error| {

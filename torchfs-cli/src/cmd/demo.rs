@@ -7,7 +7,6 @@ mod epoch;
 mod images;
 mod page_cache;
 mod report;
-mod stop;
 
 use crate::args::{DemoArgs, GlobalArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -23,8 +22,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use stop::StopFlag;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use torchfs_core::IoContext;
 use torchfs_local::LocalCluster;
 use torchfs_transfer::{TreeOptions, put_tree};
@@ -51,13 +50,13 @@ const RETURN_DEADLINE: Duration = Duration::from_secs(60);
 const EXTRA_BYTES: u64 = 1 << 30;
 
 pub async fn run(global: &GlobalArgs, args: DemoArgs, signals: &mut StopSignals) -> CommandResult {
-    let stop = StopFlag::default();
+    let stop = CancellationToken::default();
     let mut demo = Box::pin(demo(global, &args, &stop));
     if let Some(outcome) = signals.before(&mut demo).await {
         return outcome;
     }
     note!("stopping and cleaning up; press Ctrl-C again to skip that");
-    stop.set();
+    stop.cancel();
     let ended = signals.before(timeout(CLEAN_UP_DEADLINE, demo)).await;
     let failure = match ended {
         Some(Err(_late)) => Some(CommandError::new(Exit::Interrupted, "could not clean up in time")),
@@ -68,7 +67,7 @@ pub async fn run(global: &GlobalArgs, args: DemoArgs, signals: &mut StopSignals)
     Err(CommandError { exit: Exit::Interrupted, ..failure })
 }
 
-async fn demo(global: &GlobalArgs, args: &DemoArgs, stop: &StopFlag) -> CommandResult {
+async fn demo(global: &GlobalArgs, args: &DemoArgs, stop: &CancellationToken) -> CommandResult {
     let private = Permissions::from_mode(0o700);
     let directory = tempfile::Builder::new().prefix("torchfs-demo-").permissions(private).tempdir();
     let directory = directory.io(|| "create a temporary directory")?;
@@ -79,7 +78,12 @@ async fn demo(global: &GlobalArgs, args: &DemoArgs, stop: &StopFlag) -> CommandR
     removed.and(outcome)
 }
 
-async fn in_directory(global: &GlobalArgs, args: &DemoArgs, directory: &Path, stop: &StopFlag) -> CommandResult {
+async fn in_directory(
+    global: &GlobalArgs,
+    args: &DemoArgs,
+    directory: &Path,
+    stop: &CancellationToken,
+) -> CommandResult {
     let dataset = DemoDataset::find_or_make(args.dir.as_deref(), directory, stop).await?;
     println!("dataset   {}", dataset.description());
     check_space(directory, dataset.bytes)?;
@@ -103,9 +107,11 @@ async fn on_cluster(
     cluster: &LocalCluster,
     dataset: &DemoDataset,
     directory: &Path,
-    stop: &StopFlag,
+    stop: &CancellationToken,
 ) -> CommandResult {
-    stop.or(ingest(global, cluster, dataset)).await?;
+    stop.run_until_cancelled(ingest(global, cluster, dataset))
+        .await
+        .ok_or_else(|| CommandError::silent(Exit::Interrupted))??;
     let run = async |number, access: &Arc<DatasetAccess>, kind| {
         Box::pin(DemoEpoch::new(number, dataset, access.clone(), stop).run(global, cluster, kind)).await
     };

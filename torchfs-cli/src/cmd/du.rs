@@ -2,32 +2,25 @@
 
 use super::paths::{RemotePaths, or_current_directory};
 use crate::args::{DuArgs, GlobalArgs};
-use crate::exit::{BatchResult, CommandError, CommandResult};
-use crate::output::json::UsageJson;
+use crate::exit::{BatchResult, CommandResult};
 use crate::output::{self, NameStyle, json, short_size_text};
 use std::io::{self, Write};
-use torchfs_core::namespace::{Usage, UsageCounter};
+use torchfs_core::namespace::{TreeUsage, UsageCounter};
 
 pub async fn run(global: &GlobalArgs, mut args: DuArgs) -> CommandResult {
     let mut results = BatchResult::new("du");
     let given = or_current_directory(std::mem::take(&mut args.paths));
     let RemotePaths { client, paths, .. } = RemotePaths::expand(global, &given, &mut results).await?;
     let mut out = output::stdout();
-    let (mut counter, mut total, mut printed) = (UsageCounter::default(), Usage::default(), Vec::new());
+    let (mut counter, mut total, mut printed) = (UsageCounter::default(), TreeUsage::default(), Vec::new());
     counter.max_depth = if args.summarize { 0 } else { args.max_depth.unwrap_or(usize::MAX) };
     counter.lists_files = args.all;
     for path in &paths {
-        let found = match counter.count(client.namespace(), path).await {
-            Ok(found) => found,
-            Err(error) => {
-                results.note(Err(CommandError::from(error).context(path)))?;
-                continue;
-            }
-        };
+        let Some(found) = results.check(path, counter.count(client.namespace(), path).await)? else { continue };
         total += found.last().map(|(_, usage)| *usage).unwrap_or_default();
         for (path, usage) in &found {
             if args.json {
-                printed.push(UsageJson::new(path.bytes(), usage));
+                printed.push(json::usage(path.bytes(), usage));
             } else {
                 write_line(&mut out, &args, usage, path.bytes())?;
             }
@@ -44,7 +37,7 @@ pub async fn run(global: &GlobalArgs, mut args: DuArgs) -> CommandResult {
 }
 
 /// `SIZE<tab>PATH`, which `sort -h` and `cut -f` understand.
-fn write_line(out: &mut impl Write, args: &DuArgs, usage: &Usage, path: &[u8]) -> io::Result<()> {
+fn write_line(out: &mut impl Write, args: &DuArgs, usage: &TreeUsage, path: &[u8]) -> io::Result<()> {
     let inodes = usage.files + usage.directories + usage.others;
     let number = match () {
         () if args.inodes && args.human_readable => short_size_text(inodes),

@@ -5,8 +5,7 @@ use super::paths::find_path;
 use super::repair::node_name;
 use crate::args::{FsckArgs, GlobalArgs};
 use crate::exit::{CommandError, CommandResult, Exit, verdict_result};
-use crate::output::json::{self, FileFindingJson, FsckTotalsJson};
-use crate::output::{self, NameStyle, condition_word, counted, printable, size_text};
+use crate::output::{self, NameStyle, condition_word, counted, json, printable, size_text};
 use crate::progress::ProgressDisplay;
 use std::io::{self, Write};
 use std::path::Path;
@@ -29,14 +28,14 @@ pub async fn run(global: &GlobalArgs, args: FsckArgs) -> CommandResult {
     let (nodes, mut out) = (check.nodes().to_vec(), output::stdout());
     while let Some(finding) = check.next_finding().await? {
         match args.json {
-            true => json::write_line(&mut out, &FileFindingJson::from(finding))?,
+            true => json::write_line(&mut out, &json::finding(finding))?,
             false => write_finding(&mut out, &nodes, &finding)?,
         }
     }
     let report = check.finish().await?;
     drop(display);
     match args.json {
-        true => json::write_line(&mut out, &FsckTotalsJson::from(&report))?,
+        true => json::write_line(&mut out, &json::fsck_totals(&report))?,
         false => write_totals(&mut out, &nodes, &report, depth)?,
     }
     out.flush()?;

@@ -17,6 +17,7 @@ use torchfs_core::meta::{Attr, FileKind};
 const REQUESTS: usize = 16;
 
 /// One line of a listing.
+#[derive(Clone)]
 struct ListedFile {
     name: Vec<u8>,
     path: RemotePath,
@@ -48,16 +49,12 @@ pub async fn run(global: &GlobalArgs, mut args: LsArgs) -> CommandResult {
     // A stack, so that subdirectories directly follow their parent.
     let mut directories: Vec<RemotePath> = directories.into_iter().rev().map(|line| line.path).collect();
     while let Some(directory) = directories.pop() {
-        match entries(&client, &directory).await {
-            Ok(mut lines) => {
-                sort(&mut lines, &args);
-                printer.section(Some(&directory), &lines)?;
-                if args.recursive {
-                    let below = lines.into_iter().filter(|line| line.attr.kind == FileKind::Directory);
-                    directories.extend(below.map(|line| line.path).rev());
-                }
-            }
-            Err(failure) => results.note(Err(failure.context(&directory)))?,
+        let Some(mut lines) = results.check(&directory, entries(&client, &directory).await)? else { continue };
+        sort(&mut lines, &args);
+        printer.section(Some(&directory), &lines)?;
+        if args.recursive {
+            let below = lines.into_iter().filter(|line| line.attr.kind == FileKind::Directory);
+            directories.extend(below.map(|line| line.path).rev());
         }
     }
     printer.finish()?;
@@ -109,7 +106,7 @@ struct ListingPrinter {
     titles: bool,
     sections: usize,
     owners: Owners,
-    json: Option<Vec<json::EntryJson>>,
+    json: Option<Vec<ListedFile>>,
 }
 
 impl ListingPrinter {
@@ -128,8 +125,7 @@ impl ListingPrinter {
 
     fn section(&mut self, directory: Option<&RemotePath>, lines: &[ListedFile]) -> io::Result<()> {
         if let Some(entries) = &mut self.json {
-            let entry = |line: &ListedFile| json::EntryJson::new(line.path.bytes(), &line.attr, line.target.as_deref());
-            entries.extend(lines.iter().map(entry));
+            entries.extend_from_slice(lines);
             return Ok(());
         }
         if self.sections > 0 {
@@ -193,7 +189,8 @@ impl ListingPrinter {
 
     fn finish(mut self) -> io::Result<()> {
         if let Some(entries) = &self.json {
-            json::write(&mut self.out, entries)?;
+            let entries = entries.iter().map(|line| json::entry(line.path.bytes(), &line.attr, line.target.as_deref()));
+            json::write(&mut self.out, &entries.collect::<Vec<_>>())?;
         }
         self.out.flush()
     }

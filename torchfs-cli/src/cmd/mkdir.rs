@@ -2,18 +2,17 @@
 
 use super::paths::{RemotePaths, check_parent};
 use crate::args::{GlobalArgs, MkdirArgs, RemotePath};
-use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::exit::{BatchResult, CommandResult};
 use torchfs_core::{Client, ErrorKind};
 
 pub async fn run(global: &GlobalArgs, args: MkdirArgs) -> CommandResult {
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
     let mut results = BatchResult::new("mkdir");
     for path in &paths {
-        let made = match args.parents {
-            true => client.mkdir_all(path.bytes()).await.map(drop).map_err(CommandError::from),
-            false => make_one(&client, path).await,
+        match args.parents {
+            true => results.check(path, client.mkdir_all(path.bytes()).await.map(drop))?,
+            false => results.check(path, make_one(&client, path).await)?,
         };
-        results.note(made.map_err(|failure| failure.context(path)))?;
     }
     results.finish()
 }

@@ -45,9 +45,7 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
     if is_reader && args.read_only() != Some(true) {
         // Otherwise writes would fail only after write(2), which many programs do not notice.
         args.options.push(MountOption::ReadOnly(true));
-        if !global.quiet {
-            note!("this user has read-only access to the cluster, so the mount is read-only");
-        }
+        remark!(global, "this user has read-only access to the cluster, so the mount is read-only");
     }
     if args.background {
         return stop.or_interrupted(background::start(global, &args)).await;

@@ -17,29 +17,25 @@ pub async fn run(global: &GlobalArgs, args: NodeArgs) -> CommandResult {
         NodeAction::Drain { node, cancel: true, .. } => Ok(admin::cancel_drain(&client, NodeId(node)).await?),
         NodeAction::Drain { node, wait, .. } => drain(global, &client, NodeId(node), wait).await,
         NodeAction::Rm { node } => {
-            let say = |delay: &str| {
-                if !global.quiet {
-                    note!("torchfs: {delay}");
-                }
-            };
+            let say = |delay: &str| remark!(global, "torchfs: {delay}");
             Ok(admin::remove_node(&client, NodeId(node), say).await?)
         }
     }
 }
 
 async fn list(client: &Client, is_json: bool) -> CommandResult {
-    let rows: Vec<_> = admin::storage_nodes(client).await?.into_iter().map(json::StoreNodeJson::from).collect();
+    let rows = admin::storage_nodes(client).await?;
     if is_json {
-        return Ok(json::print(&rows)?);
+        return Ok(json::print(&rows.into_iter().map(json::storage_node).collect::<Vec<_>>())?);
     }
     let mut nodes = table(&["node", "address", "domain", "state", "used", "capacity", "shards to move"], "><<<>>>");
     for row in rows {
         nodes.add_row([
-            row.id.to_string(),
-            printable(row.addr.as_bytes()),
-            printable(row.domain.as_bytes()),
-            store_state(row.state).to_owned(),
-            row.used_bytes.map_or("?".to_owned(), size_text),
+            row.record.id.0.to_string(),
+            printable(row.record.addr.as_bytes()),
+            printable(row.record.domain.to_string().as_bytes()),
+            store_state(row.record.state).to_owned(),
+            row.load.map_or("?".to_owned(), |load| size_text(load.used_bytes)),
             size_text(row.capacity_bytes),
             count_text(row.shards_left.unwrap_or_default()),
         ]);

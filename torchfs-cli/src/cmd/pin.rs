@@ -20,18 +20,12 @@ pub async fn run(global: &GlobalArgs, args: PinArgs) -> CommandResult {
     let (mut results, mut out, mut pinned) = (BatchResult::new("pin"), output::stdout(), Vec::new());
     for (shown, place) in CachePath::find_all(global, &args.paths, &mut results).await? {
         let began = Instant::now();
-        let outcome = match pin(global, place.clone()).await {
-            Ok(warmth) => {
-                if !args.json {
-                    write_text(&mut out, &shown, &warmth, Some(began.elapsed().as_secs_f64()))?;
-                }
-                let outcome = check_complete(&shown, &place.owner, &warmth);
-                pinned.push(warmth);
-                outcome
-            }
-            Err(failure) => Err(failure.context(shown)),
-        };
-        results.note(outcome)?;
+        let Some(warmth) = results.check(&shown, pin(global, place.clone()).await)? else { continue };
+        if !args.json {
+            write_text(&mut out, &shown, &warmth, Some(began.elapsed().as_secs_f64()))?;
+        }
+        results.note(check_complete(&shown, &place.owner, &warmth))?;
+        pinned.push(warmth);
     }
     if args.json {
         json::write(&mut out, &pinned)?;
@@ -104,7 +98,7 @@ async fn list(global: &GlobalArgs, args: PinArgs) -> CommandResult {
 pub async fn unpin(global: &GlobalArgs, args: UnpinArgs) -> CommandResult {
     let mut results = BatchResult::new("unpin");
     for path in &args.paths {
-        results.note(unpin_one(global, path).await.map_err(|failure| failure.context(path.display())))?;
+        results.check(path.display(), unpin_one(global, path).await)?;
     }
     results.finish()
 }

@@ -7,7 +7,7 @@ use crate::output::{self, duration_text};
 use std::io::Write;
 use std::time::Duration;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{FileKind, MetaOp};
+use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, admin};
 
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -56,8 +56,7 @@ async fn set(client: &Client, path: &RemotePath, ec: Option<Profile>, keep: Opti
         client.set_profile(path.bytes(), profile).await?;
     }
     if let Some(KeepTime(retention)) = keep {
-        let ino = client.stat(path.bytes()).await?.ino;
-        client.namespace().apply_for_done(MetaOp::SetRetention { ino, retention }).await?;
+        client.set_retention(path.bytes(), retention).await?;
     }
     Ok(())
 }

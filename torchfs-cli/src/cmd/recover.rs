@@ -1,110 +1,59 @@
 //! `torchfs recover`: writes to a mount that could not be stored in the cluster.
 
+use super::connect;
 use super::paths::{check_parent, find_path};
-use super::{blocking, connect};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, counted, json, printable, short_time_text, size_text, table, time_text};
 use serde::Serialize;
 use std::ffi::OsStr;
-use std::io::{self, Write};
+use std::io::Write;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite, damaged_records, unsaved_writes};
+use std::path::Path;
+use torchfs_core::blocking::blocking;
+use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite, unsaved_writes};
+use torchfs_core::config::UnsavedWrites;
 use torchfs_core::text::shell_quoted;
-use torchfs_core::{Error, ErrorKind, IoContext, config};
+use torchfs_core::{Error, ErrorKind};
 use torchfs_fuse::cache_dirs;
 
 /// Maximum number of ranges in a message.
 const RANGES_SHOWN_MAX: usize = 3;
 
 pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
-    let found = blocking(move || UnsavedWrites::find(args.cache_dir)).await?;
+    let search = move || match args.cache_dir {
+        Some(dir) => UnsavedWrites::in_directory(dir),
+        None => UnsavedWrites::of_user(cache_dirs()?),
+    };
+    let found = blocking(search).await?;
     match args.action.unwrap_or(RecoverAction::List { json: false }) {
         RecoverAction::List { json } => list(global, &found, json),
-        RecoverAction::Put { append: true, id, .. } => append(global, &found.one(&id)?).await,
-        RecoverAction::Put { id, path, .. } => put(global, &found.one(&id)?, path.as_deref()).await,
+        RecoverAction::Put { append: true, id, .. } => append(global, one(&found, &id)?).await,
+        RecoverAction::Put { id, path, .. } => put(global, one(&found, &id)?, path.as_deref()).await,
         RecoverAction::Drop { ids } => drop_all(&found, &ids),
     }
 }
 
-/// Unsaved writes in the cache directories of one or several mounts.
-#[derive(Default)]
-struct UnsavedWrites {
-    whole: Vec<UnsavedWrite>,
-    damaged: Vec<DamagedRecord>,
-    /// The cache directories that were searched.
-    places: Vec<PathBuf>,
-    /// Cache directories of running mounts that this user cannot read.
-    private: Vec<PathBuf>,
+/// The unsaved write with this id.
+fn one<'a>(found: &'a UnsavedWrites, id: &str) -> CommandResult<&'a UnsavedWrite> {
+    if let Some(damaged) = damaged(found, id) {
+        return Err(unreadable(damaged));
+    }
+    let unknown = || {
+        let failure = CommandError::new(Exit::NotFound, "nothing of this id is set aside").context(id);
+        failure.hint("`torchfs recover` lists all ids; use --cache-dir for another cache directory")
+    };
+    found.whole.iter().find(|aside| aside.id() == id).ok_or_else(unknown)
 }
 
-impl UnsavedWrites {
-    /// Searches one cache directory, or the default ones of this user and those of all running mounts.
-    fn find(cache_dir: Option<PathBuf>) -> CommandResult<UnsavedWrites> {
-        let mut found = UnsavedWrites::default();
-        if let Some(dir) = cache_dir {
-            std::fs::read_dir(&dir).io(|| format!("cache directory {}", dir.display()))?;
-            found.add(&dir)?;
-            found.places.push(dir);
-            return Ok(found);
-        }
-        let root = config::cache_root()?;
-        let what = || format!("list {}", root.display());
-        match std::fs::read_dir(&root) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            entries => {
-                for entry in entries.io(what)? {
-                    found.add(&entry.io(what)?.path())?;
-                }
-            }
-        }
-        let running = cache_dirs()?.into_iter().filter(|dir| !dir.starts_with(&root)).collect::<Vec<_>>();
-        found.places.push(root);
-        for dir in running {
-            if found.add(&dir)? {
-                found.places.push(dir);
-            }
-        }
-        // Mounts that share a cache directory report their own parts of it, so duplicates are possible.
-        found.whole.sort_by_key(|aside| (aside.at(), aside.id().to_owned()));
-        found.whole.dedup_by(|one, other| one.id() == other.id());
-        found.damaged.sort_by(|one, other| one.id().cmp(other.id()));
-        found.damaged.dedup_by(|one, other| one.id() == other.id());
-        Ok(found)
-    }
-
-    /// Adds the unsaved writes in a cache directory. Returns `false` if this user cannot read it.
-    fn add(&mut self, dir: &Path) -> CommandResult<bool> {
-        if std::fs::read_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
-            self.private.push(dir.to_owned());
-            return Ok(false);
-        }
-        self.whole.extend(unsaved_writes(dir)?);
-        self.damaged.extend(damaged_records(dir)?);
-        Ok(true)
-    }
-
-    fn one(&self, id: &str) -> CommandResult<UnsavedWrite> {
-        if let Some(damaged) = self.damaged(id) {
-            return Err(unreadable(damaged));
-        }
-        let unknown = || {
-            let failure = CommandError::new(Exit::NotFound, "nothing of this id is set aside").context(id);
-            failure.hint("`torchfs recover` lists all ids; use --cache-dir for another cache directory")
-        };
-        self.whole.iter().find(|aside| aside.id() == id).cloned().ok_or_else(unknown)
-    }
-
-    fn damaged(&self, id: &str) -> Option<&DamagedRecord> {
-        self.damaged.iter().find(|record| record.id() == id)
-    }
+fn damaged<'a>(found: &'a UnsavedWrites, id: &str) -> Option<&'a DamagedRecord> {
+    found.damaged.iter().find(|record| record.id() == id)
 }
 
 fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandResult {
     let mut out = output::stdout();
     if as_json {
-        json::write(&mut out, &found.whole.iter().map(UnsavedWriteJson::new).collect::<Vec<_>>())?;
+        json::write(&mut out, &found.whole.iter().map(write_json).collect::<Vec<_>>())?;
     } else if found.whole.is_empty() && found.damaged.is_empty() {
         let places: Vec<_> = found.places.iter().map(|place| place.display().to_string()).collect();
         writeln!(out, "nothing is set aside in {}", places.join(", "))?;
@@ -143,35 +92,19 @@ fn file(aside: &UnsavedWrite) -> String {
 }
 
 /// An element of `recover list --json`.
-#[derive(Serialize)]
-struct UnsavedWriteJson<'a> {
-    id: &'a str,
-    at: String,
-    ino: u64,
-    /// The name of the file, and the inode number of its directory.
-    name: Option<String>,
-    folder: Option<u64>,
-    /// The version of the file that was being changed.
-    version: u64,
-    size: u64,
-    written_bytes: u64,
-    why: &'a str,
-}
-
-impl<'a> UnsavedWriteJson<'a> {
-    fn new(aside: &'a UnsavedWrite) -> Self {
-        let (folder, name) = aside.name().map(|(folder, name)| (folder.0, name.to_string())).unzip();
-        UnsavedWriteJson {
-            id: aside.id(),
-            at: time_text(aside.at()),
-            ino: aside.ino().0,
-            name,
-            folder,
-            version: aside.version().0,
-            size: aside.size(),
-            written_bytes: aside.written_bytes(),
-            why: aside.why(),
-        }
+fn write_json(aside: &UnsavedWrite) -> impl Serialize {
+    json::object! {
+        id: aside.id(),
+        at: time_text(aside.at()),
+        ino: aside.ino().0,
+        /// The name of the file, and the inode number of its directory.
+        name: aside.name().map(|(_, name)| name.to_string()),
+        folder: aside.name().map(|(folder, _)| folder.0),
+        /// The version of the file that was being changed.
+        version: aside.version().0,
+        size: aside.size(),
+        written_bytes: aside.written_bytes(),
+        why: aside.why(),
     }
 }
 
@@ -237,9 +170,9 @@ fn not_stored(error: Error, aside: &UnsavedWrite, path: Option<&RemotePath>) -> 
 fn drop_all(found: &UnsavedWrites, ids: &[String]) -> CommandResult {
     let mut results = BatchResult::new("recover");
     for id in ids {
-        let dropped = match found.damaged(id) {
+        let dropped = match damaged(found, id) {
             Some(damaged) => damaged.remove().map_err(CommandError::from),
-            None => found.one(id).and_then(|aside| Ok(aside.remove()?)),
+            None => one(found, id).and_then(|aside| Ok(aside.remove()?)),
         };
         results.note(dropped)?;
     }

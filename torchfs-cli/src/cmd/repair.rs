@@ -19,7 +19,7 @@ pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
     let mut repair = FileRepair::new(&client, progress.clone()).await?;
     let display = ProgressDisplay::start("checking", progress.clone(), global);
     for path in &paths {
-        results.note(repair.check(path).await.map_err(|error| CommandError::from(error).context(path)))?;
+        results.check(path, repair.check(path).await)?;
     }
     drop(display);
     let (files, bytes) = (progress.files.load(Relaxed), size_text(progress.bytes.load(Relaxed)));

@@ -2,7 +2,7 @@
 
 use super::connect;
 use crate::args::{GlobalArgs, ScrubArgs};
-use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::exit::{BatchResult, CommandResult};
 use crate::output::{self, count_text, printable, short_time_text, table};
 use torchfs_core::meta::{NodeRecord, Timestamp};
 use torchfs_core::shard::{ScrubRequest, ScrubStatus};
@@ -18,8 +18,7 @@ pub async fn run(global: &GlobalArgs, args: ScrubArgs) -> CommandResult {
     }
     let mut results = BatchResult::new("scrub");
     for (node, answer) in answers {
-        results
-            .note(answer.map(drop).map_err(|error| CommandError::from(error).context(format!("--node {}", node.id))))?;
+        results.check(format!("--node {}", node.id), answer)?;
     }
     results.finish()
 }

@@ -5,6 +5,7 @@ use crate::args::{GlobalArgs, RemotePath, StatArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::{self, count_text, json, kind_text, mode_text, size_text, time_text};
 use futures::{StreamExt, stream};
+use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use torchfs_core::Client;
@@ -57,17 +58,9 @@ async fn find(client: &Client, path: &RemotePath) -> CommandResult<FileInfo> {
     Ok::<_, CommandError>(info)
 }
 
-fn json_entry(path: &RemotePath, info: &FileInfo) -> json::StatJson {
-    let mut stat = json::StatJson {
-        entry: json::EntryJson::new(path.bytes(), &info.attr, info.target.as_deref()),
-        policy: info.policy.map(|(profile, _)| profile.to_string()),
-        extents: None,
-        stripes: None,
-    };
-    if let Some(content) = &info.content {
-        stat.set_content(content);
-    }
-    stat
+fn json_entry(path: &RemotePath, info: &FileInfo) -> impl Serialize + use<> {
+    let entry = json::entry(path.bytes(), &info.attr, info.target.as_deref());
+    json::stat(entry, info.policy.map(|(profile, _)| profile), info.content.as_ref())
 }
 
 fn write_text(out: &mut impl Write, path: &RemotePath, info: &FileInfo) -> io::Result<()> {

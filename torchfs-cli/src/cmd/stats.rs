@@ -6,7 +6,8 @@ use super::cache_owner::{CacheOwner, connect_agent};
 use super::paths::{MountPath, mount_error};
 use crate::args::{GlobalArgs, StatsArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{self, count_text, counted, json, micros_text, size_text, table};
+use crate::output::{self, count_text, counted, json, micros_text, size_text};
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,6 +21,11 @@ use torchfs_fuse::control::{MountReport, MountStats};
 
 /// Lines between repeated table headers.
 const LINES_PER_HEAD: u64 = 20;
+
+/// The columns of `--watch`.
+const WATCH_HEAD: [&str; 9] =
+    ["opens/s", "reads", "from cache/s", "storage/s", "meta req/s", "store req/s", "in flight", "received/s", "used/s"];
+const WATCH_WIDTHS: [usize; 9] = [9, 14, 13, 13, 11, 11, 9, 11, 11];
 
 /// Number of small files written one by one from which on a faster way is named.
 const SMALL_FILES_MIN: u64 = 200;
@@ -133,24 +139,14 @@ fn write_text(
         write_traffic(out, &traffic)?;
     }
     writeln!(out)?;
-    let mut requests = table(&["requests", "count", "failed", "median", "99 % within"], "<>>>>");
     let asked = &stats.requests;
-    for (name, of) in [
+    let latencies = [
         ("metadata reads", asked.metadata_reads),
         ("metadata writes", asked.metadata_writes),
         ("storage reads", asked.storage_reads),
         ("storage writes", asked.storage_writes),
-    ] {
-        let LatencyStats { requests: count, failures, p50_us, p99_us } = of;
-        requests.add_row([
-            name.to_owned(),
-            count_text(count),
-            count_text(failures),
-            micros_text(p50_us),
-            micros_text(p99_us),
-        ]);
-    }
-    output::write_table(out, &requests)?;
+    ];
+    output::write_latencies(out, "requests", &latencies)?;
     write_advice(out, &stats.small_files_written)
 }
 
@@ -249,7 +245,10 @@ async fn watch(owner: &CacheOwner, mut before: MountReport, interval: Duration, 
         if as_json {
             json::write_line(&mut out, &now)?;
         } else {
-            write_change(&mut out, line, &before, &now, interval.as_secs_f64())?;
+            if line % LINES_PER_HEAD == 0 {
+                write_cells(&mut out, WATCH_HEAD)?;
+            }
+            write_change(&mut out, &before, &now, interval.as_secs_f64())?;
         }
         out.flush()?;
         before = now;
@@ -257,52 +256,30 @@ async fn watch(owner: &CacheOwner, mut before: MountReport, interval: Duration, 
     Ok(())
 }
 
-fn write_change(
-    out: &mut impl Write,
-    line: u64,
-    before: &MountReport,
-    now: &MountReport,
-    seconds: f64,
-) -> io::Result<()> {
-    if line.is_multiple_of(LINES_PER_HEAD) {
-        writeln!(
-            out,
-            "{:>9} {:>14} {:>13} {:>13} {:>11} {:>11} {:>9} {:>11} {:>11}",
-            "opens/s",
-            "reads",
-            "from cache/s",
-            "storage/s",
-            "meta req/s",
-            "store req/s",
-            "in flight",
-            "received/s",
-            "used/s"
-        )?;
-    }
+/// Writes a line of `--watch`: the rates between two reports.
+fn write_change(out: &mut impl Write, before: &MountReport, now: &MountReport, seconds: f64) -> io::Result<()> {
     let traffic = now.traffic.zip(before.traffic).map(|(now, before)| now.since(&before));
     let (before, now) = (&before.stats, &now.stats);
-    let per_second = |count: u64| (count as f64 / seconds).round() as u64;
     let grown = |of: fn(&MountStats) -> u64| of(now).saturating_sub(of(before));
-    let (hits, misses) = (grown(|stats| cache_of(stats).hits), grown(|stats| cache_of(stats).misses));
-    let of_cache = grown(|stats| cache_of(stats).cache_bytes);
-    let of_storage = grown(|stats| cache_of(stats).storage_bytes);
-    writeln!(
-        out,
-        "{:>9} {:>14} {:>13} {:>13} {:>11} {:>11} {:>9} {:>11} {:>11}",
-        count_text(per_second(grown(|stats| stats.opens))),
-        rate_text(hits, misses),
-        size_text(per_second(of_cache)),
-        size_text(per_second(of_storage)),
-        count_text(per_second(grown(|stats| {
-            stats.requests.metadata_reads.requests + stats.requests.metadata_writes.requests
-        }))),
-        count_text(per_second(grown(|stats| {
-            stats.requests.storage_reads.requests + stats.requests.storage_writes.requests
-        }))),
-        now.requests.in_flight,
+    let per_second = |count: u64| (count as f64 / seconds).round() as u64;
+    let rate = |of| per_second(grown(of));
+    let cells = [
+        count_text(rate(|stats| stats.opens)),
+        rate_text(grown(|stats| cache_of(stats).hits), grown(|stats| cache_of(stats).misses)),
+        size_text(rate(|stats| cache_of(stats).cache_bytes)),
+        size_text(rate(|stats| cache_of(stats).storage_bytes)),
+        count_text(rate(|stats| stats.requests.metadata_reads.requests + stats.requests.metadata_writes.requests)),
+        count_text(rate(|stats| stats.requests.storage_reads.requests + stats.requests.storage_writes.requests)),
+        now.requests.in_flight.to_string(),
         traffic.map_or("-".to_owned(), |traffic| size_text(per_second(traffic.received_bytes))),
         traffic.map_or("-".to_owned(), |traffic| size_text(per_second(traffic.used_bytes))),
-    )
+    ];
+    write_cells(out, cells)
+}
+
+fn write_cells(out: &mut impl Write, cells: [impl Display; 9]) -> io::Result<()> {
+    let cells = cells.iter().zip(WATCH_WIDTHS).map(|(cell, width)| format!("{cell:>width$}"));
+    writeln!(out, "{}", cells.collect::<Vec<_>>().join(" "))
 }
 
 fn cache_of(stats: &MountStats) -> CacheStats {

@@ -61,8 +61,9 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
     };
     let lists_files = args.files && report.findings.health.is_some();
     if args.json {
-        let affected = if lists_files { Some(affected_files(&client).await?) } else { None };
-        let status = json::StatusJson::new(&report, affected);
+        let affected: Option<Vec<_>> =
+            if lists_files { Some(admin::affected_files(&client).try_collect().await?) } else { None };
+        let status = json::status(&report, affected.as_deref());
         if args.watch.is_some() { json::write_line(out, &status)? } else { json::write(out, &status)? }
     } else {
         write_text(out, &report)?;
@@ -91,11 +92,6 @@ fn no_status(error: Error) -> CommandError {
         Exit::Unavailable => failure.hint("start all metadata nodes; their logs tell what they wait for"),
         _ => failure,
     }
-}
-
-async fn affected_files(client: &Client) -> CommandResult<Vec<json::AffectedFileJson>> {
-    let files = admin::affected_files(client).map_ok(|file| json::AffectedFileJson::new(&file.path, file.condition));
-    Ok(files.try_collect().await?)
 }
 
 async fn write_affected_files(out: &mut impl Write, client: &Client) -> CommandResult {

@@ -58,7 +58,7 @@ fn next_step(role: TokenRole) -> &'static str {
 async fn list(global: &GlobalArgs, as_json: bool) -> CommandResult {
     let list = admin::tokens(&connect(global).await?).await?;
     if as_json {
-        return Ok(json::print(&json::TokensJson::new(&list))?);
+        return Ok(json::print(&json::tokens(&list))?);
     }
     let mut out = output::stdout();
     let mut rows = table(&["token", "for", "created", "expires", "used", "last used"], "<<<<><");

@@ -36,16 +36,14 @@ pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
             true => restore_contents(global, &client, path).await,
             false => restore(global, &client, path, target.as_ref()).await,
         };
-        results.note(restored.map_err(|failure| failure.context(path)))?;
+        results.check(path, restored)?;
     }
     results.finish()
 }
 
 async fn restore_contents(global: &GlobalArgs, client: &Client, path: &RemotePath) -> CommandResult {
     let RestoredFiles { restored, .. } = client.restore_contents(path.bytes()).await?;
-    if !global.quiet {
-        note!("restored {} in {path}", counted(restored, "file or directory", "files and directories"));
-    }
+    remark!(global, "restored {} in {path}", counted(restored, "file or directory", "files and directories"));
     Ok(())
 }
 

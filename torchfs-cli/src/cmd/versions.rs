@@ -4,50 +4,30 @@ use super::paths::{PatternScope, RemotePaths, expand_all};
 use crate::args::{GlobalArgs, RemotePath, VersionsArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, NameStyle, json, short_time_text, size_text, table};
-use futures::{StreamExt, TryStreamExt, stream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, FileVersion, Timestamp, VersionEnd};
-use torchfs_core::{Client, ErrorKind, InodeId, IoContext};
+use torchfs_core::client::{ListedVersion, VersionDepth};
+use torchfs_core::meta::{FileKind, FileVersion, Timestamp, VersionEnd};
+use torchfs_core::{Client, IoContext};
 use torchfs_transfer::ContentReader;
-
-/// Concurrent queries for the earlier contents of files.
-const QUERIES: usize = 64;
-
-/// An earlier version and its path.
-struct ListedVersion {
-    path: RemotePath,
-    version: FileVersion,
-}
-
-impl ListedVersion {
-    /// The inode and path, if it is a directory.
-    fn directory(&self) -> Option<(InodeId, RemotePath)> {
-        (self.version.attr.kind == FileKind::Directory).then(|| (self.version.attr.ino, self.path.clone()))
-    }
-}
 
 pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
     let mut results = BatchResult::new("versions");
     let mut found = Vec::new();
     for path in &expand_all(&client, &paths, PatternScope::ExistingAndDeleted, &mut results).await? {
-        match find(&client, path, args.recursive).await {
-            Ok(versions) => found.extend(versions),
-            Err(failure) => results.note(Err(failure.context(path)))?,
-        }
+        found.extend(results.check(path, find(&client, path, args.recursive).await)?.unwrap_or_default());
     }
     let mut out = output::stdout();
     if args.json {
-        let entry = |found: &ListedVersion| {
-            json::VersionJson::new(found.path.bytes(), &found.version, end_word(found.version.end))
-        };
+        let entry =
+            |found: &ListedVersion| json::version(found.path.bytes(), &found.version, end_word(found.version.end));
         json::write(&mut out, &found.iter().map(entry).collect::<Vec<_>>())?;
     } else if !found.is_empty() {
         let names = NameStyle::for_stdout();
         let mut rows = table(&["written", "ended", "by", "size", "kept until", "version"], "<<<><<");
-        for ListedVersion { path, version } in &found {
+        for ListedVersion { path, version, .. } in &found {
             let name = names.bytes(&[path.bytes(), format!("@{}", version.id()).as_bytes()].concat());
             let size = match version.attr.kind {
                 FileKind::File => size_text(version.attr.size),
@@ -79,63 +59,10 @@ pub fn end_word(end: VersionEnd) -> &'static str {
 }
 
 async fn find(client: &Client, path: &RemotePath, is_recursive: bool) -> CommandResult<Vec<ListedVersion>> {
-    let existing = super::stat_if_exists(client, path).await?;
-    let listed = |version| ListedVersion { path: path.clone(), version };
-    let mut found: Vec<ListedVersion> = client.versions(path.bytes()).await?.into_iter().map(listed).collect();
-    if existing.is_none() && found.is_empty() {
+    let depth = if is_recursive { VersionDepth::Tree } else { VersionDepth::Entries };
+    let found = client.list_versions(path, depth).await?;
+    if found.is_empty() && super::stat_if_exists(client, path).await?.is_none() {
         return Err(no_versions());
-    }
-    let existing = existing.filter(|attr| attr.kind == FileKind::Directory);
-    let mut directories: Vec<_> = existing.map(|attr| (attr.ino, path.clone())).into_iter().collect();
-    directories.extend(found.iter().filter(|_| is_recursive).filter_map(ListedVersion::directory));
-    while let Some((directory, path)) = directories.pop() {
-        let deleted = client.versions_in(directory).await?.into_iter().filter_map(|version| {
-            let path = path.join(version.name.as_ref()?.as_bytes());
-            Some(ListedVersion { path, version })
-        });
-        let mut below: Vec<ListedVersion> = deleted.collect();
-        let entries = entries_in(client, directory).await?;
-        if is_recursive {
-            directories.extend(below.iter().filter_map(ListedVersion::directory));
-            let existing = entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory);
-            directories.extend(existing.map(|entry| (entry.attr.ino, path.join(entry.name.as_bytes()))));
-        }
-        let deleted = below.iter().map(|found| (&found.version.attr, found.path.clone()));
-        let existing = entries.iter().map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
-        let contents = earlier_contents(client, deleted.chain(existing)).await?;
-        below.extend(contents);
-        below.sort_by(|one, other| {
-            let key = |found: &ListedVersion| (found.path.bytes().to_vec(), found.version.ended);
-            key(one).cmp(&key(other))
-        });
-        found.append(&mut below);
-    }
-    Ok(found)
-}
-
-/// What a directory contains. A deleted directory is empty.
-async fn entries_in(client: &Client, directory: InodeId) -> CommandResult<Vec<DirEntry>> {
-    match client.namespace().list(directory).entries().try_collect().await {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => Ok(entries?),
-    }
-}
-
-/// The content that files had before they were overwritten.
-async fn earlier_contents<'a>(
-    client: &Client,
-    files: impl Iterator<Item = (&'a Attr, RemotePath)>,
-) -> CommandResult<Vec<ListedVersion>> {
-    let files = files.filter(|(attr, _)| attr.kind == FileKind::File);
-    let queries = files.map(async |(attr, path)| (client.namespace().versions(attr.ino, None, None).await, path));
-    let (mut answers, mut found) = (stream::iter(queries).buffered(QUERIES), Vec::new());
-    while let Some((versions, path)) = answers.next().await {
-        let versions = match versions {
-            // It was deleted for good meanwhile.
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            versions => versions?.versions,
-        };
-        found.extend(versions.into_iter().map(|version| ListedVersion { path: path.clone(), version }));
     }
     Ok(found)
 }

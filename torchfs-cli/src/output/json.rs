@@ -1,23 +1,38 @@
 //! The structures of `--json`. Scripts rely on them: fields are added, never renamed or removed.
 
+/// A JSON object with these fields, in this order. `serde_json::json!` would sort them.
+macro_rules! object {
+    ($($(#[$attribute:meta])* $field:ident: $value:expr),* $(,)?) => {{
+        #[expect(non_camel_case_types, reason = "the type of each field has its name")]
+        let object = {
+            #[derive(serde::Serialize)]
+            struct Object<$($field),*> {
+                $($(#[$attribute])* $field: $field),*
+            }
+            Object { $($field: $value),* }
+        };
+        object
+    }};
+}
+pub(crate) use object;
+
 mod status;
 
-pub use status::{StatusJson, StoreNodeJson};
+pub use status::{status, storage_node};
 
 use super::{condition_word, time_text};
 use serde::Serialize;
 use std::io::{self, Write};
-use std::path::PathBuf;
 use torchfs_core::RemotePath;
 use torchfs_core::admin::{FileFinding, FsckReport, TokenList};
 use torchfs_core::latency::LatencyStats;
-use torchfs_core::layout::Stripe;
+use torchfs_core::layout::{Extent, Profile, Stripe};
 use torchfs_core::meta::{Attr, Content, FileKind, FileVersion, FsStat, StripeCondition};
-use torchfs_core::namespace::Usage;
+use torchfs_core::namespace::TreeUsage;
 use torchfs_core::security::{ClusterContext, Token};
 use torchfs_core::text::controls_terminal;
 use torchfs_trace::simulation::{AnnouncementPolicy, EpochReport, SimulationReport, SimulationSettings};
-use torchfs_trace::{EpochSummary, OpSummary, OpenedFile, ReadPattern};
+use torchfs_trace::{OpenedFile, TraceSummary};
 
 /// Writes a value as indented JSON and a newline.
 ///
@@ -67,94 +82,47 @@ impl<W: Write> Write for TerminalSafe<W> {
     }
 }
 
-/// Bytes for JSON: text with invalid UTF-8 replaced, and in that case all bytes in hexadecimal.
-#[derive(Debug, Serialize)]
-pub struct LossyText {
-    text: String,
-    hex: Option<String>,
-}
-
-impl LossyText {
-    fn new(bytes: &[u8]) -> Self {
-        let hex = std::str::from_utf8(bytes).is_err();
-        let hex = hex.then(|| bytes.iter().map(|byte| format!("{byte:02x}")).collect());
-        LossyText { text: String::from_utf8_lossy(bytes).into_owned(), hex }
-    }
+/// Bytes as text, with invalid UTF-8 replaced.
+fn lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// An entry of `ls --json`, and the first part of `stat --json`.
-#[derive(Debug, Serialize)]
-pub struct EntryJson {
-    pub name: String,
-    pub path: String,
-    /// The bytes of the path, if they are not UTF-8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_hex: Option<String>,
-    #[serde(rename = "type")]
-    pub kind: &'static str,
-    pub mode: String,
-    pub nlink: u32,
-    pub uid: u32,
-    pub gid: u32,
-    pub size: u64,
-    pub allocated: u64,
-    pub atime: String,
-    pub mtime: String,
-    pub ctime: String,
-    pub ino: u64,
-    pub version: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub target: Option<String>,
-}
-
-impl EntryJson {
-    pub fn new(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> Self {
-        let name = path.rsplit(|&byte| byte == b'/').next().filter(|name| !name.is_empty()).unwrap_or(b"/");
-        let LossyText { text, hex } = LossyText::new(path);
-        EntryJson {
-            name: LossyText::new(name).text,
-            path: text,
-            path_hex: hex,
-            kind: kind_word(attr.kind),
-            mode: format!("{:04o}", attr.mode),
-            nlink: attr.nlink,
-            uid: attr.uid,
-            gid: attr.gid,
-            size: attr.size,
-            allocated: attr.allocated,
-            atime: time_text(attr.atime),
-            mtime: time_text(attr.mtime),
-            ctime: time_text(attr.ctime),
-            ino: attr.ino.0,
-            version: attr.version.0,
-            target: target.map(|target| LossyText::new(target).text),
-        }
+pub fn entry(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> impl Serialize + use<> {
+    let name = path.rsplit(|&byte| byte == b'/').next().filter(|name| !name.is_empty()).unwrap_or(b"/");
+    object! {
+        name: lossy(name),
+        #[serde(flatten)]
+        path: path_fields(Some(path)),
+        #[serde(rename = "type")]
+        kind: kind_word(attr.kind),
+        mode: format!("{:04o}", attr.mode),
+        nlink: attr.nlink,
+        uid: attr.uid,
+        gid: attr.gid,
+        size: attr.size,
+        allocated: attr.allocated,
+        atime: time_text(attr.atime),
+        mtime: time_text(attr.mtime),
+        ctime: time_text(attr.ctime),
+        ino: attr.ino.0,
+        version: attr.version.0,
+        #[serde(flatten)]
+        link: target.map(|target| object! { target: lossy(target) }),
     }
 }
 
 /// An element of `versions --json`.
-#[derive(Debug, Serialize)]
-pub struct VersionJson {
-    #[serde(flatten)]
-    pub entry: EntryJson,
-    /// The number in `PATH@VERSION`.
-    pub id: u64,
-    /// deleted, replaced or overwritten.
-    pub end: &'static str,
-    pub ended: String,
-    pub kept_until: String,
-}
-
-impl VersionJson {
-    pub fn new(path: &[u8], version: &FileVersion, end: &'static str) -> Self {
-        let entry = EntryJson::new(path, &version.attr, None);
-        VersionJson {
-            entry,
-            id: version.id(),
-            end,
-            ended: time_text(version.ended),
-            kept_until: time_text(version.kept_until),
-        }
+pub fn version(path: &[u8], version: &FileVersion, end: &'static str) -> impl Serialize + use<> {
+    object! {
+        #[serde(flatten)]
+        entry: entry(path, &version.attr, None),
+        /// The number in `PATH@VERSION`.
+        id: version.id(),
+        /// deleted, replaced or overwritten.
+        end: end,
+        ended: time_text(version.ended),
+        kept_until: time_text(version.kept_until),
     }
 }
 
@@ -171,107 +139,60 @@ fn kind_word(kind: FileKind) -> &'static str {
     }
 }
 
-/// An element of `stat --json`.
-#[derive(Debug, Serialize)]
-pub struct StatJson {
-    #[serde(flatten)]
-    pub entry: EntryJson,
-    /// Directories only: the erasure coding of new files.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<String>,
-    /// Files only: where the content is stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub extents: Option<Vec<ExtentJson>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stripes: Option<Vec<StripeJson>>,
-}
-
-#[derive(Debug, Serialize)]
-pub struct ExtentJson {
-    pub offset: u64,
-    pub len: u32,
-    pub stripe: String,
-    pub stripe_offset: u32,
-}
-
-#[derive(Debug, Serialize)]
-pub struct StripeJson {
-    pub id: String,
-    pub profile: String,
-    pub data_bytes: u32,
-    pub shard_bytes: u32,
-    /// The node of each shard, data shards first; null if the shard does not exist.
-    pub nodes: Vec<Option<u32>>,
-}
-
-impl From<&Stripe> for StripeJson {
-    fn from(stripe: &Stripe) -> Self {
-        StripeJson {
+/// An element of `stat --json`, which continues an [`entry`].
+pub fn stat<E: Serialize>(entry: E, policy: Option<Profile>, content: Option<&Content>) -> impl Serialize + use<E> {
+    let extent = |&Extent { offset, len, stripe, stripe_offset }: &Extent| {
+        object! { offset: offset, len: len, stripe: stripe.to_string(), stripe_offset: stripe_offset }
+    };
+    let stripe = |stripe: &Stripe| {
+        object! {
             id: stripe.id.to_string(),
             profile: stripe.shape.profile.to_string(),
             data_bytes: stripe.shape.data_bytes,
             shard_bytes: stripe.shape.shard_bytes,
-            nodes: stripe.nodes.iter().map(|node| node.map(|node| node.0)).collect(),
+            /// The node of each shard, data shards first; null if the shard does not exist.
+            nodes: stripe.nodes.iter().map(|node| node.map(|node| node.0)).collect::<Vec<_>>(),
         }
-    }
-}
-
-impl StatJson {
-    /// Adds the location of a file's content.
-    pub fn set_content(&mut self, content: &Content) {
-        let extent = |extent: &torchfs_core::layout::Extent| ExtentJson {
-            offset: extent.offset,
-            len: extent.len,
-            stripe: extent.stripe.to_string(),
-            stripe_offset: extent.stripe_offset,
-        };
-        self.extents = Some(content.extents.iter().map(extent).collect());
-        self.stripes = Some(content.stripes.iter().map(StripeJson::from).collect());
+    };
+    object! {
+        #[serde(flatten)]
+        entry: entry,
+        /// Directories only: the erasure coding of new files.
+        #[serde(flatten)]
+        directory: policy.map(|profile| object! { policy: profile.to_string() }),
+        /// Files only: where the content is stored.
+        #[serde(flatten)]
+        file: content.map(|content| object! {
+            extents: content.extents.iter().map(extent).collect::<Vec<_>>(),
+            stripes: content.stripes.iter().map(stripe).collect::<Vec<_>>(),
+        }),
     }
 }
 
 /// An element of `du --json`.
-#[derive(Debug, Serialize)]
-pub struct UsageJson {
-    pub path: String,
-    pub bytes: u64,
-    pub allocated: u64,
-    pub files: u64,
-    pub directories: u64,
-    pub others: u64,
-}
-
-impl UsageJson {
-    pub fn new(path: &[u8], usage: &Usage) -> Self {
-        let Usage { files, directories, others, bytes, allocated_bytes: allocated, .. } = *usage;
-        UsageJson { path: LossyText::new(path).text, bytes, allocated, files, directories, others }
+pub fn usage(path: &[u8], usage: &TreeUsage) -> impl Serialize + use<> {
+    object! {
+        path: lossy(path),
+        bytes: usage.bytes,
+        allocated: usage.allocated_bytes,
+        files: usage.files,
+        directories: usage.directories,
+        others: usage.others,
     }
 }
 
 /// An element of `connect --list --json`.
-#[derive(Debug, Serialize)]
-pub struct ContextJson {
-    pub cluster: String,
-    pub metadata_nodes: Vec<String>,
-    pub is_default: bool,
-    /// `answers`, `no answer` or `stopped`.
-    pub state: &'static str,
-    /// Null for a cluster without TLS.
-    pub role: Option<String>,
-    /// The data directory, if `torchfs up` runs the cluster.
-    pub data_dir: Option<PathBuf>,
-}
-
-impl ContextJson {
-    pub fn new(context: &ClusterContext, is_default: bool, state: &'static str) -> Self {
-        ContextJson {
-            cluster: context.cluster.to_string(),
-            metadata_nodes: context.metadata_addrs.clone(),
-            is_default,
-            state,
-            role: context.role.map(|role| role.to_string()),
-            data_dir: context.data_dir.clone(),
-        }
+pub fn context(context: &ClusterContext, is_default: bool, state: &str) -> impl Serialize {
+    object! {
+        cluster: context.cluster.to_string(),
+        metadata_nodes: &context.metadata_addrs,
+        is_default: is_default,
+        /// `answers`, `no answer` or `stopped`.
+        state: state,
+        /// Null for a cluster without TLS.
+        role: context.role.map(|role| role.to_string()),
+        /// The data directory, if `torchfs up` runs the cluster.
+        data_dir: &context.data_dir,
     }
 }
 
@@ -305,85 +226,50 @@ impl From<FsStat> for SpaceJson {
     }
 }
 
-/// A file of `status --files --json`.
-#[derive(Debug, Serialize)]
-pub struct AffectedFileJson {
-    pub path: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_hex: Option<String>,
-    pub condition: &'static str,
+/// The field `path`, and `path_hex` with all its bytes if they are not UTF-8.
+fn path_fields(path: Option<&[u8]>) -> impl Serialize + use<> {
+    let raw = path.filter(|path| std::str::from_utf8(path).is_err());
+    let hex = raw.map(|path| object! { path_hex: path.iter().map(|byte| format!("{byte:02x}")).collect::<String>() });
+    object! { path: path.map(lossy), #[serde(flatten)] hex: hex }
 }
 
-impl AffectedFileJson {
-    pub fn new(path: &RemotePath, condition: StripeCondition) -> Self {
-        let LossyText { text, hex } = LossyText::new(path.bytes());
-        AffectedFileJson { path: text, path_hex: hex, condition: condition_word(condition) }
-    }
+/// A file of `status --files --json`.
+pub fn affected_file(path: &RemotePath, condition: StripeCondition) -> impl Serialize + use<> {
+    object! { #[serde(flatten)] path: path_fields(Some(path.bytes())), condition: condition_word(condition) }
 }
 
 /// A file of `fsck --json`.
-#[derive(Debug, Serialize)]
-pub struct FileFindingJson {
-    #[serde(flatten)]
-    pub file: AffectedFileJson,
-    /// Further storage nodes that may fail with the file still readable.
-    pub failures_tolerated: u32,
-    pub shards: Vec<ShardFaultJson>,
-    /// What repairs the file.
-    pub repair: String,
-}
-
-impl From<FileFinding> for FileFindingJson {
-    fn from(FileFinding { path, condition, failures_tolerated, faults, remedy, .. }: FileFinding) -> Self {
-        let faults = faults.into_iter();
-        let shards =
-            faults.map(|((node, fault), shards)| ShardFaultJson { node: node.0, fault: fault.to_string(), shards });
-        let file = AffectedFileJson::new(&path, condition);
-        FileFindingJson { file, failures_tolerated, shards: shards.collect(), repair: remedy }
+pub fn finding(finding: FileFinding) -> impl Serialize {
+    let faults = finding.faults.into_iter();
+    let faults =
+        faults.map(|((node, fault), shards)| object! { node: node.0, fault: fault.to_string(), shards: shards });
+    object! {
+        #[serde(flatten)]
+        file: affected_file(&finding.path, finding.condition),
+        /// Further storage nodes that may fail with the file still readable.
+        failures_tolerated: finding.failures_tolerated,
+        /// Its faulty shards, by storage node.
+        shards: faults.collect::<Vec<_>>(),
+        /// What repairs the file.
+        repair: finding.remedy,
     }
-}
-
-/// Faulty shards of a file on one storage node.
-#[derive(Debug, Serialize)]
-pub struct ShardFaultJson {
-    pub node: u32,
-    pub fault: String,
-    pub shards: u64,
 }
 
 /// The last line of `fsck --json`.
-#[derive(Debug, Serialize)]
-pub struct FsckTotalsJson {
-    pub checked_files: u64,
-    pub affected_files: u64,
-    /// Storage nodes that do not answer.
-    pub silent_nodes: Vec<u32>,
-    /// Shards that no file needs, by storage node. Null if only some files were checked.
-    pub unneeded_shards: Option<Vec<UnneededShardsJson>>,
-}
-
-impl From<&FsckReport> for FsckTotalsJson {
-    fn from(report: &FsckReport) -> Self {
-        FsckTotalsJson {
-            checked_files: report.checked_files,
-            affected_files: report.affected_files,
-            silent_nodes: report.silent_nodes.iter().map(|node| node.0).collect(),
-            unneeded_shards: report.unneeded_shards.as_ref().map(|nodes| {
-                let nodes = nodes.iter();
-                nodes
-                    .map(|(node, found)| UnneededShardsJson { node: node.0, shards: found.shards, bytes: found.bytes })
-                    .collect()
-            }),
-        }
+pub fn fsck_totals(report: &FsckReport) -> impl Serialize {
+    let unneeded = report.unneeded_shards.as_ref().map(|nodes| {
+        let nodes =
+            nodes.iter().map(|(node, found)| object! { node: node.0, shards: found.shards, bytes: found.bytes });
+        nodes.collect::<Vec<_>>()
+    });
+    object! {
+        checked_files: report.checked_files,
+        affected_files: report.affected_files,
+        /// Storage nodes that do not answer.
+        silent_nodes: report.silent_nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
+        /// Shards that no file needs, by storage node. Null if only some files were checked.
+        unneeded_shards: unneeded,
     }
-}
-
-/// Shards on a storage node that no file needs.
-#[derive(Debug, Serialize)]
-pub struct UnneededShardsJson {
-    pub node: u32,
-    pub shards: u64,
-    pub bytes: u64,
 }
 
 /// `sim --json`.
@@ -438,44 +324,33 @@ impl SimulatedRunJson {
     }
 }
 
-/// `trace summary --json`.
-#[derive(Debug, Serialize)]
-pub struct TraceSummaryJson {
-    pub began: String,
-    pub seconds: f64,
-    pub operations: u64,
-    /// Operations that were dropped because the recorder was too slow.
-    pub lost: u64,
-    /// Whether the end of the file is missing.
-    pub is_torn: bool,
-    pub ops: Vec<OpSummary>,
-    pub reads: ReadPattern,
-    pub epochs: Vec<EpochSummary>,
-    /// Number of different files opened for reading.
-    pub files_opened: u64,
-    /// The most frequently opened files.
-    pub files: Vec<TracedFileJson>,
-}
-
-/// A file of `trace summary --json`.
-#[derive(Debug, Serialize)]
-pub struct TracedFileJson {
-    /// Null if its name was never looked up.
-    pub path: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_hex: Option<String>,
-    pub ino: u64,
-    pub size: u64,
-    pub opens: u64,
-    pub read_bytes: u64,
-}
-
-impl From<&OpenedFile> for TracedFileJson {
-    fn from(file: &OpenedFile) -> Self {
-        let path = file.path.as_deref().map(LossyText::new);
-        let (path, path_hex) = path.map_or((None, None), |path| (Some(path.text), path.hex));
-        let OpenedFile { ino, bytes, opens, read_bytes, .. } = *file;
-        TracedFileJson { path, path_hex, ino: ino.0, size: bytes, opens, read_bytes }
+/// `trace summary --json`, with the most frequently opened `files`.
+pub fn trace_summary(summary: &TraceSummary, files: &[&OpenedFile]) -> impl Serialize {
+    let file = |file: &&OpenedFile| {
+        object! {
+            /// Null if its name was never looked up.
+            #[serde(flatten)]
+            path: path_fields(file.path.as_deref()),
+            ino: file.ino.0,
+            size: file.bytes,
+            opens: file.opens,
+            read_bytes: file.read_bytes,
+        }
+    };
+    object! {
+        began: time_text(summary.began.into()),
+        seconds: summary.length.as_secs_f64(),
+        operations: summary.records,
+        /// Operations that were dropped because the recorder was too slow.
+        lost: summary.lost,
+        /// Whether the end of the file is missing.
+        is_torn: summary.is_torn,
+        ops: &summary.ops,
+        reads: summary.opens.pattern,
+        epochs: &summary.epochs,
+        /// Number of different files opened for reading.
+        files_opened: summary.opens.files.len(),
+        files: files.iter().map(file).collect::<Vec<_>>(),
     }
 }
 
@@ -496,40 +371,23 @@ pub struct ReplayedJson {
     pub nameless_opens: u64,
 }
 
-/// The output of `token ls --json`.
-#[derive(Debug, Serialize)]
-pub struct TokensJson {
-    tokens: Vec<TokenJson>,
-    revoked: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct TokenJson {
-    id: String,
-    /// The arguments of `token create`.
-    grant: String,
-    /// The storage node that joined without a token and has this one instead.
-    node: Option<u32>,
-    created: String,
-    expires: String,
-    uses: u32,
-    last_used: Option<String>,
-}
-
-impl TokensJson {
-    pub fn new(list: &TokenList) -> Self {
-        let token = |token: &Token| TokenJson {
+/// `token ls --json`.
+pub fn tokens(list: &TokenList) -> impl Serialize {
+    let token = |token: &Token| {
+        object! {
             id: token.id.to_string(),
+            /// The arguments of `token create`.
             grant: token.grant.to_string(),
+            /// The storage node that joined without a token and has this one instead.
             node: list.node_of(token.id).map(|node| node.0),
             created: time_text(token.created),
             expires: time_text(token.expires),
             uses: token.uses,
             last_used: token.last_used.map(time_text),
-        };
-        TokensJson {
-            tokens: list.tokens.iter().map(token).collect(),
-            revoked: list.revoked.iter().map(ToString::to_string).collect(),
         }
+    };
+    object! {
+        tokens: list.tokens.iter().map(token).collect::<Vec<_>>(),
+        revoked: list.revoked.iter().map(ToString::to_string).collect::<Vec<_>>(),
     }
 }

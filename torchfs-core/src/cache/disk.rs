@@ -12,10 +12,11 @@
 //! one.
 
 use super::index_file::{IndexFile, IndexRecord, StoredIndex};
-use super::instance_dir::{check_without_index, entries, lock_instance_dir};
+use super::instance_dir::{check_without_index, lock_instance_dir};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
-use parking_lot::{Mutex, MutexGuard};
+use crate::private_dir::list;
+use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::collections::{BTreeMap, HashSet};
@@ -176,17 +177,13 @@ impl Disk {
 
     /// Renames a spare file to `path`, if there is a spare one and `path` does not exist.
     fn take_spare(&self, path: &Path) {
-        let Some((name, len)) = self.spares().pop() else { return };
+        let Some((name, len)) = self.spares.lock().pop() else { return };
         match renameat_with(CWD, self.path(name), CWD, path, RenameFlags::NOREPLACE) {
             Ok(()) => {}
-            Err(Errno::EXIST) => self.spares().push(name, len),
+            Err(Errno::EXIST) => self.spares.lock().push(name, len),
             // The spare file may never have been created.
             Err(_) => self.remove(name),
         }
-    }
-
-    fn spares(&self) -> MutexGuard<'_, SpareFiles> {
-        self.spares.lock()
     }
 
     /// How many bytes must be freed before `bytes` more can be written while [`reserve_bytes`] stay free.
@@ -212,7 +209,7 @@ impl Disk {
     /// would exceed `spare_bytes_max`.
     pub fn spare(&self, name: u64, len: u64, spare_bytes_max: u64) {
         {
-            let mut spares = self.spares();
+            let mut spares = self.spares.lock();
             if takes_spare(len) && spares.bytes + len <= spare_bytes_max {
                 spares.push(name, len);
                 return;
@@ -223,7 +220,7 @@ impl Disk {
 
     /// Deletes all spare files, and returns their size.
     pub fn remove_spares(&self) -> u64 {
-        let spares = std::mem::take(&mut *self.spares());
+        let spares = std::mem::take(&mut *self.spares.lock());
         spares.files.iter().for_each(|(name, _)| self.remove(*name));
         spares.bytes
     }
@@ -327,8 +324,8 @@ fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexR
         .map(|(_, record)| record)
         .collect();
     let names: HashSet<PathBuf> = kept.iter().map(|record| file_path(files, record.name)).collect();
-    for directory in entries(files)? {
-        for path in entries(&directory)? {
+    for directory in list(files)? {
+        for path in list(&directory)? {
             if !names.contains(&path) {
                 std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
             }
@@ -367,7 +364,7 @@ mod tests {
         disk.spare(8, 100, 150);
         disk.take_spare(&disk.path(2));
         assert_eq!(number(&disk.make_file(2, 60).expect("is there")), first, "it was created in the meantime");
-        assert!(disk.path(8).exists() && disk.spares().pop() == Some((8, 100)), "it waits for the next");
+        assert!(disk.path(8).exists() && disk.spares.lock().pop() == Some((8, 100)), "it waits for the next");
         disk.remove(8);
         disk.spare(2, 60, 150);
         let large = disk.make_file(3, SPARE_BYTES_MAX + 1).expect("made");
@@ -378,9 +375,9 @@ mod tests {
             disk.spare(name, disk.path(name).metadata().map_or(60, |found| found.len()), 150);
         }
         assert!(!disk.path(3).exists() && disk.path(4).exists(), "too large, and not");
-        assert_eq!(disk.spares().bytes, 100, "5 would be too much");
+        assert_eq!(disk.spares.lock().bytes, 100, "5 would be too much");
         disk.remove_spares();
-        assert!(!disk.path(4).exists() && disk.spares().bytes == 0);
+        assert!(!disk.path(4).exists() && disk.spares.lock().bytes == 0);
         disk.spare(6, 50, 150);
         disk.make_file(7, 50).expect("made, as 6 never was");
         drop((large, disk));

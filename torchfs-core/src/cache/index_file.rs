@@ -10,7 +10,7 @@
 
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey, InodeId, Version};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -141,7 +141,7 @@ impl IndexFile {
     /// What the operating system reports. The file is then not found after a restart.
     pub fn append(&self, record: &IndexRecord) -> Result<()> {
         let bytes = encode(record)?;
-        self.tail().append(&bytes).io(|| format!("write to {}", self.path().display()))
+        self.tail.lock().append(&bytes).io(|| format!("write to {}", self.path().display()))
     }
 
     /// If the index has doubled, rewrites it with the cached files only. Other threads can append in the meantime.
@@ -151,14 +151,14 @@ impl IndexFile {
     pub fn rewrite_when_due(&self, is_cached: impl Fn(&IndexRecord) -> bool) -> Result<()> {
         let Some(_alone) = self.rewriting.try_lock() else { return Ok(()) };
         let (old, bytes) = {
-            let tail = self.tail();
+            let tail = self.tail.lock();
             if tail.bytes <= tail.bytes_max {
                 return Ok(());
             }
             (tail.file.clone(), tail.bytes)
         };
         self.rewrite(&old, bytes, is_cached).inspect_err(|_| {
-            let mut tail = self.tail();
+            let mut tail = self.tail.lock();
             tail.bytes_max = 2 * tail.bytes;
             // The incomplete index takes up space on a disk that may be full.
             let _ = std::fs::remove_file(self.dir.join(NEW_NAME));
@@ -182,7 +182,7 @@ impl IndexFile {
             // Records after a damaged one cannot be found anyway.
             offset = if rest.len() == part.len() { bytes } else { offset + (part.len() - rest.len()) as u64 };
         }
-        let mut tail = self.tail();
+        let mut tail = self.tail.lock();
         let mut offset = bytes;
         while offset < tail.bytes {
             let part = read_part(old, offset..tail.bytes).io(|| format!("read {}", path.display()))?;
@@ -191,10 +191,6 @@ impl IndexFile {
         }
         *tail = new.replace(&self.dir)?;
         Ok(())
-    }
-
-    fn tail(&self) -> MutexGuard<'_, IndexTail> {
-        self.tail.lock()
     }
 
     fn path(&self) -> PathBuf {

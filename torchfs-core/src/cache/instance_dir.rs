@@ -3,7 +3,7 @@
 
 use super::index_file::StoredIndex;
 use crate::error::{Error, ErrorKind, IoContext, Result};
-use crate::private_dir::{foreign_entry, make_private, restrict};
+use crate::private_dir::{foreign_entry, list, make_private, restrict};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::ffi::OsStr;
@@ -92,9 +92,9 @@ fn has_content_only(files: &Path) -> Result<bool> {
         let name = path.file_name().map(OsStr::as_encoded_bytes).unwrap_or_default();
         name.len() == digits && name.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     };
-    let directories = entries(files)?;
+    let directories = list(files)?;
     for directory in &directories {
-        if !is_hex(directory, 2) || !directory.is_dir() || !entries(directory)?.iter().all(|path| is_hex(path, 16)) {
+        if !is_hex(directory, 2) || !directory.is_dir() || !list(directory)?.iter().all(|path| is_hex(path, 16)) {
             return Ok(false);
         }
     }
@@ -116,15 +116,6 @@ fn take_lock(dir: &Path) -> Result<Option<File>> {
         Ok(()) => Ok(Some(lock)),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(error) => Err(Error::io(format!("lock {}", path.display()), error.into())),
-    }
-}
-
-/// The paths in a directory. None if it does not exist.
-pub(super) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
-    match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(Error::io(format!("read {}", dir.display()), error)),
-        Ok(entries) => entries.map(|entry| Ok(entry.io(|| format!("read {}", dir.display()))?.path())).collect(),
     }
 }
 

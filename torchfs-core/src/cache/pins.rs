@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, FileKey};
 use crate::policy::{Dataset, PinSet};
 use crate::private_dir;
+use crate::private_dir::read_bounded;
 use std::path::PathBuf;
 
 const MAGIC: &[u8; 8] = b"TFSCPINS";
@@ -40,15 +41,8 @@ impl PinFile {
     /// The pinned paths.
     pub fn read(&self) -> Vec<PinnedPath> {
         let path = self.dir.join("pins");
-        let found = std::fs::metadata(&path).and_then(|found| match found.len() {
-            0..=BODY_BYTES_MAX => std::fs::read(&path),
-            _ => Err(std::io::ErrorKind::FileTooLarge.into()),
-        });
-        let pins = match found {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Vec::new(),
-            Err(error) => Err(Error::io(format!("read {}", path.display()), error)),
-            Ok(bytes) => decode(&bytes, self.cluster).map_err(|error| error.context(path.display())),
-        };
+        let Some(bytes) = read_bounded(&path, BODY_BYTES_MAX).transpose() else { return Vec::new() };
+        let pins = bytes.and_then(|bytes| decode(&bytes, self.cluster).map_err(|error| error.context(path.display())));
         pins.unwrap_or_else(|error| {
             tracing::warn!(%error, "nothing is pinned");
             Vec::new()
@@ -111,15 +105,11 @@ fn encode(pins: &[PinnedPath], cluster: ClusterId) -> Result<Vec<u8>> {
             "the pinned paths are too long in total: pin a parent directory instead",
         ));
     }
-    let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
-    bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
-    bytes.extend_from_slice(&cluster.0.to_le_bytes());
-    bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes), &body);
-    bytes.extend_from_slice(&checksum.to_le_bytes());
-    bytes.extend_from_slice(&body);
-    Ok(bytes)
+    let header =
+        [&MAGIC[..], &FORMAT_VERSION.to_le_bytes(), &cluster.0.to_le_bytes(), &(body.len() as u32).to_le_bytes()]
+            .concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
+    Ok([&header[..], &checksum.to_le_bytes(), &body].concat())
 }
 
 fn decode(bytes: &[u8], cluster: ClusterId) -> Result<Vec<PinnedPath>> {

@@ -6,7 +6,7 @@
 use super::budget::{BufferUse, MemoryBudget};
 use super::entry::PendingWrite;
 use super::{Cache, Shared, unwritten_units};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,13 +48,9 @@ impl WriteBack {
         WriteBack { queue: Mutex::default(), bytes_max: limit_bytes / LIMIT_PART, budget }
     }
 
-    fn queue(&self) -> MutexGuard<'_, PendingWrites> {
-        self.queue.lock()
-    }
-
     /// Adds content, and returns what must be written now.
     fn push(&self, mut write: PendingWrite) -> Vec<PendingWrite> {
-        let (mut queue, mut due, bytes) = (self.queue(), Vec::new(), write.bytes());
+        let (mut queue, mut due, bytes) = (self.queue.lock(), Vec::new(), write.bytes());
         loop {
             let fits = queue.bytes + bytes <= self.bytes_max;
             write.memory = fits.then(|| self.budget.take(bytes, BufferUse::Prefetch)).flatten();
@@ -73,7 +69,7 @@ impl WriteBack {
 
     /// Since when the oldest content is in memory.
     fn oldest(&self) -> Option<Instant> {
-        self.queue().writes.front().map(|(since, _)| *since)
+        self.queue.lock().writes.front().map(|(since, _)| *since)
     }
 }
 
@@ -109,7 +105,7 @@ impl Cache {
     }
 
     async fn write_oldest(&self) {
-        let Some(write) = self.shared.write_back.queue().pop() else { return };
+        let Some(write) = self.shared.write_back.queue.lock().pop() else { return };
         let units = unwritten_units(write.bytes() as usize);
         // The semaphore is never closed.
         if let Ok(permit) = self.shared.unwritten.clone().acquire_many_owned(units).await {

@@ -4,7 +4,7 @@
 //! because waking a thread for each file takes as long as writing a small one.
 
 use super::CHUNK_BYTES;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl Writers {
     /// Outside a tokio runtime.
     pub fn run(self: &Arc<Self>, bytes: u64, job: impl FnOnce() + Send + 'static) {
         let thread = {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             queue.jobs.push_back((bytes, Box::new(job)));
             queue.bytes += bytes;
             let is_much = queue.bytes > queue.threads as u64 * THREAD_BYTES;
@@ -64,10 +64,6 @@ impl Writers {
         if let Some(thread) = thread {
             tokio::task::spawn_blocking(move || thread.work());
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, JobQueue> {
-        self.queue.lock()
     }
 }
 
@@ -81,7 +77,7 @@ impl WriterThread {
 
     /// Ends the thread if there is no job. Both happen under one lock, so a later job starts a new thread.
     fn next(&mut self) -> Option<Job> {
-        let mut queue = self.writers.queue();
+        let mut queue = self.writers.queue.lock();
         let next = queue.jobs.pop_front();
         match &next {
             Some((bytes, _)) => queue.bytes -= bytes,
@@ -101,7 +97,7 @@ impl Drop for WriterThread {
             return;
         }
         let undone = {
-            let mut queue = self.writers.queue();
+            let mut queue = self.writers.queue.lock();
             queue.threads -= 1;
             if queue.threads > 0 {
                 return;

@@ -7,7 +7,7 @@ mod reader;
 
 pub use reader::{BatchPart, BatchReader};
 
-use super::source_file::{LOOKUPS_AT_A_TIME, SourceFile};
+use super::source_file::{BatchFile, LOOKUPS_AT_A_TIME};
 use super::{Client, File};
 use crate::cache::CachedFile;
 use crate::error::{Context, Error, Result};
@@ -104,7 +104,7 @@ impl Client {
         BatchReader::new(self.clone(), located)
     }
 
-    async fn find_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<SourceFile>>> {
+    async fn find_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
         // While metadata does not answer, each path would wait for its own deadline.
         let outage = OnceLock::<Error>::new();
         let find = |path| {
@@ -124,8 +124,8 @@ impl Client {
         stream::iter(finding).buffered(LOOKUPS_AT_A_TIME).collect().await
     }
 
-    async fn find_source(&self, path: &[u8]) -> Result<Arc<SourceFile>> {
-        let found = SourceFile::find(self.namespace(), path).await?;
+    async fn find_source(&self, path: &[u8]) -> Result<Arc<BatchFile>> {
+        let found = BatchFile::find(self.namespace(), path).await?;
         // The extents of a large file are long, and an order of records has them already.
         match self.inner.records.source(found.file) {
             Some(known) => Ok(known),
@@ -142,7 +142,7 @@ impl Client {
         let open = self.open(path).await?;
         let content = open.latest();
         let (attr, cached) = (content.attr.clone(), open.cache_entry(&content));
-        Ok(FileSnapshot { attr, cached, file: Arc::new(SourceFile::with_content(path.into(), content)), open })
+        Ok(FileSnapshot { attr, cached, file: Arc::new(BatchFile::with_content(path.into(), content)), open })
     }
 }
 
@@ -151,7 +151,7 @@ impl Client {
 #[derive(Clone, Debug)]
 pub struct FileSnapshot {
     attr: Attr,
-    file: Arc<SourceFile>,
+    file: Arc<BatchFile>,
     cached: Option<Arc<CachedFile>>,
     /// Keeps a removed file in the cluster.
     open: File,

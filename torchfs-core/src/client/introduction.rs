@@ -1,6 +1,7 @@
 //! Tells metadata nodes what this client is and how many of its writes are unfinished, for `torchfs status`.
 
 use super::Inner;
+use super::reporter::repeat;
 use crate::blocking::blocking;
 use crate::rpc::{Introduction, MetaClient, PeerInfo, PeerKind};
 use std::sync::{Arc, Weak};
@@ -22,10 +23,9 @@ pub(super) fn introduction(kind: Option<PeerKind>) -> Introduction {
 
 /// Reports the number of files with uncommitted changes until the result is dropped.
 pub(super) fn report_unfinished_writes(client: Weak<Inner>, meta: Arc<MetaClient>) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(COUNT_INTERVAL).await;
-            let Some(client) = client.upgrade() else { return };
+    repeat(client, COUNT_INTERVAL, move |client| {
+        let meta = meta.clone();
+        async move {
             // There may be thousands of open files.
             let count = blocking(move || {
                 let files = client.open.lock().all();
@@ -35,5 +35,5 @@ pub(super) fn report_unfinished_writes(client: Weak<Inner>, meta: Arc<MetaClient
                 meta.note_unfinished_writes(files).await;
             }
         }
-    }))
+    })
 }

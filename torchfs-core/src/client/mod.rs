@@ -58,7 +58,7 @@ pub use recovery_store::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_w
 pub use schedule::{AnnouncedOrder, EpochOrder, PathList};
 pub use tree::PatternScope;
 pub use upload::{ExistingFile, Upload, UploadOptions};
-pub use versions::RestoredFiles;
+pub use versions::{ListedVersion, RestoredFiles, VersionDepth};
 pub use vfs::Vfs;
 pub use warm::{WarmOrder, Warming};
 

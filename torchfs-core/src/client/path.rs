@@ -125,10 +125,8 @@ impl Client {
     /// The errors of rename(2).
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
         let (from, to) = (from.as_ref(), to.as_ref());
-        let source = async { parent_and_name(self.namespace().resolve_no_follow(from).await?) };
-        let target = async { parent_and_name(self.namespace().resolve_no_follow(to).await?) };
-        let source = source.await.context(|| shown(from))?;
-        let target = target.await.context(|| shown(to))?;
+        let source = self.entry(from).await.context(|| shown(from))?;
+        let target = self.entry(to).await.context(|| shown(to))?;
         let renamed = self.vfs().rename(source, target, RenameMode::Replace).await;
         renamed.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
     }
@@ -156,7 +154,7 @@ impl Client {
     pub async fn rmdir(&self, path: impl AsRef<[u8]>) -> Result<()> {
         let path = path.as_ref();
         let rmdir = async {
-            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            let (parent, name) = self.entry(path).await?;
             self.namespace().rmdir(parent, name).await
         };
         rmdir.await.context(|| shown(path))
@@ -193,10 +191,8 @@ impl Client {
     }
 
     async fn remove_tree(&self, path: &[u8], disposal: Disposal) -> Result<u64> {
-        let (attr, (parent, name)) = {
-            let (attr, resolved) = self.existing_no_follow(path).await?;
-            (attr, parent_and_name(resolved)?)
-        };
+        let (attr, resolved) = self.existing_no_follow(path).await?;
+        let (parent, name) = parent_and_name(resolved)?;
         if attr.kind != FileKind::Directory {
             let removed = self.vfs().unlink(parent, name).await?;
             return self.dispose(vec![removed.ino], disposal).await.map(|()| 1);
@@ -281,7 +277,7 @@ impl Client {
         let path = path.as_ref();
         let kind = NewKind::Symlink(target.as_ref().to_vec());
         let link = async {
-            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            let (parent, name) = self.entry(path).await?;
             self.namespace().create(parent, name, self.new_inode(kind), IfExists::Fail).await
         };
         link.await.context(|| shown(path))
@@ -295,7 +291,7 @@ impl Client {
         let path = path.as_ref();
         let ino = self.lstat(existing).await?.ino;
         let link = async {
-            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            let (parent, name) = self.entry(path).await?;
             self.namespace().link(ino, parent, name).await
         };
         link.await.context(|| shown(path))
@@ -349,6 +345,11 @@ impl Client {
 
     pub(super) async fn existing(&self, path: &[u8]) -> Result<Attr> {
         self.namespace().resolve(path).await?.attr.ok_or_else(no_such_file)
+    }
+
+    /// The directory and the last name of a path, which need not exist.
+    pub(super) async fn entry(&self, path: &[u8]) -> Result<(InodeId, Name)> {
+        parent_and_name(self.namespace().resolve_no_follow(path).await?)
     }
 
     async fn existing_no_follow(&self, path: &[u8]) -> Result<(Attr, Resolved)> {

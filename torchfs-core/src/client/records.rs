@@ -8,7 +8,7 @@ mod window;
 
 pub use order::{RecordOrder, RecordRange};
 
-use super::source_file::{LOOKUPS_AT_A_TIME, SourceFile, fetch_ranges};
+use super::source_file::{BatchFile, LOOKUPS_AT_A_TIME, fetch_ranges};
 use super::{AnnouncedOrder, Client};
 use crate::blocking::blocking;
 use crate::cache::{Availability, Cache, ReadBuffers, RecordMemory};
@@ -56,7 +56,7 @@ pub(super) struct RecordOrders {
 struct RecordWindows {
     windows: BTreeMap<OrderName, RecordWindow<PrefetchedRecord>>,
     /// The files of all windows.
-    files: FxHashMap<FileKey, Arc<SourceFile>>,
+    files: FxHashMap<FileKey, Arc<BatchFile>>,
 }
 
 /// A record that is in memory, or on its way there.
@@ -127,7 +127,7 @@ impl Client {
         }
         let mut files = Vec::with_capacity(order.paths.len());
         let paths = (0..order.paths.len()).filter_map(|at| order.paths.get(at));
-        let finding = stream::iter(paths).map(|path| SourceFile::find(self.namespace(), path).boxed());
+        let finding = stream::iter(paths).map(|path| BatchFile::find(self.namespace(), path).boxed());
         let mut finding = finding.buffered(LOOKUPS_AT_A_TIME).boxed();
         while let Some(found) = finding.next().await {
             match found {
@@ -149,7 +149,7 @@ fn too_many(limit: u64, what: &str) -> Error {
 }
 
 /// Cuts the records of an order at the ends of their files, and removes those without bytes.
-fn keep_readable(order: &mut RecordOrder, files: &[Option<Arc<SourceFile>>]) -> Result<AnnouncedOrder> {
+fn keep_readable(order: &mut RecordOrder, files: &[Option<Arc<BatchFile>>]) -> Result<AnnouncedOrder> {
     let mut announced = AnnouncedOrder { epoch: order.epoch, ..AnnouncedOrder::default() };
     order.records.retain_mut(|record| {
         let size = files[record.file as usize].as_ref().map_or(0, |file| file.file.bytes);
@@ -177,7 +177,7 @@ impl RecordOrders {
         RecordOrders { state: Mutex::default(), reader, buffers, cache }
     }
 
-    fn announce(&self, mut order: RecordOrder, files: Vec<Option<Arc<SourceFile>>>) -> Result<AnnouncedOrder> {
+    fn announce(&self, mut order: RecordOrder, files: Vec<Option<Arc<BatchFile>>>) -> Result<AnnouncedOrder> {
         order.check()?;
         let announced = keep_readable(&mut order, &files)?;
         let keys = files.iter().map(|file| file.as_ref().map(|file| file.file.key)).collect();
@@ -212,7 +212,7 @@ impl RecordOrders {
     }
 
     /// This version of a file, if an order has it.
-    pub fn source(&self, file: DataFile) -> Option<Arc<SourceFile>> {
+    pub fn source(&self, file: DataFile) -> Option<Arc<BatchFile>> {
         self.state.lock().files.get(&file.key).filter(|known| known.file == file).cloned()
     }
 
@@ -253,7 +253,7 @@ impl RecordOrders {
     fn start_fetch(
         &self,
         window: &mut RecordWindow<PrefetchedRecord>,
-        files: &FxHashMap<FileKey, Arc<SourceFile>>,
+        files: &FxHashMap<FileKey, Arc<BatchFile>>,
         share_bytes: u64,
     ) -> Option<()> {
         let (group_bytes, group_records) = (share_bytes / FETCHES_AHEAD, AHEAD_RECORDS / FETCHES_AHEAD);
@@ -286,7 +286,7 @@ impl RecordOrders {
         Some(())
     }
 
-    fn spawn_fetch(&self, ranges: Vec<(Arc<SourceFile>, Range<u64>)>, memory: RecordMemory) -> RecordFetch {
+    fn spawn_fetch(&self, ranges: Vec<(Arc<BatchFile>, Range<u64>)>, memory: RecordMemory) -> RecordFetch {
         let (reader, cache, priority) = (self.reader.clone(), self.cache.clone(), ReadPriority::prefetch());
         let (sender, records) = watch::channel(None);
         let task = tokio::spawn(priority.clone().scope(async move {
@@ -302,7 +302,7 @@ impl RecordOrders {
 }
 
 impl RecordWindows {
-    fn check_room(&self, order: &RecordOrder, files: &[Option<Arc<SourceFile>>]) -> Result<()> {
+    fn check_room(&self, order: &RecordOrder, files: &[Option<Arc<BatchFile>>]) -> Result<()> {
         let epochs = self.windows.iter().flat_map(|(name, window)| {
             window.progress().filter(move |epoch| *name != order.name || epoch.epoch < order.epoch)
         });

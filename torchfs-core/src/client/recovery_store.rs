@@ -9,14 +9,13 @@
 
 use super::overlay::{FilePiece, PieceSource};
 use super::staging::Staging;
-use crate::cache;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, InodeId, Version};
 use crate::layout::Stripe;
 use crate::meta::{Name, Timestamp};
-use crate::private_dir;
+use crate::{cache, private_dir};
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -150,15 +149,9 @@ fn all_records(cache_dir: &Path) -> Result<Vec<Result<UnsavedWrite, DamagedRecor
 
 /// Reads all records of a directory, the oldest first.
 fn records(directory: &Path) -> Result<Vec<Result<UnsavedWrite, DamagedRecord>>> {
-    let entries = match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.io(|| format!("list {}", directory.display()))?,
-    };
     let mut found = Vec::new();
-    for entry in entries {
-        let path = entry.io(|| format!("list {}", directory.display()))?.path();
+    for path in private_dir::list_with_extension(directory, "record")? {
         if has_id(&path)
-            && path.extension().is_some_and(|extension| extension == "record")
             && let Some(unsaved) = UnsavedWrite::read(directory, &path).transpose()
         {
             found.push(unsaved);
@@ -173,13 +166,7 @@ impl UnsavedWrite {
     fn read(directory: &Path, path: &Path) -> Result<Option<UnsavedWrite>, DamagedRecord> {
         let id = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let damaged = |error| DamagedRecord { directory: directory.to_owned(), id: id.clone(), error };
-        let bytes = match std::fs::metadata(path).and_then(|found| match found.len() {
-            0..=RECORD_BYTES_MAX => std::fs::read(path),
-            _ => Err(std::io::ErrorKind::FileTooLarge.into()),
-        }) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.io(|| format!("read {}", path.display())).map_err(damaged)?,
-        };
+        let Some(bytes) = private_dir::read_bounded(path, RECORD_BYTES_MAX).map_err(damaged)? else { return Ok(None) };
         let record = decode(&bytes).map_err(|error| damaged(error.context(path.display())))?;
         let mut unsaved = UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0 };
         unsaved.bytes = std::fs::metadata(unsaved.path("data")).map_or(0, |found| found.blocks() * 512);
@@ -297,25 +284,14 @@ impl RecoveryStore {
     /// Errors of the operating system.
     pub fn open(cache_dir: &Path, limit_bytes: u64, cluster: ClusterId) -> Result<RecoveryStore> {
         let directory = cache_dir.join(DIRECTORY);
-        if let Ok(entries) = std::fs::read_dir(&directory) {
-            for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
-                if is_unfinished(&path) {
-                    std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
-                }
-            }
+        for path in private_dir::list(&directory)?.iter().filter(|path| is_unfinished(path)) {
+            private_dir::remove_file(path)?;
         }
         // Other processes use this path, with other working directories.
         let cache_dir = std::path::absolute(cache_dir).io(|| cache_dir.display().to_string())?;
         let ours = records(&directory)?.into_iter().flatten().filter(|unsaved| unsaved.record.cluster == cluster);
-        let files = ours.map(|unsaved| unsaved.record.ino).collect();
-        Ok(RecoveryStore {
-            cache_dir,
-            directory,
-            limit_bytes,
-            cluster,
-            turn: Mutex::default(),
-            files: Mutex::new(files),
-        })
+        let files = Mutex::new(ours.map(|unsaved| unsaved.record.ino).collect());
+        Ok(RecoveryStore { cache_dir, directory, limit_bytes, cluster, turn: Mutex::default(), files })
     }
 
     /// The cache directory.
@@ -331,7 +307,7 @@ impl RecoveryStore {
         let _turn = self.turn.lock();
         private_dir::make_private(&self.directory)?;
         self.make_room(pieces.iter().filter(|piece| is_staged(piece)).map(FilePiece::len).sum())?;
-        self.files().insert(record.ino);
+        self.files.lock().insert(record.ino);
         let id = format!("{:08x}", rand::random::<u32>());
         let saved = staging.with_room(0, || {
             record.parts.clear();
@@ -344,13 +320,9 @@ impl RecoveryStore {
         saved.map(|()| id)
     }
 
-    fn files(&self) -> MutexGuard<'_, HashSet<InodeId>> {
-        self.files.lock()
-    }
-
     /// Whether the file may have saved writes.
     pub fn may_contain(&self, ino: InodeId) -> bool {
-        self.files().contains(&ino)
+        self.files.lock().contains(&ino)
     }
 
     /// Deletes all saved writes of a file of this cluster. Files of other clusters may have the same inode number.
@@ -360,7 +332,7 @@ impl RecoveryStore {
     /// Errors of the operating system.
     pub fn remove_writes_of(&self, ino: InodeId) -> Result<()> {
         let _turn = self.turn.lock();
-        self.files().remove(&ino);
+        self.files.lock().remove(&ino);
         let found = records(&self.directory)?.into_iter().flatten();
         let is_of_file = |unsaved: &UnsavedWrite| (unsaved.record.cluster, unsaved.record.ino) == (self.cluster, ino);
         found.filter(is_of_file).try_for_each(|unsaved| unsaved.remove())
@@ -396,8 +368,7 @@ impl RecoveryStore {
 
     fn write(&self, id: &str, record: &mut RecoveryRecord, pieces: &[FilePiece]) -> Result<()> {
         let path = path(&self.directory, id, "data");
-        let file = File::options().write(true).create(true).truncate(true).open(&path);
-        let file = file.io(|| format!("make {}", path.display()))?;
+        let file = File::create(&path).io(|| format!("make {}", path.display()))?;
         for piece in pieces.iter().flat_map(split_piece) {
             record.parts.push(save_piece(&file, &path, piece)?);
         }
@@ -429,16 +400,7 @@ fn path(directory: &Path, id: &str, extension: &str) -> PathBuf {
 
 fn remove(directory: &Path, id: &str) -> Result<()> {
     // The record goes first: without it the other files are incomplete and removed at the next start.
-    for extension in ["record", "data", "new"] {
-        let path = path(directory, id, extension);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(Error::io(format!("remove {}", path.display()), error));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    ["record", "data", "new"].iter().try_for_each(|extension| private_dir::remove_file(&path(directory, id, extension)))
 }
 
 fn is_staged(piece: &FilePiece) -> bool {
@@ -470,13 +432,8 @@ fn save_piece(file: &File, path: &Path, piece: FilePiece) -> Result<SavedRange> 
 fn encode(record: &RecoveryRecord) -> Result<Vec<u8>> {
     let body = postcard::to_allocvec(record);
     let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode a recovery record", error))?;
-    let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
-    bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
-    bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
-    bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
-    bytes.extend_from_slice(&body);
-    Ok(bytes)
+    let numbers = [FORMAT_VERSION, body.len() as u32, crc32c::crc32c(&body)];
+    Ok([MAGIC.to_vec(), numbers.map(u32::to_le_bytes).concat(), body].concat())
 }
 
 fn decode(bytes: &[u8]) -> Result<RecoveryRecord> {

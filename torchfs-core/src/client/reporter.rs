@@ -74,7 +74,7 @@ async fn report_unlinked(client: Weak<Inner>, unlinked: Arc<UnlinkedFiles>) {
     }
 }
 
-fn repeat<F: Future<Output = ()> + Send>(
+pub(super) fn repeat<F: Future<Output = ()> + Send>(
     client: Weak<Inner>,
     interval: Duration,
     work: impl Fn(Arc<Inner>) -> F + Send + Sync + 'static,

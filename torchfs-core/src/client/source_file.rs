@@ -1,4 +1,4 @@
-//! [`SourceFile`]: one version of a file, from which batches and orders of records read ranges.
+//! [`BatchFile`]: one version of a file, from which batches and orders of records read ranges.
 
 use crate::content::{FileContent, RangeReader};
 use crate::error::{Error, ErrorKind, Result};
@@ -17,7 +17,7 @@ pub const LOOKUPS_AT_A_TIME: usize = 32;
 
 /// A version of a file. Its extents are requested at most once.
 #[derive(Debug)]
-pub struct SourceFile {
+pub struct BatchFile {
     path: Box<[u8]>,
     pub file: DataFile,
     content: OnceCell<Arc<FileContent>>,
@@ -27,25 +27,25 @@ fn data_file(attr: &Attr) -> DataFile {
     DataFile { key: FileKey { ino: attr.ino, version: attr.version }, bytes: attr.size }
 }
 
-impl SourceFile {
+impl BatchFile {
     /// The current version of the regular file at a path, without its extents.
-    pub async fn find(namespace: &Namespace, path: &[u8]) -> Result<SourceFile> {
+    pub async fn find(namespace: &Namespace, path: &[u8]) -> Result<BatchFile> {
         let attr = namespace.resolve(path).await?.attr;
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such file"))?;
         match attr.kind {
-            FileKind::File => Ok(SourceFile { path: path.into(), file: data_file(&attr), content: OnceCell::new() }),
+            FileKind::File => Ok(BatchFile { path: path.into(), file: data_file(&attr), content: OnceCell::new() }),
             FileKind::Directory => Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
             _ => Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
         }
     }
 
-    pub fn with_content(path: Box<[u8]>, content: Arc<FileContent>) -> SourceFile {
-        SourceFile { path, file: data_file(&content.attr), content: content.into() }
+    pub fn with_content(path: Box<[u8]>, content: Arc<FileContent>) -> BatchFile {
+        BatchFile { path, file: data_file(&content.attr), content: content.into() }
     }
 
     /// The current version of the same inode, with its extents.
-    pub async fn open(self, reader: &RangeReader) -> Result<SourceFile> {
-        Ok(SourceFile::with_content(self.path, Arc::new(reader.open(self.file.key.ino).await?)))
+    pub async fn open(self, reader: &RangeReader) -> Result<BatchFile> {
+        Ok(BatchFile::with_content(self.path, Arc::new(reader.open(self.file.key.ino).await?)))
     }
 
     /// The extents of this version.
@@ -67,7 +67,7 @@ impl SourceFile {
 }
 
 /// Fetches exactly these ranges from storage, with few requests for each node.
-pub async fn fetch_ranges(reader: &RangeReader, ranges: &[(Arc<SourceFile>, Range<u64>)]) -> Vec<Result<Bytes>> {
+pub async fn fetch_ranges(reader: &RangeReader, ranges: &[(Arc<BatchFile>, Range<u64>)]) -> Vec<Result<Bytes>> {
     let locating: Vec<_> =
         ranges.iter().map(|(file, range)| async { file.content(reader).await?.range(range.clone()) }.boxed()).collect();
     let located: Vec<Result<_>> = stream::iter(locating).buffered(LOOKUPS_AT_A_TIME).collect().await;

@@ -10,8 +10,9 @@
 //! After that, the writer [waits for uploads](super::staging_room).
 
 use crate::cache::Cache;
-use crate::error::{Error, ErrorKind, IoContext, Result};
-use parking_lot::{Mutex, MutexGuard};
+use crate::error::{Context, ErrorKind, IoContext, Result};
+use crate::private_dir;
+use parking_lot::Mutex;
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -130,15 +131,14 @@ impl Staging {
     }
 
     fn take_disk(&self, len: u64) -> Result<BlockStorage> {
-        let mut spool = self.spool();
-        if spool.is_none() {
-            let file = self
-                .with_room(BLOCK_BYTES, || nameless_file(&self.dir))
-                .map_err(|error| error.context("open a staging file"))?;
-            *spool = Some(Spool { file: Arc::new(file), end: 0, live_bytes: 0 });
-        }
-        let Some(spool) = spool.as_mut() else {
-            return Err(Error::new(ErrorKind::Io, "no staging file"));
+        let mut spool = self.spool.lock();
+        let spool = match &mut *spool {
+            Some(spool) => spool,
+            none => {
+                let file =
+                    self.with_room(BLOCK_BYTES, || nameless_file(&self.dir)).context(|| "open a staging file")?;
+                none.insert(Spool { file: Arc::new(file), end: 0, live_bytes: 0 })
+            }
         };
         let at = spool.end;
         // Blocks are aligned to pages, so that releasing one frees all of its space.
@@ -149,7 +149,7 @@ impl Staging {
 
     /// Releases the space of a block. On file systems without hole punching, space is released when no block is left.
     fn release(&self, file: &File, at: u64, len: u64) {
-        let mut spool = self.spool();
+        let mut spool = self.spool.lock();
         let Some(spool) = spool.as_mut() else { return };
         spool.live_bytes -= len;
         if spool.live_bytes == 0 && file.set_len(0).is_ok() {
@@ -159,10 +159,6 @@ impl Staging {
         let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
         // A failure wastes disk space until the file is emptied or closed, but has no other effect.
         let _ = rustix::fs::fallocate(file, flags, at, len.next_multiple_of(4096));
-    }
-
-    fn spool(&self) -> MutexGuard<'_, Option<Spool>> {
-        self.spool.lock()
     }
 }
 
@@ -249,15 +245,7 @@ fn nameless_file(dir: &Path) -> Result<File> {
 /// # Errors
 /// If the directory exists but cannot be read, or an entry cannot be removed.
 pub(super) fn remove_leftovers(dir: &Path) -> Result<()> {
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.io(|| format!("read {}", dir.display()))?,
-    };
-    for entry in entries {
-        let path = entry.io(|| format!("read {}", dir.display()))?.path();
-        std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
-    }
-    Ok(())
+    private_dir::list(dir)?.iter().try_for_each(|path| private_dir::remove_file(path))
 }
 
 #[cfg(test)]
@@ -279,7 +267,7 @@ mod tests {
             block.read(1000, &mut out).expect("read");
             assert_eq!(out, vec![*number; 100]);
         }
-        let file = staging.spool().as_ref().expect("spool").file.clone();
+        let file = staging.spool.lock().as_ref().expect("spool").file.clone();
         let full = file.metadata().expect("metadata").blocks();
         let mut blocks = blocks;
         blocks.truncate(2);

@@ -5,7 +5,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::meta::FileKind;
 use crate::namespace::glob::{PatternMatches, check_matches, unless_missing};
 use crate::namespace::walk::{TreePage, TreePages};
-use crate::namespace::{Usage, UsageCounter, WalkEntry};
+use crate::namespace::{TreeUsage, UsageCounter, WalkEntry};
 use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
@@ -128,13 +128,9 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn usage(&self, path: impl AsRef<[u8]>) -> Result<Usage> {
-        Ok(UsageCounter::default()
-            .count(self.namespace(), path)
-            .await?
-            .pop()
-            .map(|(_, usage)| usage)
-            .unwrap_or_default())
+    pub async fn usage(&self, path: impl AsRef<[u8]>) -> Result<TreeUsage> {
+        let mut counted = UsageCounter::default().count(self.namespace(), path).await?;
+        Ok(counted.pop().map(|(_, usage)| usage).unwrap_or_default())
     }
 }
 
@@ -207,6 +203,6 @@ mod tests {
     #[tokio::test]
     async fn usage_counts_a_file_with_two_names_once() {
         let usage = client().await.usage("/d").await.expect("counts");
-        assert_eq!(usage, Usage { files: 4, directories: 3, others: 1, bytes: 20, allocated_bytes: 20 });
+        assert_eq!(usage, TreeUsage { files: 4, directories: 3, others: 1, bytes: 20, allocated_bytes: 20 });
     }
 }

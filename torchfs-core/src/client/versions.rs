@@ -1,18 +1,22 @@
 //! Earlier versions of files and directories: lists, restores and drops them.
 
 use super::Client;
-use super::path::parent_and_name;
-use crate::error::{Context, Error, ErrorKind, Result};
+use crate::RemotePath;
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
+use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
 use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
-use futures::TryStreamExt;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
 
 /// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
 /// another metadata node takes over.
 const DELETION_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Concurrent queries for the earlier contents of files.
+const CONCURRENT_QUERIES: usize = 64;
 
 /// What a restoration has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,9 +27,29 @@ pub struct RestoredFiles {
     pub left: u64,
 }
 
+/// An earlier version and its path.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ListedVersion {
+    /// Where the file is, or was.
+    pub path: RemotePath,
+    /// The version.
+    pub version: FileVersion,
+}
+
+/// How far [`Client::list_versions`] looks below a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VersionDepth {
+    /// At the names in it.
+    Entries,
+    /// At everything below it, also in deleted directories.
+    Tree,
+}
+
 impl Client {
     /// The earlier versions of the file or directory at a path, oldest first. The path itself may no longer exist, nor
-    /// the directories that lead to it. Versions are kept for a time that [`MetaOp::SetRetention`] sets, by default for an
+    /// the directories that lead to it. Versions are kept for a time that [`Client::set_retention`] sets, by default for an
     /// hour.
     ///
     /// # Errors
@@ -46,6 +70,16 @@ impl Client {
             Ok(versions)
         };
         versions.await.context(|| shown(path))
+    }
+
+    /// Sets how long a directory, and those below it, keep deleted and replaced files. With `None`, it inherits the time.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`.
+    pub async fn set_retention(&self, path: impl AsRef<[u8]>, retention: Option<Duration>) -> Result<()> {
+        let path = path.as_ref();
+        let op = MetaOp::SetRetention { ino: self.stat(path).await?.ino, retention };
+        self.namespace().apply_for_done(op).await.context(|| shown(path))
     }
 
     /// Resolves a path through deleted directories. Several of them may have had the same name, and so may an existing one.
@@ -82,12 +116,7 @@ impl Client {
         let files = versions.iter().map(|version| &version.attr).chain(&resolved.attr);
         let files: Vec<InodeId> = files.filter(|attr| attr.kind == FileKind::File).map(|attr| attr.ino).collect();
         for ino in files {
-            match self.namespace().versions(ino, None, None).await {
-                Ok(listing) => versions.extend(listing.versions),
-                // It was deleted for good meanwhile.
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
+            versions.extend(self.earlier_contents(ino).await?);
         }
         Ok(versions)
     }
@@ -97,15 +126,64 @@ impl Client {
     /// # Errors
     /// `NotFound`, or other errors of metadata.
     pub async fn versions_in(&self, directory: InodeId) -> Result<Vec<FileVersion>> {
-        let (mut versions, mut after) = (Vec::new(), None);
-        loop {
+        self.version_pages(directory).try_concat().await
+    }
+
+    /// [`Client::versions_in`], page by page. All versions of a name are on one page.
+    fn version_pages(&self, directory: InodeId) -> BoxStream<'_, Result<Vec<FileVersion>>> {
+        let pages = stream::try_unfold(Some(None), move |next| async move {
+            let Some(after) = next else { return Ok(None) };
             let page = self.namespace().versions(directory, None, after).await?;
-            after = page.versions.last().and_then(|last| last.name.clone());
-            versions.extend(page.versions);
-            if !page.more {
-                return Ok(versions);
+            let next = page.more.then(|| page.versions.last().and_then(|last| last.name.clone()));
+            Ok(Some((page.versions, next)))
+        });
+        pages.boxed()
+    }
+
+    /// The [versions](Client::versions) of a path and of the files in it, each with its path, as `torchfs versions`
+    /// lists them.
+    ///
+    /// # Errors
+    /// `NotFound` if a directory on the way never existed or is no longer kept.
+    pub async fn list_versions(&self, path: &RemotePath, depth: VersionDepth) -> Result<Vec<ListedVersion>> {
+        let is_recursive = depth == VersionDepth::Tree;
+        let existing = self.stat(path.bytes()).await.if_found()?.filter(|attr| attr.kind == FileKind::Directory);
+        let listed = |version| ListedVersion { path: path.clone(), version };
+        let mut found: Vec<ListedVersion> = self.versions(path.bytes()).await?.into_iter().map(listed).collect();
+        let mut directories: Vec<_> = existing.map(|attr| (attr.ino, path.clone())).into_iter().collect();
+        let deleted = found.iter().filter(|found| is_recursive && found.version.attr.kind == FileKind::Directory);
+        directories.extend(deleted.map(|found| (found.version.attr.ino, path.clone())));
+        while let Some((directory, path)) = directories.pop() {
+            let deleted = self.versions_in(directory).await?.into_iter().filter_map(|version| {
+                Some(ListedVersion { path: path.join(version.name.as_ref()?.as_bytes()), version })
+            });
+            let mut below: Vec<ListedVersion> = deleted.collect();
+            // A deleted directory has no entries.
+            let entries = self.namespace().list(directory).entries().try_collect::<Vec<_>>().await.if_found()?;
+            let deleted = below.iter().map(|found| (&found.version.attr, found.path.clone()));
+            let existing = entries.iter().flatten().map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
+            let mut queries = Vec::new();
+            for (&Attr { ino, kind, .. }, path) in deleted.chain(existing) {
+                match kind {
+                    FileKind::File => queries.push(async move { (self.earlier_contents(ino).await, path) }),
+                    FileKind::Directory if is_recursive => directories.push((ino, path)),
+                    _ => {}
+                }
             }
+            let mut answers = stream::iter(queries).buffered(CONCURRENT_QUERIES);
+            while let Some((versions, path)) = answers.next().await {
+                below.extend(versions?.into_iter().map(|version| ListedVersion { path: path.clone(), version }));
+            }
+            below.sort_by_cached_key(|found| (found.path.bytes().to_vec(), found.version.ended));
+            found.append(&mut below);
         }
+        Ok(found)
+    }
+
+    /// The content that a file had before it was overwritten. It has none if it was deleted for good meanwhile.
+    async fn earlier_contents(&self, ino: InodeId) -> Result<Vec<FileVersion>> {
+        let listing = self.namespace().versions(ino, None, None).await.if_found()?;
+        Ok(listing.map(|listing| listing.versions).unwrap_or_default())
     }
 
     /// Gives an earlier version the name `path`. An existing file with this name becomes an earlier version. A directory
@@ -121,7 +199,7 @@ impl Client {
                 FileKind::Directory => self.deletion_start(version).await?,
                 _ => version.ended,
             };
-            let (parent, name) = parent_and_name(self.namespace().resolve_no_follow(path).await?)?;
+            let (parent, name) = self.entry(path).await?;
             let may_replace = !self.namespace().retention(parent).await?.0.is_zero();
             let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
             self.namespace().apply(op).await.map_err(|error| match error.kind() {
@@ -178,11 +256,9 @@ impl Client {
     async fn restore_below(&self, root: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
         let mut directories = vec![root];
         while let Some(directory) = directories.pop() {
-            let mut after = None;
-            loop {
-                let page = self.namespace().versions(directory, None, after).await?;
-                after = page.versions.last().and_then(|last| last.name.clone());
-                let latest = page.versions.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
+            let mut pages = self.version_pages(directory);
+            while let Some(page) = pages.try_next().await? {
+                let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
                 let (wanted, others): (Vec<_>, Vec<_>) = latest.partition(|version| version.ended >= since);
                 files.left += others.iter().filter(|version| version.end == VersionEnd::Deleted).count() as u64;
                 let ops: Vec<MetaOp> = wanted.into_iter().filter_map(|one| restoration(directory, one)).collect();
@@ -195,9 +271,6 @@ impl Client {
                             Err(error) => return Err(error),
                         }
                     }
-                }
-                if !page.more {
-                    break;
                 }
             }
             let mut entries = self.namespace().list(directory).entries();
@@ -217,10 +290,7 @@ impl Client {
         let (mut dropped, mut pages) = (0, vec![versions]);
         while let Some(versions) = pages.pop() {
             for directory in versions.iter().filter(|version| version.attr.kind == FileKind::Directory) {
-                match self.versions_in(directory.attr.ino).await {
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    page => pages.push(page?),
-                }
+                pages.extend(self.versions_in(directory.attr.ino).await.if_found()?);
             }
             let inodes: Vec<InodeId> = versions.iter().map(|version| version.attr.ino).collect();
             for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
@@ -242,10 +312,7 @@ impl Client {
         if self.namespace().resolve_no_follow(path).await.is_ok_and(|resolved| resolved.attr.is_some()) {
             return Ok(None);
         }
-        match self.versions(file).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            versions => Ok(versions?.into_iter().find(|known| known.id() == version)),
-        }
+        Ok(self.versions(file).await.if_found()?.into_iter().flatten().find(|known| known.id() == version))
     }
 }
 

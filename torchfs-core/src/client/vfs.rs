@@ -71,7 +71,7 @@ impl Vfs<'_> {
         Ok(attr)
     }
 
-    /// [`Namespace::unlink`](crate::namespace::Namespace::unlink), then [`Vfs::name_removed`].
+    /// [`MetaSession::unlink`](crate::meta::MetaSession::unlink), then [`Vfs::name_removed`].
     ///
     /// # Errors
     /// Errors of metadata.
@@ -81,7 +81,7 @@ impl Vfs<'_> {
         Ok(removed)
     }
 
-    /// [`Namespace::rename`](crate::namespace::Namespace::rename), then [`Vfs::name_removed`]. Returns the moved inode.
+    /// [`MetaSession::rename`](crate::meta::MetaSession::rename), then [`Vfs::name_removed`]. Returns the moved inode.
     ///
     /// # Errors
     /// Errors of metadata.
@@ -157,6 +157,7 @@ impl Vfs<'_> {
 
 impl Client {
     /// The interface for mounts.
+    #[doc(hidden)]
     #[must_use]
     pub fn vfs(&self) -> Vfs<'_> {
         Vfs { client: self }

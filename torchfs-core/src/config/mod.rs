@@ -25,10 +25,12 @@ pub mod local_path;
 mod located_path;
 #[doc(hidden)]
 pub mod mount_table;
+mod unsaved_writes;
 
 pub use crate::security::Keyring;
 pub use cache_dir::{cache_dir, cache_root};
-pub use clusters::{metadata_addrs, named_addrs};
+pub use clusters::{answers, known_cluster, make_default, metadata_addrs, named_addrs};
 pub use located_path::{LocatedPath, locate, url_path};
 #[doc(inline)]
 pub use mount_table::{MountedDirectory, mount_of, mounted_directories};
+pub use unsaved_writes::UnsavedWrites;

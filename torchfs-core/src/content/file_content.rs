@@ -43,7 +43,7 @@ impl ListedStripes {
 }
 
 impl FileContent {
-    /// The version that [`Namespace::open`](crate::namespace::Namespace::open) returned.
+    /// The version that [`MetaSession::open`](crate::meta::MetaSession::open) returned.
     #[must_use]
     pub fn new(attr: Attr, content: Content) -> Self {
         FileContent::of_parts(attr, ExtentMap::new(content.extents), ListedStripes::new(content.stripes).0)

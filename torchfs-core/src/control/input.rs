@@ -1,7 +1,7 @@
 //! [`ControlInput`]: collects what a program writes to a file in `.torchfs`, until it is complete.
 
 use crate::{Error, ErrorKind, IoContext, Result};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -30,11 +30,7 @@ pub struct ByteBudget {
     used: Arc<Mutex<HashMap<u32, usize>>>,
 }
 
-impl ByteBudget {
-    fn used(&self) -> MutexGuard<'_, HashMap<u32, usize>> {
-        self.used.lock()
-    }
-}
+impl ByteBudget {}
 
 /// A part of the budget. Dropping it releases the bytes.
 #[derive(Debug, Default)]
@@ -49,7 +45,7 @@ impl ReservedBytes {
     /// `TooLarge` if the budget has fewer bytes left.
     fn add(&mut self, bytes: usize) -> Result<()> {
         let is_small = self.bytes.saturating_add(bytes) <= TEXT_BYTES_MIN;
-        let mut used = self.budget.used();
+        let mut used = self.budget.used.lock();
         let all: usize = used.values().sum();
         let own = used.entry(self.uid).or_default();
         let too_much = if self.uid != 0 && own.saturating_add(bytes) > USER_BYTES_MAX {
@@ -72,7 +68,7 @@ impl ReservedBytes {
 
 impl Drop for ReservedBytes {
     fn drop(&mut self) {
-        let mut used = self.budget.used();
+        let mut used = self.budget.used.lock();
         if let Entry::Occupied(mut own) = used.entry(self.uid) {
             *own.get_mut() -= self.bytes;
             if *own.get() == 0 {
@@ -223,7 +219,7 @@ mod tests {
         assert_eq!(two.write(Some(0), &large).expect_err("it is still reserved").kind(), ErrorKind::TooLarge);
         drop(reserved);
         two.write(Some(0), &large).expect("there is room again");
-        assert_eq!(budget.used().values().sum::<usize>(), BYTES_MAX - 3 + 1);
+        assert_eq!(budget.used.lock().values().sum::<usize>(), BYTES_MAX - 3 + 1);
     }
 
     /// Regression: requests failed for all users, root included, while one user wrote 1 GiB.
@@ -247,7 +243,7 @@ mod tests {
         other.add(USER_BYTES_MAX).expect("has room of its own");
         root.add(BYTES_MAX - 2 * USER_BYTES_MAX).expect("may have the rest");
         drop((one, again, other, root));
-        assert!(budget.used().is_empty());
+        assert!(budget.used.lock().is_empty());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
 use crate::meta::{Attr, FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner, MetaSession};
 use crate::settings::META_DEADLINE;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ pub struct LockRelease {
 
 impl Drop for LockRelease {
     fn drop(&mut self) {
-        let mut state = self.table.state();
+        let mut state = self.table.state.lock();
         if let Some(at) = state.releasing.iter().position(|releasing| *releasing == (self.ino, self.owner)) {
             state.releasing.swap_remove(at);
         }
@@ -198,7 +198,7 @@ impl LockTable {
 
     /// Checks for lost locks. Called when another client has changed the file, or metadata has revoked a lock on it.
     pub async fn check(self: &Arc<Self>, ino: InodeId) {
-        let held = self.state().files.get(&ino).and_then(|file| file.locks.held.first().copied());
+        let held = self.state.lock().files.get(&ino).and_then(|file| file.locks.held.first().copied());
         if let Some(held) = held {
             // Only `LockLost` matters here, and it is already recorded.
             let _ = self.conflicting(ino, held).await;
@@ -210,13 +210,9 @@ impl LockTable {
         self.is_ended.cancel();
     }
 
-    fn state(&self) -> MutexGuard<'_, LockTableState> {
-        self.state.lock()
-    }
-
     /// Records a lock request of an owner through a handle. Returns a notification for changed locks on the file.
     fn requested(&self, ino: InodeId, owner: u64, handle: u64) -> Arc<Notify> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let file = state.files.entry(ino).or_default();
         file.handles.insert(owner, handle);
         self.watch_needed.notify_one();
@@ -225,24 +221,24 @@ impl LockTable {
 
     /// Repeats waiting requests, because locks of the file may have changed.
     pub fn notify(&self, ino: InodeId) {
-        if let Some(file) = self.state().files.get(&ino) {
+        if let Some(file) = self.state.lock().files.get(&ino) {
             file.changed.notify_waiters();
         }
     }
 
     /// [`LockTable::notify`] for all files.
     pub(super) fn notify_all(&self) {
-        self.state().files.values().for_each(|file| file.changed.notify_waiters());
+        self.state.lock().files.values().for_each(|file| file.changed.notify_waiters());
     }
 
     /// Whether the client may hold or wait for a lock.
     pub(super) fn is_used(&self) -> bool {
-        !self.is_ended.is_cancelled() && !self.state().files.is_empty()
+        !self.is_ended.is_cancelled() && !self.state.lock().files.is_empty()
     }
 
     /// The locks of the owner of `range`, clipped to that range.
     pub fn held(&self, ino: InodeId, range: &FileLock) -> Vec<FileLock> {
-        let state = self.state();
+        let state = self.state.lock();
         let held = state.files.get(&ino).into_iter().flat_map(|file| &file.locks.held);
         let held = held.filter(|lock| lock.owner == range.owner && lock.overlaps(range));
         held.map(|lock| FileLock { start: lock.start.max(range.start), end: lock.end.min(range.end), ..*lock })
@@ -251,7 +247,7 @@ impl LockTable {
 
     /// Replaces all locks of the owner in `range` by `new`.
     fn set(&self, ino: InodeId, range: &FileLock, new: Option<FileLock>) {
-        if let Some(file) = self.state().files.get_mut(&ino) {
+        if let Some(file) = self.state.lock().files.get_mut(&ino) {
             // The limit on locks cannot be exceeded here, because metadata enforces the same one.
             let _ = file.locks.replace(range, new);
             file.changed.notify_waiters();
@@ -260,17 +256,17 @@ impl LockTable {
 
     /// Marks the locks of an owner as being released.
     pub fn begin_release(self: &Arc<Self>, ino: InodeId, owner: u64) -> LockRelease {
-        self.state().releasing.push((ino, owner));
+        self.state.lock().releasing.push((ino, owner));
         LockRelease { table: self.clone(), ino, owner }
     }
 
     fn is_releasing(&self, ino: InodeId, owner: u64) -> bool {
-        self.state().releasing.iter().any(|releasing| [(ino, owner), (ino, ALL_OWNERS)].contains(releasing))
+        self.state.lock().releasing.iter().any(|releasing| [(ino, owner), (ino, ALL_OWNERS)].contains(releasing))
     }
 
     /// Closes a handle. Returns the owners whose latest request used it, or `None` if the file had no lock requests.
     pub fn close_handle(&self, ino: InodeId, handle: u64) -> Option<Vec<u64>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let closed = state.files.get_mut(&ino)?.handles.extract_if(|_, through| *through == handle);
         Some(closed.map(|(owner, _)| owner).collect())
     }
@@ -285,7 +281,7 @@ impl LockTable {
                 table.note_loss(ino, released)
             });
         }
-        if let Some(file) = self.state().files.get_mut(&ino) {
+        if let Some(file) = self.state.lock().files.get_mut(&ino) {
             file.handles.remove(&range.owner.number);
         }
     }
@@ -304,7 +300,7 @@ impl LockTable {
 
     /// Called when the last handle of a file is closed. A file that had lost a lock becomes writable again.
     pub fn close_file(self: &Arc<Self>, ino: InodeId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.files.get(&ino).is_some_and(|file| file.handles.values().any(|handle| *handle == FILE_HANDLE)) {
             return;
         }
@@ -317,19 +313,19 @@ impl LockTable {
 
     /// Whether the kernel may have cached pages that are older than `version`.
     pub fn may_be_stale(&self, ino: InodeId, version: Version) -> bool {
-        self.state().files.get(&ino).is_none_or(|file| file.fresh != Some(version))
+        self.state.lock().files.get(&ino).is_none_or(|file| file.fresh != Some(version))
     }
 
     /// Records that the kernel has dropped all pages older than `version`.
     pub fn set_fresh(&self, ino: InodeId, version: Version) {
-        if let Some(file) = self.state().files.get_mut(&ino) {
+        if let Some(file) = self.state.lock().files.get_mut(&ino) {
             file.fresh = Some(version);
         }
     }
 
     /// Records a commit of this client. The kernel already has its content, unless another client committed in between.
     pub fn committed(&self, ino: InodeId, version: Version) {
-        if let Some(file) = self.state().files.get_mut(&ino) {
+        if let Some(file) = self.state.lock().files.get_mut(&ino) {
             file.fresh = file.fresh.map(|fresh| if fresh.0 + 1 == version.0 { version } else { fresh });
         }
     }
@@ -343,7 +339,7 @@ impl LockTable {
     /// Records a lost lock if an answer of metadata reports one.
     pub fn note_loss<T>(self: &Arc<Self>, ino: InodeId, answer: Result<T>) -> Result<T> {
         if answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::LockLost) {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             match state.files.get_mut(&ino) {
                 Some(file) if file.has_lost => {}
                 Some(file) => {
@@ -398,7 +394,7 @@ impl LockTable {
 
     /// Fails for a file that has lost a lock.
     pub fn check_writable(&self, ino: InodeId) -> Result<()> {
-        if self.state().files.get(&ino).is_some_and(|file| file.has_lost) {
+        if self.state.lock().files.get(&ino).is_some_and(|file| file.has_lost) {
             return Err(Error::new(ErrorKind::LockLost, "a lock on the file was lost: close it"));
         }
         Ok(())

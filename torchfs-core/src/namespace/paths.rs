@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 /// What happens to a symbolic link at the end of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LastLink {
+enum TrailingLink {
     Follow,
     Return,
 }
@@ -19,7 +19,7 @@ impl Namespace {
     /// Resolves a path from the root, and follows a link at its end. Only the last name may be missing.
     pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
         match self.has_cached_names(path) {
-            true => Box::pin(self.resolve_names(path, LastLink::Follow, &UserCredentials::ROOT)).await,
+            true => Box::pin(self.resolve_names(path, TrailingLink::Follow, &UserCredentials::ROOT)).await,
             false => self.session().resolve(path).await,
         }
     }
@@ -27,7 +27,7 @@ impl Namespace {
     /// Like [`Namespace::resolve`], but returns a link at the end itself.
     pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
         match self.has_cached_names(path) {
-            true => Box::pin(self.resolve_names(path, LastLink::Return, &UserCredentials::ROOT)).await,
+            true => Box::pin(self.resolve_names(path, TrailingLink::Return, &UserCredentials::ROOT)).await,
             false => self.session().resolve_no_follow(path).await,
         }
     }
@@ -37,7 +37,7 @@ impl Namespace {
     /// # Errors
     /// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists.
     pub(crate) async fn find(&self, reader: &UserCredentials, path: &[u8]) -> Result<Attr> {
-        let Resolved { name, attr, .. } = self.resolve_names(&plain(path), LastLink::Follow, reader).await?;
+        let Resolved { name, attr, .. } = self.resolve_names(&plain(path), TrailingLink::Follow, reader).await?;
         let name = || name.as_ref().map(Name::to_string).unwrap_or_default();
         attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no '{}'", name())))
     }
@@ -48,7 +48,7 @@ impl Namespace {
     }
 
     /// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
-    async fn resolve_names(&self, path: &[u8], last_link: LastLink, reader: &UserCredentials) -> Result<Resolved> {
+    async fn resolve_names(&self, path: &[u8], last_link: TrailingLink, reader: &UserCredentials) -> Result<Resolved> {
         let (root, mut way) = (self.attr(InodeId::ROOT).await?, Vec::<(Name, Attr)>::new());
         let (mut rest, mut links) = (reversed_components(path), 0);
         while let Some(component) = rest.pop() {
@@ -72,7 +72,7 @@ impl Namespace {
                 Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
                 Ok(found) => found,
             };
-            if found.kind == FileKind::Symlink && (last_link == LastLink::Follow || !rest.is_empty()) {
+            if found.kind == FileKind::Symlink && (last_link == TrailingLink::Follow || !rest.is_empty()) {
                 links += 1;
                 if links > LINKS_FOLLOWED_MAX {
                     let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");

@@ -1,4 +1,4 @@
-//! [`Usage`]: the files and bytes below a path, counted as by du(1).
+//! [`TreeUsage`]: the files and bytes below a path, counted as by du(1).
 
 use super::Namespace;
 use super::walk::TreePages;
@@ -13,7 +13,7 @@ use std::ops::AddAssign;
 /// A path and everything below it. A file with several names counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Usage {
+pub struct TreeUsage {
     /// Regular files.
     pub files: u64,
     /// Directories, with the path itself.
@@ -26,8 +26,8 @@ pub struct Usage {
     pub allocated_bytes: u64,
 }
 
-impl AddAssign for Usage {
-    fn add_assign(&mut self, other: Usage) {
+impl AddAssign for TreeUsage {
+    fn add_assign(&mut self, other: TreeUsage) {
         self.files += other.files;
         self.directories += other.directories;
         self.others += other.others;
@@ -51,7 +51,11 @@ impl UsageCounter {
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.
-    pub async fn count(&mut self, namespace: &Namespace, path: impl AsRef<[u8]>) -> Result<Vec<(RemotePath, Usage)>> {
+    pub async fn count(
+        &mut self,
+        namespace: &Namespace,
+        path: impl AsRef<[u8]>,
+    ) -> Result<Vec<(RemotePath, TreeUsage)>> {
         let root = RemotePath::new(path.as_ref()).with_trailing_slash(false);
         let attr = namespace.resolve(root.bytes()).await.context(|| &root)?.attr;
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{root}: no such file")))?;
@@ -59,7 +63,7 @@ impl UsageCounter {
         let depth = if attr.kind == FileKind::Directory { usize::MAX } else { 0 };
         let mut pages = TreePages::new(namespace, attr.ino, root, depth);
         while let Some(page) = pages.next_page().await? {
-            let mut sum = Usage::default();
+            let mut sum = TreeUsage::default();
             for entry in &page.listing.entries {
                 let own = self.usage_of(&entry.attr);
                 sum += own;
@@ -76,13 +80,13 @@ impl UsageCounter {
         Ok(found)
     }
 
-    fn usage_of(&mut self, attr: &Attr) -> Usage {
-        let none = Usage::default();
+    fn usage_of(&mut self, attr: &Attr) -> TreeUsage {
+        let none = TreeUsage::default();
         match attr.kind {
-            FileKind::Directory => Usage { directories: 1, ..none },
+            FileKind::Directory => TreeUsage { directories: 1, ..none },
             _ if attr.nlink > 1 && !self.seen.insert(attr.ino) => none,
-            FileKind::File => Usage { files: 1, bytes: attr.size, allocated_bytes: attr.allocated, ..none },
-            _ => Usage { others: 1, ..none },
+            FileKind::File => TreeUsage { files: 1, bytes: attr.size, allocated_bytes: attr.allocated, ..none },
+            _ => TreeUsage { others: 1, ..none },
         }
     }
 }

@@ -3,11 +3,10 @@
 //! Each request confirms the previous answer, and changes of other clients wait for the confirmation of a client with a
 //! lease. So the watcher sends nothing until it is needed, and asks for no lease for locks alone.
 
-use super::lease_filter::{LeaseFilter, WANTS_LEASE};
 use super::locks::LockTable;
 use crate::backoff::Backoff;
 use crate::error::ErrorKind;
-use crate::meta::{ChangedObject, MetaSession, MetaStore, WatchAnswer};
+use crate::meta::{ChangedObject, LeaseRequest, MetaSession, MetaStore, WatchAnswer};
 use crate::settings::LEASE;
 use parking_lot::Mutex;
 use std::convert::Infallible;
@@ -36,7 +35,7 @@ type UnconfirmedChanges = (WatchAnswer, mpsc::Sender<Infallible>);
 pub(super) struct Watcher {
     pub session: MetaSession,
     pub locks: Arc<LockTable>,
-    filter: Arc<LeaseFilter>,
+
     demand: Mutex<WatchDemand>,
     /// Wakes the idle task.
     is_needed: Arc<Notify>,
@@ -91,12 +90,11 @@ impl ChangeSubscription {
 impl Watcher {
     /// Starts the task. When the guard is dropped, the task returns its lease and ends.
     pub fn start(store: Arc<dyn MetaStore>, deadline: Duration) -> (Arc<Watcher>, DropGuard) {
-        let filter = Arc::new(LeaseFilter::new(store));
-        let session = MetaSession::with_deadline(filter.clone(), deadline);
+        let session = MetaSession::with_deadline(store, deadline);
         let (is_needed, is_dropped) = (Arc::<Notify>::default(), CancellationToken::new());
         let locks = LockTable::new(session.clone(), is_needed.clone());
         let (demand, is_answered, has_lease) = Default::default();
-        let watcher = Arc::new(Watcher { session, locks, filter, demand, is_needed, is_answered, has_lease });
+        let watcher = Arc::new(Watcher { session, locks, demand, is_needed, is_answered, has_lease });
         let (task, guard) = (watcher.clone(), is_dropped.clone().drop_guard());
         tokio::spawn(async move {
             is_dropped.run_until_cancelled(task.run()).await;
@@ -142,7 +140,7 @@ impl Watcher {
             return Some(true);
         }
         let is_paused = demand.paused_until.is_some_and(|until| Instant::now() < until);
-        let is_needed = (demand.caches_metadata || self.locks.is_used()) && !self.filter.program_watches();
+        let is_needed = (demand.caches_metadata || self.locks.is_used()) && !self.session.program_watches();
         is_needed.then_some(demand.caches_metadata && !is_paused)
     }
 
@@ -156,7 +154,7 @@ impl Watcher {
                     biased;
                     () = self.is_needed.notified() => {}
                     // The program may stop watching.
-                    () = sleep(LEASE), if self.filter.program_watches() => {}
+                    () = sleep(LEASE), if self.session.program_watches() => {}
                 }
                 continue;
             };
@@ -177,7 +175,8 @@ impl Watcher {
         let (mut is_denied, mut pauses) = (false, Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX));
         // Only an answer ends an outage, during which the session answers from memory.
         while let Some(wants_lease) = self.wants_lease().or_else(|| self.session.outage().and(seen).map(|_| false)) {
-            match WANTS_LEASE.scope(wants_lease, self.session.watch(seen)).await {
+            let wish = if wants_lease { LeaseRequest::Lease } else { LeaseRequest::Nothing };
+            match self.session.watch_in_background(seen, wish).await {
                 Ok(changes) => {
                     if is_denied {
                         tracing::warn!("the client has access to the cluster again");

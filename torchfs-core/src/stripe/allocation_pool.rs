@@ -8,7 +8,7 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, StripeShape};
 use crate::meta::{Allocate, Allocation, MetaSession};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,19 +88,15 @@ impl AllocationPool {
 
     /// Drops all allocations, because a node has failed and new ones can avoid it.
     pub fn forget(&self) {
-        self.pools().clear();
+        self.pools.lock().clear();
     }
 
     fn pool(&self, profile: Profile, size: u32) -> Option<Arc<ShapePool>> {
-        let mut pools = self.pools();
+        let mut pools = self.pools.lock();
         if pools.len() >= POOLS_MAX && !pools.contains_key(&(profile, size)) {
             return None;
         }
         Some(pools.entry((profile, size)).or_insert_with(|| Arc::new(ShapePool::new())).clone())
-    }
-
-    fn pools(&self) -> MutexGuard<'_, HashMap<(Profile, u32), Arc<ShapePool>>> {
-        self.pools.lock()
     }
 }
 
@@ -111,12 +107,12 @@ impl ShapePool {
     }
 
     async fn place(&self, meta: &MetaSession, profile: Profile, size: u32) -> Result<Allocation> {
-        if let Some(place) = self.cached().take(Instant::now()) {
+        if let Some(place) = self.cached.lock().take(Instant::now()) {
             return Ok(place);
         }
         let _turn = self.allocating.acquire().await;
         let wanted = {
-            let (mut cached, now) = (self.cached(), Instant::now());
+            let (mut cached, now) = (self.cached.lock(), Instant::now());
             if let Some(place) = cached.take(now) {
                 return Ok(place);
             }
@@ -125,21 +121,17 @@ impl ShapePool {
         let requested = Instant::now();
         match meta.allocate(Allocate { profile, stripes: wanted, shard_bytes: size, avoid: Vec::new() }).await {
             Ok(places) => {
-                let mut cached = self.cached();
+                let mut cached = self.cached.lock();
                 cached.fill(places, requested);
                 cached.places.pop_front().ok_or_else(none_allocated)
             }
             // There may be space for one stripe but not for many.
             Err(error) if error.kind() == ErrorKind::NoSpace && wanted > 1 => {
-                self.cached().fill(Vec::new(), requested);
+                self.cached.lock().fill(Vec::new(), requested);
                 allocate_one(meta, profile, size).await
             }
             Err(error) => Err(error),
         }
-    }
-
-    fn cached(&self) -> MutexGuard<'_, CachedAllocations> {
-        self.cached.lock()
     }
 }
 

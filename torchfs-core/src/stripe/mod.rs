@@ -202,8 +202,5 @@ async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Sen
     if bytes <= INLINE_BYTES_MAX {
         return Ok(work());
     }
-    match spawn_blocking(work).await {
-        Ok(result) => Ok(result),
-        Err(error) => Err(Error::caused(ErrorKind::Cancelled, "work on a blocking thread", error)),
-    }
+    spawn_blocking(work).await.map_err(|error| Error::caused(ErrorKind::Cancelled, "work on a blocking thread", error))
 }

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of waiting shards. Further ones are dropped.
 const QUEUE_MAX: usize = 1024;
@@ -48,13 +48,7 @@ pub(super) struct DamageReporter {
 #[derive(Debug)]
 struct Task {
     queue: mpsc::Sender<FailedShard>,
-    handle: JoinHandle<()>,
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.handle.abort();
-    }
+    handle: AbortOnDropHandle<()>,
 }
 
 impl DamageReporter {
@@ -90,7 +84,7 @@ impl DamageReporter {
         let running = running.unwrap_or_else(|| {
             let (queue, waiting) = mpsc::channel(QUEUE_MAX);
             let handle = tokio::spawn(look_up_all(self.meta.clone(), self.relocated.clone(), waiting));
-            Task { queue, handle }
+            Task { queue, handle: AbortOnDropHandle::new(handle) }
         });
         task.insert(running).queue.clone()
     }

@@ -9,7 +9,7 @@ pub use recent_listings::RecentListings;
 use crate::control::{ControlSession, OrderInput};
 use crate::fs::caller::WriterProcesses;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -130,13 +130,9 @@ pub fn bad_handle(number: u64) -> Error {
 }
 
 impl Handles {
-    fn tables(&self) -> MutexGuard<'_, HandleTables> {
-        self.tables.lock()
-    }
-
     /// Adds a handle, and returns its number.
     pub fn insert(&self, handle: Handle) -> u64 {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         tables.last += 1;
         let number = tables.last;
         tables.open.insert(number, handle);
@@ -144,7 +140,7 @@ impl Handles {
     }
 
     pub fn get(&self, number: u64) -> Result<Handle> {
-        self.tables().open.get(&number).cloned().ok_or_else(|| bad_handle(number))
+        self.tables.lock().open.get(&number).cloned().ok_or_else(|| bad_handle(number))
     }
 
     /// The file behind a handle.
@@ -169,11 +165,11 @@ impl Handles {
             Handle::File(open) if open.access == AccessMode::Write => Some(open.clone()),
             _ => None,
         };
-        self.tables().open.values().filter_map(writable).collect()
+        self.tables.lock().open.values().filter_map(writable).collect()
     }
 
     pub fn remove(&self, number: u64) {
         // Dropped after the lock.
-        let _removed = self.tables().open.remove(&number);
+        let _removed = self.tables.lock().open.remove(&number);
     }
 }

@@ -12,7 +12,7 @@ pub use readahead::{KernelReadahead, READAHEAD_BYTES};
 use crate::fs::handles::{AccessMode, OpenFile};
 use groups::AccessRule;
 use pages::{PagePolicy, PagePreload};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::{Debug, Display};
 use std::io;
@@ -94,7 +94,7 @@ impl OpenInode {
 }
 
 /// What the kernel may cache of an inode.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct CachedInode {
     /// Lookups that the kernel has not forgotten. At 0, it caches neither attributes nor pages.
     lookups: u64,
@@ -123,25 +123,9 @@ fn revision(attr: &Attr) -> Revision {
     (attr.version, attr.ctime)
 }
 
-impl CachedInode {
-    /// An inode whose attributes of this version are sent to the kernel.
-    fn new(version: Version) -> Self {
-        CachedInode {
-            lookups: 0,
-            attributes_until: None,
-            names_until: None,
-            attributes: Some(version),
-            pages: None,
-            current_since: None,
-            preload: None,
-            access: None,
-        }
-    }
-}
-
 impl CacheTables {
     fn cached(&mut self, ino: InodeId, version: Version) -> &mut CachedInode {
-        self.cached.entry(ino).or_insert_with(|| CachedInode::new(version))
+        self.cached.entry(ino).or_insert_with(|| CachedInode { attributes: Some(version), ..CachedInode::default() })
     }
 
     /// Call this when these attributes are sent to the kernel.
@@ -170,16 +154,12 @@ impl KernelCache {
         }
     }
 
-    fn tables(&self) -> MutexGuard<'_, CacheTables> {
-        self.tables.lock()
-    }
-
     /// Call this when the kernel opens a file. Waits while pages of the file are being stored. Returns whether the
     /// kernel's attributes are those of the open version. If not, invalidate them.
     pub fn open(&self, open: &OpenFile) -> bool {
         let (ino, version) = (open.file.ino(), open.file.attr().version);
         let is_storing = |tables: &mut CacheTables| tables.storing.contains(&ino);
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         self.stored.wait_while(&mut tables, is_storing);
         let first = || OpenInode { file: open.file.clone(), handles: 0, writers: 0 };
         let inode = tables.open.entry(ino).or_insert_with(first);
@@ -190,7 +170,7 @@ impl KernelCache {
 
     /// Call this when the kernel has closed a file.
     pub fn close(&self, open: &OpenFile) {
-        let (mut tables, ino) = (self.tables(), open.file.ino());
+        let (mut tables, ino) = (self.tables.lock(), open.file.ino());
         let Some(inode) = tables.open.get_mut(&ino) else { return };
         inode.handles -= 1;
         inode.writers -= usize::from(open.access == AccessMode::Write);
@@ -201,17 +181,17 @@ impl KernelCache {
 
     /// An open file of the inode, if there is one.
     pub fn open_file(&self, ino: InodeId) -> Option<File> {
-        self.tables().open.get(&ino).map(|open| open.file.clone())
+        self.tables.lock().open.get(&ino).map(|open| open.file.clone())
     }
 
     /// Attributes of the open file of an inode, with uncommitted changes, if it is open.
     pub fn open_attr(&self, ino: InodeId) -> Option<Attr> {
-        self.tables().open.get(&ino).map(|open| open.with_uncommitted(open.file.attr()))
+        self.tables.lock().open.get(&ino).map(|open| open.with_uncommitted(open.file.attr()))
     }
 
     /// Attributes from metadata, with uncommitted changes.
     pub fn with_uncommitted(&self, attr: Attr) -> Attr {
-        match self.tables().open.get(&attr.ino) {
+        match self.tables.lock().open.get(&attr.ino) {
             Some(open) => open.with_uncommitted(attr),
             None => attr,
         }
@@ -219,22 +199,22 @@ impl KernelCache {
 
     /// Whether the inode is open for writing.
     pub fn has_writer(&self, ino: InodeId) -> bool {
-        self.tables().open.get(&ino).is_some_and(|open| open.writers > 0)
+        self.tables.lock().open.get(&ino).is_some_and(|open| open.writers > 0)
     }
 
     /// All inodes that are open.
     pub fn open_inodes(&self) -> Vec<InodeId> {
-        self.tables().open.keys().copied().collect()
+        self.tables.lock().open.keys().copied().collect()
     }
 
     /// All inodes that the kernel may cache.
     pub fn inodes(&self) -> Vec<InodeId> {
-        self.tables().cached.keys().copied().collect()
+        self.tables.lock().cached.keys().copied().collect()
     }
 
     /// Whether the kernel may cache an inode.
     pub fn has(&self, ino: InodeId) -> bool {
-        self.tables().cached.contains_key(&ino)
+        self.tables.lock().cached.contains_key(&ino)
     }
 
     /// Call this when these attributes are sent to the kernel. Returns how long it may cache them.
@@ -243,7 +223,7 @@ impl KernelCache {
     /// that an invalidation overtakes. It would then check access with the mode that the root was mounted with, which
     /// fusermount3 sets to 0 (`fuse_permission` in fs/fuse/dir.c of Linux).
     pub fn attributes_sent(&self, attr: &Attr) -> Duration {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         if attr.ino == InodeId::ROOT && !tables.cached.contains_key(&attr.ino) {
             return Duration::ZERO;
         }
@@ -255,14 +235,14 @@ impl KernelCache {
     pub fn directory_accessed(&self, dir: InodeId) {
         // Other directories are known since their lookup.
         if dir == InodeId::ROOT {
-            self.tables().cached(dir, Version::NEW);
+            self.tables.lock().cached(dir, Version::NEW);
         }
     }
 
     /// Call this when these attributes are sent to the kernel with a name in the directory `parent`. Adds a lookup,
     /// which the kernel forgets later.
     pub fn entry_sent(&self, parent: InodeId, attr: &Attr) {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         tables.attributes_sent(attr, self.ttl).lookups += 1;
         tables.cached(parent, Version::NEW).names_until = Instant::now().checked_add(self.ttl);
     }
@@ -270,7 +250,7 @@ impl KernelCache {
     /// Call this when the kernel forgets this number of lookups. Returns whether none is left, so that the kernel
     /// caches nothing of the inode.
     pub fn forgotten(&self, ino: InodeId, lookups: u64) -> bool {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let Some(cached) = tables.cached.get_mut(&ino) else { return true };
         cached.lookups = cached.lookups.saturating_sub(lookups);
         let is_last = cached.lookups == 0 && ino != InodeId::ROOT;
@@ -282,7 +262,7 @@ impl KernelCache {
 
     /// Whether the kernel may still use cached data that another client changed.
     pub fn is_cached(&self, change: &ChangedObject) -> bool {
-        let tables = self.tables();
+        let tables = self.tables.lock();
         let until = match change {
             ChangedObject::Inode(ino) if tables.open.contains_key(ino) => return true,
             ChangedObject::Inode(ino) => tables.cached.get(ino).and_then(|cached| cached.attributes_until),
@@ -294,7 +274,7 @@ impl KernelCache {
     /// Call this when a read reached the end of the open version. The kernel then takes that as the file size, whatever
     /// attributes it has.
     pub fn end_read(&self, file: &File) {
-        if let Some(cached) = self.tables().cached.get_mut(&file.ino()) {
+        if let Some(cached) = self.tables.lock().cached.get_mut(&file.ino()) {
             cached.attributes = cached.attributes.filter(|known| *known == file.attr().version);
         }
     }
@@ -302,7 +282,7 @@ impl KernelCache {
     /// Call this after a commit of this mount. The kernel has the content of `version` already, unless another client
     /// committed in between.
     pub fn committed(&self, ino: InodeId, version: Version) {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let Some(cached) = tables.cached.get_mut(&ino) else { return };
         for known in [&mut cached.attributes, &mut cached.pages].into_iter().flatten() {
             if known.0 + 1 == version.0 {
@@ -313,7 +293,7 @@ impl KernelCache {
 
     /// Marks the version of cached pages and attributes as unknown.
     pub fn mark_unknown(&self, ino: InodeId) {
-        if let Some(cached) = self.tables().cached.get_mut(&ino) {
+        if let Some(cached) = self.tables.lock().cached.get_mut(&ino) {
             (cached.attributes, cached.pages, cached.preload) = (None, None, None);
         }
     }
@@ -323,7 +303,7 @@ impl KernelCache {
     pub async fn bypass_pages(self: &Arc<Self>, open: &OpenFile, offset: u64, len: usize) {
         let ino = open.file.ino();
         let are_visible = {
-            let mut tables = self.tables();
+            let mut tables = self.tables.lock();
             if let Some(cached) = tables.cached.get_mut(&ino) {
                 (cached.pages, cached.preload) = (None, None);
             }
@@ -340,7 +320,7 @@ impl KernelCache {
     /// next request. The open itself drops the pages, unless its reply keeps them.
     pub fn replace_attributes(&self, attr: &Attr) {
         self.invalidate_attributes(attr.ino);
-        if let Some(cached) = self.tables().cached.get_mut(&attr.ino) {
+        if let Some(cached) = self.tables.lock().cached.get_mut(&attr.ino) {
             (cached.attributes, cached.current_since) = (Some(attr.version), Some(revision(attr)));
         }
     }
@@ -362,7 +342,7 @@ impl KernelCache {
     /// kernel ignores attributes that it requested before, so a reader may find the old size.
     pub fn drop_older(self: &Arc<Self>, attr: &Attr) {
         let is_new = |cached: &CachedInode| cached.current_since != Some(revision(attr));
-        if self.tables().cached.get(&attr.ino).is_some_and(is_new) {
+        if self.tables.lock().cached.get(&attr.ino).is_some_and(is_new) {
             self.drop_now(attr);
         }
     }
@@ -373,7 +353,7 @@ impl KernelCache {
         let ino = attr.ino;
         self.mark_unknown(ino);
         {
-            let mut tables = self.tables();
+            let mut tables = self.tables.lock();
             if let Some(cached) = tables.cached.get_mut(&ino) {
                 cached.current_since = Some(revision(attr));
             }
@@ -392,7 +372,7 @@ impl KernelCache {
 
     /// Whether the thread that drops the pages of a file must do so again. If not, it ends.
     fn must_drop_pages(&self, ino: InodeId) -> bool {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let must_drop = tables.dropping.get_mut(&ino).is_some_and(std::mem::take);
         if !must_drop {
             tables.dropping.remove(&ino);
@@ -406,7 +386,7 @@ impl KernelCache {
         loop {
             let mut dropped = pin!(self.dropped.notified());
             dropped.as_mut().enable();
-            if !self.tables().dropping.contains_key(&ino) {
+            if !self.tables.lock().dropping.contains_key(&ino) {
                 return;
             }
             dropped.await;

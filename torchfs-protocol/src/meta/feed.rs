@@ -6,7 +6,7 @@
 use crate::ids::{ClientId, InodeId, RequestId};
 use crate::meta::Name;
 use crate::settings::{WATCH_CHANGES_MAX, WATCH_WAIT};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -105,7 +105,7 @@ impl ChangeFeed {
 
     /// Adds the changes of request `number`, which the state now contains.
     pub fn push(&self, number: u64, changed: RequestChanges) {
-        let mut recent = self.recent();
+        let mut recent = self.recent.lock();
         recent.last = number;
         if changed.what.is_empty() {
             return;
@@ -124,7 +124,7 @@ impl ChangeFeed {
 
     /// Starts again with another state, which contains all changes up to `last`.
     pub fn reset(&self, last: u64) {
-        *self.recent() = RecentChanges { entries: VecDeque::new(), count: 0, complete_after: last, last };
+        *self.recent.lock() = RecentChanges { entries: VecDeque::new(), count: 0, complete_after: last, last };
         self.last.send_replace(last);
     }
 
@@ -137,14 +137,14 @@ impl ChangeFeed {
     /// Whether the feed still has all changes after `seen`.
     #[must_use]
     pub fn remembers(&self, seen: Option<u64>) -> bool {
-        self.recent().known(seen).is_some()
+        self.recent.lock().known(seen).is_some()
     }
 
     /// Returns the number of the last change by `client` up to and including `number`. Returns a later number if the
     /// feed no longer has that change.
     #[must_use]
     pub fn last_change_by(&self, client: ClientId, number: u64) -> u64 {
-        let recent = self.recent();
+        let recent = self.recent.lock();
         let mut before = recent.entries.iter().rev().skip_while(|(other, _)| *other > number);
         let last =
             before.find(|(_, changed)| changed.by.client == client).map_or(recent.complete_after, |(other, _)| *other);
@@ -173,7 +173,7 @@ impl ChangeFeed {
 
     /// Whether another client has changed something.
     fn has_news(&self, watch: Watch) -> bool {
-        let recent = self.recent();
+        let recent = self.recent.lock();
         let Some(seen) = recent.known(watch.seen) else { return true };
         recent.after(seen).any(|(_, changed)| changed.by.client != watch.client)
     }
@@ -181,7 +181,7 @@ impl ChangeFeed {
     /// Returns the changes after `seen`, or the first of them if there are many.
     #[must_use]
     pub fn since(&self, seen: Option<u64>) -> WatchAnswer {
-        let recent = self.recent();
+        let recent = self.recent.lock();
         let Some(seen) = recent.known(seen) else {
             return WatchAnswer { upto: recent.last, changed: None, lease: Duration::ZERO };
         };
@@ -194,10 +194,6 @@ impl ChangeFeed {
             }
         }
         WatchAnswer { upto: recent.last, changed: Some(changed), lease: Duration::ZERO }
-    }
-
-    fn recent(&self) -> MutexGuard<'_, RecentChanges> {
-        self.recent.lock()
     }
 }
 
@@ -290,10 +286,12 @@ mod tests {
         let each = 100;
         let pushed = (2 * REMEMBERED_MAX / each) as u64;
         (1..=pushed).for_each(|number| feed.push(number, by(1, 0..each as u64)));
-        assert!(feed.recent().count <= REMEMBERED_MAX && feed.recent().entries.len() <= REMEMBERED_MAX / each);
+        assert!(
+            feed.recent.lock().count <= REMEMBERED_MAX && feed.recent.lock().entries.len() <= REMEMBERED_MAX / each
+        );
         assert_eq!(feed.since(Some(1)).changed, None);
-        let (mut seen, mut told) = (feed.recent().complete_after, 0);
-        let expected = feed.recent().count;
+        let (mut seen, mut told) = (feed.recent.lock().complete_after, 0);
+        let expected = feed.recent.lock().count;
         while seen < pushed {
             let changes = feed.since(Some(seen));
             let count: usize = changes.changed.expect("it remembers").iter().map(|changed| changed.what.len()).sum();
@@ -305,7 +303,7 @@ mod tests {
         // A single change that is too large to remember also counts as everything.
         feed.push(pushed + 1, by(1, 0..2 * REMEMBERED_MAX as u64));
         assert_eq!(feed.since(Some(pushed)), everything);
-        assert_eq!(feed.recent().count, 0);
+        assert_eq!(feed.recent.lock().count, 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@
 use super::{ChangeFeed, LeaseRequest, Watch, WatchAnswer};
 use crate::ids::ClientId;
 use crate::settings::WATCH_GATHER;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -113,7 +113,7 @@ impl Leases {
 
     /// This node leads in `term`, possibly only since now.
     pub fn leads(&self, term: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if term > state.term {
             (state.term, state.others_until) = (term, Some(Instant::now() + self.length));
         }
@@ -121,7 +121,7 @@ impl Leases {
 
     /// This node leads in `term`, and no earlier leader has granted leases.
     pub fn leads_first(&self, term: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.term, state.others_until) = (term, None);
         drop(state);
         self.moved.send_replace(());
@@ -149,7 +149,7 @@ impl Leases {
 
     /// Ends the lease of a client.
     fn end(&self, client: ClientId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(holder) = state.holders.remove(&client) {
             state.release(holder, Instant::now(), self.length);
         }
@@ -159,7 +159,7 @@ impl Leases {
 
     /// Records what the client has seen, and grants a lease if it wants one and [may have it](Leases::may_hold).
     fn renew(&self, watch: Watch, feed: &ChangeFeed) -> Option<GrantedLease> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let now = Instant::now();
         state.end_expired(now, self.length);
         let (seen, due) = (watch.seen.unwrap_or(0), feed.last_change());
@@ -209,7 +209,7 @@ impl Leases {
     /// Returns when the last lease ends that change `number` has to wait for.
     fn waits_for(&self, client: ClientId, number: u64) -> Option<Instant> {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let others_until = state.others_until;
         let behind = state.holders.iter_mut().filter(|(other, holder)| **other != client && holder.seen < number);
         let ends = behind.map(|(_, holder)| {
@@ -217,10 +217,6 @@ impl Leases {
             holder.until
         });
         ends.chain(others_until).filter(|until| *until > now).max()
-    }
-
-    fn state(&self) -> MutexGuard<'_, LeaseTable> {
-        self.state.lock()
     }
 }
 

@@ -4,21 +4,22 @@
 use super::cache::MetaCache;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
-    Attr, AttrChange, ChangedObject, Command, Content, ContentChange, FileLock, IfExists, Listing, LockAction, MetaOp,
-    MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewInode, OpReply, QueryReply, RenameMode, Resolved,
-    RetainedTotals, VersionListing, WatchAnswer, XattrMode, XattrName,
+    Attr, AttrChange, ChangedObject, Command, Content, ContentChange, FileLock, IfExists, LeaseRequest, Listing,
+    LockAction, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewInode, OpReply, QueryReply,
+    RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::{ClientId, InodeId, RequestId};
 use crate::layout::Profile;
 use crate::security::{SecurityOp, SecurityState};
-use crate::settings::META_DEADLINE;
+use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A client of a metadata store. Cheap to clone; clones share the numbering.
 #[derive(Clone, Debug)]
@@ -34,6 +35,7 @@ struct RequestSender {
     cache: Arc<MetaCache>,
     client: ClientId,
     numbers: Mutex<RequestNumbers>,
+    program_watched: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +52,7 @@ struct OpenRequest<'a> {
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        self.sender.numbers().open.remove(&self.sequence);
+        self.sender.numbers.lock().open.remove(&self.sequence);
     }
 }
 
@@ -69,13 +71,9 @@ macro_rules! expect_variant {
 pub(super) use expect_variant;
 
 impl RequestSender {
-    fn numbers(&self) -> parking_lot::MutexGuard<'_, RequestNumbers> {
-        self.numbers.lock()
-    }
-
     async fn send(&self, op: MetaRequest) -> Result<MetaResponse> {
         let (sequence, answered_below) = {
-            let mut numbers = self.numbers();
+            let mut numbers = self.numbers.lock();
             numbers.last += 1;
             let sequence = numbers.last;
             numbers.open.insert(sequence);
@@ -127,7 +125,8 @@ impl MetaSession {
     #[must_use]
     pub fn with_deadline(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
         let cache = Arc::new(MetaCache::new(store));
-        let sender = Arc::new(RequestSender { cache, client: ClientId::random(), numbers: Mutex::default() });
+        let (numbers, program_watched) = Default::default();
+        let sender = Arc::new(RequestSender { cache, client: ClientId::random(), numbers, program_watched });
         let sends = sender.clone();
         let gather = Batcher::new(deadline, move |ops| {
             let sender = sends.clone();
@@ -308,7 +307,21 @@ impl MetaSession {
     /// # Errors
     /// If metadata does not answer.
     pub async fn watch(&self, seen: Option<u64>) -> Result<WatchAnswer> {
-        self.sender.cache.watch(self.sender.client, seen).await
+        *self.sender.program_watched.lock() = Some(Instant::now());
+        self.watch_in_background(seen, LeaseRequest::Lease).await
+    }
+
+    /// [`MetaSession::watch`] for the client's own task. It asks for a lease only if that is the `wish`.
+    #[doc(hidden)]
+    pub async fn watch_in_background(&self, seen: Option<u64>, wish: LeaseRequest) -> Result<WatchAnswer> {
+        self.sender.cache.watch(Watch { client: self.sender.client, seen, wish }).await
+    }
+
+    /// Whether the program calls [`MetaSession::watch`]. It may have to pass changes on before they are confirmed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn program_watches(&self) -> bool {
+        self.sender.program_watched.lock().is_some_and(|watched| watched.elapsed() < LEADER_SILENCE_MAX)
     }
 
     /// Keeps the lease also while this client sends no queries. This is for clients that pass answers on to others,
@@ -501,7 +514,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the operation.
     pub async fn change_security(&self, op: SecurityOp) -> Result<()> {
-        expect_variant!(self.apply(MetaOp::Security(op)).await?, OpReply::Done => ())
+        self.apply_for_done(MetaOp::Security(op)).await
     }
 
     /// [`MetaQuery::Security`].

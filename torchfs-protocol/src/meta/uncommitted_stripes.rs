@@ -8,7 +8,7 @@ use super::{MetaOp, OpReply};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::layout::Stripe;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -42,13 +42,9 @@ pub(super) struct CommitGuard {
 }
 
 impl UncommittedStripes {
-    fn table(&self) -> MutexGuard<'_, StripeTable> {
-        self.table.lock()
-    }
-
     /// Adds a stripe that was written.
     pub fn add(&self, stripe: &Stripe) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         table.stripes.insert(stripe.id, WrittenStripe { stripe: stripe.clone(), requests: 0 });
         if table.stripes.len() > STRIPES_MAX {
             table.stripes.pop_last();
@@ -57,19 +53,19 @@ impl UncommittedStripes {
 
     /// The oldest uncommitted stripe.
     pub fn oldest(&self) -> Option<StripeId> {
-        self.table().stripes.first_key_value().map(|(id, _)| *id)
+        self.table.lock().stripes.first_key_value().map(|(id, _)| *id)
     }
 
     /// Forgets stripes that another owner deletes or commits.
     pub fn forget(&self, stripes: &[Stripe]) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         stripes.iter().for_each(|stripe| drop(table.stripes.remove(&stripe.id)));
     }
 
     /// Returns the stripes that no file and no request in flight uses. A later request that names one of them is
     /// refused.
     pub fn release(&self) -> Vec<Stripe> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let (free, busy) = std::mem::take(&mut table.stripes).into_iter().partition(|(_, found)| found.requests == 0);
         table.stripes = busy;
         let free: BTreeMap<StripeId, WrittenStripe> = free;
@@ -86,7 +82,7 @@ impl UncommittedStripes {
     /// `Stale` if it names a released stripe. Its content has to be written again.
     pub(super) fn begin_commit(self: &Arc<Self>, ops: &[MetaOp]) -> Result<CommitGuard> {
         let ops: Vec<Vec<StripeId>> = ops.iter().map(stripes_of).collect();
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if let Some(id) = ops.iter().flatten().find(|id| table.released.contains(id)) {
             return Err(Error::new(
                 ErrorKind::Stale,
@@ -106,7 +102,7 @@ impl UncommittedStripes {
 impl CommitGuard {
     /// Ends the request with one answer per operation.
     pub fn answered(mut self, answers: &[Result<OpReply>]) {
-        let mut table = self.uncommitted.table();
+        let mut table = self.uncommitted.table.lock();
         for (ids, answer) in std::mem::take(&mut self.ops).into_iter().zip(answers) {
             let is_refused = answer.as_ref().is_err_and(|error| is_decided(error.kind()));
             ids.iter().for_each(|id| table.end(*id, is_refused));
@@ -119,7 +115,7 @@ impl Drop for CommitGuard {
     fn drop(&mut self) {
         let ids: Vec<StripeId> = self.ops.drain(..).flatten().collect();
         if !ids.is_empty() {
-            let mut table = self.uncommitted.table();
+            let mut table = self.uncommitted.table.lock();
             ids.iter().for_each(|id| table.end(*id, false));
         }
     }

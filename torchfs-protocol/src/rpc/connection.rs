@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::metrics::InstanceCounter;
 use crate::settings::CONNECTION_REQUESTS_MAX;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
@@ -52,7 +52,7 @@ pub(super) struct Connection<Req, Resp> {
 }
 
 struct ConnectionState<Req, Resp> {
-    live: Arc<OnceCell<EstablishedConnection<Req, Resp>>>,
+    live: Arc<OnceCell<Arc<EstablishedConnection<Req, Resp>>>>,
     failure: Option<DialFailure>,
 }
 
@@ -108,18 +108,6 @@ where
     }
 }
 
-impl<Req, Resp> Clone for EstablishedConnection<Req, Resp> {
-    fn clone(&self) -> Self {
-        EstablishedConnection {
-            channel: self.channel.clone(),
-            dispatch: Arc::clone(&self.dispatch),
-            heard: Arc::clone(&self.heard),
-            greeted: self.greeted,
-            security: Arc::clone(&self.security),
-        }
-    }
-}
-
 impl<Req, Resp> Debug for Connection<Req, Resp> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection").field("addr", &self.addr).field("service", &self.service).finish_non_exhaustive()
@@ -161,7 +149,7 @@ where
 
     /// Whether the peer failed recently and is not contacted for now.
     pub(super) fn is_paused(&self) -> bool {
-        self.state().failure.as_ref().is_some_and(|failure| Instant::now() < failure.until)
+        self.state.lock().failure.as_ref().is_some_and(|failure| Instant::now() < failure.until)
     }
 
     /// Connects if there is no connection. Returns the cluster of the peer, if the peer knows it.
@@ -236,28 +224,28 @@ where
         }
     }
 
-    async fn ready(&self) -> Result<(EstablishedConnection<Req, Resp>, bool)> {
+    async fn ready(&self) -> Result<(Arc<EstablishedConnection<Req, Resp>>, bool)> {
         let cell = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.live.get().is_some_and(|live| live.dispatch.is_finished()) {
                 state.live = Arc::default();
             }
             Arc::clone(&state.live)
         };
         let is_new = !cell.initialized();
-        let live = cell.get_or_try_init(|| self.dial()).await?;
+        let live = cell.get_or_try_init(|| async { self.dial().await.map(Arc::new) }).await?;
         Ok((live.clone(), is_new))
     }
 
     async fn dial(&self) -> Result<EstablishedConnection<Req, Resp>> {
-        if let Some(failure) = &self.state().failure
+        if let Some(failure) = &self.state.lock().failure
             && Instant::now() < failure.until
         {
             return Err(failure.error.clone());
         }
         let security = Arc::clone(&self.endpoint.security().borrow());
         let connected = self.endpoint.connect(&self.addr, self.service, self.node, &self.progress).await;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match connected {
             Ok((stream, greeted)) => {
                 state.failure = None;
@@ -276,7 +264,7 @@ where
     }
 
     fn forget(&self, lost: &EstablishedConnection<Req, Resp>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.live.get().is_some_and(|live| Arc::ptr_eq(&live.dispatch, &lost.dispatch)) {
             state.live = Arc::default();
         }
@@ -314,9 +302,5 @@ where
             },
         };
         error.context(&self.addr)
-    }
-
-    fn state(&self) -> MutexGuard<'_, ConnectionState<Req, Resp>> {
-        self.state.lock()
     }
 }

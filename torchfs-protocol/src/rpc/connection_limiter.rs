@@ -8,7 +8,7 @@
 
 use super::limits::ServerLimits;
 use crate::metrics::SERVER_CONNECTIONS;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -48,7 +48,7 @@ struct ConnectionTable {
 }
 
 /// The state of one connection that all connections can see.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ConnectionActivity {
     disconnect: CancellationToken,
     requests: AtomicUsize,
@@ -80,20 +80,14 @@ impl ConnectionLimiter {
     /// Returns a slot for a new connection, which ends with `stop` at the latest. Returns `None` if all slots are taken
     /// by busy connections.
     pub(super) fn acquire(self: &Arc<Self>, stop: &CancellationToken) -> Option<ConnectionSlot> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.connections.len() >= self.limits.connections {
             let idle = table.connections.iter().filter(|(_, activity)| activity.is_idle());
             let (&number, _) = idle.min_by_key(|(_, activity)| activity.progress_ms.load(Ordering::Relaxed))?;
             table.disconnect(number);
         }
-        let activity = Arc::new(ConnectionActivity {
-            disconnect: stop.child_token(),
-            requests: AtomicUsize::default(),
-            arrived_bytes: AtomicUsize::default(),
-            is_waiting: AtomicBool::default(),
-            is_of_node: AtomicBool::default(),
-            progress_ms: AtomicU64::new(self.now_ms()),
-        });
+        let (disconnect, progress_ms) = (stop.child_token(), AtomicU64::new(self.now_ms()));
+        let activity = Arc::new(ConnectionActivity { disconnect, progress_ms, ..ConnectionActivity::default() });
         let number = table.next;
         table.next += 1;
         table.connections.insert(number, activity.clone());
@@ -113,7 +107,7 @@ impl ConnectionLimiter {
 
     /// Disconnects stalled peers while others wait. Returns whether any connection waits.
     fn check_stalled(&self) -> bool {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.waiting.is_empty() {
             return false;
         }
@@ -145,10 +139,6 @@ impl ConnectionLimiter {
 
     fn now_ms(&self) -> u64 {
         self.begin.elapsed().as_millis() as u64
-    }
-
-    fn table(&self) -> MutexGuard<'_, ConnectionTable> {
-        self.table.lock()
     }
 }
 
@@ -198,7 +188,7 @@ impl ConnectionSlot {
     pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.limiter.is_at_limit() && !self.is_exempt {
             let limiter = Arc::clone(&self.limiter);
-            let mut table = limiter.table();
+            let mut table = limiter.table.lock();
             table.waiting.retain(|(number, _)| *number != self.number);
             if table.exempt.is_none() {
                 table.exempt = Some(self.number);
@@ -234,7 +224,7 @@ impl ConnectionSlot {
         let bytes = self.activity.arrived_bytes.swap(0, Ordering::Relaxed);
         let before = self.limiter.arriving_bytes.fetch_sub(bytes, Ordering::SeqCst);
         if before >= self.limiter.limits.arriving_bytes || self.is_exempt {
-            let mut table = self.limiter.table();
+            let mut table = self.limiter.table.lock();
             if std::mem::take(&mut self.is_exempt) {
                 table.exempt = None;
             }
@@ -252,7 +242,7 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         SERVER_CONNECTIONS.decrement(1);
         self.release();
-        let mut table = self.limiter.table();
+        let mut table = self.limiter.table.lock();
         table.connections.remove(&self.number);
         table.waiting.retain(|(number, _)| *number != self.number);
         // This connection may have been woken without using its turn.

@@ -4,7 +4,7 @@ use super::authorization::Peer;
 use super::buffered_socket::BufferedSocket;
 use super::handshake::{self, Greeted, PeerIdentity, TlsNotice, Welcomed};
 use super::peers::Introduction;
-use super::secure_stream::SecureStream;
+use super::secure_stream::{SecureStream, after_handshake};
 use super::security_settings::Security;
 use super::transport::ConnectionProgress;
 use super::{Service, Socket, socket};
@@ -164,7 +164,7 @@ impl Endpoint {
         }
         let mut stream = socket::connect(addr, service.connect_deadline()).await?;
         let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
-        Ok((SecureStream::Plain(stream), greeted))
+        Ok((SecureStream::Left(stream), greeted))
     }
 
     /// Greets a client that has connected to the services `offered` by this server. Returns `None` if the client is
@@ -223,7 +223,7 @@ async fn connect_tls(
         return Err(Error::new(ErrorKind::Unavailable, message));
     }
     let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
-    Ok((SecureStream::after_handshake(stream.into(), mode), greeted))
+    Ok((after_handshake(stream.into(), mode), greeted))
 }
 
 /// The name that the certificate of a server must have.
@@ -250,7 +250,7 @@ async fn accept_tls(
             // A client of another cluster does not say which one.
             let missed = security::is_other_authority(&error).then_some(ClusterId(0));
             let welcomed = Welcomed { service: None, missed };
-            return Some(Accepted { stream: SecureStream::Plain(stream), peer: Peer::Unknown, welcomed });
+            return Some(Accepted { stream: SecureStream::Left(stream), peer: Peer::Unknown, welcomed });
         }
     };
     let (_, session) = stream.get_ref();
@@ -259,7 +259,7 @@ async fn accept_tls(
         .ok()?
         .map_or(Peer::Unknown, |(subject, id)| Peer::Certified(subject, id));
     let welcomed = handshake::welcome(&mut stream, offered, own).await;
-    Some(Accepted { stream: SecureStream::after_handshake(stream.into(), mode), peer, welcomed })
+    Some(Accepted { stream: after_handshake(stream.into(), mode), peer, welcomed })
 }
 
 async fn accept_plain(
@@ -274,13 +274,13 @@ async fn accept_plain(
         Some(tls) => {
             let authority = tls.authority().to_der();
             let notice = TlsNotice { authority: &authority, is_required: !security.allows_plain };
-            handshake::welcome_plain(&mut stream, offered, own, notice).await
+            handshake::welcome_plain(&mut stream, offered, own, Some(notice)).await
         }
     };
     if welcomed.service.is_none() {
         let_read_refusal(&mut stream).await;
     }
-    Some(Accepted { stream: SecureStream::Plain(stream), peer: Peer::Plain, welcomed })
+    Some(Accepted { stream: SecureStream::Left(stream), peer: Peer::Plain, welcomed })
 }
 
 /// Closes a connection after the client has read the last message. Otherwise unread bytes of the client would cause a

@@ -218,14 +218,8 @@ pub(super) fn another_kind(addr: &str, needed: Service) -> Error {
 }
 
 fn node_offering(offered: u8) -> &'static str {
-    let offers = |service: Service| offered & bit(service as u8) != 0;
-    if offers(Service::Store) {
-        "a storage node"
-    } else if offers(Service::Meta) || offers(Service::Raft) {
-        "a metadata node"
-    } else {
-        "a TorchFS node without services"
-    }
+    let service = [Service::Store, Service::Meta, Service::Raft].into_iter().find(|&one| offered & bit(one as u8) != 0);
+    service.map_or("a TorchFS node without services", node_for)
 }
 
 /// The result of a handshake at the server.
@@ -248,18 +242,7 @@ pub(super) async fn welcome<S: AsyncRead + AsyncWrite + Unpin>(
     offered: &[Service],
     own: PeerIdentity,
 ) -> Welcomed {
-    timeout(accept_deadline(offered), answer(stream, offered, own)).await.ok().and_then(Result::ok).unwrap_or_default()
-}
-
-async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: &mut S,
-    offered: &[Service],
-    own: PeerIdentity,
-) -> std::io::Result<Welcomed> {
-    match read_hello(stream).await? {
-        Some(hello) => answer_hello(stream, hello, offered, own).await,
-        None => Ok(Welcomed::default()),
-    }
+    welcome_plain(stream, offered, own, None).await
 }
 
 /// Returns `None` if the client speaks another protocol.
@@ -298,30 +281,25 @@ pub(super) struct TlsNotice<'a> {
     pub(super) is_required: bool,
 }
 
-/// The server's side for a client without TLS.
+/// The server's side for a client without TLS. A server with TLS has a `notice` for it.
 pub(super) async fn welcome_plain<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     offered: &[Service],
     own: PeerIdentity,
-    notice: TlsNotice<'_>,
+    notice: Option<TlsNotice<'_>>,
 ) -> Welcomed {
     let answering = async {
-        match read_hello(stream).await? {
-            Some(hello) if notice.is_required || hello.version == TLS_VERSION => {
-                let welcome = Welcome { version: TLS_VERSION, offered: 0, peer: own };
-                let mut answer = welcome.to_bytes().to_vec();
-                answer.extend((notice.authority.len() as u16).to_le_bytes());
-                answer.extend(notice.authority);
-                stream.write_all(&answer).await?;
-                Ok(Welcomed::default())
-            }
-            Some(hello) => answer_hello(stream, hello, offered, own).await,
-            None => Ok(Welcomed::default()),
-        }
+        let Some(hello) = read_hello(stream).await? else { return Ok(Welcomed::default()) };
+        let Some(notice) = notice.filter(|notice| notice.is_required || hello.version == TLS_VERSION) else {
+            return answer_hello(stream, hello, offered, own).await;
+        };
+        let welcome = Welcome { version: TLS_VERSION, offered: 0, peer: own };
+        let mut answer = welcome.to_bytes().to_vec();
+        answer.extend((notice.authority.len() as u16).to_le_bytes());
+        answer.extend(notice.authority);
+        stream.write_all(&answer).await.map(|()| Welcomed::default())
     };
-    let answered: std::io::Result<_> =
-        timeout(accept_deadline(offered), answering).await.unwrap_or(Ok(Welcomed::default()));
-    answered.unwrap_or_default()
+    timeout(accept_deadline(offered), answering).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Asks a server for the certificate of its authority. Nothing proves it yet; the caller compares its fingerprint.

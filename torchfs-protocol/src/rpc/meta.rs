@@ -30,7 +30,7 @@ use async_trait::async_trait;
 use attempt_failures::AttemptFailures;
 use cluster_search::find_cluster;
 use futures::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -281,7 +281,7 @@ impl MetaClient {
     ) -> AttemptOutcome<T> {
         let mut pauses = Backoff::new(PAUSE_MIN, PROBE_DEADLINE);
         loop {
-            let others = self.nodes().all.clone();
+            let others = self.nodes.lock().all.clone();
             for other in others.iter().filter(|other| other.addr() != silent.addr()) {
                 match attempt(other, ask, PROBE_DEADLINE).await {
                     AttemptOutcome::Answer(answer) => {
@@ -297,31 +297,27 @@ impl MetaClient {
         }
     }
 
-    fn nodes(&self) -> MutexGuard<'_, NodeConnections> {
-        self.nodes.lock()
-    }
-
     fn target(&self) -> Arc<NodeConnection> {
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         Arc::clone(&nodes.all[nodes.next])
     }
 
     fn prefer(&self, node: &NodeConnection) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         if let Some(at) = nodes.all.iter().position(|other| other.addr() == node.addr()) {
             nodes.next = at;
         }
     }
 
     fn after(&self, node: &NodeConnection) -> Arc<NodeConnection> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let at = nodes.all.iter().position(|other| other.addr() == node.addr()).unwrap_or(0);
         nodes.next = (at + 1) % nodes.all.len();
         Arc::clone(&nodes.all[nodes.next])
     }
 
     fn node_at(&self, addr: String) -> Arc<NodeConnection> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         if let Some(known) = nodes.all.iter().find(|node| node.addr() == addr) {
             return Arc::clone(known);
         }
@@ -462,7 +458,7 @@ impl MetaStore for MetaClient {
         let (mut asked, mut outcome) =
             (BTreeSet::new(), Err(Error::new(ErrorKind::Unavailable, "no metadata node is known")));
         loop {
-            let mut nodes = self.nodes().all.clone();
+            let mut nodes = self.nodes.lock().all.clone();
             nodes.retain(|node| asked.insert(node.addr().to_owned()));
             if nodes.is_empty() {
                 return outcome;

@@ -7,9 +7,10 @@
 
 use super::admission::busy;
 use super::limits::RESPONSES_WAITING_MAX;
+use crate::observe::InFlight;
 use crate::settings::FRAME_BYTES_MAX;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use tarpc::ServerError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -24,7 +25,7 @@ const CONNECTION_UNITS_MAX: usize = FRAME_BYTES_MAX / UNIT_BYTES;
 pub(super) struct ResponseBudget {
     connection: Arc<Semaphore>,
     server: Arc<Semaphore>,
-    waiting: Arc<AtomicUsize>,
+    waiting: Arc<AtomicU64>,
     /// One permit for each request that may wait, for its own connection or for the server.
     queue: Arc<Semaphore>,
 }
@@ -41,22 +42,6 @@ pub(super) struct ResponseRoom {
 pub(super) struct Budgeted<T> {
     pub(super) response: T,
     pub(super) room: Option<ResponseRoom>,
-}
-
-/// Counts as waiting until it is dropped.
-struct WaitingGuard<'a>(&'a AtomicUsize);
-
-impl<'a> WaitingGuard<'a> {
-    fn new(waiting: &'a AtomicUsize) -> Self {
-        waiting.fetch_add(1, Ordering::Relaxed);
-        WaitingGuard(waiting)
-    }
-}
-
-impl Drop for WaitingGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 impl ResponseBudget {
@@ -96,7 +81,7 @@ impl ResponseBudget {
         let server = match self.server.clone().try_acquire_many_owned(units) {
             Ok(room) => room,
             Err(_) => {
-                let _waiting = WaitingGuard::new(&self.waiting);
+                let _waiting = InFlight::new(&self.waiting);
                 self.server.clone().acquire_many_owned(units).await.ok()?
             }
         };

@@ -47,7 +47,7 @@ const ANSWERS_WAITING_MAX: usize = 16;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves clients of the same cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Server {
     endpoint: Endpoint,
     node: Option<watch::Receiver<NodeId>>,
@@ -80,19 +80,7 @@ impl Server {
     /// refused, and all others are accepted.
     #[must_use]
     pub fn new(endpoint: Endpoint) -> Self {
-        Server {
-            endpoint,
-            node: None,
-            store: None,
-            scrub: ScrubControl::default(),
-            meta: None,
-            raft: None,
-            expected: ExpectedCluster::default(),
-            plain_peers: PlainPeers::default(),
-            connected_peers: ConnectedPeers::default(),
-            limits: ServerLimits::default(),
-            writers: ShardWriters::default(),
-        }
+        Server { endpoint, ..Server::default() }
     }
 
     /// Sets other limits, which tests reach sooner.

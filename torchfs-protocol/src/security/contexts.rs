@@ -4,7 +4,7 @@
 //! `CLUSTER.up` for each cluster of `torchfs up`. That process locks it while it runs. A cluster whose process has ended
 //! is the default only if there is no other one, or if the user has chosen it since then.
 
-use super::keyring::{ADDRS_LINE, Keyring, KnownCluster, NODES_SUFFIX, addrs_in};
+use super::keyring::{ADDRS_LINE, Keyring, KnownCluster, NODES_SUFFIX, addrs_in, replace, set_saved};
 use super::subject::Role;
 use crate::error::{IoContext, Result};
 use crate::ids::ClusterId;
@@ -121,9 +121,7 @@ impl Keyring {
     /// Errors of the disk, which name the file.
     pub fn make_default(&self, context: &ClusterContext) -> Result<()> {
         let suffix = if context.role.is_some() { "pem" } else { PLAIN };
-        let path = self.file(context.cluster, suffix);
-        let touch = || File::options().append(true).open(&path)?.set_modified(SystemTime::now());
-        touch().io(|| path.display().to_string())?;
+        set_saved(&self.file(context.cluster, suffix), SystemTime::now())?;
         if context.is_last_choice() {
             let mark = self.file(context.cluster, UP);
             let choose = || File::options().append(true).open(&mark)?.write_all(CHOSEN);
@@ -141,13 +139,7 @@ impl Keyring {
     }
 
     fn remove(&self, cluster: ClusterId, suffix: &str) -> Result<()> {
-        let path = self.file(cluster, suffix);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(error).io(|| format!("remove {}", path.display()))
-            }
-            _ => Ok(()),
-        }
+        private_dir::remove_file(&self.file(cluster, suffix))
     }
 
     /// Marks a cluster as running until the returned file is closed. Blocks the thread for a moment if a command checks
@@ -211,15 +203,11 @@ impl Keyring {
     /// Replaces the addresses of a cluster without TLS, and keeps the time when it was saved.
     fn update_plain(&self, cluster: ClusterId, addrs: &[String], saved: SystemTime) -> Result<()> {
         self.write_plain(cluster, addrs)?;
-        let path = self.file(cluster, PLAIN);
-        let keep_time = || File::options().append(true).open(&path)?.set_modified(saved);
-        keep_time().io(|| path.display().to_string())
+        set_saved(&self.file(cluster, PLAIN), saved)
     }
 
     fn write_plain(&self, cluster: ClusterId, addrs: &[String]) -> Result<()> {
-        let path = self.file(cluster, PLAIN);
-        let aside = path.with_extension(format!("new-{}", std::process::id()));
-        private_dir::replace_file(&path, &aside, format!("{ADDRS_LINE}{}\n", addrs.join(",")).as_bytes())
+        replace(&self.file(cluster, PLAIN), &format!("{ADDRS_LINE}{}\n", addrs.join(",")))
     }
 
     /// The clusters without TLS, with their addresses and the times when they were saved.

@@ -7,7 +7,7 @@ use super::authority::{
 use super::authority_certificates::AuthorityCertificates;
 use super::subject::Subject;
 use super::verification::verify;
-use crate::error::{Error, ErrorKind, IoContext, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::private_dir;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use std::fmt;
@@ -128,11 +128,8 @@ impl TlsCredentials {
     /// # Errors
     /// `Corrupt` if the file is damaged, and errors of the disk. Each names the file.
     pub fn load(path: &Path) -> Result<Option<Self>> {
-        match std::fs::read_to_string(path) {
-            Ok(text) => Self::from_pem(&text).map(Some).map_err(|error| error.context(path.display())),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).io(|| format!("read {}", path.display())),
-        }
+        let credentials = private_dir::read_text(path)?.map(|text| Self::from_pem(&text));
+        credentials.transpose().map_err(|error| error.context(path.display()))
     }
 
     /// Writes the credentials to a file that only its owner can read. An existing file is replaced in one step.

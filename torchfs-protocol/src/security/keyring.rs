@@ -102,13 +102,7 @@ impl Keyring {
 
     /// The files with this suffix.
     pub(super) fn files(&self, suffix: &str) -> Result<Vec<PathBuf>> {
-        let entries = match std::fs::read_dir(&self.directory) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error).io(|| format!("read {}", self.directory.display())),
-        };
-        let paths = entries.flatten().map(|entry| entry.path());
-        Ok(paths.filter(|path| path.extension().is_some_and(|found| found == suffix)).collect())
+        private_dir::list_with_extension(&self.directory, suffix)
     }
 
     /// Saves access to a cluster. Other clusters lose its addresses, because their nodes are no longer there.
@@ -140,8 +134,7 @@ impl Keyring {
     pub(crate) fn update(&self, cluster: &KnownCluster) -> Result<()> {
         let saved = std::fs::metadata(self.path(cluster)).and_then(|metadata| metadata.modified());
         let path = self.write(cluster)?;
-        let keep_time = |saved| std::fs::File::options().append(true).open(&path)?.set_modified(saved);
-        saved.and_then(keep_time).io(|| path.display().to_string())
+        set_saved(&path, saved.io(|| path.display().to_string())?)
     }
 
     fn path(&self, cluster: &KnownCluster) -> PathBuf {
@@ -155,11 +148,19 @@ impl Keyring {
     fn write(&self, cluster: &KnownCluster) -> Result<PathBuf> {
         let path = self.path(cluster);
         let text = format!("{ADDRS_LINE}{}\n{}", cluster.metadata_addrs.join(","), cluster.credentials.to_pem());
-        // Several processes of the user may save at the same time.
-        let aside = path.with_extension(format!("new-{}", std::process::id()));
-        private_dir::replace_file(&path, &aside, text.as_bytes())?;
-        Ok(path)
+        replace(&path, &text).map(|()| path)
     }
+}
+
+pub(super) fn replace(path: &Path, text: &str) -> Result<()> {
+    // Several processes of the user may save at the same time.
+    private_dir::replace_file(path, &path.with_extension(format!("new-{}", std::process::id())), text.as_bytes())
+}
+
+/// Sets the time of a file, which decides the order of the clusters.
+pub(super) fn set_saved(path: &Path, saved: SystemTime) -> Result<()> {
+    let file = std::fs::File::options().append(true).open(path);
+    file.and_then(|file| file.set_modified(saved)).io(|| path.display().to_string())
 }
 
 fn read(path: &Path) -> Result<KnownCluster> {

@@ -11,7 +11,7 @@ use crate::ids::ShardId;
 use crate::rpc::Payload;
 use async_trait::async_trait;
 use futures::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,21 +77,17 @@ impl FaultyStore {
 
     /// Sets the default fault, for requests that the script does not cover. `None` means no fault.
     pub fn set(&self, fault: Option<Fault>) {
-        self.state().standing = fault;
+        self.state.lock().standing = fault;
     }
 
     /// Sets the faults of the next requests, one each in order. After them, the default fault applies again.
     pub fn script(&self, faults: impl IntoIterator<Item = Option<Fault>>) {
-        self.state().script.extend(faults);
+        self.state.lock().script.extend(faults);
     }
 
     /// Returns the number of requests since the last call.
     pub fn take_requests(&self) -> Requests {
-        std::mem::take(&mut self.state().requests)
-    }
-
-    fn state(&self) -> MutexGuard<'_, FaultState> {
-        self.state.lock()
+        std::mem::take(&mut self.state.lock().requests)
     }
 
     /// Reads from an altered copy of the shard.
@@ -109,7 +105,7 @@ impl FaultyStore {
     /// Counts the request and applies the part of its fault that comes before the execution. Returns the fault.
     async fn begin(&self, count: impl FnOnce(&mut Requests)) -> Result<Option<Fault>> {
         let fault = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             count(&mut state.requests);
             let standing = state.standing;
             state.script.pop_front().unwrap_or(standing)

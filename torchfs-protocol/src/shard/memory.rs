@@ -14,7 +14,7 @@ use crate::rpc::Payload;
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, SHARD_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -53,13 +53,13 @@ impl MemoryStore {
     /// Size of all shards.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.shards().values().map(|held| held.data.len() as u64).sum()
+        self.shards.lock().values().map(|held| held.data.len() as u64).sum()
     }
 
     /// The ids of all shards, in ascending order.
     #[must_use]
     pub fn held(&self) -> Vec<ShardId> {
-        self.shards().keys().copied().collect()
+        self.shards.lock().keys().copied().collect()
     }
 
     /// Damages a shard: flips the lowest bit of the byte at `at`. Returns whether the byte exists.
@@ -84,7 +84,7 @@ impl MemoryStore {
 
     /// Removes a shard as if it were lost. Returns whether it existed.
     pub fn lose(&self, shard: ShardId) -> bool {
-        self.shards().remove(&shard).is_some()
+        self.shards.lock().remove(&shard).is_some()
     }
 
     /// Sets whether the store knows proofs. Nodes of earlier releases do not.
@@ -95,11 +95,11 @@ impl MemoryStore {
     /// Removes all block hashes and ends proofs, as if the node were of the first release.
     pub fn remove_block_hashes(&self) {
         self.set_sends_proofs(false);
-        self.shards().values_mut().for_each(|held| held.block_hashes = Bytes::new());
+        self.shards.lock().values_mut().for_each(|held| held.block_hashes = Bytes::new());
     }
 
     fn damage(&self, shard: ShardId, change: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
-        let mut shards = self.shards();
+        let mut shards = self.shards.lock();
         let Some(held) = shards.get_mut(&shard) else { return false };
         let mut data = held.data.to_vec();
         let changed = change(&mut data);
@@ -107,21 +107,17 @@ impl MemoryStore {
         changed
     }
 
-    fn shards(&self) -> MutexGuard<'_, BTreeMap<ShardId, StoredShard>> {
-        self.shards.lock()
-    }
-
     fn read(&self, read: &ShardRead) -> Result<ShardBlocks> {
         if let Some(shard) = read.shard.proven_shard().filter(|_| self.sends_proofs.load(Ordering::Relaxed)) {
             let blocks = self.read(&ShardRead { shard, range: read.range.clone() }).map_err(error_of_proven_read)?;
-            let hashes = self.shards().get(&shard).map(|held| held.block_hashes.clone());
+            let hashes = self.shards.lock().get(&shard).map(|held| held.block_hashes.clone());
             return blocks.into_proven_chunks(&read.range, &hashes.unwrap_or_default());
         }
         if let Some(shard) = read.shard.hashed_shard() {
             return self.block_hashes(shard);
         }
         let (data, checksums) = {
-            let shards = self.shards();
+            let shards = self.shards.lock();
             let held = shards.get(&read.shard).ok_or_else(|| missing(read.shard))?;
             (held.data.clone(), held.checksums.clone())
         };
@@ -142,7 +138,7 @@ impl MemoryStore {
 
     fn block_hashes(&self, shard: ShardId) -> Result<ShardBlocks> {
         let hashes =
-            self.shards().get(&shard).map(|held| held.block_hashes.clone()).filter(|hashes| !hashes.is_empty());
+            self.shards.lock().get(&shard).map(|held| held.block_hashes.clone()).filter(|hashes| !hashes.is_empty());
         let hashes = hashes.ok_or_else(|| missing(shard.block_hashes()))?;
         Ok(ShardBlocks { offset: 0, checksums: block_checksums(&hashes), data: hashes.into() })
     }
@@ -167,7 +163,7 @@ impl ShardStore for MemoryStore {
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         verify_blocks(&data, &checksums).context(|| format!("shard {shard} on arrival"))?;
-        let mut shards = self.shards();
+        let mut shards = self.shards.lock();
         if let Some(held) = shards.get(&shard) {
             if held.data == data.0 {
                 return Ok(());
@@ -196,7 +192,7 @@ impl ShardStore for MemoryStore {
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
-        let mut held = self.shards();
+        let mut held = self.shards.lock();
         for shard in shards {
             held.remove(&shard);
         }
@@ -204,12 +200,12 @@ impl ShardStore for MemoryStore {
     }
 
     async fn stat(&self, shard: ShardId) -> Result<ShardStat> {
-        self.shards().get(&shard).map(|held| stat_of(shard, held)).ok_or_else(|| missing(shard))
+        self.shards.lock().get(&shard).map(|held| stat_of(shard, held)).ok_or_else(|| missing(shard))
     }
 
     async fn list(&self, after: Option<ShardId>, limit: u32) -> Result<Vec<ShardStat>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let shards = self.shards();
+        let shards = self.shards.lock();
         let page = shards.range((from, Bound::Unbounded)).take(limit as usize);
         Ok(page.map(|(&shard, held)| stat_of(shard, held)).collect())
     }
@@ -240,19 +236,19 @@ impl MemoryStores {
 
     /// Adds a reachable node, or replaces its store.
     pub fn insert(&self, node: NodeId, store: Arc<dyn ShardStore>) {
-        self.nodes().insert(node, MemoryNode { store, reachable: true });
+        self.nodes.lock().insert(node, MemoryNode { store, reachable: true });
     }
 
     /// Makes a node unreachable. It keeps its shards. Does nothing if the node does not exist.
     pub fn set_down(&self, node: NodeId) {
-        if let Some(node) = self.nodes().get_mut(&node) {
+        if let Some(node) = self.nodes.lock().get_mut(&node) {
             node.reachable = false;
         }
     }
 
     /// Makes a node reachable again.
     pub fn set_up(&self, node: NodeId) {
-        if let Some(node) = self.nodes().get_mut(&node) {
+        if let Some(node) = self.nodes.lock().get_mut(&node) {
             node.reachable = true;
         }
     }
@@ -260,18 +256,14 @@ impl MemoryStores {
     /// The reachable nodes, in ascending order.
     #[must_use]
     pub fn reachable(&self) -> Vec<NodeId> {
-        self.nodes().iter().filter(|(_, node)| node.reachable).map(|(&id, _)| id).collect()
-    }
-
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, MemoryNode>> {
-        self.nodes.lock()
+        self.nodes.lock().iter().filter(|(_, node)| node.reachable).map(|(&id, _)| id).collect()
     }
 }
 
 #[async_trait]
 impl ShardStores for MemoryStores {
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
-        match self.nodes().get(&node) {
+        match self.nodes.lock().get(&node) {
             Some(MemoryNode { store, reachable: true }) => Ok(store.clone()),
             Some(_) => Err(Error::new(ErrorKind::Unavailable, format!("node {node} is down"))),
             None => Err(Error::new(ErrorKind::Unavailable, format!("node {node} is unknown"))),

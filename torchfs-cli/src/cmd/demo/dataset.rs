@@ -2,14 +2,15 @@
 
 use super::access::DatasetFile;
 use super::images;
-use super::stop::StopFlag;
 use crate::cmd::blocking;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{counted, size_text};
 use std::io;
 use std::path::{Path, PathBuf};
+use tokio_util::sync::CancellationToken;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::{Context, IoContext};
+use walkdir::WalkDir;
 
 /// Bytes per hash.
 pub const PIECE_BYTES: usize = 1 << 20;
@@ -36,7 +37,11 @@ pub struct FileEntry {
 
 impl DemoDataset {
     /// Uses the directory of the user, or generates images below `directory`.
-    pub async fn find_or_make(dir: Option<&Path>, directory: &Path, stop: &StopFlag) -> CommandResult<DemoDataset> {
+    pub async fn find_or_make(
+        dir: Option<&Path>,
+        directory: &Path,
+        stop: &CancellationToken,
+    ) -> CommandResult<DemoDataset> {
         let made = dir.is_none();
         let root = match dir {
             Some(dir) => dir.canonicalize().io(|| dir.display().to_string())?,
@@ -77,7 +82,7 @@ impl DemoDataset {
     }
 
     /// Reads all files for their hashes.
-    pub async fn with_hashes(mut self, stop: &StopFlag) -> CommandResult<DemoDataset> {
+    pub async fn with_hashes(mut self, stop: &CancellationToken) -> CommandResult<DemoDataset> {
         let stop = stop.clone();
         let work = move || {
             let mut buffer = vec![0; PIECE_BYTES];
@@ -96,9 +101,9 @@ impl DemoDataset {
     }
 }
 
-fn hashes(path: &Path, buffer: &mut [u8], stop: &StopFlag) -> CommandResult<Vec<ShardHash>> {
+fn hashes(path: &Path, buffer: &mut [u8], stop: &CancellationToken) -> CommandResult<Vec<ShardHash>> {
     let (mut file, mut hashes) = (DatasetFile::open_local(path)?, Vec::new());
-    while !stop.is_set() {
+    while !stop.is_cancelled() {
         let read = file.read(buffer).context(|| path.display().to_string())?;
         hashes.push(ShardHash::of(&buffer[..read]));
         if read < buffer.len() {
@@ -110,16 +115,10 @@ fn hashes(path: &Path, buffer: &mut [u8], stop: &StopFlag) -> CommandResult<Vec<
 
 /// Does not follow links, so there are no loops or duplicates.
 fn scan_below(root: &Path, files: &mut Vec<FileEntry>) -> io::Result<()> {
-    let mut directories = vec![root.to_owned()];
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(directory)? {
-            let entry = entry?;
-            let metadata = entry.metadata()?;
-            if metadata.is_dir() {
-                directories.push(entry.path());
-            } else if metadata.is_file() {
-                files.push(FileEntry { path: entry.path(), bytes: metadata.len(), hashes: Vec::new() });
-            }
+    for entry in WalkDir::new(root).min_depth(1) {
+        let entry = entry?;
+        if entry.file_type().is_file() {
+            files.push(FileEntry { bytes: entry.metadata()?.len(), path: entry.into_path(), hashes: Vec::new() });
         }
     }
     Ok(())

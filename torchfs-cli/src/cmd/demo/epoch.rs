@@ -2,7 +2,6 @@
 
 use super::access::DatasetAccess;
 use super::dataset::{DemoDataset, FileEntry, PIECE_BYTES};
-use super::stop::StopFlag;
 use super::{DATASET_PATH, STORES_STOPPED};
 use crate::args::GlobalArgs;
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -20,6 +19,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{Client, EpochOrder, Error, ErrorKind, PathList, Result};
@@ -66,7 +66,7 @@ pub struct DemoEpoch {
     number: u64,
     order: Vec<FileEntry>,
     access: Arc<DatasetAccess>,
-    stop: StopFlag,
+    stop: CancellationToken,
     next: AtomicUsize,
     progress: Arc<Progress>,
     longest_wait_us: AtomicU64,
@@ -76,7 +76,12 @@ pub struct DemoEpoch {
 
 impl DemoEpoch {
     /// Creates an epoch with its own random order of all files.
-    pub fn new(number: u64, dataset: &DemoDataset, access: Arc<DatasetAccess>, stop: &StopFlag) -> Arc<DemoEpoch> {
+    pub fn new(
+        number: u64,
+        dataset: &DemoDataset,
+        access: Arc<DatasetAccess>,
+        stop: &CancellationToken,
+    ) -> Arc<DemoEpoch> {
         let mut order = dataset.files.clone();
         order.shuffle(&mut StdRng::seed_from_u64(number));
         let progress = Arc::new(Progress::default());
@@ -107,7 +112,10 @@ impl DemoEpoch {
         let client = self.access.client();
         let (before, started) = (client.map(Client::traffic), Instant::now());
         if let Some(client) = client.filter(|_| kind != EpochKind::Unannounced) {
-            self.stop.or(self.announce(client)).await?;
+            self.stop
+                .run_until_cancelled(self.announce(client))
+                .await
+                .ok_or_else(|| CommandError::silent(Exit::Interrupted))??;
         }
         let mut readers = JoinSet::new();
         for _ in 0..READERS {
@@ -118,7 +126,7 @@ impl DemoEpoch {
         while readers.join_next().await.is_some() {}
         let seconds = started.elapsed().as_secs_f64();
         drop(bar);
-        if self.stop.is_set() {
+        if self.stop.is_cancelled() {
             return Err(CommandError::silent(Exit::Interrupted));
         }
         Ok(EpochResult {
@@ -163,7 +171,7 @@ impl DemoEpoch {
             if at >= self.order.len() / FAILURE_AFTER {
                 self.failure_due.notify_one();
             }
-            let Some(file) = self.order.get(at).filter(|_| !self.stop.is_set()) else {
+            let Some(file) = self.order.get(at).filter(|_| !self.stop.is_cancelled()) else {
                 return self.failure_due.notify_one();
             };
             match self.compare(file, &mut buffer) {
@@ -180,7 +188,7 @@ impl DemoEpoch {
 
     fn compare(&self, file: &FileEntry, buffer: &mut [u8]) -> Result<()> {
         let mut reader = self.timed(|| self.access.reader(&file.path))?;
-        for (number, expected) in file.hashes.iter().enumerate().take_while(|_| !self.stop.is_set()) {
+        for (number, expected) in file.hashes.iter().enumerate().take_while(|_| !self.stop.is_cancelled()) {
             let read = self.timed(|| reader.read(buffer))?;
             if ShardHash::of(&buffer[..read]) != *expected {
                 let message = format!("differs from the source in the MiB at {}", number * PIECE_BYTES);

@@ -1,11 +1,11 @@
 //! Generates a labelled image tree: `CLASS/NNNN.png` and `labels.csv`. The seed is fixed, so it is always the same.
 
-use super::stop::StopFlag;
 use crate::exit::{CommandError, CommandResult, Exit};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::path::Path;
 use std::{fs, io};
+use tokio_util::sync::CancellationToken;
 use torchfs_core::IoContext;
 
 const SEED: u64 = 20_260_101;
@@ -28,14 +28,14 @@ const CLASSES: [(&str, ShapeFn); 10] = [
 type ShapeFn = fn(f32, f32) -> bool;
 
 /// Writes the tree to `root`, which is created.
-pub fn make(root: &Path, stop: &StopFlag) -> CommandResult {
+pub fn make(root: &Path, stop: &CancellationToken) -> CommandResult {
     let mut random = StdRng::seed_from_u64(SEED);
     let mut labels = String::from("path,label\n");
     for (class, shape) in CLASSES {
         let directory = root.join(class);
         fs::create_dir_all(&directory).io(|| format!("create {}", directory.display()))?;
         for number in 0..IMAGES_PER_CLASS {
-            if stop.is_set() {
+            if stop.is_cancelled() {
                 return Err(CommandError::silent(Exit::Interrupted));
             }
             let name = format!("{number:04}.png");

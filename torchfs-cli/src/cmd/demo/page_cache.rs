@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use torchfs_core::IoContext;
 use torchfs_core::blocking::blocking;
+use walkdir::{DirEntry, WalkDir};
 
 const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
@@ -29,18 +30,11 @@ pub fn is_in_memory(directory: &Path) -> bool {
 }
 
 fn drop_below(root: &Path) -> io::Result<()> {
-    let mut paths = vec![root.to_owned()];
-    while let Some(path) = paths.pop() {
-        let mut visit = || -> io::Result<()> {
-            let kind = path.symlink_metadata()?.file_type();
-            if kind.is_dir() {
-                path.read_dir()?.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))?;
-            } else if kind.is_file() {
-                rustix::fs::fadvise(File::open(&path)?, 0, None, Advice::DontNeed)?;
-            }
-            Ok(())
-        };
-        match visit() {
+    let drop_file = |entry: DirEntry| Ok(rustix::fs::fadvise(File::open(entry.path())?, 0, None, Advice::DontNeed)?);
+    for entry in
+        WalkDir::new(root).into_iter().filter(|entry| entry.as_ref().map_or(true, |entry| entry.file_type().is_file()))
+    {
+        match entry.map_err(io::Error::from).and_then(drop_file) {
             // Running nodes delete files.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             visited => visited?,

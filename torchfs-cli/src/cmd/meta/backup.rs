@@ -31,10 +31,8 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
     let directory = data.clone();
     let restored = blocking(move || Ok(backup::restore(&file, &directory)?)).await?;
     let RestoredNode { id, addr, backup, others } = restored;
-    if !global.quiet {
-        note!("restored the metadata of {} (entry {})", short_time_text(backup.created), backup.entry);
-        note!("start the node, with its present address:");
-    }
+    remark!(global, "restored the metadata of {} (entry {})", short_time_text(backup.created), backup.entry);
+    remark!(global, "start the node, with its present address:");
     let (listen, peers, data) = (shell_quoted(&addr), shell_quoted(format!("{id}={addr}")), shell_quoted(&data));
     println!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}");
     if !global.quiet {

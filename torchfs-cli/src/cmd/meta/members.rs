@@ -66,9 +66,10 @@ pub async fn add(global: &GlobalArgs, addr: &str) -> CommandResult {
             format!("--insecure --meta {}", shell_quoted(others.join(",")))
         }
     };
-    if !global.quiet {
-        note!("run this on the new machine, with an empty directory for DIR; `torchfs meta ls` shows when it votes:");
-    }
+    remark!(
+        global,
+        "run this on the new machine, with an empty directory for DIR; `torchfs meta ls` shows when it votes:"
+    );
     println!("torchfs meta --id {id} --listen {} --data DIR {access}", shell_quoted(addr));
     Ok(())
 }

@@ -45,11 +45,9 @@ pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
         }
     };
     if said == USABLE || said == UNCONNECTED {
-        if !global.quiet {
-            note!("mounted on {}; errors are logged to {}", mountpoint.display(), log.display());
-            if said == UNCONNECTED {
-                note!("{WAITING}");
-            }
+        remark!(global, "mounted on {}; errors are logged to {}", mountpoint.display(), log.display());
+        if said == UNCONNECTED {
+            remark!(global, "{WAITING}");
         }
         return Ok(());
     }
@@ -103,12 +101,8 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
 
 fn open_log(path: &Path) -> CommandResult<File> {
     let no_link = OFlags::NOFOLLOW.bits() as i32;
-    Ok(OpenOptions::new()
-        .create(true)
-        .append(true)
-        .custom_flags(no_link)
-        .open(path)
-        .io(|| format!("open {}", path.display()))?)
+    let log = OpenOptions::new().create(true).append(true).custom_flags(no_link).open(path);
+    Ok(log.io(|| format!("open {}", path.display()))?)
 }
 
 /// The output of the child, up to the report that the file system is mounted.
@@ -145,18 +139,13 @@ fn say(text: &str) -> CommandResult {
     Ok(stdout.flush()?)
 }
 
+/// The failure of the process in the background, for the process that started it.
 fn encode(failure: &CommandError) -> String {
-    let (about, hint) = (failure.about.as_deref().unwrap_or_default(), failure.hint.as_deref().unwrap_or_default());
-    format!("{}\0{about}\0{}\0{hint}", failure.exit as u8, failure.message)
+    serde_json::to_string(failure).unwrap_or_default()
 }
 
 fn decode(text: &str) -> Option<CommandError> {
-    let mut parts = text.split('\0');
-    let exit = Exit::from_code(parts.next()?.parse().ok()?)?;
-    let mut optional = || Some(parts.next()?.to_owned());
-    let (about, message, hint) = (optional()?, optional()?, optional()?);
-    let some = |text: String| (!text.is_empty()).then_some(text);
-    Some(CommandError { exit, about: some(about), message, hint: some(hint) })
+    serde_json::from_str(text).ok()
 }
 
 #[cfg(test)]

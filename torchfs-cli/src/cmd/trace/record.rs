@@ -25,9 +25,7 @@ pub async fn run(global: &GlobalArgs, args: TraceRecordArgs, stop: &mut StopSign
     let (mountpoint, path) = (args.mountpoint.clone(), args.file.clone());
     let (source, target) = blocking(move || open(&mountpoint, &path)).await?;
     let shown = printable(args.file.as_os_str().as_bytes());
-    if !global.quiet {
-        note!("recording into {shown}; Ctrl-C stops it");
-    }
+    remark!(global, "recording into {shown}; Ctrl-C stops it");
     let is_stopping = Arc::new(AtomicBool::new(false));
     let mut copying = tokio::spawn(blocking({
         let is_stopping = is_stopping.clone();
@@ -56,14 +54,13 @@ fn finish(
 ) -> CommandResult {
     let bytes = copied.unwrap_or_else(|error| Err(CommandError::new(Exit::Failed, error.to_string())));
     let bytes = bytes.map_err(|failure| failure.context(printable(file.as_os_str().as_bytes())))?;
-    if !global.quiet {
-        let seconds = began.elapsed().as_secs();
-        note!(
-            "recorded {seconds} s, {}; show it with `torchfs trace summary {}`",
-            size_text(bytes),
-            shell_quoted(file)
-        );
-    }
+    let seconds = began.elapsed().as_secs();
+    remark!(
+        global,
+        "recorded {seconds} s, {}; show it with `torchfs trace summary {}`",
+        size_text(bytes),
+        shell_quoted(file)
+    );
     Ok(())
 }
 

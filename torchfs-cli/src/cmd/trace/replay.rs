@@ -5,7 +5,7 @@ mod player;
 use super::{blocking, parse};
 use crate::args::{GlobalArgs, ReadMode, TraceReplayArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{self, count_text, counted, json, micros_text, printable, size_text, table};
+use crate::output::{self, count_text, counted, json, printable, size_text};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use player::TracePlayer;
@@ -73,17 +73,7 @@ fn write_text(out: &mut impl Write, replayed: &json::ReplayedJson) -> io::Result
         size_text(replayed.bytes_per_second as u64),
     )?;
     writeln!(out)?;
-    let mut latencies = table(&["", "count", "failed", "median", "99 % within"], "<>>>>");
-    for (name, of) in [("opens", opens), ("reads", reads)] {
-        latencies.add_row([
-            name.to_owned(),
-            count_text(of.requests),
-            count_text(of.failures),
-            micros_text(of.p50_us),
-            micros_text(of.p99_us),
-        ]);
-    }
-    output::write_table(out, &latencies)
+    output::write_latencies(out, "", &[("opens", opens), ("reads", reads)])
 }
 
 /// Reports the recorded operations that the replay left out.

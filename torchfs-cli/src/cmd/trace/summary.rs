@@ -22,7 +22,7 @@ fn run_blocking(args: &TraceSummaryArgs) -> CommandResult {
     }
     let mut out = output::stdout();
     match args.json {
-        true => json::write(&mut out, &shape(&summary, args.files))?,
+        true => json::write(&mut out, &json::trace_summary(&summary, &most_opened(&summary, args.files)))?,
         false => write_text(&mut out, &summary, args.files)?,
     }
     Ok(out.flush()?)
@@ -34,21 +34,6 @@ fn most_opened(summary: &TraceSummary, count: usize) -> Vec<&OpenedFile> {
     files.sort_by_key(|file| (Reverse((file.opens, file.bytes)), &file.path));
     files.truncate(count);
     files
-}
-
-fn shape(summary: &TraceSummary, files: usize) -> json::TraceSummaryJson {
-    json::TraceSummaryJson {
-        began: time_text(Timestamp::from(summary.began)),
-        seconds: summary.length.as_secs_f64(),
-        operations: summary.records,
-        lost: summary.lost,
-        is_torn: summary.is_torn,
-        ops: summary.ops.clone(),
-        reads: summary.opens.pattern,
-        epochs: summary.epochs.clone(),
-        files_opened: summary.opens.files.len() as u64,
-        files: most_opened(summary, files).into_iter().map(json::TracedFileJson::from).collect(),
-    }
 }
 
 fn write_text(out: &mut impl Write, summary: &TraceSummary, files: usize) -> io::Result<()> {

@@ -5,7 +5,7 @@
 use crate::cache::{ByteSource, CachedFile};
 use crate::client::Client;
 use crate::client::records::PrefetchedRecord;
-use crate::client::source_file::{SourceFile, fetch_ranges};
+use crate::client::source_file::{BatchFile, fetch_ranges};
 use crate::content::StoredVersion;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::waits::{WaitCause, waiting_for};
@@ -52,7 +52,7 @@ pub struct BatchPart {
 /// A range of one version of a file.
 #[derive(Clone, Debug)]
 pub(super) struct LocatedEntry {
-    pub file: Arc<SourceFile>,
+    pub file: Arc<BatchFile>,
     pub range: Range<u64>,
     pub source: EntrySource,
 }

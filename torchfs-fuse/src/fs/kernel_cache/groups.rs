@@ -45,7 +45,7 @@ impl KernelCache {
         if uid == 0 {
             return;
         }
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         if let Some(rule) = tables.cached.get(&ino).and_then(|cached| cached.access)
             && let Some(group) = rule.only_group
             && rule.owner != uid
@@ -60,7 +60,7 @@ impl KernelCache {
 
     /// The groups by whose permissions a user has used this mount.
     pub fn shown_groups(&self, uid: u32) -> Vec<u32> {
-        self.tables().memberships.range((uid, 0)..=(uid, u32::MAX)).map(|&(_, group)| group).collect()
+        self.tables.lock().memberships.range((uid, 0)..=(uid, u32::MAX)).map(|&(_, group)| group).collect()
     }
 }
 

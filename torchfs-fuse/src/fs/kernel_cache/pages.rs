@@ -54,7 +54,7 @@ struct PageStore<'a> {
 
 impl Drop for PageStore<'_> {
     fn drop(&mut self) {
-        self.cache.tables().storing.remove(&self.file.ino);
+        self.cache.tables.lock().storing.remove(&self.file.ino);
         self.cache.stored.notify_all();
     }
 }
@@ -75,7 +75,7 @@ impl PageStore<'_> {
     /// valid. They are not if the kernel received attributes of another version meanwhile. It must then request the
     /// attributes again.
     fn end(&self) -> bool {
-        let (FileKey { ino, version }, mut tables) = (self.file, self.cache.tables());
+        let (FileKey { ino, version }, mut tables) = (self.file, self.cache.tables.lock());
         // If the kernel forgot the file meanwhile, it has neither pages nor attributes.
         let Some(cached) = tables.cached.get_mut(&ino) else { return false };
         let is_current = cached.attributes == Some(version);
@@ -89,7 +89,7 @@ impl KernelCache {
     /// Records that the kernel will fill its pages from this version. Returns whether pages that it has already belong
     /// to the same version.
     pub fn pages_are_of(&self, ino: InodeId, version: Version) -> bool {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         tables.cached.get_mut(&ino).is_some_and(|cached| cached.pages.replace(version) == Some(version))
     }
 
@@ -140,7 +140,7 @@ impl KernelCache {
             cached.is_some_and(|cached| cached.lookups > 0 && cached.attributes == Some(file.key.version))
         };
         let store = {
-            let mut tables = self.tables();
+            let mut tables = self.tables.lock();
             let begins = is_known(&tables) && tables.storing.insert(file.key.ino);
             begins.then(|| PageStore { cache: self, file: file.key, preload: None })
         };
@@ -151,7 +151,7 @@ impl KernelCache {
     pub fn end_stores(&self, ino: InodeId) {
         self.mark_unknown(ino);
         let is_storing = |tables: &mut CacheTables| tables.storing.contains(&ino);
-        self.stored.wait_while(&mut self.tables(), is_storing);
+        self.stored.wait_while(&mut self.tables.lock(), is_storing);
     }
 
     /// Reports the result of an open that relied on earlier pages. They were evicted if the kernel requested any, and
@@ -163,7 +163,7 @@ impl KernelCache {
     /// Begins to store pages of a file that is being opened. Refuses if the file has another handle: its reader might
     /// wait for pages that are locked meanwhile.
     fn begin_store(&self, file: FileKey) -> Option<PageStore<'_>> {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let is_alone = tables.open.get(&file.ino).is_some_and(|open| open.handles == 1);
         (is_alone && tables.storing.insert(file.ino)).then(|| PageStore { cache: self, file, preload: None })
     }
@@ -171,7 +171,7 @@ impl KernelCache {
     /// Begins to store pages of a file that is not open and whose attributes the kernel has. `are_evicted` decides
     /// whether to store pages that the kernel had before.
     fn begin_preload(&self, file: FileKey, are_evicted: impl FnOnce() -> bool) -> Option<PageStore<'_>> {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         if tables.open.contains_key(&file.ino) || tables.storing.contains(&file.ino) {
             return None;
         }
@@ -189,7 +189,7 @@ impl KernelCache {
 
     /// How the pages of a file were prepared for this open. The next open gets `None`.
     fn take_preload(&self, ino: InodeId) -> Option<PagePreload> {
-        self.tables().cached.get_mut(&ino)?.preload.take()
+        self.tables.lock().cached.get_mut(&ino)?.preload.take()
     }
 }
 
@@ -230,7 +230,7 @@ mod tests {
             meanwhile();
             store.end()
         });
-        assert!(cache.tables().storing.is_empty());
+        assert!(cache.tables.lock().storing.is_empty());
         (counts, cache.take_preload(INO))
     }
 

@@ -3,7 +3,7 @@
 use super::Volume;
 use crate::fs::caller::Caller;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -70,13 +70,9 @@ pub struct InodeRead<'a> {
 }
 
 impl InodeFiles {
-    fn tables(&self) -> MutexGuard<'_, InodeTables> {
-        self.tables.lock()
-    }
-
     /// Begins a read. The kernel locks the pages of `locked` until it is answered.
     pub fn begin_read(&self, ino: InodeId, locked: Range<u64>) -> InodeRead<'_> {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let file = tables.file(ino, locked.start == 0);
         tables.last_read += 1;
         let number = tables.last_read;
@@ -91,7 +87,7 @@ impl InodeFiles {
 
     /// The file that is about to be read from its beginning, and whether a read of it has begun recently.
     pub fn open_ahead(&self, ino: InodeId) -> (Arc<OnceCell<File>>, bool) {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let is_read = tables.recent.contains_key(&ino);
         (tables.file(ino, false), is_read)
     }
@@ -99,7 +95,7 @@ impl InodeFiles {
     /// Call this when a file has changed. Later reads open its new version, and reads in progress are repeated. Returns
     /// the byte ranges that these have locked.
     pub fn changed(&self, ino: InodeId) -> Vec<Range<u64>> {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         tables.recent.remove(&ino);
         let reads = tables.reads.values_mut().filter(|read| read.ino == ino);
         let outdate = |read: &mut PendingRead| {
@@ -112,7 +108,7 @@ impl InodeFiles {
     /// Call this when these attributes are sent to the kernel. Later reads return no older content.
     pub fn attributes_sent(&self, attr: &Attr) {
         let is_behind = |recent: &RecentFile| recent.file.get().is_some_and(|file| file.attr().version < attr.version);
-        let must_reopen = self.tables().recent.get(&attr.ino).is_some_and(is_behind);
+        let must_reopen = self.tables.lock().recent.get(&attr.ino).is_some_and(is_behind);
         if must_reopen {
             self.changed(attr.ino);
         }
@@ -121,22 +117,22 @@ impl InodeFiles {
     /// Keeps a file open that has lost its last name, until the kernel [forgets](InodeFiles::forget) it. Metadata does
     /// not delete open files.
     pub fn keep_unlinked(&self, file: File) {
-        self.tables().unlinked.insert(file.ino(), file);
+        self.tables.lock().unlinked.insert(file.ino(), file);
     }
 
     /// Call this when the kernel has forgotten a file.
     pub fn forget(&self, ino: InodeId) {
-        self.tables().unlinked.remove(&ino);
+        self.tables.lock().unlinked.remove(&ino);
     }
 
     /// The open file of an inode without a name.
     pub fn unlinked(&self, ino: InodeId) -> Option<File> {
-        self.tables().unlinked.get(&ino).cloned()
+        self.tables.lock().unlinked.get(&ino).cloned()
     }
 
     /// Closes files that were not read recently.
     pub fn close_idle(&self) {
-        self.tables().recent.retain(|_, recent| recent.used.elapsed() < IDLE_MAX);
+        self.tables.lock().recent.retain(|_, recent| recent.used.elapsed() < IDLE_MAX);
     }
 }
 
@@ -168,13 +164,13 @@ impl InodeRead<'_> {
     /// Ends the read. Returns whether the file has not changed since it began. Later changes invalidate the locked
     /// pages too.
     pub fn end_current(self) -> bool {
-        self.files.tables().reads.remove(&self.number).is_some_and(|read| !read.is_outdated)
+        self.files.tables.lock().reads.remove(&self.number).is_some_and(|read| !read.is_outdated)
     }
 }
 
 impl Drop for InodeRead<'_> {
     fn drop(&mut self) {
-        self.files.tables().reads.remove(&self.number);
+        self.files.tables.lock().reads.remove(&self.number);
     }
 }
 
@@ -259,7 +255,7 @@ mod tests {
         let again = cell(1, 0);
         assert!(!Arc::ptr_eq(&first, &again) && Arc::ptr_eq(&again, &cell(1, 10)));
         (2..1000).for_each(|ino| drop(cell(ino, 0)));
-        assert!((1..=RECENT_MAX).contains(&files.tables().recent.len()));
-        assert!(files.tables().reads.is_empty());
+        assert!((1..=RECENT_MAX).contains(&files.tables.lock().recent.len()));
+        assert!(files.tables.lock().reads.is_empty());
     }
 }

@@ -25,7 +25,7 @@ use crate::waits::{WaitCause, waiting_for};
 use answer_part::Moment;
 use answers::AnswerCache;
 use directory_readahead::DirectoryReadahead;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
@@ -144,10 +144,10 @@ impl SentRequest<'_> {
     fn answered(mut self, answer: &Result<MetaResponse>) {
         self.is_answered = answer.as_ref().map_or_else(|error| is_decided(error.kind()), |_| true);
         match answer {
-            Ok(response) => self.cache.state().answers.done(self.at, &self.op, response),
+            Ok(response) => self.cache.state.lock().answers.done(self.at, &self.op, response),
             // Another client has created or removed the name, and this client does not know it yet.
             Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {
-                self.cache.state().answers.forget(&self.op.touches());
+                self.cache.state.lock().answers.forget(&self.op.touches());
             }
             Err(_) => {}
         }
@@ -157,7 +157,7 @@ impl SentRequest<'_> {
 impl Drop for SentRequest<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
-            let mut state = self.cache.state();
+            let mut state = self.cache.state.lock();
             state.lost = state.lost.max(Some(self.request));
             state.answers.forget(&self.op.touches());
         }
@@ -181,17 +181,17 @@ impl MetaCache {
 
     /// For how long no leader has answered.
     pub fn outage(&self) -> Option<Duration> {
-        self.state().silent_since.map(|since| since.elapsed())
+        self.state.lock().silent_since.map(|since| since.elapsed())
     }
 
     /// Forgets the cached answers about these objects.
     pub fn forget(&self, changes: &[ChangedObject]) {
-        self.state().answers.forget(changes);
+        self.state.lock().answers.forget(changes);
     }
 
     /// [`MetaStore::apply`].
     pub async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        let (op, request, at) = (command.op.clone(), command.request.sequence, self.state().answers.now());
+        let (op, request, at) = (command.op.clone(), command.request.sequence, self.state.lock().answers.now());
         let sent = SentRequest { cache: self, op, request, at, is_answered: false };
         let answer = self.store.apply(command).await;
         sent.answered(&answer);
@@ -201,7 +201,7 @@ impl MetaCache {
     /// [`MetaStore::query`].
     pub async fn query(self: &Arc<Self>, query: MetaQuery) -> Result<QueryReply> {
         let asked = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.asked = Some(Instant::now());
             if let Some(answer) = state.recall(&query) {
                 self.hits.add(1);
@@ -221,7 +221,7 @@ impl MetaCache {
             Ok(answer) => answer,
             Err(recalled) => return recalled,
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let MetaQuery::Lookup { parent, name } = &query
             && let Some(page) = state.page_ahead(*parent, name, &answer)
         {
@@ -235,7 +235,7 @@ impl MetaCache {
     async fn recall_in_silence(&self, query: &MetaQuery) -> Result<QueryReply> {
         loop {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.silent_since.is_some()
                 && let Some(answer) = state.recall(query)
             {
@@ -247,7 +247,7 @@ impl MetaCache {
 
     /// Returns the inode that a name leads to, if it is cached.
     pub fn remembered(&self, parent: InodeId, name: &Name) -> Option<Attr> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.may_recall() {
             return None;
         }
@@ -268,7 +268,7 @@ impl MetaCache {
                 (MetaQuery::List { extents: true, .. }, Ok(QueryReply::Listing(listing))) => listing.entries.len(),
                 _ => 0,
             };
-            let mut state = cache.state();
+            let mut state = cache.state.lock();
             state.readahead.listed(directory, entries);
             state.answers.learn(asked, page, &answer);
         });
@@ -276,15 +276,15 @@ impl MetaCache {
 
     /// [`MetaStore::watch`]. Its answers keep the cache correct. After an outage the answer does not contain the
     /// changes, because callers may hold outdated answers from the cache.
-    pub async fn watch(&self, client: ClientId, from: Option<u64>) -> Result<WatchAnswer> {
+    pub async fn watch(&self, Watch { client, seen: from, wish }: Watch) -> Result<WatchAnswer> {
         let (sent, slept) = (Instant::now(), slept());
-        let wish = self.state().wish();
+        let wish = if wish == LeaseRequest::Lease { self.state.lock().wish() } else { wish };
         let mut changes = tokio::select! {
             biased;
             changes = self.store.watch(Watch { client, seen: from, wish }) => changes?,
             never = self.note_silence() => match never {},
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.answers.may_be_old = false;
         let silent_since = state.silent_since.take();
         if let Some(since) = silent_since {
@@ -318,19 +318,19 @@ impl MetaCache {
         for _ in 0..SILENCE_STEPS {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
         }
-        self.state().leader_is_silent(began);
+        self.state.lock().leader_is_silent(began);
         pending().await
     }
 
     /// Renews the lease also without queries.
     pub fn keep_lease(&self) {
-        self.state().keeps_lease = true;
+        self.state.lock().keeps_lease = true;
     }
 
     /// Ends the lease for good. It expires after a [`LEASE`] in any case.
     pub async fn leave(&self, client: ClientId) {
         let had_lease = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.has_left = true;
             state.lease.take().is_some()
         };
@@ -339,10 +339,6 @@ impl MetaCache {
             // The result does not matter: the lease expires anyway.
             let _ = timeout(LEASE, leaving).await;
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, CacheState> {
-        self.state.lock()
     }
 }
 

@@ -65,7 +65,7 @@ impl MetaClient {
     /// The addresses at which this client looks for metadata nodes, the last one that answered first.
     #[must_use]
     pub fn addrs(&self) -> Vec<String> {
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         let (before, from) = nodes.all.split_at(nodes.next);
         from.iter().chain(before).map(|node| node.addr().to_owned()).collect()
     }

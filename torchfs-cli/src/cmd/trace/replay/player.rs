@@ -3,7 +3,7 @@
 use crate::args::{ReadMode, TraceReplayArgs};
 use crate::exit::CommandResult;
 use crate::output::json;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::collections::{BTreeMap, HashMap};
@@ -86,7 +86,7 @@ impl TracePlayer {
             files_per_second: (opens.requests - opens.failures) as f64 / seconds,
             bytes_per_second: read_bytes as f64 / seconds,
             made_files,
-            failed_files: self.failures().len() as u64,
+            failed_files: self.failed.lock().len() as u64,
             nameless_opens: self.nameless_opens.load(Ordering::Relaxed),
         })
     }
@@ -100,11 +100,7 @@ impl TracePlayer {
     /// The paths of the failed files, and their errors.
     pub fn failed(&self) -> Vec<(PathBuf, String)> {
         let path = |file: u32| self.path(file).unwrap_or_default();
-        self.failures().iter().map(|(&file, reason)| (path(file), reason.clone())).collect()
-    }
-
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<u32, String>> {
-        self.failed.lock()
+        self.failed.lock().iter().map(|(&file, reason)| (path(file), reason.clone())).collect()
     }
 
     fn replay_thread(&self, steps: &[ReplayStep]) {
@@ -174,7 +170,7 @@ impl TracePlayer {
     }
 
     fn fail(&self, file: u32, error: &io::Error) {
-        self.failures().entry(file).or_insert_with(|| error.to_string());
+        self.failed.lock().entry(file).or_insert_with(|| error.to_string());
     }
 
     /// The local path of a file, if its name was recorded.
