@@ -3,7 +3,7 @@
 use std::path::Path;
 use torchfs_protocol::private_dir::{make_private, replace_file};
 use torchfs_protocol::security::CertificateAuthority;
-use torchfs_protocol::{Error, IoContext, Result};
+use torchfs_protocol::{Result, private_dir};
 
 /// The name of the file. Its owner can do anything in the cluster.
 pub(crate) const AUTHORITY_FILE: &str = "authority.pem";
@@ -17,13 +17,8 @@ pub(crate) const AUTHORITY_FILE_ASIDE: &str = "authority.new";
 /// `Corrupt` if the file is damaged, and errors of the disk. Each names the file.
 pub fn load(directory: &Path) -> Result<Option<CertificateAuthority>> {
     let path = directory.join(AUTHORITY_FILE);
-    match std::fs::read_to_string(&path) {
-        Ok(text) => {
-            CertificateAuthority::from_pem(&text).map(Some).map_err(|error: Error| error.context(path.display()))
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).io(|| format!("read {}", path.display())),
-    }
+    let key = private_dir::read_text(&path)?.map(|text| CertificateAuthority::from_pem(&text));
+    key.transpose().map_err(|error| error.context(path.display()))
 }
 
 /// Writes the authority to a data directory, which is created if it does not exist. Only the owner can read the file.

@@ -4,12 +4,10 @@
 //! the header, the [`BackupHeader`] in postcard, then a snapshot of the state ([`crate::raft::SnapshotFile`]), which has
 //! checksums of its own.
 
-use crate::authority;
-use crate::damaged_log;
-use crate::identity;
 use crate::kv::{DamagePolicy, FjallEngine, KvEngine};
 use crate::node::store_options;
 use crate::raft::{BackupSnapshot, StateStore};
+use crate::{authority, damaged_log, identity};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind as IoErrorKind, Read, Write};
@@ -18,7 +16,7 @@ use std::path::{Path, PathBuf};
 use torchfs_protocol::meta::{BackupPart, MembersReply, MembersRequest, MetaStore, RestoredBackup};
 use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::security::{AuthorityPem, CertificateAuthority};
-use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result};
+use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result, private_dir};
 
 const MAGIC: &[u8; 8] = b"TFSMBACK";
 const VERSION: u32 = 1;
@@ -116,10 +114,7 @@ impl NewFile {
         name.push(".part");
         let aside = PathBuf::from(name);
         let what = || format!("write {}", aside.display());
-        match std::fs::remove_file(&aside) {
-            Err(error) if error.kind() != IoErrorKind::NotFound => return Err(error).io(what),
-            _ => {}
-        }
+        private_dir::remove_file(&aside)?;
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&aside).io(what)?;
         Ok(NewFile { file, aside, path: path.to_owned() })
     }

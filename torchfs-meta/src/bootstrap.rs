@@ -13,7 +13,7 @@ use torchfs_protocol::security::{
     AuthorityFingerprint, CertificateAuthority, Encryption, JoinToken, Keyring, Role, Subject, TlsConfig,
     TlsCredentials, TokenId,
 };
-use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result};
+use torchfs_protocol::{ClusterId, Error, ErrorKind, MetaId, Result, private_dir};
 
 /// Pause between attempts to reach another metadata node.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -36,12 +36,7 @@ pub struct ObtainedAuthority {
 /// # Errors
 /// If the directory cannot be read.
 pub fn needs_authority(config: &MetaConfig) -> Result<bool> {
-    match std::fs::read_dir(&config.data) {
-        _ if config.is_insecure => Ok(false),
-        Ok(mut entries) => Ok(entries.next().is_none()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(error).io(|| format!("read {}", config.data.display())),
-    }
+    Ok(!config.is_insecure && private_dir::list(&config.data)?.is_empty())
 }
 
 /// Creates or copies the authority. `others` are addresses of other metadata nodes. Returns `None` if those use no

@@ -10,7 +10,7 @@ use rustix::fs::FallocateFlags;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use torchfs_protocol::{Error, IoContext, Result};
+use torchfs_protocol::{Error, IfFound, IoContext, Result, private_dir};
 use tracing::warn;
 
 /// Size of the reserve without the space for snapshots, and its maximum share of a small disk.
@@ -85,10 +85,7 @@ impl DiskReserve {
     /// # Errors
     /// An I/O error.
     pub fn release(&self) -> Result<()> {
-        match std::fs::remove_file(self.path()) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.io(|| format!("remove {}", self.path().display())),
-        }
+        private_dir::remove_file(&self.path())
     }
 
     /// The free space that the node itself may use.
@@ -140,22 +137,14 @@ impl DiskReserve {
     }
 
     fn held(&self) -> Result<u64> {
-        match std::fs::metadata(self.path()) {
-            Ok(file) => Ok(file.len()),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
-            Err(error) => Err(Error::io(format!("look at {}", self.path().display()), error)),
-        }
+        let file = std::fs::metadata(self.path()).io(|| format!("look at {}", self.path().display())).if_found()?;
+        Ok(file.map_or(0, |file| file.len()))
     }
 
     fn snapshot_bytes(&self) -> Result<u64> {
-        let directory = self.directory.join("snapshots");
-        let what = || format!("list {}", directory.display());
-        let entries = match std::fs::read_dir(&directory) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
-            entries => entries.io(what)?,
-        };
+        let paths = private_dir::list(&self.directory.join("snapshots"))?;
         // A snapshot that is deleted in the meantime does not count.
-        Ok(entries.flatten().filter_map(|entry| Some(entry.metadata().ok()?.len())).max().unwrap_or(0))
+        Ok(paths.iter().filter_map(|path| Some(path.metadata().ok()?.len())).max().unwrap_or(0))
     }
 }
 

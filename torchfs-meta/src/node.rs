@@ -2,9 +2,7 @@
 
 use crate::config::MetaConfig;
 use crate::damage_monitor::DamageMonitor;
-use crate::damaged_log;
 use crate::disk_reserve::DiskReserve;
-use crate::gauges;
 use crate::identity::{self, DirectoryLock, Incarnations};
 use crate::kv::{ClosedSignal, DamagePolicy, Durability, FjallEngine, KvEngine, KvStore, StoreOptions};
 use crate::leader_tasks::LeaderTasks;
@@ -15,6 +13,7 @@ use crate::raft::{
 use crate::service::MetadataServer;
 use crate::settings::MetaSettings;
 use crate::space_reclaimer::SpaceReclaimer;
+use crate::{damaged_log, gauges};
 use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -245,10 +244,7 @@ impl MetaNode {
     /// The reason why the node ended, such as a full or failed disk, or a directory of another cluster.
     pub async fn wait(&self) -> Result<()> {
         let mut end = self.end.clone();
-        match end.wait_for(Option::is_some).await {
-            Ok(end) => end.clone().unwrap_or(Ok(())),
-            Err(_) => Ok(()),
-        }
+        end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone()).unwrap_or(Ok(()))
     }
 
     /// Makes another node the leader if this one leads. Call it before [`MetaNode::shutdown`], unless the whole cluster

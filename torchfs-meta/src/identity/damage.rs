@@ -1,7 +1,7 @@
 //! Moves damaged stores of a data directory aside. Moves them back if an operator wants to use their readable part.
 
 use std::path::{Path, PathBuf};
-use torchfs_protocol::{IoContext, Result};
+use torchfs_protocol::{IfFound, IoContext, Result};
 
 /// Where damaged stores are kept until the node has received everything again.
 const ASIDE: &str = "damaged";
@@ -65,17 +65,11 @@ pub(super) fn discard(directory: &Path) -> Result<()> {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<()> {
-    match std::fs::rename(from, to) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        renamed => renamed.io(|| format!("rename {} to {}", from.display(), to.display())),
-    }
+    std::fs::rename(from, to).io(|| format!("rename {} to {}", from.display(), to.display())).if_found().map(drop)
 }
 
 fn remove(directory: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.io(|| format!("remove {}", directory.display())),
-    }
+    std::fs::remove_dir_all(directory).io(|| format!("remove {}", directory.display())).if_found().map(drop)
 }
 
 #[cfg(test)]

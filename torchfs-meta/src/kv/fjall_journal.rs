@@ -17,7 +17,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use torchfs_protocol::{Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::{Error, ErrorKind, IoContext, Result, private_dir};
 use tracing::warn;
 
 const BATCH: u8 = 1;
@@ -89,19 +89,11 @@ pub(super) fn exist(directory: &Path) -> Result<bool> {
 
 /// The journals in the order in which they were written. The result is empty if there is no store.
 fn journals(directory: &Path) -> Result<Vec<PathBuf>> {
-    let what = || format!("list {}", directory.display());
-    let entries = match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.io(what)?,
-    };
     let mut journals = Vec::new();
-    for entry in entries {
-        let path = entry.io(what)?.path();
-        if path.extension().is_some_and(|extension| extension == "jnl") {
-            let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-            let unknown = || Error::new(ErrorKind::Corrupt, format!("{} is not the name of a journal", path.display()));
-            journals.push((number.ok_or_else(unknown)?, path));
-        }
+    for path in private_dir::list_with_extension(directory, "jnl")? {
+        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+        let unknown = || Error::new(ErrorKind::Corrupt, format!("{} is not the name of a journal", path.display()));
+        journals.push((number.ok_or_else(unknown)?, path));
     }
     journals.sort();
     Ok(journals.into_iter().map(|(_, path)| path).collect())

@@ -29,21 +29,13 @@ impl MemoryKv {
     }
 }
 
-fn visit(tree: &Tree, from: &[u8], to: &[u8], limit: usize, visit: &mut dyn FnMut(&[u8], &[u8])) {
-    if from < to {
-        let range = tree.range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(to)));
-        range.take(limit).for_each(|(key, value)| visit(key, value));
-    }
-}
-
 impl KvRead for MemoryKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.tree.read().get(key).cloned())
     }
 
     fn visit(&self, from: &[u8], to: &[u8], limit: usize, found: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
-        visit(&self.snapshot(), from, to, limit, found);
-        Ok(())
+        MemoryView(self.snapshot()).visit(from, to, limit, found)
     }
 }
 
@@ -53,7 +45,10 @@ impl KvRead for MemoryView {
     }
 
     fn visit(&self, from: &[u8], to: &[u8], limit: usize, found: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
-        visit(&self.0, from, to, limit, found);
+        if from < to {
+            let range = self.0.range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(to)));
+            range.take(limit).for_each(|(key, value)| found(key, value));
+        }
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use crate::kv::{DamagePolicy, Durability, Kv, KvStore, WriteBatch};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
@@ -59,7 +59,7 @@ impl LogEnd {
     /// The last entry; `None` if the log has never had one.
     #[must_use]
     pub fn get(&self) -> Option<LogId> {
-        self.0.memory().last
+        self.0.memory.lock().last
     }
 }
 
@@ -170,7 +170,7 @@ impl LogStore {
     /// # Errors
     /// [`ErrorKind::Corrupt`] if one of the two has lost changes.
     pub fn check_reaches(&self, state: &StateStore) -> Result<()> {
-        let memory = self.shared.memory();
+        let memory = self.shared.memory.lock();
         let applied = state.applied()?;
         let restorable = applied.max(state.newer_snapshot(applied)?);
         if applied.is_some() && memory.vote.is_none() {
@@ -207,15 +207,11 @@ impl LogStore {
 }
 
 impl LogInner {
-    fn memory(&self) -> MutexGuard<'_, LogCache> {
-        self.memory.lock()
-    }
-
     /// Reads entries of `start..end`. The result has at most about `bytes_max` bytes, but at least one entry.
     fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>> {
         // A truncation between the two reads can leave a gap. The result is then outdated, and is read again.
         for _ in 0..8 {
-            let (start, from_disk, recent) = self.memory().read(start, end, bytes_max);
+            let (start, from_disk, recent) = self.memory.lock().read(start, end, bytes_max);
             let mut entries = if start < from_disk { self.read_disk(start, from_disk, bytes_max)? } else { Vec::new() };
             if entries.len() as u64 == from_disk.saturating_sub(start) {
                 entries.extend(recent);
@@ -337,7 +333,7 @@ impl LogWriter {
             match write.done {
                 WriteCompletion::Append(last, callback) => {
                     if result.is_ok() {
-                        let mut memory = self.shared.memory();
+                        let mut memory = self.shared.memory.lock();
                         memory.flushed = memory.flushed.max(last);
                         memory.forget_old();
                     }
@@ -381,7 +377,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.memory().vote)
+        Ok(self.0.memory.lock().vote)
     }
 }
 
@@ -391,7 +387,7 @@ pub struct LogReader(Arc<LogInner>);
 
 impl LogReader {
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
-        let (start, from_disk, recent) = self.0.memory().read(start, end, bytes_max);
+        let (start, from_disk, recent) = self.0.memory.lock().read(start, end, bytes_max);
         if start >= from_disk {
             return Ok(recent);
         }
@@ -405,7 +401,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let memory = self.shared.memory();
+        let memory = self.shared.memory.lock();
         Ok(LogState { last_purged_log_id: memory.purged, last_log_id: memory.last })
     }
 
@@ -416,17 +412,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let change = (VOTE.to_vec(), Some(encode(vote).map_err(storage)?));
         self.write_and_wait(vec![change], WriteCompletion::Other).await?;
-        self.shared.memory().vote = Some(*vote);
+        self.shared.memory.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.shared.memory().committed = committed;
+        self.shared.memory.lock().committed = committed;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.shared.memory().committed)
+        Ok(self.shared.memory.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -440,7 +436,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             changes.push((entry_key(entry.index()), Some(encode(entry).map_err(storage)?)));
         }
         let last = {
-            let mut memory = self.shared.memory();
+            let mut memory = self.shared.memory.lock();
             entries.into_iter().for_each(|entry| memory.push(entry));
             if let Some(committed) = &memory.committed {
                 changes.push((COMMITTED.to_vec(), Some(encode(committed).map_err(storage)?)));
@@ -453,7 +449,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let keep = next(&last);
         let end = {
-            let mut memory = self.shared.memory();
+            let mut memory = self.shared.memory.lock();
             let end = next(&memory.last);
             memory.forget_from(keep);
             if keep < end {
@@ -463,14 +459,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let changes = (keep..end).rev().map(|index| (entry_key(index), None)).collect();
         self.write_and_wait(changes, WriteCompletion::Other).await?;
-        let mut memory = self.shared.memory();
+        let mut memory = self.shared.memory.lock();
         memory.flushed = memory.flushed.min(keep.saturating_sub(1));
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let entries = {
-            let mut memory = self.shared.memory();
+            let mut memory = self.shared.memory.lock();
             // After a snapshot, `upto` may be far behind the last entry.
             let entries = memory.first..next(&memory.last).min(upto.index + 1);
             memory.first = memory.first.max(upto.index + 1);

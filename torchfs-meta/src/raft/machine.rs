@@ -13,7 +13,7 @@ use futures::{Stream, StreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use torchfs_protocol::meta::{
     Timestamp,
 };
 use torchfs_protocol::private_dir::publish;
-use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result};
+use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result, private_dir};
 
 /// The key of the [`AppliedRecord`]; the state's own keys never begin with this byte.
 const RECORD: &[u8] = b"\xffapplied";
@@ -141,7 +141,7 @@ impl StateStore {
     /// # Errors
     /// [`ErrorKind::Corrupt`] if the snapshot is incomplete.
     pub fn newer_snapshot(&self, applied: Option<LogId>) -> Result<Option<LogId>> {
-        match &*self.snapshot() {
+        match &*self.snapshot.lock() {
             Some((meta, file)) if meta.last_log_id > applied => {
                 file.for_each(|_| Ok(()))?;
                 Ok(meta.last_log_id)
@@ -213,10 +213,6 @@ impl StateStore {
         self.current.read().clone()
     }
 
-    fn snapshot(&self) -> MutexGuard<'_, Option<(SnapshotMeta, SnapshotFile)>> {
-        self.snapshot.lock()
-    }
-
     fn learn_cluster(&self) -> Result<()> {
         if self.cluster.borrow().is_some() {
             return Ok(());
@@ -239,7 +235,7 @@ impl StateStore {
 
     /// Keeps the newer one of the previous snapshot and this one. Deletes the files of all others.
     fn keep_snapshot(&self, meta: SnapshotMeta, file: SnapshotFile) -> Result<()> {
-        let mut kept = self.snapshot();
+        let mut kept = self.snapshot.lock();
         if kept.as_ref().is_some_and(|(old, _)| old.last_log_id > meta.last_log_id) {
             return Ok(());
         }
@@ -418,31 +414,17 @@ fn read_record(view: &dyn KvRead) -> Result<AppliedRecord> {
 }
 
 fn snapshot_files(directory: &Path) -> Result<Vec<PathBuf>> {
-    let what = || format!("list directory {}", directory.display());
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(directory).io(what)? {
-        let path = entry.io(what)?.path();
-        if path.extension().is_some_and(|extension| extension == "snapshot") {
-            paths.push(path);
-        }
-    }
-    paths.sort();
-    Ok(paths)
+    private_dir::list_with_extension(directory, "snapshot")
 }
 
 /// Opens the newest snapshot, and deletes leftovers of interrupted work.
 fn newest_snapshot(directory: &Path) -> Result<Option<(SnapshotMeta, SnapshotFile)>> {
-    let what = || format!("clean directory {}", directory.display());
-    for entry in std::fs::read_dir(directory).io(what)? {
-        let path = entry.io(what)?.path();
-        if path.extension().is_some_and(|extension| extension == "tmp" || extension == "received") {
-            std::fs::remove_file(&path).io(what)?;
-        }
+    for extension in ["tmp", "received"] {
+        private_dir::list_with_extension(directory, extension)?
+            .iter()
+            .try_for_each(|path| private_dir::remove_file(path))?;
     }
-    match snapshot_files(directory)?.last() {
-        Some(path) => SnapshotFile::open(path).map(Some),
-        None => Ok(None),
-    }
+    snapshot_files(directory)?.last().map(|path| SnapshotFile::open(path)).transpose()
 }
 
 /// Applies entries. openraft owns the only instance of a node.
@@ -505,7 +487,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf>> {
-        Ok(self.state.snapshot().clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        Ok(self.state.snapshot.lock().clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 

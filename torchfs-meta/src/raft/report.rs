@@ -127,7 +127,7 @@ impl NodeReports {
     /// The wall time that most metadata nodes agree on.
     #[must_use]
     pub fn wall_time(&self) -> Timestamp {
-        self.clock().read(Instant::now(), SystemTime::now().into())
+        self.clock.lock().read(Instant::now(), SystemTime::now().into())
     }
 
     /// Compares this node's clock with those of its peers. `own` is this node, `nodes` the number of all metadata
@@ -138,11 +138,7 @@ impl NodeReports {
             let time = report.as_ref().ok().filter(|_| received.elapsed() < REPORT_AGE_MAX)?.clock;
             Some(ClockReading { node, at: *asked + received.duration_since(*asked) / 2, time })
         }));
-        self.clock().compare(&readings, nodes);
-    }
-
-    fn clock(&self) -> MutexGuard<'_, WallClock> {
-        self.clock.lock()
+        self.clock.lock().compare(&readings, nodes);
     }
 
     /// The highest format level that this node and all of `others` have recently reported.

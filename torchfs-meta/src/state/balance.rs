@@ -2,7 +2,7 @@
 
 use super::keys;
 use super::record::StripeRecord;
-use super::tx::{Tx, TxResult, decode, successor};
+use super::tx::{Tx, TxResult, decode};
 use crate::kv::KvRead;
 use std::collections::BTreeMap;
 use torchfs_protocol::meta::{NodeRecord, NodeState, ShardMove};
@@ -70,20 +70,13 @@ pub fn balance_plan(
 
 /// Calls `each` for the stripes in use until it returns false.
 fn each_stripe(tx: &Tx<'_>, mut each: impl FnMut(&StripeRecord) -> bool) -> TxResult<()> {
-    let (mut from, to) = (vec![keys::STRIPES], keys::end_of(&[keys::STRIPES]));
-    loop {
-        let page = tx.scan(&from, &to, PAGE)?;
-        for (key, bytes) in &page {
-            let record: StripeRecord = decode(key, bytes)?;
-            if record.garbage_since.is_none() && !each(&record) {
-                return Ok(());
-            }
-        }
-        match page.last() {
-            Some((last, _)) if page.len() == PAGE => from = successor(last),
-            _ => return Ok(()),
+    for entry in tx.entries(&[keys::STRIPES], &keys::end_of(&[keys::STRIPES]), PAGE) {
+        let record: StripeRecord = entry.and_then(|(key, bytes)| decode(&key, &bytes))?;
+        if record.garbage_since.is_none() && !each(&record) {
+            break;
         }
     }
+    Ok(())
 }
 
 /// How many bytes each node has too many or too few. Only nodes that are up count.

@@ -1,10 +1,9 @@
 //! Path resolution according to path_resolution(7): component by component, including links and `..`.
 
-use super::inode;
-use super::keys;
 use super::record::{InodeBody, InodeRecord};
-use super::tx::{Tx, TxResult, broken, decode, fail, successor};
+use super::tx::{Tx, TxResult, broken, decode, fail};
 use super::xattr::name_in;
+use super::{inode, keys};
 use torchfs_protocol::meta::{Name, Resolved};
 use torchfs_protocol::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use torchfs_protocol::{ErrorKind, InodeId};
@@ -123,17 +122,11 @@ impl PathWalk {
 fn name_of(tx: &Tx<'_>, ino: InodeId, directory: &InodeRecord) -> TxResult<(InodeId, Name)> {
     let parent = inode::parent_of(ino, directory)?;
     let prefix = keys::entries(parent);
-    let (mut from, to) = (prefix.clone(), keys::end_of(&prefix));
-    loop {
-        let page = tx.scan(&from, &to, 1024)?;
-        for (key, bytes) in &page {
-            if decode::<super::record::EntryRecord>(key, bytes)?.ino == ino {
-                return Ok((parent, name_in(key, &prefix)?));
-            }
-        }
-        match page.last() {
-            Some((key, _)) => from = successor(key),
-            None => return broken(format!("directory {ino} has no name in its parent {parent}")),
+    for entry in tx.entries(&prefix, &keys::end_of(&prefix), 1024) {
+        let (key, bytes) = entry?;
+        if decode::<super::record::EntryRecord>(&key, &bytes)?.ino == ino {
+            return Ok((parent, name_in(&key, &prefix)?));
         }
     }
+    broken(format!("directory {ino} has no name in its parent {parent}"))
 }

@@ -1,14 +1,10 @@
 //! Queries of the metadata node itself: nodes, totals, garbage and the horizon.
 
-use super::extent;
 use super::inode::{self, counters};
-use super::keys;
-use super::origin;
 use super::parity::ParityCounts;
 use super::record::{InodeBody, StateCounters};
-use super::stripe;
 use super::tx::{Tx, TxResult, broken, decode, fail, successor};
-use super::version;
+use super::{extent, keys, origin, stripe, version};
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -156,9 +152,8 @@ pub fn are_used_only_by(view: &dyn KvRead, stripes: &BTreeSet<StripeId>, inodes:
 
 /// Calls `each` for all inodes without a name up to a key, with the bytes that they use of each stripe.
 fn each_orphan(tx: &Tx<'_>, to: &[u8], mut each: impl FnMut(InodeId, BTreeMap<StripeId, u64>)) -> TxResult<()> {
-    let mut orphans = Vec::new();
-    each_key(tx, &[keys::ORPHANS], to, |key| orphans.extend(keys::last_number(key)))?;
-    for ino in orphans.into_iter().map(InodeId) {
+    for entry in tx.entries(&[keys::ORPHANS], to, PAGE) {
+        let Some(ino) = keys::last_number(&entry?.0).map(InodeId) else { continue };
         each(ino, extent::live(tx, ino)?);
     }
     Ok(())
@@ -229,21 +224,11 @@ pub(super) fn degraded(tx: &Tx<'_>, down: &BTreeSet<NodeId>) -> TxResult<BTreeSe
     let mut stripes = BTreeSet::new();
     let prefixes = down.iter().map(|&node| keys::stripes_of_node(node));
     for prefix in prefixes.chain([vec![keys::FLAWED]]) {
-        each_key(tx, &prefix, &keys::end_of(&prefix), |key| stripes.extend(keys::last_number(key)))?;
-    }
-    Ok(stripes)
-}
-
-fn each_key(tx: &Tx<'_>, from: &[u8], to: &[u8], mut each: impl FnMut(&[u8])) -> TxResult<()> {
-    let mut from = from.to_vec();
-    loop {
-        let page = tx.scan(&from, to, PAGE)?;
-        page.iter().for_each(|(key, _)| each(key));
-        match page.last() {
-            Some((last, _)) if page.len() == PAGE => from = successor(last),
-            _ => return Ok(()),
+        for entry in tx.entries(&prefix, &keys::end_of(&prefix), PAGE) {
+            stripes.extend(keys::last_number(&entry?.0));
         }
     }
+    Ok(stripes)
 }
 
 /// The cluster map.

@@ -209,6 +209,18 @@ impl<'a> Tx<'a> {
         }
     }
 
+    /// All entries with `from <= key < to`, of which it reads `page` at a time. It ends after an error.
+    pub(super) fn entries(&self, from: &[u8], to: &[u8], page: usize) -> impl Iterator<Item = TxResult<KeyValue>> {
+        let mut next = Some(from.to_vec());
+        let pages = std::iter::from_fn(move || {
+            let found = self.scan(&next.take()?, to, page);
+            let full = found.as_ref().ok().filter(|found| found.len() == page);
+            next = full.and_then(|found| Some(successor(&found.last()?.0)));
+            Some(found)
+        });
+        pages.flat_map(|page| page.map_or_else(|error| vec![Err(error)], |page| page.into_iter().map(Ok).collect()))
+    }
+
     /// Returns the writes in key order.
     pub(super) fn into_batch(self) -> WriteBatch {
         WriteBatch { changes: self.pending.into_iter().collect() }

@@ -1,11 +1,9 @@
 //! The lists of earlier versions. A version is an inode without a name that is collected later than others. Its record
 //! in the queue of such inodes names the list that it is in.
 
-use super::EntryTimes;
-use super::keys;
-use super::origin;
 use super::record::{InodeRecord, VersionOwner, VersionRecord};
 use super::tx::{Tx, TxResult, broken, decode, successor};
+use super::{EntryTimes, keys, origin};
 use crate::kv::KvRead;
 use std::time::Duration;
 use torchfs_protocol::meta::{RetainedTotals, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd, surplus_version};
@@ -178,15 +176,10 @@ pub fn next_versions(view: &dyn KvRead, ended_before: Timestamp, bytes: u64) -> 
 
 /// All earlier versions that ended before a time.
 pub(super) fn ended_before(tx: &Tx<'_>, time: Timestamp) -> TxResult<Vec<InodeId>> {
-    let (mut from, to) = (vec![keys::VERSIONS], keys::end_of(&[keys::VERSIONS]));
     let mut found = Vec::new();
-    loop {
-        let page = tx.scan(&from, &to, QUEUE_PAGE)?;
-        let Some((last, _)) = page.last() else { return Ok(found) };
-        from = successor(last);
-        for (key, bytes) in &page {
-            let versions: Vec<VersionRecord> = decode(key, bytes)?;
-            found.extend(versions.iter().filter(|version| version.since < time).map(|version| version.ino));
-        }
+    for entry in tx.entries(&[keys::VERSIONS], &keys::end_of(&[keys::VERSIONS]), QUEUE_PAGE) {
+        let versions: Vec<VersionRecord> = entry.and_then(|(key, bytes)| decode(&key, &bytes))?;
+        found.extend(versions.iter().filter(|version| version.since < time).map(|version| version.ino));
     }
+    Ok(found)
 }

@@ -1,9 +1,7 @@
 //! Extended attributes, with the rules of setxattr(2).
 
-use super::EntryTimes;
-use super::inode;
-use super::keys;
-use super::tx::{Tx, TxResult, broken, decode, fail, successor};
+use super::tx::{Tx, TxResult, broken, decode, fail};
+use super::{EntryTimes, inode, keys};
 use crate::settings::FORMAT_LEVEL_XATTR_LIMIT;
 use torchfs_protocol::meta::{XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
 use torchfs_protocol::settings::XATTR_BYTES_MAX;
@@ -107,18 +105,8 @@ pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId) -> TxResult<()> {
 
 /// Converts the key and the record of each attribute. Reads small pages, because a scan also reads the values.
 fn each<T>(tx: &Tx<'_>, ino: InodeId, convert: impl Fn(&[u8], &[u8]) -> TxResult<T>) -> TxResult<Vec<T>> {
-    let (mut from, to) = (keys::xattrs(ino), keys::end_of(&keys::xattrs(ino)));
-    let mut all = Vec::new();
-    loop {
-        let page = tx.scan(&from, &to, SCAN_VALUES)?;
-        for (key, bytes) in &page {
-            all.push(convert(key, bytes)?);
-        }
-        match page.last() {
-            Some((last, _)) if page.len() == SCAN_VALUES => from = successor(last),
-            _ => return Ok(all),
-        }
-    }
+    let (from, to) = (keys::xattrs(ino), keys::end_of(&keys::xattrs(ino)));
+    tx.entries(&from, &to, SCAN_VALUES).map(|entry| entry.and_then(|(key, bytes)| convert(&key, &bytes))).collect()
 }
 
 /// The name after `prefix` in a key.
