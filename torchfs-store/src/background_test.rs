@@ -1,11 +1,10 @@
 //! Garbage collection, repair and scrub of one node in a small cluster. The other nodes are in memory.
 
+use crate::background::{BackgroundWork, MoveLock};
 use crate::background_rate::BackgroundRate;
 use crate::disk::{Capacity, DiskStore, Registration};
 use crate::engine::StorageEngine;
-use crate::gc::StrayShardCollector;
-use crate::repair::MoveLock;
-use crate::scrub::{ALWAYS, ScrubResult, Scrubber};
+use crate::scrub::{ALWAYS, ScrubResult};
 use bytes::Bytes;
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -72,30 +71,21 @@ impl SmallCluster {
         watch::Sender::new(OWN).subscribe()
     }
 
-    pub(crate) fn collector(&self) -> StrayShardCollector {
-        StrayShardCollector {
+    pub(crate) fn background(&self) -> BackgroundWork {
+        BackgroundWork {
             horizon: watch::Sender::new(Some(StripeId(1))).subscribe(),
             store: self.disk.clone(),
             meta: self.meta.clone(),
             stripes: self.stripes.clone(),
             lock: MoveLock::default(),
             number: self.number(),
-        }
-    }
-
-    pub(crate) fn scrubber(&self) -> Scrubber {
-        Scrubber {
-            store: self.disk.clone(),
-            meta: self.meta.clone(),
-            stripes: self.stripes.clone(),
             rate: Arc::new(BackgroundRate::new(self.disk.clone(), u64::MAX)),
-            number: self.number(),
             control: ScrubControl::default(),
         }
     }
 
     async fn scrub(&self, window: std::ops::Range<u64>) -> ScrubResult {
-        self.scrubber().pass(window, |_| {}).await
+        self.background().pass(window, |_| {}).await
     }
 }
 
@@ -103,7 +93,7 @@ impl SmallCluster {
 async fn the_copy_of_a_moved_shard_is_deleted_when_the_other_node_has_the_shard() {
     let cluster = SmallCluster::new();
     let (stripe, index) = cluster.write("a", true).await;
-    let (shard, collector) = (stripe.shard(index.into()), cluster.collector());
+    let (shard, collector) = (stripe.shard(index.into()), cluster.background());
     let target = (2..8).map(NodeId).find(|node| !stripe.nodes.contains(&Some(*node))).expect("a spare node");
     cluster.meta.move_shard(shard, Some(OWN), target).await.expect("moves");
     assert_eq!(collector.collect().await.expect("collects"), 0, "the other node does not have it");
@@ -136,7 +126,7 @@ async fn a_full_pass_reads_all_shards_and_shows_its_progress() {
     }
     let (damaged, index) = cluster.write("d", true).await;
     cluster.disk.delete(vec![damaged.shard(index.into())]).await.expect("deletes");
-    let scrubber = cluster.scrubber();
+    let scrubber = cluster.background();
     let control = scrubber.control.clone();
     let began = control.answer(ScrubRequest::Start).began;
     scrubber.full_pass().await;
@@ -171,7 +161,7 @@ async fn each_shard_is_verified_once_in_four_weeks_although_the_node_restarts() 
     }
     let mut read = 0;
     for day in 0..=28 {
-        read += cluster.scrubber().hourly_pass(1_800_000_000 + day * 24 * 3600).await.read;
+        read += cluster.background().hourly_pass(1_800_000_000 + day * 24 * 3600).await.read;
     }
     assert_eq!(read, 3);
 }

@@ -45,20 +45,19 @@ impl NodeCertificate {
     /// # Errors
     /// `PermissionDenied` if the token is not valid. Errors of the disk.
     pub(crate) async fn obtain(config: &StoreConfig, store: &dyn StorageEngine) -> Result<Self> {
-        let (role, file) = (Role::Store(store.identity().uuid), config.data.join(FILE));
+        let file = config.data.join(FILE);
+        let certificate = NodeCertificate { file, encryption: config.encryption, ..NodeCertificate::none(store) };
         // A new token replaces credentials that were revoked or have expired.
         let is_current = |credentials: &TlsCredentials| {
             config.token.as_ref().is_none_or(|token| token.id == credentials.subject().token)
         };
-        let credentials = match load(&file).await?.filter(is_current) {
+        let credentials = match load(&certificate.file).await?.filter(is_current) {
             Some(credentials) => Some(credentials),
-            None => retry_transient("get a certificate", || request(config, role)).await?,
+            None => retry_transient("get a certificate", || request(config, certificate.role)).await?,
         };
         // With a certificate, plain connections are refused until the metadata permits them.
         let allows_plain = credentials.is_none();
-        let security = watch::Sender::new(Arc::new(Security { allows_plain, ..Security::default() }));
-        let (seen, encryption) = (SeenCertificates::default(), config.encryption);
-        let certificate = NodeCertificate { role, file, meta: None, seen, encryption, security };
+        certificate.security.send_replace(Arc::new(Security { allows_plain, ..Security::default() }));
         if let Some(credentials) = credentials {
             certificate.install(credentials).await?;
         }

@@ -1,19 +1,15 @@
-//! [`ShardClaimer`]: tells metadata that was restored from a backup which shards have moved to this node since the backup.
+//! Claims: tells metadata that was restored from a backup which shards have moved to this node since the backup.
 //!
 //! The backup names their former nodes, which have deleted their copies or are gone. The leader accepts such claims until
 //! an administrator confirms the restore.
 
-use crate::engine::{StorageEngine, usable_hash};
+use crate::background::BackgroundWork;
+use crate::engine::usable_hash;
 use crate::inventory;
-use crate::repair::MoveLock;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use torchfs_core::backoff::Backoff;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::MetaSession;
-use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
@@ -28,23 +24,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 const SHARDS_AT_ONCE: u32 = 512;
 
 /// Claims the shards that are on this node, and not on the node that metadata names.
-#[derive(Debug)]
-pub(crate) struct ShardClaimer {
-    pub(crate) horizon: watch::Receiver<Option<StripeId>>,
-    pub(crate) store: Arc<dyn StorageEngine>,
-    pub(crate) meta: MetaSession,
-    pub(crate) stripes: StripeIo,
-    pub(crate) lock: MoveLock,
-    pub(crate) number: watch::Receiver<NodeId>,
-}
-
-impl ShardClaimer {
+impl BackgroundWork {
     /// Runs passes from each restore until its confirmation.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn keep_claiming(mut self) {
         while self.horizon.wait_for(|horizon| *horizon == Some(RESTORED_HORIZON)).await.is_ok() {
             let mut pauses = Backoff::new(PAUSE_MIN, PAUSE_MAX);
             while *self.horizon.borrow() == Some(RESTORED_HORIZON) {
-                match self.pass().await {
+                match self.claim_all().await {
                     Ok(0) => {}
                     Ok(shards) => {
                         info!(shards, "reported shards that have moved here since the backup of the metadata")
@@ -57,7 +43,7 @@ impl ShardClaimer {
     }
 
     /// Claims shards, then reports those that have left this node. Returns the number of claimed shards.
-    async fn pass(&self) -> Result<usize> {
+    async fn claim_all(&self) -> Result<usize> {
         let (mut claimed, mut after, mut silent) = (0, None, BTreeSet::new());
         loop {
             let page = self.store.list(after, SHARDS_AT_ONCE).await?;

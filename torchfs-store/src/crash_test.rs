@@ -3,11 +3,8 @@
 //! A shard moves to the node, away from it and back. The node dies before or after each of its requests, continues with
 //! its disk, and everything is repeated. In the end the file must be whole, whichever request was the last one.
 
-use crate::background_rate::BackgroundRate;
+use crate::background::{BackgroundWork, MoveLock};
 use crate::background_test::{OWN, SmallCluster};
-use crate::gc::StrayShardCollector;
-use crate::repair::{MoveLock, ShardRepairer};
-use crate::scrub::Scrubber;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::future::pending;
@@ -146,11 +143,9 @@ impl CrashCase {
             return false;
         }
         *self.meta.assigned.lock() = vec![ShardMove { stripe, index: self.index }];
-        let (store, meta) = (self.cluster.disk.clone(), MetaSession::new(self.meta.clone()));
+        let meta = MetaSession::new(self.meta.clone());
         let stripes = StripeIo::new(meta.clone(), self.cluster.stores.clone());
-        let rate = Arc::new(BackgroundRate::new(store.clone(), u64::MAX));
-        let number = watch::Sender::new(OWN).subscribe();
-        let repairer = ShardRepairer { store, meta, stripes, rate, lock: MoveLock::default(), number };
+        let repairer = BackgroundWork { meta, stripes, ..self.cluster.background() };
         self.meta.run(repairer.repair_next()).await
     }
 
@@ -158,7 +153,7 @@ impl CrashCase {
     async fn collect(&self) -> bool {
         let meta = MetaSession::new(self.meta.clone());
         let stripes = StripeIo::new(meta.clone(), self.cluster.stores.clone());
-        let collector = StrayShardCollector { meta, stripes, ..self.cluster.collector() };
+        let collector = BackgroundWork { meta, stripes, ..self.cluster.background() };
         self.meta.run(collector.collect()).await
     }
 
@@ -207,7 +202,7 @@ async fn a_node_keeps_its_copy_while_a_move_may_still_succeed() {
     let case = CrashCase::new(i64::MAX).await;
     let lock = MoveLock::default();
     let reading = lock.clone().read_owned().await;
-    let collector = StrayShardCollector { lock, ..case.cluster.collector() };
+    let collector = BackgroundWork { lock, ..case.cluster.background() };
     case.move_away().await;
     let collection = tokio::time::timeout(Duration::from_secs(5), collector.collect()).await;
     assert!(collection.is_err(), "it waits for the move");
@@ -221,7 +216,7 @@ async fn a_scrub_continues_whichever_query_fails() {
     let case = CrashCase::new(i64::MAX).await;
     for queries in 0.. {
         case.meta.queries_left.store(queries, Ordering::SeqCst);
-        let scrubber = Scrubber { meta: MetaSession::new(case.meta.clone()), ..case.cluster.scrubber() };
+        let scrubber = BackgroundWork { meta: MetaSession::new(case.meta.clone()), ..case.cluster.background() };
         scrubber.full_pass().await;
         let status = scrubber.control.answer(ScrubRequest::Status);
         assert_eq!((status.read_shards, status.total_shards), (1, 1), "failure after {queries} queries");

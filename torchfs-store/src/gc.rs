@@ -6,19 +6,15 @@
 //! - Copies of shards that have moved to another node, or that their writer sent to two nodes. The other node must
 //!   confirm that it has the shard.
 
+use crate::background::BackgroundWork;
 use crate::claim::RESTORED_HORIZON;
-use crate::engine::StorageEngine;
 use crate::heartbeat::delete_all;
-use crate::repair::MoveLock;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 use torchfs_core::meta::{MetaQuery, MetaSession, QueryReply};
 use torchfs_core::settings::LIST_ENTRIES_MAX;
-use torchfs_core::stripe::StripeIo;
-use torchfs_core::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
+use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
 /// Garbage only costs space, and a collection queries metadata for every stripe on the node.
@@ -33,21 +29,10 @@ const COLLECT_MOVED_EVERY: Duration = Duration::from_secs(300);
 /// Stripes whose records are requested at a time.
 const STRIPES_AT_ONCE: usize = 512;
 
-/// Deletes shards that no file needs from a node.
-#[derive(Clone, Debug)]
-pub(crate) struct StrayShardCollector {
-    /// Stripes below it can no longer be committed. `None` until the leader has told it.
-    pub(crate) horizon: watch::Receiver<Option<StripeId>>,
-    pub(crate) store: Arc<dyn StorageEngine>,
-    pub(crate) meta: MetaSession,
-    pub(crate) stripes: StripeIo,
-    pub(crate) lock: MoveLock,
-    pub(crate) number: watch::Receiver<NodeId>,
-}
-
-impl StrayShardCollector {
+/// Deletes shards that no file needs.
+impl BackgroundWork {
     /// Runs a collection every hour, and more often while shards move.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn keep_collecting(self) {
         let (mut last, mut have_shards_moved) = (Instant::now(), false);
         loop {
             tokio::time::sleep(STATUS_INTERVAL).await;

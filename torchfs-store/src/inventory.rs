@@ -5,6 +5,9 @@
 //! or missing and are good again, for example after their disk was mounted.
 
 use crate::engine::{StorageEngine, usable_hash};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::integrity::ShardHash;
@@ -56,11 +59,8 @@ pub(crate) async fn run(store: Arc<dyn StorageEngine>, meta: MetaSession) {
 pub(crate) async fn compare(store: &dyn StorageEngine, meta: &MetaSession) -> Result<Differences> {
     let mut differences = Differences::default();
     let Some(registration) = store.identity().registration else { return Ok(differences) };
-    let mut after = None;
-    loop {
-        let page = meta.node_shards(registration.node, after).await?;
-        let Some(last) = page.last() else { return Ok(differences) };
-        after = Some(last.shard.stripe);
+    let mut pages = pages(meta, registration.node);
+    while let Some(page) = pages.try_next().await? {
         for shards in page.chunks(REPORT_MAX) {
             let with = |is_bad: bool| -> Vec<ShardId> {
                 shards.iter().filter(|found| found.is_bad == is_bad).map(|found| found.shard).collect()
@@ -77,6 +77,7 @@ pub(crate) async fn compare(store: &dyn StorageEngine, meta: &MetaSession) -> Re
             }
         }
     }
+    Ok(differences)
 }
 
 async fn report_good(meta: &MetaSession, node: NodeId, good: Vec<(ShardId, ShardHash)>) -> Result<()> {
@@ -111,13 +112,14 @@ async fn good_shards(
 
 /// Returns whether files have shards on `node` that are not reported as damaged or missing.
 pub(crate) async fn has_good_shards(meta: &MetaSession, node: NodeId) -> Result<bool> {
-    let mut after = None;
-    loop {
+    pages(meta, node).try_any(|page| ready(page.iter().any(|shard| !shard.is_bad))).await
+}
+
+/// The shards that files have on a node, page by page.
+pub(crate) fn pages(meta: &MetaSession, node: NodeId) -> BoxStream<'_, Result<Vec<NodeShard>>> {
+    let pages = stream::try_unfold(None, move |after| async move {
         let page = meta.node_shards(node, after).await?;
-        let Some(last) = page.last() else { return Ok(false) };
-        if page.iter().any(|NodeShard { is_bad, .. }| !is_bad) {
-            return Ok(true);
-        }
-        after = Some(last.shard.stripe);
-    }
+        Ok(page.last().map(|last| last.shard.stripe).map(|last| (page, Some(last))))
+    });
+    pages.boxed()
 }

@@ -4,6 +4,7 @@
 //! of lost nodes, and verifies its own.
 //! [`disk`] is the engine below it and the only module that touches files.
 
+mod background;
 mod background_rate;
 #[cfg(test)]
 mod background_test;

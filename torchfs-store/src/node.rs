@@ -3,16 +3,13 @@
 //! The node calls the leader, never the reverse: it registers and sends heartbeats, and the replies list shards to
 //! delete.
 
+use crate::background::{BackgroundWork, MoveLock};
 use crate::background_rate::BackgroundRate;
 use crate::certificate::NodeCertificate;
-use crate::claim::ShardClaimer;
 use crate::config::StoreConfig;
 use crate::disk::{DiskStore, Registration, wrong_cluster};
 use crate::engine::StorageEngine;
-use crate::gc::StrayShardCollector;
 use crate::membership::{NodeRegistrar, retry_transient};
-use crate::repair::{MoveLock, ShardRepairer};
-use crate::scrub::Scrubber;
 use crate::{heartbeat, inventory};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -28,7 +25,7 @@ use torchfs_core::rpc::{
 use torchfs_core::security::SavedAddrs;
 use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
-use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, NodeId, Result, StripeId};
+use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, NodeId, Result};
 use tracing::{info, warn};
 
 /// The file in the data directory with the addresses of the metadata nodes.
@@ -39,7 +36,7 @@ const METADATA_NODES_FILE: &str = "metadata-nodes";
 pub struct StoreNode {
     addr: String,
     store: Arc<dyn StorageEngine>,
-    garbage: StrayShardCollector,
+    background: BackgroundWork,
     tasks: TaskTracker,
     failure: watch::Receiver<Option<Error>>,
     stop: CancellationToken,
@@ -153,19 +150,28 @@ impl StoreNode {
         let (addr, store) = (membership.addr.clone(), membership.store.clone());
 
         let endpoint = certificate.endpoint(registration.cluster);
-        let background = BackgroundTasks::new(&membership, endpoint.clone(), horizon_seen, background_bytes_per_second);
+        let meta = membership.meta.clone();
+        let background = BackgroundWork {
+            store: store.clone(),
+            meta: meta.clone(),
+            stripes: StripeIo::new(meta.clone(), Arc::new(StorePool::new(meta.store().clone(), endpoint.clone()))),
+            number: membership.number.subscribe(),
+            horizon: horizon_seen,
+            rate: Arc::new(BackgroundRate::new(store.clone(), background_bytes_per_second)),
+            lock: MoveLock::default(),
+            control: ScrubControl::default(),
+        };
         let server = Server::new(endpoint).node(membership.number.subscribe()).store(store.clone());
-        let server = server.scrub(background.scrubber.control.clone());
+        let server = server.scrub(background.control.clone());
         tasks.spawn(server.run(listener, stop.child_token()));
-        let garbage = background.garbage.clone();
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.garbage.run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.repairer.run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.claimer.run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.scrubber.run()));
+
+        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_collecting()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_repairing()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_claiming()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_scrubbing()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(check_headers(store.clone())));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(certificate.keep_current(membership.meta.clone())));
-        let inventory = inventory::run(store.clone(), membership.meta.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(inventory));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(certificate.keep_current(meta.clone())));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(inventory::run(store.clone(), meta)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(store.disk().clone().run()));
         let ended = stop.clone();
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
@@ -175,7 +181,7 @@ impl StoreNode {
             ended.cancel();
         }));
         tasks.close();
-        StoreNode { addr, store, garbage, tasks, failure, _stop_on_drop: stop.clone().drop_guard(), stop }
+        StoreNode { addr, store, background, tasks, failure, _stop_on_drop: stop.clone().drop_guard(), stop }
     }
 
     /// `host:port` at which other nodes and clients reach this node.
@@ -202,8 +208,8 @@ impl StoreNode {
     /// # Errors
     /// I/O errors, or if metadata does not answer.
     pub fn collect_garbage(&self) -> impl Future<Output = Result<usize>> + use<> {
-        let garbage = self.garbage.clone();
-        async move { garbage.collect().await }
+        let background = self.background.clone();
+        async move { background.collect().await }
     }
 
     /// Waits until the node stops or cannot continue.
@@ -213,10 +219,7 @@ impl StoreNode {
     /// registered as this node.
     pub async fn wait(&self) -> Result<()> {
         let mut failure = self.failure.clone();
-        match failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()) {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+        failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()).map_or(Ok(()), Err)
     }
 
     /// Stops serving, waits for running requests and unlocks the data directory.
@@ -224,55 +227,6 @@ impl StoreNode {
         self.stop.cancel();
         self.tasks.wait().await;
         self.store.close().await;
-    }
-}
-
-/// Tasks that read shards of other nodes.
-struct BackgroundTasks {
-    garbage: StrayShardCollector,
-    claimer: ShardClaimer,
-    repairer: ShardRepairer,
-    scrubber: Scrubber,
-}
-
-impl BackgroundTasks {
-    fn new(
-        membership: &NodeRegistrar,
-        endpoint: Endpoint,
-        horizon: watch::Receiver<Option<StripeId>>,
-        bytes_per_second: u64,
-    ) -> Self {
-        let (store, meta) = (membership.store.clone(), membership.meta.clone());
-        let stripes = StripeIo::new(meta.clone(), Arc::new(StorePool::new(meta.store().clone(), endpoint)));
-        let rate = Arc::new(BackgroundRate::new(store.clone(), bytes_per_second));
-        let (lock, number) = (MoveLock::default(), membership.number.subscribe());
-        BackgroundTasks {
-            claimer: ShardClaimer {
-                horizon: horizon.clone(),
-                store: store.clone(),
-                meta: meta.clone(),
-                stripes: stripes.clone(),
-                lock: lock.clone(),
-                number: number.clone(),
-            },
-            garbage: StrayShardCollector {
-                horizon,
-                store: store.clone(),
-                meta: meta.clone(),
-                stripes: stripes.clone(),
-                lock: lock.clone(),
-                number: number.clone(),
-            },
-            repairer: ShardRepairer {
-                store: store.clone(),
-                meta: meta.clone(),
-                stripes: stripes.clone(),
-                rate: rate.clone(),
-                lock,
-                number: number.clone(),
-            },
-            scrubber: Scrubber { store, meta, stripes, rate, number, control: ScrubControl::default() },
-        }
     }
 }
 

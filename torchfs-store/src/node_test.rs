@@ -1,10 +1,10 @@
 //! A whole node with a scripted metadata cluster.
 
+use crate::background::{BackgroundWork, MoveLock};
+use crate::background_rate::BackgroundRate;
 use crate::disk::{DiskStore, Registration};
 use crate::engine::StorageEngine;
-use crate::gc::StrayShardCollector;
 use crate::inventory::{self, Differences};
-use crate::repair::MoveLock;
 use crate::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use torchfs_core::meta::{
     MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport,
     QueryReply, Watch, WatchAnswer,
 };
-use torchfs_core::rpc::{Endpoint, MetaFault, MetaService, Server, StorePool};
+use torchfs_core::rpc::{Endpoint, MetaFault, MetaService, ScrubControl, Server, StorePool};
 use torchfs_core::security::{Encryption, Keyring};
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::shard::{ShardRead, ShardStore, ShardStores};
@@ -545,8 +545,9 @@ async fn only_abandoned_stripes_below_the_horizon_are_collected() {
     let stripes = StripeIo::new(session.clone(), Arc::new(MemoryStores::with_nodes(0)));
     let (lock, number) = (MoveLock::default(), watch::Sender::new(NodeId(1)).subscribe());
     let horizon = watch::Sender::new(Some(StripeId(0x5001))).subscribe();
+    let (rate, control) = (Arc::new(BackgroundRate::new(Arc::new(store.clone()), u64::MAX)), ScrubControl::default());
     let collector =
-        StrayShardCollector { horizon, store: Arc::new(store.clone()), meta: session, stripes, lock, number };
+        BackgroundWork { horizon, store: Arc::new(store.clone()), meta: session, stripes, lock, number, rate, control };
     assert_eq!(collector.collect().await.expect("collects"), 2);
     let left: Vec<u64> = store.list(None, 10).await.expect("lists").iter().map(|stat| stat.shard.stripe.0).collect();
     assert_eq!(left, [2, 0x5000, 0x5001]);

@@ -3,19 +3,15 @@
 //! The node reads a shard from its present node, or restores it from k others. It reports the shard to metadata only when
 //! the shard is durable here.
 
-use crate::background_rate::BackgroundRate;
-use crate::engine::StorageEngine;
+use crate::background::BackgroundWork;
 use futures::StreamExt;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
 use torchfs_core::backoff::Backoff;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::integrity::ShardHash;
-use torchfs_core::meta::{MetaSession, ShardMove};
-use torchfs_core::stripe::StripeIo;
+use torchfs_core::meta::ShardMove;
 use torchfs_core::{ErrorKind, NodeId, Result};
 use tracing::{debug, info, warn};
 
@@ -31,25 +27,10 @@ const UNCERTAIN_PAUSE: Duration = Duration::from_secs(60);
 /// Shards that are restored at the same time.
 const MOVES_AT_ONCE: usize = 4;
 
-/// Held for reading while a shard is stored and reported, and for writing while copies of moved shards are deleted.
-/// Otherwise, a shard that has just come back to this node could be deleted as an old copy. It contains the
-/// time until which a failed report may still take effect.
-pub(crate) type MoveLock = Arc<RwLock<Mutex<Option<Instant>>>>;
-
 /// Stores assigned shards.
-#[derive(Debug)]
-pub(crate) struct ShardRepairer {
-    pub(crate) store: Arc<dyn StorageEngine>,
-    pub(crate) meta: MetaSession,
-    pub(crate) stripes: StripeIo,
-    pub(crate) rate: Arc<BackgroundRate>,
-    pub(crate) lock: MoveLock,
-    pub(crate) number: watch::Receiver<NodeId>,
-}
-
-impl ShardRepairer {
+impl BackgroundWork {
     /// Repairs until dropped.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn keep_repairing(self) {
         let first_pauses = Backoff::new(IDLE_PAUSE, FAILURE_PAUSE_MAX);
         let mut pauses = first_pauses;
         loop {

@@ -6,25 +6,24 @@
 //!
 //! - Shards that earlier releases wrote have no hash in metadata. The node reads them in the next pass, whenever their
 //!   turn is, and reports their hashes.
-//! - An administrator can start a full pass, which reads all shards at once ([`ScrubControl`]).
+//! - An administrator can start a full pass, which reads all shards at once ([`torchfs_core::shard::ScrubControl`]).
 //! - For each shard, the node also reads one block of another shard of the same stripe. So the cluster notices a node
 //!   that has lost or discarded its data, even if that node reports nothing.
 
-use crate::background_rate::BackgroundRate;
-use crate::engine::{StorageEngine, usable_hash};
+use crate::background::BackgroundWork;
+use crate::engine::usable_hash;
+use crate::inventory;
+use futures::TryStreamExt;
+use std::future::ready;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use torchfs_core::backoff::Backoff;
 use torchfs_core::blocking::blocking;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{MetaSession, NodeShard};
+use torchfs_core::meta::NodeShard;
 use torchfs_core::placement::stable_hash;
-use torchfs_core::shard::ScrubControl;
-use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
@@ -57,20 +56,10 @@ pub(crate) struct ScrubResult {
     pub(crate) hashed: u64,
 }
 
-/// Reads and verifies the shards of a node.
-#[derive(Debug)]
-pub(crate) struct Scrubber {
-    pub(crate) store: Arc<dyn StorageEngine>,
-    pub(crate) meta: MetaSession,
-    pub(crate) stripes: StripeIo,
-    pub(crate) rate: Arc<BackgroundRate>,
-    pub(crate) number: watch::Receiver<NodeId>,
-    pub(crate) control: ScrubControl,
-}
-
-impl Scrubber {
+/// Reads and verifies shards.
+impl BackgroundWork {
     /// Runs a pass each hour, and full passes on request, until dropped.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn keep_scrubbing(self) {
         let mut next = Instant::now() + FIRST_PAUSE;
         loop {
             tokio::select! {
@@ -111,14 +100,11 @@ impl Scrubber {
     }
 
     async fn count_shards(&self) -> Result<u64> {
-        let (node, mut total, mut after) = (*self.number.borrow(), 0, None);
-        loop {
-            let page = self.meta.node_shards(node, after).await?;
-            let Some(last) = page.last() else { return Ok(total) };
-            after = Some(last.shard.stripe);
-            // Shards that are known to be bad are not read.
-            total += page.iter().filter(|found| !found.is_bad).count() as u64;
-        }
+        let pages = inventory::pages(&self.meta, *self.number.borrow());
+        // Shards that are known to be bad are not read.
+        pages
+            .try_fold(0, |total, page| ready(Ok(total + page.iter().filter(|found| !found.is_bad).count() as u64)))
+            .await
     }
 
     /// Verifies the shards whose turn was in `window` (Unix time in seconds), and reads those without a hash. Calls

@@ -14,10 +14,9 @@ use super::identity::{IDENTITY_FILE, IDENTITY_TEMP, Registration, StoreIdentity}
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use torchfs_core::IoContext;
 use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
 use torchfs_core::private_dir::{foreign_entry, make_private, replace_file, restrict, sync};
-use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
+use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId, StripeId, private_dir};
 use tracing::warn;
 
 const GROUP_BITS: u32 = 12;
@@ -110,14 +109,8 @@ impl DataDir {
     /// When the shards were last verified, in seconds of Unix time.
     pub fn last_scrub(&self) -> Result<Option<u64>> {
         let path = self.root.join(SCRUB_FILE);
-        match fs::read_to_string(&path) {
-            Ok(text) => match text.trim().parse() {
-                Ok(seconds) => Ok(Some(seconds)),
-                Err(_) => Err(Error::new(ErrorKind::Corrupt, format!("{} holds no number", path.display()))),
-            },
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::io(format!("read {}", path.display()), error)),
-        }
+        let seconds = private_dir::read_text(&path)?.map(|text| text.trim().parse()).transpose();
+        seconds.map_err(|_| Error::new(ErrorKind::Corrupt, format!("{} holds no number", path.display())))
     }
 
     /// Saves when the shards were last verified.
@@ -173,20 +166,14 @@ impl DataDir {
             let shard: ShardId = name.parse().ok()?;
             (StripeGroup::of(shard.stripe) == group).then_some(shard)
         };
-        match list(&self.group(group), parse) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                Ok(DirListing { entries: Vec::new(), foreign: Vec::new() })
-            }
-            listed => listed,
-        }
+        let listed = list(&self.group(group), parse).if_found()?;
+        Ok(listed.unwrap_or(DirListing { entries: Vec::new(), foreign: Vec::new() }))
     }
 
     fn empty_temp(&self) -> Result<()> {
-        let path = self.temp();
-        for entry in fs::read_dir(&path).io(|| format!("list {}", path.display()))? {
-            let entry = entry.io(|| format!("list {}", path.display()))?;
-            if let Err(error) = fs::remove_file(entry.path()) {
-                warn!(path = %entry.path().display(), %error, "cannot remove a temporary file");
+        for path in private_dir::list(&self.temp())? {
+            if let Err(error) = fs::remove_file(&path) {
+                warn!(path = %path.display(), %error, "cannot remove a temporary file");
             }
         }
         Ok(())

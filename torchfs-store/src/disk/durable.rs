@@ -10,8 +10,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use torchfs_core::IoContext;
-use torchfs_core::{Error, ErrorKind, Result, private_dir};
+use torchfs_core::{Error, ErrorKind, IoContext, Result, private_dir};
 use tracing::error;
 
 /// Makes files and directories durable. Blocking.
@@ -99,7 +98,7 @@ impl FsyncCoordinator {
     /// `Io` if this fsync or an earlier one failed. Also if the process had no descriptor for it, which does not poison the
     /// store.
     pub fn sync_names(&self, dir: PathBuf) -> Result<()> {
-        let mut rounds = self.rounds();
+        let mut rounds = self.rounds.lock();
         let mine = rounds.collecting;
         rounds.dirs.insert(dir);
         while rounds.finished < mine {
@@ -126,12 +125,12 @@ impl FsyncCoordinator {
             match result.and_then(|()| private_dir::sync(&dir)) {
                 // A group's directory is removed only when it is empty, so no name is left to make durable.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) if error.is_out_of_descriptors() => self.rounds().skipped = Some((this, error)),
+                Err(error) if error.is_out_of_descriptors() => self.rounds.lock().skipped = Some((this, error)),
                 Err(error) => drop(self.poison_with(error)),
                 Ok(()) => {}
             }
         }
-        let mut rounds = self.rounds();
+        let mut rounds = self.rounds.lock();
         rounds.running = false;
         rounds.finished = this;
         self.finished.notify_all();
@@ -143,10 +142,6 @@ impl FsyncCoordinator {
             error!(%cause, "fsync failed: this node accepts no writes until it is restarted");
         }
         self.check().err().unwrap_or(cause)
-    }
-
-    fn rounds(&self) -> MutexGuard<'_, FsyncRounds> {
-        self.rounds.lock()
     }
 
     #[cfg(not(test))]

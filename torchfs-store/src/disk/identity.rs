@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 use torchfs_core::private_dir::replace_file;
-use torchfs_core::{ClusterId, Error, ErrorKind, NodeId, NodeUuid, Result};
+use torchfs_core::{ClusterId, Error, ErrorKind, IfFound, IoContext, NodeId, NodeUuid, Result};
 
 /// Version of the data directory's layout.
 pub const DATA_DIR_FORMAT: u32 = 1;
@@ -75,12 +75,10 @@ impl StoreIdentity {
     /// `Protocol` for another format version, `Corrupt` for a damaged file.
     pub fn load(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(IDENTITY_FILE);
-        let text = match fs::read(&path) {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Error::io(format!("read {}", path.display()), error)),
+        let Some(bytes) = fs::read(&path).io(|| format!("read {}", path.display())).if_found()? else {
+            return Ok(None);
         };
-        Self::decode(&text).map(Some).map_err(|error| error.context(path.display()))
+        Self::decode(&String::from_utf8_lossy(&bytes)).map(Some).map_err(|error| error.context(path.display()))
     }
 
     /// Saves the identity durably.

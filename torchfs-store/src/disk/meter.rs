@@ -2,8 +2,9 @@
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use torchfs_core::observe::InFlight;
 
 /// Enough for a steady median, few enough to notice within a second that a disk has become slow.
 const WRITES_REMEMBERED: usize = 64;
@@ -15,7 +16,7 @@ const WRITE_AGE_MAX: Duration = Duration::from_secs(30);
 /// Counts requests and measures writes.
 #[derive(Debug, Default)]
 pub struct LoadMeter {
-    requests: AtomicU32,
+    requests: AtomicU64,
     writes: Mutex<WriteTimes>,
 }
 
@@ -26,16 +27,6 @@ struct WriteTimes {
     running: usize,
     /// Since when writes have been running without one that ended.
     stalled_since: Option<Instant>,
-}
-
-/// Counts a request as running until dropped.
-#[derive(Debug)]
-pub struct RequestGuard<'a>(&'a LoadMeter);
-
-impl Drop for RequestGuard<'_> {
-    fn drop(&mut self) {
-        self.0.requests.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// Measures a write until dropped.
@@ -53,15 +44,14 @@ impl Drop for WriteGuard<'_> {
 
 impl LoadMeter {
     /// Counts a request until the returned guard is dropped.
-    pub fn begin(&self) -> RequestGuard<'_> {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-        RequestGuard(self)
+    pub fn begin(&self) -> InFlight<'_> {
+        InFlight::new(&self.requests)
     }
 
     /// Number of running requests.
     #[must_use]
     pub fn requests(&self) -> u32 {
-        self.requests.load(Ordering::Relaxed)
+        self.requests.load(Ordering::Relaxed) as u32
     }
 
     /// Measures the write of a shard until the returned guard is dropped.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use torchfs_core::integrity::{HASH_BYTES, block_hashes_len};
 use torchfs_core::settings::BLOCK_BYTES;
 use torchfs_core::shard::ShardStat;
-use torchfs_core::{Error, ErrorKind, IoContext, Result, ShardId, private_dir};
+use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId, private_dir};
 use tracing::{info, warn};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
@@ -103,14 +103,12 @@ pub fn page(data_dir: &DataDir, after: Option<ShardId>, limit: usize) -> Result<
 }
 
 fn listed(path: &Path, shard: ShardId) -> Result<Option<ShardStat>> {
-    match fs::symlink_metadata(path) {
-        Ok(metadata) => {
-            let bytes = data_bytes(metadata.len()).unwrap_or(0);
-            Ok(Some(ShardStat { shard, bytes, age_seconds: age_seconds(&metadata) }))
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::io(format!("stat {}", path.display()), error)),
-    }
+    let found = fs::symlink_metadata(path).io(|| format!("stat {}", path.display())).if_found()?;
+    Ok(found.map(|found| ShardStat {
+        shard,
+        bytes: data_bytes(found.len()).unwrap_or(0),
+        age_seconds: age_seconds(&found),
+    }))
 }
 
 /// Removes the directories of groups without shards. The operating system refuses to remove the others.

@@ -3,7 +3,7 @@
 //! Two limits apply: the configured capacity and the free space of the file system. Other nodes and programs may use
 //! the same file system, so its free space is queried every time and never computed.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -83,10 +83,6 @@ impl DiskSpace {
         })
     }
 
-    fn counts(&self) -> MutexGuard<'_, SpaceCounts> {
-        self.counts.lock()
-    }
-
     /// Disk space that a file of this size takes.
     fn allocated(&self, file_bytes: u64) -> u64 {
         file_bytes.next_multiple_of(self.block_bytes)
@@ -105,7 +101,7 @@ impl DiskSpace {
     pub fn reserve(self: &Arc<Self>, file_bytes: u64) -> Result<Reservation> {
         let available = self.available()?;
         let bytes = self.allocated(file_bytes);
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         let used = counts.used.saturating_add(counts.reserved);
         if let Capacity::Bytes(limit) = self.capacity
             && used.saturating_add(bytes) > limit
@@ -133,14 +129,14 @@ impl DiskSpace {
 
     /// Adds an existing shard file.
     pub fn add(&self, file_bytes: u64) {
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         counts.used += self.allocated(file_bytes);
         counts.shards += 1;
     }
 
     /// Subtracts a deleted shard file.
     pub fn remove(&self, file_bytes: u64) {
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         counts.used = counts.used.saturating_sub(self.allocated(file_bytes));
         counts.shards = counts.shards.saturating_sub(1);
     }
@@ -153,7 +149,7 @@ impl DiskSpace {
     /// I/O errors.
     pub fn usage(&self) -> Result<SpaceUsage> {
         let available = self.available()?;
-        let counts = *self.counts();
+        let counts = *self.counts.lock();
         let possible = |available| counts.used.saturating_add(available);
         Ok(SpaceUsage {
             capacity_bytes: match self.capacity {
@@ -169,7 +165,7 @@ impl DiskSpace {
 impl Reservation {
     /// Counts the reserved space as used, because the shard is stored.
     pub fn keep(mut self) {
-        let mut counts = self.space.counts();
+        let mut counts = self.space.counts.lock();
         counts.reserved -= self.bytes;
         counts.used += self.bytes;
         counts.shards += 1;
@@ -180,7 +176,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.space.counts().reserved -= self.bytes;
+        self.space.counts.lock().reserved -= self.bytes;
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use torchfs_core::{Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId};
 use tracing::{info, warn};
 
 /// Concurrent fsyncs. ext4 then combines several into one commit, which halves the time of a checkpoint.
@@ -84,7 +84,7 @@ pub fn close(inner: &Inner) -> Result<()> {
     if worker.is_some_and(|worker| worker.join().is_err()) {
         return Err(broken_off());
     }
-    inner.journal.state().slots.clear();
+    inner.journal.state.lock().slots.clear();
     done
 }
 
@@ -93,14 +93,14 @@ pub fn close(inner: &Inner) -> Result<()> {
 /// # Errors
 /// I/O errors. Changes that were not checkpointed stay in the journal.
 pub fn checkpoint_all(inner: &Inner) -> Result<()> {
-    inner.journal.state().seal();
+    inner.journal.state.lock().seal();
     checkpoint_sealed(inner)
 }
 
 impl Journal {
     /// Waits for the next task; `None` when the journal is off.
     fn next_work(&self) -> Option<JournalTask> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             match state.phase {
                 JournalPhase::Off => return None,
@@ -125,7 +125,7 @@ impl Journal {
     /// Waits before a retry, unless the store is closed meanwhile.
     fn pause(&self) {
         let begin = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while state.phase != JournalPhase::Off && begin.elapsed() < RETRY_PAUSE {
             let left = RETRY_PAUSE.saturating_sub(begin.elapsed());
             self.work.wait_for(&mut state, left);
@@ -134,7 +134,7 @@ impl Journal {
 
     /// Returns the oldest segment that can be checkpointed, with its changes.
     fn sealed(&self) -> Option<(usize, Arc<Segment>, HashMap<ShardId, ShardChange>)> {
-        let state = self.state();
+        let state = self.state.lock();
         let slots = state.slots.iter().enumerate();
         let due = slots.filter(|(_, slot)| slot.state == SegmentState::Sealed && slot.unapplied == 0);
         let (at, slot) = due.min_by_key(|(_, slot)| slot.epoch)?;
@@ -142,7 +142,7 @@ impl Journal {
     }
 
     fn free(&self, at: usize, epoch: SegmentEpoch) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let slot = &mut state.slots[at];
         *slot = SegmentSlot::free(slot.segment.clone(), epoch);
         drop(state);
@@ -157,7 +157,7 @@ fn checkpoint_sealed(inner: &Inner) -> Result<()> {
     while let Some((at, segment, shards)) = journal.sealed() {
         inner.durable.check()?;
         sync_shards(inner, &shards)?;
-        let epoch = journal.state().next_epoch();
+        let epoch = journal.state.lock().next_epoch();
         inner.durable.write(segment.path(), || segment.reset(epoch))?;
         journal.free(at, epoch);
     }
@@ -185,11 +185,9 @@ fn sync_shards(inner: &Inner, shards: &HashMap<ShardId, ShardChange>) -> Result<
 fn sync_files(inner: &Inner, shards: &[ShardId]) -> Result<()> {
     for &shard in shards {
         let path = inner.data_dir.shard(shard);
-        match File::open(&path) {
-            Ok(file) => inner.durable.write(&path, || file.sync_data())?,
-            // Deleted meanwhile. The fsync of the directory makes that durable.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(Error::io(format!("open {}", path.display()), error)),
+        // A file may be deleted meanwhile. The fsync of the directory makes that durable.
+        if let Some(file) = File::open(&path).io(|| format!("open {}", path.display())).if_found()? {
+            inner.durable.write(&path, || file.sync_data())?;
         }
     }
     Ok(())
@@ -200,13 +198,13 @@ fn make(inner: &Inner) -> Result<()> {
     let journal = &inner.journal;
     let _alone = journal.checkpointing.lock();
     let settings = journal.settings;
-    if journal.state().phase != JournalPhase::Wanted {
+    if journal.state.lock().phase != JournalPhase::Wanted {
         return Ok(());
     }
     let usage = inner.space.usage()?;
     if usage.capacity_bytes.saturating_sub(usage.used_bytes) / ROOM_PARTS < settings.segments * settings.segment_bytes {
         info!("{} has little free space: no journal for small shards", inner.data_dir.root().display());
-        journal.state().phase = JournalPhase::Off;
+        journal.state.lock().phase = JournalPhase::Off;
         return Ok(());
     }
     create_dir(&inner.data_dir.journal())?;
@@ -216,7 +214,7 @@ fn make(inner: &Inner) -> Result<()> {
         let segment = Segment::make(&inner.data_dir.segment(number), settings.segment_bytes, epoch)?;
         slots.push(SegmentSlot::free(Arc::new(segment), epoch));
     }
-    let mut state = journal.state();
+    let mut state = journal.state.lock();
     // If the store was closed meanwhile, the next start finds the segments.
     if state.phase == JournalPhase::Wanted {
         state.slots = slots;

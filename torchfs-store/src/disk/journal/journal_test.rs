@@ -40,7 +40,7 @@ async fn ready(settings: JournalSettings) -> (TempDir, DiskStore) {
     let store = open(root.path(), settings);
     let first = shard(u64::MAX);
     put(&store, first, &content(1, 1)).await.expect("a put without a journal");
-    until("the journal is made", || journal(&store).state().phase == JournalPhase::Ready).await;
+    until("the journal is made", || journal(&store).state.lock().phase == JournalPhase::Ready).await;
     store.delete(vec![first]).await.expect("deletes");
     assert!(named(&store).is_empty());
     (root, store)
@@ -63,7 +63,7 @@ fn journal(store: &DiskStore) -> Arc<Journal> {
 /// The last change of every shard in the live segments.
 fn named(store: &DiskStore) -> BTreeMap<ShardId, ShardChange> {
     let journal = journal(store);
-    let state = journal.state();
+    let state = journal.state.lock();
     let shards = state.slots.iter().flat_map(|slot| slot.shards.keys());
     shards.map(|&shard| (shard, state.last(shard).expect("named"))).collect()
 }
@@ -232,7 +232,10 @@ async fn a_deleted_shard_does_not_come_back() {
     put(&store, shard(3), &data).await.expect("put");
     store.delete(vec![shard(2)]).await.expect("deletes");
     assert_eq!(named(&store)[&shard(2)], ShardChange::Delete);
-    assert!(journal(&store).state().slots.iter().all(|slot| slot.shards.contains_key(&shard(2))), "in both segments");
+    assert!(
+        journal(&store).state.lock().slots.iter().all(|slot| slot.shards.contains_key(&shard(2))),
+        "in both segments"
+    );
     drop(paused);
     // `after_power_cut` pauses the worker again before it can finish. Files that it has checkpointed are durable.
     let copy = after_power_cut(&store, |_| FileAfterCrash::Lost);
@@ -296,7 +299,7 @@ async fn segments_are_used_in_turn_by_many_at_once() {
         lane.await.expect("a lane");
     }
     let copy = after_power_cut(&store, |_| FileAfterCrash::Lost);
-    assert!(journal(&store).state().next_epoch() > SegmentEpoch(6), "segments were used again");
+    assert!(journal(&store).state.lock().next_epoch() > SegmentEpoch(6), "segments were used again");
     let again = open(copy.path(), SMALL);
     for stripe in 0..320u64 {
         let (round, lane) = (stripe / 8, stripe % 8);
@@ -453,7 +456,7 @@ async fn a_small_node_has_no_journal() {
     let store = DiskStore::open(root.path(), Some(100 << 20)).expect("opens");
     store.register(Registration { cluster: CLUSTER, node: NodeId(1) }).expect("registers");
     put(&store, shard(1), &content(100, 1)).await.expect("put");
-    until("it is decided", || journal(&store).state().phase == JournalPhase::Off).await;
+    until("it is decided", || journal(&store).state.lock().phase == JournalPhase::Off).await;
     put(&store, shard(2), &content(100, 1)).await.expect("put");
     store.delete(vec![shard(1)]).await.expect("deletes");
     assert!(!root.path().join("journal").exists());
@@ -473,7 +476,7 @@ async fn damage_to_the_first_page_and_another_size_lose_nothing() {
         let again = open(copy.path(), settings);
         assert!(is_there(&again, shard(1)).await);
         put(&again, shard(2), &content(100, 1)).await.expect("put");
-        until("segments are made anew", || journal(&again).state().phase == JournalPhase::Ready).await;
+        until("segments are made anew", || journal(&again).state.lock().phase == JournalPhase::Ready).await;
         until("of the right size", || fs::metadata(&segment).is_ok_and(|now| now.len() == settings.segment_bytes))
             .await;
         again.close().await;

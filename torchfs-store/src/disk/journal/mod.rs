@@ -72,9 +72,10 @@ pub struct Journal {
 }
 
 /// Whether the segments exist.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum JournalPhase {
     /// Not created yet: no small shard has arrived.
+    #[default]
     Absent,
     /// Requested from the worker.
     Wanted,
@@ -119,7 +120,7 @@ struct RecordBatch {
     bytes: Vec<u8>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct JournalState {
     phase: JournalPhase,
     slots: Vec<SegmentSlot>,
@@ -153,17 +154,8 @@ impl Journal {
     #[must_use]
     pub fn new(settings: JournalSettings, segments: Vec<(Segment, SegmentEpoch)>) -> Self {
         let phase = if segments.is_empty() { JournalPhase::Absent } else { JournalPhase::Ready };
-        let state = JournalState {
-            phase,
-            slots: segments.into_iter().map(|(segment, epoch)| SegmentSlot::free(Arc::new(segment), epoch)).collect(),
-            active: None,
-            batch: RecordBatch::default(),
-            spare: Vec::new(),
-            collecting: 1,
-            written: 0,
-            writing: false,
-            checkpoint_requested: false,
-        };
+        let slots = segments.into_iter().map(|(segment, epoch)| SegmentSlot::free(Arc::new(segment), epoch)).collect();
+        let state = JournalState { phase, slots, collecting: 1, ..JournalState::default() };
         Journal {
             settings,
             state: Mutex::new(state),
@@ -186,7 +178,7 @@ impl Journal {
         record: &JournalRecord<'_>,
     ) -> Result<Option<UnappliedRecord<'_>>> {
         durable.check()?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let slot = loop {
             match state.append_target(record.padded_bytes() as u64, &self.settings) {
                 AppendTarget::In(slot) => break slot,
@@ -214,7 +206,7 @@ impl Journal {
     /// Returns whether a replay would put this shard.
     #[must_use]
     pub fn replay_would_put(&self, shard: ShardId) -> bool {
-        self.state().last(shard) == Some(ShardChange::Put)
+        self.state.lock().last(shard) == Some(ShardChange::Put)
     }
 
     /// Waits until a replay would not delete this shard. Blocking.
@@ -222,7 +214,7 @@ impl Journal {
     /// # Errors
     /// See [`Journal::wait_until_absent`].
     pub fn wait_until_not_deleted(&self, shard: ShardId) -> Result<()> {
-        let is_deleted = self.state().last(shard) == Some(ShardChange::Delete);
+        let is_deleted = self.state.lock().last(shard) == Some(ShardChange::Delete);
         if is_deleted { self.wait_until_absent(shard) } else { Ok(()) }
     }
 
@@ -232,7 +224,7 @@ impl Journal {
     /// `Timeout` if the checkpoints take too long.
     pub fn wait_until_absent(&self, shard: ShardId) -> Result<()> {
         let begin = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while state.last(shard).is_some() {
             let left = CHECKPOINT_DEADLINE.saturating_sub(begin.elapsed());
             if left.is_zero() {
@@ -249,7 +241,7 @@ impl Journal {
 
     /// Stops accepting records. The worker ends after its current task.
     pub fn stop(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.phase = JournalPhase::Off;
         state.seal();
         drop(state);
@@ -284,17 +276,13 @@ impl Journal {
         drop(state);
         // Callers that wait for this round check `durable` for its result.
         let _ = durable.write(segment.path(), || segment.append(&batch.bytes, batch.at));
-        let mut state = self.state();
+        let mut state = self.state.lock();
         batch.bytes.clear();
         state.spare = batch.bytes;
         state.writing = false;
         state.written = this;
         self.written.notify_all();
         state
-    }
-
-    fn state(&self) -> MutexGuard<'_, JournalState> {
-        self.state.lock()
     }
 }
 
@@ -385,7 +373,7 @@ impl JournalState {
 
 impl Drop for UnappliedRecord<'_> {
     fn drop(&mut self) {
-        let mut state = self.journal.state();
+        let mut state = self.journal.state.lock();
         let slot = &mut state.slots[self.slot];
         slot.unapplied -= 1;
         let is_due = slot.unapplied == 0 && slot.state == SegmentState::Sealed;

@@ -4,6 +4,7 @@
 //! `docs/on-disk-format.md` has the tables.
 
 use super::super::format::HEADER_BYTES;
+use crate::disk::format::{array_at, u32_at};
 use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
 
@@ -217,16 +218,8 @@ fn is_sealed(fixed: &[u8; FIXED_BYTES]) -> bool {
     u32_at(fixed, CHECKSUM_AT) == crc32c::crc32c(&fixed[..CHECKSUM_AT])
 }
 
-fn u32_at(bytes: &[u8; FIXED_BYTES], at: usize) -> u32 {
-    let mut out = [0; 4];
-    out.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(out)
-}
-
-fn u64_at(bytes: &[u8; FIXED_BYTES], at: usize) -> u64 {
-    let mut out = [0; 8];
-    out.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(out)
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(array_at(bytes, at))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::disk::identity::StoreIdentity;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::Path;
-use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, ShardId, private_dir};
+use torchfs_core::{Context, Error, ErrorKind, IfFound, IoContext, Result, ShardId, private_dir};
 use tracing::{info, warn};
 
 /// A segment found at start.
@@ -170,11 +170,7 @@ fn check(body: &[u8], expected: ShardIdentity) -> Result<()> {
 
 /// Returns whether the file existed.
 fn delete(path: &Path) -> Result<bool> {
-    match fs::remove_file(path) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(Error::io(format!("delete {}", path.display()), error)),
-    }
+    Ok(fs::remove_file(path).io(|| format!("delete {}", path.display())).if_found()?.is_some())
 }
 
 /// Starts a new epoch in every segment.

@@ -7,10 +7,9 @@ use super::record::{
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use torchfs_core::{Context, IoContext, Result, private_dir};
+use torchfs_core::{Context, IfFound, IoContext, Result, private_dir};
 
 /// Size of the writes that fill a new segment with zeros.
 const ZEROS_BYTES: usize = 1 << 20;
@@ -69,10 +68,7 @@ impl Segment {
         // If this fails, the file only takes space.
         let _ = fs::remove_file(path.with_extension(TEMP_EXTENSION));
         let open = File::options().read(true).write(true).open(path);
-        let file = match open {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            other => other.io(|| format!("open {}", path.display()))?,
-        };
+        let Some(file) = open.io(|| format!("open {}", path.display())).if_found()? else { return Ok(None) };
         let bytes = file.metadata().io(|| format!("stat {}", path.display()))?.len();
         Ok(Some(Segment { path: path.to_owned(), file, bytes }))
     }
