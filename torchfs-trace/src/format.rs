@@ -4,6 +4,7 @@
 //! A file that ends in the middle of a chunk is valid up to its last whole entry. Damage elsewhere is an error.
 
 use crate::operation::{OperationRecord, TraceItem, TracedOp};
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -64,13 +65,10 @@ impl TraceEncoder {
             TraceItem::Op(record) => self.add_op(record),
             TraceItem::Name { ino, parent, name } => self.add_name(*ino, *parent, name),
             TraceItem::Mark(time) => {
-                self.chunk.push(MARK);
-                self.put_time(*time);
+                let difference = self.difference(*time);
+                self.put((MARK, difference));
             }
-            TraceItem::Lost(count) => {
-                self.chunk.push(LOST);
-                put(&mut self.chunk, *count);
-            }
+            TraceItem::Lost(count) => self.put((LOST, count)),
         }
         if self.chunk.len() >= CHUNK_BYTES {
             self.seal();
@@ -84,11 +82,9 @@ impl TraceEncoder {
     }
 
     fn add_op(&mut self, record: &OperationRecord) {
-        self.chunk.push(FIRST_OP + record.op as u8);
-        self.put_time(record.began);
-        let took = nanos(record.took);
-        let rest = [record.thread.into(), record.ino.0, record.handle, record.offset, record.len, record.result];
-        [took].into_iter().chain(rest).chain([record.errno.into()]).for_each(|number| put(&mut self.chunk, number));
+        let OperationRecord { op, began, took, thread, ino, handle, offset, len, result, errno } = *record;
+        let difference = self.difference(began);
+        self.put((FIRST_OP + op as u8, difference, nanos(took), thread, ino.0, handle, offset, len, result, errno));
     }
 
     fn add_name(&mut self, ino: InodeId, parent: InodeId, name: &Name) {
@@ -100,18 +96,20 @@ impl TraceEncoder {
         if self.names.insert(ino, hasher.finish()) == Some(hasher.finish()) {
             return;
         }
-        self.chunk.push(NAME);
-        [ino.0, parent.0, name.as_bytes().len() as u64].into_iter().for_each(|number| put(&mut self.chunk, number));
-        self.chunk.extend_from_slice(name.as_bytes());
+        self.put((NAME, ino.0, parent.0, name.as_bytes()));
     }
 
-    /// Writes the difference to the previous time. It is short and may be negative, because entries are in the order of
-    /// their answers.
-    fn put_time(&mut self, time: Duration) {
+    /// The difference to the previous time. It is short and may be negative, because entries are in the order of their
+    /// answers.
+    fn difference(&mut self, time: Duration) -> i64 {
         let now = nanos(time);
-        let difference = now.wrapping_sub(self.last).cast_signed();
-        put(&mut self.chunk, ((difference << 1) ^ (difference >> 63)).cast_unsigned());
-        self.last = now;
+        now.wrapping_sub(std::mem::replace(&mut self.last, now)).cast_signed()
+    }
+
+    /// Writes the fields of an entry. The format's numbers of variable length are those of postcard.
+    fn put(&mut self, fields: impl Serialize) {
+        // Numbers and bytes can always be written to memory.
+        let _ = postcard::to_io(&fields, &mut self.chunk);
     }
 
     fn seal(&mut self) {
@@ -136,15 +134,6 @@ fn header(micros: u64) -> [u8; HEADER_BYTES] {
 /// A duration in nanoseconds, limited to 584 years.
 fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// Writes seven bits per byte, the lowest first. The eighth bit marks that more bytes follow.
-fn put(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
 }
 
 /// Reads a trace entry by entry, with the memory of one chunk.
@@ -282,62 +271,43 @@ struct Cursor<'a> {
     last: u64,
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
     fn item(&mut self) -> Option<TraceItem> {
-        match self.byte()? {
+        match self.take::<u8>()? {
             MARK => Some(TraceItem::Mark(self.time()?)),
             NAME => {
-                let (ino, parent) = (InodeId(self.number()?), InodeId(self.number()?));
-                let length = usize::try_from(self.number()?).ok()?;
-                let name = Name::new(self.rest.get(..length)?).ok()?;
-                self.rest = &self.rest[length..];
-                Some(TraceItem::Name { ino, parent, name })
+                let (ino, parent, name): (u64, u64, &[u8]) = self.take()?;
+                Some(TraceItem::Name { ino: InodeId(ino), parent: InodeId(parent), name: Name::new(name).ok()? })
             }
-            LOST => Some(TraceItem::Lost(self.number()?)),
+            LOST => Some(TraceItem::Lost(self.take()?)),
             tag => {
-                let op = TracedOp::of_number(tag.checked_sub(FIRST_OP)?)?;
+                let (op, began) = (TracedOp::of_number(tag.checked_sub(FIRST_OP)?)?, self.time()?);
+                let (took, thread, ino, handle, offset, len, result, errno) = self.take()?;
+                let (took, ino) = (Duration::from_nanos(took), InodeId(ino));
                 Some(TraceItem::Op(OperationRecord {
                     op,
-                    began: self.time()?,
-                    took: Duration::from_nanos(self.number()?),
-                    thread: self.number()?.try_into().ok()?,
-                    ino: InodeId(self.number()?),
-                    handle: self.number()?,
-                    offset: self.number()?,
-                    len: self.number()?,
-                    result: self.number()?,
-                    errno: self.number()?.try_into().ok()?,
+                    began,
+                    took,
+                    thread,
+                    ino,
+                    handle,
+                    offset,
+                    len,
+                    result,
+                    errno,
                 }))
             }
         }
     }
 
-    fn byte(&mut self) -> Option<u8> {
-        let (&first, rest) = self.rest.split_first()?;
+    fn take<T: Deserialize<'a>>(&mut self) -> Option<T> {
+        let (fields, rest) = postcard::take_from_bytes(self.rest).ok()?;
         self.rest = rest;
-        Some(first)
-    }
-
-    fn number(&mut self) -> Option<u64> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            if bits << shift >> shift != bits {
-                return None;
-            }
-            number |= bits << shift;
-            if byte < 0x80 {
-                return Some(number);
-            }
-        }
-        None
+        Some(fields)
     }
 
     fn time(&mut self) -> Option<Duration> {
-        let zigzag = self.number()?;
-        let difference = (zigzag >> 1).cast_signed() ^ -((zigzag & 1).cast_signed());
-        self.last = self.last.wrapping_add(difference.cast_unsigned());
+        self.last = self.last.wrapping_add_signed(self.take()?);
         Some(Duration::from_nanos(self.last))
     }
 }

@@ -6,7 +6,7 @@
 use crate::format::TraceEncoder;
 use crate::operation::{OperationRecord, TraceItem};
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -63,7 +63,7 @@ impl TraceRecorder {
     /// # Errors
     /// `Exists` while another recording is being read.
     pub fn open(&self) -> Result<()> {
-        let mut stream = self.stream();
+        let mut stream = self.stream.lock();
         if stream.is_some() {
             return Err(Error::new(
                 ErrorKind::Exists,
@@ -74,7 +74,7 @@ impl TraceRecorder {
         let mut encoder = TraceEncoder::new(SystemTime::now());
         let ready = BytesMut::from(&encoder.take()[..]);
         *stream = Some(TraceStream { began, encoder, ready });
-        *self.queue() = RecordQueue { began: Some(began), ..RecordQueue::default() };
+        *self.queue.lock() = RecordQueue { began: Some(began), ..RecordQueue::default() };
         self.is_stopped.store(false, Ordering::Release);
         self.is_recording.store(true, Ordering::Release);
         Ok(())
@@ -88,8 +88,8 @@ impl TraceRecorder {
     /// Ends the recording, because the reader has closed the trace.
     pub fn close(&self) {
         self.is_recording.store(false, Ordering::Release);
-        *self.queue() = RecordQueue::default();
-        *self.stream() = None;
+        *self.queue.lock() = RecordQueue::default();
+        *self.stream.lock() = None;
     }
 
     /// Ends the trace after the current entries. Returns whether a program is reading it.
@@ -112,7 +112,7 @@ impl TraceRecorder {
     }
 
     fn push(&self, item: impl FnOnce(Instant) -> Option<TraceItem>) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let Some(item) = queue.began.and_then(item) else { return };
         if queue.items.len() >= QUEUE_MAX {
             queue.lost += 1;
@@ -135,17 +135,17 @@ impl TraceRecorder {
         if self.ready_bytes() < len {
             self.encode();
         }
-        let mut stream = self.stream();
+        let mut stream = self.stream.lock();
         let Some(stream) = stream.as_mut() else { return Bytes::new() };
         let len = len.min(stream.ready.len());
         stream.ready.split_to(len).freeze()
     }
 
     fn encode(&self) {
-        let mut stream = self.stream();
+        let mut stream = self.stream.lock();
         let Some(stream) = stream.as_mut() else { return };
         let (items, lost) = {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             (std::mem::take(&mut queue.items), std::mem::take(&mut queue.lost))
         };
         items.iter().for_each(|item| stream.encoder.add(item));
@@ -159,15 +159,7 @@ impl TraceRecorder {
     }
 
     fn ready_bytes(&self) -> usize {
-        self.stream().as_ref().map_or(0, |stream| stream.ready.len())
-    }
-
-    fn queue(&self) -> MutexGuard<'_, RecordQueue> {
-        self.queue.lock()
-    }
-
-    fn stream(&self) -> MutexGuard<'_, Option<TraceStream>> {
-        self.stream.lock()
+        self.stream.lock().as_ref().map_or(0, |stream| stream.ready.len())
     }
 }
 
