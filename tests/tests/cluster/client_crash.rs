@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Write;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
-use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, mounted_or_skip, run, wait_until, write_file};
+use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, run, small_mounted_or_skip, wait_until, write_file};
 
 const BIG: usize = 150 << 20;
 
@@ -72,7 +72,7 @@ fn writes_into(process: &std::process::Child, dir: &std::path::Path) -> bool {
 #[test]
 #[ignore = "long tier"]
 fn a_killed_get_leaves_nothing_behind() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let (big, out) = (cluster.dir().join("big"), cluster.dir().join("out"));
     write_file(&big, &Noise::new(1).bytes(BIG));
     fs::create_dir(&out).expect("mkdir");
@@ -101,7 +101,7 @@ fn write_and_sync(path: &std::path::Path, content: &[u8]) {
 /// Regression: fsync reached only the client's own disk.
 #[test]
 fn regression_05_what_fsync_acknowledged_needs_neither_the_client_nor_its_cache() {
-    let Some((cluster, mut mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mut mount)) = small_mounted_or_skip() else { return };
     let content = Noise::new(5).bytes(3_000_000);
     let mut file = fs::File::create(mount.join("f")).expect("creates");
     file.write_all(&content).expect("writes");
@@ -117,7 +117,7 @@ fn a_killed_mount_leaves_the_old_version() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let mut mount = Mount::start_with(&cluster, "mnt", &["-o", "commit=0"]);
     write_and_sync(&mount.join("kept"), b"the old version");
     let mut over = fs::OpenOptions::new().write(true).truncate(true).open(mount.join("kept")).expect("opens");
@@ -144,7 +144,7 @@ fn a_killed_mount_leaves_the_log_of_a_program_that_was_still_writing() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let mut mount = Mount::start_with(&cluster, "mnt", &["-o", "commit=1"]);
     let mut log = fs::File::create(mount.join("log")).expect("creates");
     let mut written = Vec::new();
@@ -169,7 +169,7 @@ fn a_killed_mount_leaves_the_log_of_a_program_that_was_still_writing() {
 #[test]
 #[ignore = "long tier"]
 fn put_from_standard_input_is_whole_or_absent() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let content = Noise::new(3).bytes(18 << 20);
     torchfs_tests::run_with_input(&mut cluster.command(["put", "-", "/piped"]), &content).ok();
     assert!(cluster.torchfs(["cat", "/piped"]).stdout == content);

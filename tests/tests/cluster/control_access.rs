@@ -20,7 +20,7 @@ fn mounted_for_all() -> Option<(Cluster, Mount)> {
     if !fuse_or_skip() {
         return None;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     fs::set_permissions(cluster.dir(), Permissions::from_mode(0o755)).expect("chmod");
     let mount = Mount::start_with(&cluster, "mnt", &["-o", "allow_other"]);
     for (path, mode) in [("data/both", 0o644), ("data/anna", 0o640), ("data/root", 0o600), ("private/secret", 0o644)] {

@@ -295,7 +295,7 @@ fn regression_06_close_reports_what_could_not_be_stored() {
 /// Regression: none of these operations was supported.
 #[test]
 fn regression_20_cuts_attributes_links_locks_and_xattrs() {
-    let Some((_cluster, mount)) = mounted_or_skip() else { return };
+    let Some((_cluster, mount)) = small_mounted_or_skip() else { return };
     shell(
         mount.path(),
         "echo x > f; chmod 640 f; touch -d '2001-02-03 04:05:06.123456789' f
@@ -486,7 +486,7 @@ fn what_one_client_writes_another_reads() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let (one, two) = (Mount::start(&cluster, "one"), Mount::start(&cluster, "two"));
     for round in 0..5 {
         let text = format!("round {round} {}", "x".repeat(round * 100_000));

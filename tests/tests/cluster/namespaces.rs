@@ -18,7 +18,7 @@ fn cluster_or_skip() -> Option<Cluster> {
         println!("skipped: no right to make namespaces");
         return None;
     }
-    let cluster = fuse_or_skip().then(Cluster::start)?;
+    let cluster = fuse_or_skip().then(Cluster::start_small)?;
     fs::set_permissions(cluster.dir(), Permissions::from_mode(0o755)).expect("chmod");
     Some(cluster)
 }

@@ -102,7 +102,7 @@ fn a_folder_can_have_a_profile_of_its_own() {
 /// stays a pipe.
 #[test]
 fn what_a_pipe_gives_is_stored_as_a_file() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let bash = |script: &str| {
         let mut command = Command::new("bash");
         command.args(["-euc", script]).env("TORCHFS", binary()).env("TORCHFS_META", cluster.meta_addrs());
@@ -122,7 +122,7 @@ fn what_a_pipe_gives_is_stored_as_a_file() {
 
 #[test]
 fn owners_and_empty_things_are_kept() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
     fs::create_dir_all(source.join("empty-folder")).expect("mkdir");
     write_file(&source.join("empty-file"), b"");

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::Path;
-use torchfs_tests::{Mount, mounted_or_skip, wait_until};
+use torchfs_tests::{Mount, small_mounted_or_skip, wait_until};
 
 fn create_unnamed(directory: &Path) -> File {
     open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::from_raw_mode(0o640))
@@ -19,7 +19,7 @@ fn name(file: &File, path: &Path) -> rustix::io::Result<()> {
 
 #[test]
 fn an_unnamed_file_appears_whole_when_it_gets_a_name() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");
     let directory = mount.join("data");
     fs::create_dir(&directory).expect("mkdir");
@@ -43,7 +43,7 @@ fn an_unnamed_file_appears_whole_when_it_gets_a_name() {
 #[test]
 #[ignore = "long tier"]
 fn an_unnamed_file_is_gone_when_it_is_closed() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let mut file = create_unnamed(mount.path());
     file.write_all(&[7; 100_000]).expect("writes");
     drop(file);

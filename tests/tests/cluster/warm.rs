@@ -7,8 +7,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use torchfs_tests::{
-    Cluster, CommandOutput, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, run, run_with_input, wait_until,
-    write_file,
+    Cluster, CommandOutput, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, run, run_with_input,
+    small_mounted_or_skip, wait_until, write_file,
 };
 
 const FILES: usize = 200;
@@ -160,7 +160,7 @@ fn a_file_that_another_client_replaced_is_brought_anew() {
 #[test]
 #[ignore = "long tier"]
 fn what_cannot_be_warmed_is_named() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster, 8, 100);
     let text = warm(&cluster, mount.join("data/none"), &[]).failed_with(exit::NOT_FOUND);
     assert!(text.contains("data/none") && text.contains("no such file"), "{text}");
@@ -296,7 +296,7 @@ fn what_is_pinned_stays_under_pressure_and_over_a_remount_until_it_is_unpinned()
 #[test]
 #[ignore = "long tier"]
 fn what_cannot_be_pinned_is_named() {
-    let Some((cluster, mount)) = mounted_or_skip() else { return };
+    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster, 8, 100);
     let text = pin(&cluster, mount.join("none")).failed_with(exit::NOT_FOUND);
     assert!(text.contains("/none: no such file"), "{text}");
