@@ -96,7 +96,8 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
         None => Path::new(source).file_name().filter(|_| !Path::new(source).is_dir()),
     }))?;
     let links = LinkHandling::for_recursive(args.recursive);
-    let copy = Upload { client, target, links, options, state, access: args.bucket.access(), is_quiet: global.quiet };
+    let copy =
+        PutCommand { client, target, links, options, state, access: args.bucket.access(), is_quiet: global.quiet };
     let bar = ProgressDisplay::start("put", copy.options.progress.clone(), global);
     let (mut results, mut hints) = (BatchResult::new("put"), Vec::new());
     for (number, source) in sources.iter().enumerate() {
@@ -122,7 +123,7 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
 }
 
 /// Settings for all sources.
-struct Upload<'a> {
+struct PutCommand<'a> {
     client: Client,
     target: TargetPath,
     links: LinkHandling,
@@ -132,7 +133,7 @@ struct Upload<'a> {
     is_quiet: bool,
 }
 
-impl Upload<'_> {
+impl PutCommand<'_> {
     async fn stdin(&self) -> CommandResult {
         let path = match &self.target {
             TargetPath::As(path) => path,

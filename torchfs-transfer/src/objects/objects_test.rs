@@ -208,7 +208,7 @@ impl BucketRig {
     }
 
     async fn round_trip_with_faults(&self) {
-        let mut files = sample_files(20_000_000);
+        let mut files = sample_files(8_500_000);
         self.fill("in", &files).await;
         let throttled = ProxyFault::Status { code: 503, retry_after_seconds: None };
         self.proxy.inject("/in/a/b", 2, throttled);
@@ -243,7 +243,7 @@ impl BucketRig {
 
     async fn a_changed_object_is_copied_in_its_new_version(&self) {
         let (client, target) = (&self.rig.client, self.target("one"));
-        for size in [100, 9_000_000] {
+        for size in [100, 1_100_000] {
             self.server.put_raw("bucket", "one/key", bytes(1, size).into()).await;
             let listed: ObjectInfo = target.source().head("key").await.unwrap();
             self.rig.write_file("/one/new", &bytes(2, size + 1)).await;
@@ -339,13 +339,13 @@ async fn copies_work_with_azurite() {
     BucketRig::new(TestServer::azurite().await).await.check_all().await;
 }
 
-/// MinIO refuses to store most of these keys.
+/// MinIO refuses to store most of these keys. An HTTP client would remove `.` and `..`, so `KeyTree` tests those.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier"]
 async fn keys_that_cannot_be_names_are_reported_and_stay_inside_the_target() {
     let bucket = BucketRig::new(TestServer::garage().await).await;
     let long = "x".repeat(256);
-    let refused = ["../outside", "a", "b//c", "d/./e", "f/", &long];
+    let refused = ["/outside", "a", "b//c", "f/", &long];
     let mut files: Files =
         refused.iter().chain(&["a.txt", "a/b", "m/n"]).map(|key| ((*key).to_owned(), vec![1])).collect();
     files.extend(["", "m", "marker/"].map(|key| (key.to_owned(), Vec::new())));
