@@ -12,6 +12,7 @@ mod sim;
 mod sync;
 mod trace;
 mod units;
+mod unpack;
 mod values;
 mod warm;
 
@@ -31,6 +32,7 @@ pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
 pub use units::{ByteSize, CacheSize, KeepTime, TimeSpan};
+pub use unpack::UnpackArgs;
 pub use values::{Peers, address};
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
 
@@ -139,6 +141,8 @@ pub enum CliCommand {
     Get(GetArgs),
     /// Copy what is new or has changed in a directory or bucket, into or out of TorchFS. --delete makes both equal
     Sync(SyncArgs),
+    /// Make the members of tar and zip archives into files; those of stored tar archives without a copy
+    Unpack(UnpackArgs),
     /// List directories
     Ls(LsArgs),
     /// Write files to stdout

@@ -42,6 +42,7 @@ mod sync;
 mod tasks;
 #[cfg(test)]
 mod tree_test;
+mod unpack;
 #[cfg(test)]
 mod untrusted_test;
 mod walk;
@@ -61,3 +62,6 @@ pub use stream::{get_stream, put_stream};
 pub use sync::options::SyncOptions;
 pub use sync::report::{PlannedAction, SyncReport};
 pub use sync::{sync_from_cluster, sync_to_cluster};
+pub use unpack::options::{ArchiveSource, UnpackOptions};
+pub use unpack::report::{NameCollision, UnpackProblem, UnpackReport};
+pub use unpack::unpack;

@@ -46,6 +46,7 @@ mod token;
 mod trace;
 mod umount;
 mod undelete;
+mod unpack;
 mod up;
 mod versions;
 mod warm;
@@ -104,6 +105,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
             None => get::run(global, args, &mut stop).await,
         },
         CliCommand::Sync(args) => sync::run(global, args, &mut stop).await,
+        CliCommand::Unpack(args) => unpack::run(global, args, &mut stop).await,
         CliCommand::Rm(args) => rm::run(global, args, &mut stop).await,
         CliCommand::Warm(args) => warm::run(global, args, &mut stop).await,
         CliCommand::Trace(args) => trace::run(global, args, &mut stop).await,

@@ -19,6 +19,7 @@
 mod file_content;
 mod location;
 mod reader;
+mod sharing;
 
 pub(crate) use file_content::Origin;
 pub use file_content::{FileContent, ListedStripes};

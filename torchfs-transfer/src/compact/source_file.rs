@@ -122,6 +122,10 @@ impl SourceStripe {
         let shape = &self.shape;
         let (Profile { data, parity, .. }, data_bytes) = (shape.profile, u64::from(shape.data_bytes));
         let full = data_bytes * u64::from(data + parity) / u64::from(data);
+        // Files share these bytes, such as an archive and its members. Moving one of them would free nothing.
+        if self.live_bytes > data_bytes {
+            return false;
+        }
         saves_space(stored_bytes(shape), full) || self.live_bytes * 100 < data_bytes * SPARSE_PERCENT_MAX
     }
 }

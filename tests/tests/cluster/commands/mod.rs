@@ -10,6 +10,7 @@ mod privileges;
 mod repair;
 mod sync;
 mod undelete;
+mod unpack;
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;

@@ -1,0 +1,47 @@
+//! Arguments of `torchfs unpack`.
+
+use clap::Args;
+use std::ffi::OsString;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  torchfs unpack '/shards/*.tar' /train      archives in TorchFS: no data is written
+  torchfs unpack -s '/shards/*.tar' /train   n014.tar becomes /train/n014/
+  torchfs unpack images.zip b.tar.gz /data   archives on this machine
+  cat a.tar.part* | torchfs unpack - /data   from stdin
+
+The members of an uncompressed tar archive in TorchFS share its stored bytes, and stay when the archive is removed. All \
+other archives are copied: zip, and tar with gzip, zstd, bzip2 or xz. The content tells the format.
+
+A relative ARCHIVE is on this machine, unless it is in a mount. One that begins with / is in TorchFS or on this machine, \
+wherever it exists. If both have it, write //PATH or use --local. Quote patterns for archives in TorchFS.
+
+Of members with the same name the last one stays, as with tar; the summary says so. Existing files are replaced unless they \
+are equal, so after an interruption the same command continues. No member is written outside of DIR.")]
+pub struct UnpackArgs {
+    /// Unpack each archive into a directory of its own, with the archive's name
+    #[arg(short, long)]
+    pub separate: bool,
+    /// All archives are files on this machine
+    #[arg(long)]
+    pub local: bool,
+    /// List the files and links that would be created, and change nothing
+    #[arg(short = 'n', long)]
+    pub dry_run: bool,
+    /// Leave out matching members, with the rules of .gitignore. Can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub exclude: Vec<String>,
+    /// Also unpack what macOS adds to archives: ._*, .DS_Store and __MACOSX
+    #[arg(long)]
+    pub keep_macos_files: bool,
+    /// Copy permissions exactly, including setuid and setgid bits
+    #[arg(short, long)]
+    pub preserve_permissions: bool,
+    /// Print a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Tar or zip archives, or - for stdin; then the directory in TorchFS, which is created if necessary
+    #[arg(required = true, num_args = 2.., value_names = ["ARCHIVE", "DIR"])]
+    pub paths: Vec<OsString>,
+}

@@ -1,0 +1,168 @@
+//! [`ContentWriter`]: stores the content of members. Bytes that the existing file has already are not written again.
+
+use super::member::{ContentPart, MemberContent};
+use crate::source::extents_at;
+use crate::tasks::stripes_in_flight;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::mpsc;
+use torchfs_core::content::FileContent;
+use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::settings::PACK_BYTES_MAX;
+use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker};
+use torchfs_core::{Client, Result};
+
+/// Files that are compared with their member at a time.
+const COMPARISONS_AT_ONCE: usize = 64;
+
+/// Where the content of a member is.
+#[derive(Clone, Debug, Default)]
+pub struct MemberExtents {
+    pub extents: Vec<Extent>,
+    /// The stripes that were written for it.
+    pub stripes: Vec<Stripe>,
+    pub written_bytes: u64,
+    /// Whether the archive has failed before the end of the member.
+    pub is_partial: bool,
+}
+
+impl MemberExtents {
+    fn shared(extents: Vec<Extent>) -> Self {
+        MemberExtents { extents, ..MemberExtents::default() }
+    }
+
+    /// Whether a file consists of the same bytes of the same stripes.
+    pub fn are_those_of(&self, file: &FileContent) -> bool {
+        let extents = file.range(0..file.attr().size).ok().and_then(|all| all.shared_extents(0));
+        self.written_bytes == 0 && extents.is_some_and(|extents| merged(&extents) == merged(&self.extents))
+    }
+}
+
+/// Writes stripes of one profile.
+#[derive(Clone, Copy, Debug)]
+pub struct ContentWriter<'a> {
+    pub client: &'a Client,
+    pub profile: Profile,
+    /// Counts the bytes without writing them.
+    pub is_dry_run: bool,
+}
+
+impl ContentWriter<'_> {
+    /// Stores contents, each with the existing file that may be equal to it. Small ones share stripes.
+    ///
+    /// # Errors
+    /// Errors of the cluster.
+    pub async fn store(self, contents: Vec<(MemberContent, Option<&FileContent>)>) -> Result<Vec<MemberExtents>> {
+        let mut stored = vec![MemberExtents::default(); contents.len()];
+        let mut comparisons = Vec::new();
+        for (index, (content, existing)) in contents.into_iter().enumerate() {
+            match content {
+                MemberContent::Stored(extents) => stored[index].extents = extents,
+                MemberContent::InMemory(part) => {
+                    comparisons.push(async move { (index, self.equal_extents(&part, existing).await, part) });
+                }
+                MemberContent::Following { parts, data_bytes } => {
+                    stored[index] = self.store_following(parts, data_bytes, existing).await?;
+                }
+            }
+        }
+        let (mut packer, mut stripes) = (StripePacker::new(self.profile), Vec::new());
+        for (index, equal, part) in stream::iter(comparisons).buffered(COMPARISONS_AT_ONCE).collect::<Vec<_>>().await {
+            match (equal, part.data.len() as u64) {
+                (Some(extents), _) => stored[index].extents = extents,
+                (None, len @ ..=PACK_BYTES_MAX) => stripes.extend(packer.push((index, part), len as u32)),
+                (None, _) => stripes.push(self.alone(index, part)),
+            }
+        }
+        let writes: Vec<_> = stripes.into_iter().chain(packer.finish()).map(|packed| self.write(packed)).collect();
+        let mut written = stream::iter(writes).buffer_unordered(stripes_in_flight(self.client, self.profile));
+        while let Some(files) = written.try_next().await? {
+            files.into_iter().for_each(|(index, extents)| stored[index] = extents);
+        }
+        Ok(stored)
+    }
+
+    async fn store_following(
+        self,
+        mut parts: mpsc::Receiver<ContentPart>,
+        mut missing_bytes: u64,
+        existing: Option<&FileContent>,
+    ) -> Result<MemberExtents> {
+        let store = |part: ContentPart| {
+            missing_bytes -= part.data.len() as u64;
+            async move {
+                match self.equal_extents(&part, existing).await {
+                    Some(extents) => Ok(MemberExtents::shared(extents)),
+                    None => self.write(self.alone(0, part)).await.map(|mut files| files.remove(0).1),
+                }
+            }
+        };
+        let parts = stream::poll_fn(|context| parts.poll_recv(context)).map(store);
+        let stored: Vec<_> = parts.buffered(stripes_in_flight(self.client, self.profile)).try_collect().await?;
+        let mut all = MemberExtents { is_partial: missing_bytes > 0, ..MemberExtents::default() };
+        for part in stored {
+            all.extents.extend(part.extents);
+            all.stripes.extend(part.stripes);
+            all.written_bytes += part.written_bytes;
+        }
+        Ok(all)
+    }
+
+    /// The extents of a file that have the bytes of a part. A file that cannot be read differs, and so is replaced.
+    async fn equal_extents(self, part: &ContentPart, file: Option<&FileContent>) -> Option<Vec<Extent>> {
+        let (file, mut ranges, mut extents) = (file?, Vec::new(), Vec::new());
+        for offsets in &part.ranges {
+            let range = file.range(offsets.clone()).ok()?;
+            extents.extend(range.shared_extents(offsets.start)?);
+            ranges.push(range);
+        }
+        let mut rest = &part.data[..];
+        for bytes in self.client.content().read_many(ranges).await {
+            rest = rest.strip_prefix(&bytes.ok()?[..])?;
+        }
+        Some(extents)
+    }
+
+    /// The stripe of a part that has one for itself.
+    fn alone(self, index: usize, part: ContentPart) -> PackedStripe<(usize, ContentPart)> {
+        let shape = StripeShape::for_content(self.profile, part.data.len() as u64);
+        PackedStripe { shape, places: vec![PackedFile { file: (index, part), offset: 0, len: shape.data_bytes }] }
+    }
+
+    async fn write(self, packed: PackedStripe<(usize, ContentPart)>) -> Result<Vec<(usize, MemberExtents)>> {
+        let stripe = match self.is_dry_run {
+            true => None,
+            false => Some(self.client.stripes().write(packed.shape, bytes_of(&packed)).await?),
+        };
+        let locate = |PackedFile { file: (index, part), offset, len }: PackedFile<(usize, ContentPart)>| {
+            let extents = stripe.iter().flat_map(|stripe| extents_at(&part.ranges, stripe.id, offset)).collect();
+            let stripes = stripe.iter().cloned().collect();
+            (index, MemberExtents { extents, stripes, written_bytes: len.into(), is_partial: false })
+        };
+        Ok(packed.places.into_iter().map(locate).collect())
+    }
+}
+
+fn bytes_of(packed: &PackedStripe<(usize, ContentPart)>) -> Bytes {
+    if let [only] = &packed.places[..] {
+        return only.file.1.data.clone();
+    }
+    let mut data = vec![0; packed.shape.data_bytes as usize];
+    for place in &packed.places {
+        data[place.offset as usize..][..place.len as usize].copy_from_slice(&place.file.1.data);
+    }
+    data.into()
+}
+
+/// Joins extents that follow each other in the file and in their stripe.
+fn merged(extents: &[Extent]) -> Vec<Extent> {
+    let mut merged: Vec<Extent> = Vec::new();
+    for next in extents {
+        let start = (next.offset, next.stripe, next.stripe_offset);
+        match merged.last_mut() {
+            Some(last) if (last.end(), last.stripe, last.stripe_offset + last.len) == start => last.len += next.len,
+            _ => merged.push(*next),
+        }
+    }
+    merged
+}

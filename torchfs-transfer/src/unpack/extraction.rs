@@ -1,0 +1,288 @@
+//! [`Extraction`]: creates the members of all archives in their order, and counts what happens to each of them.
+
+use super::archive_file::changed;
+use super::commit::{self, EntryCreation, EntryInode, NameOccupant};
+use super::content::{ContentWriter, MemberExtents};
+use super::directories::{DirectoryTable, REQUESTS_AT_ONCE, if_exists};
+use super::group::{MemberGroup, Omission};
+use super::member::{Member, MemberContent, split};
+use super::options::UnpackOptions;
+use super::report::{NameCollision, UnpackProblem, UnpackReport};
+use super::steps::ExtractionStep;
+use crate::op_queue::is_of_the_cluster;
+use futures::{StreamExt, stream};
+use std::collections::{HashMap, VecDeque};
+use std::ffi::OsStr;
+use std::hash::BuildHasher;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::content::FileContent;
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{Attr, ContentChange, FileKind, Name, NewKind, SetTime};
+use torchfs_core::text::printable;
+use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+
+/// One run.
+#[derive(Debug)]
+pub struct Extraction<'a> {
+    client: &'a Client,
+    options: &'a UnpackOptions,
+    writer: ContentWriter<'a>,
+    directories: DirectoryTable<'a>,
+    /// The archive of each file and link so far, by the hash of its path. Paths would take ten times the memory.
+    archives: HashMap<u64, usize>,
+    archive: usize,
+    report: UnpackReport,
+}
+
+/// Where a member goes, and what is there.
+#[derive(Debug, Default)]
+struct MemberPlace {
+    /// `None` in a dry run, if the directory does not exist.
+    parent: Option<InodeId>,
+    existing: Option<Attr>,
+    /// The existing file, if only its content can differ from the member.
+    similar_file: Option<Box<FileContent>>,
+    is_equal_link: bool,
+    /// The file of a hard link.
+    linked: Option<InodeId>,
+}
+
+impl<'a> Extraction<'a> {
+    pub fn new(client: &'a Client, target: &'a [u8], profile: Profile, options: &'a UnpackOptions) -> Self {
+        let writer = ContentWriter { client, profile, is_dry_run: options.is_dry_run };
+        let directories = DirectoryTable::new(client, target, options.is_dry_run);
+        let (archives, archive, report) = Default::default();
+        Extraction { client, options, writer, directories, archives, archive, report }
+    }
+
+    pub fn begin_archive(&mut self, archive: usize) {
+        self.archive = archive;
+    }
+
+    /// Records how the archive has ended, and gives its directories their attributes.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn end_archive(&mut self, ended: Result<()>) -> Result<()> {
+        let archive = self.archive;
+        self.report.failed.extend(ended.err().map(|error| UnpackProblem { archive, member: None, error }));
+        self.directories.set_attributes().await
+    }
+
+    pub fn into_report(self) -> UnpackReport {
+        self.report
+    }
+
+    /// Creates the next members of the archive.
+    ///
+    /// # Errors
+    /// Errors of the cluster, or if the archive's stripes are gone. Those of single members are in the report.
+    pub async fn add(&mut self, group: MemberGroup) -> Result<()> {
+        self.directories.create_target().await?;
+        self.report.setuid_removed += group.setuid_removed;
+        for (name, omission) in group.omitted {
+            match omission {
+                Omission::Excluded => self.report.excluded += 1,
+                Omission::OfMacOs => self.report.macos_files += 1,
+                Omission::Invalid(error) => self.fail(&name, error)?,
+                Omission::Special(what) => {
+                    let error = Error::new(ErrorKind::Unsupported, format!("is a {what}"));
+                    self.report.skipped.push(self.problem(&name, error));
+                }
+            }
+        }
+        let mut waiting = VecDeque::from(group.members);
+        while !waiting.is_empty() {
+            let ExtractionStep { members, repeated } = ExtractionStep::take(&mut waiting);
+            self.report.repeated += repeated;
+            for path in self.directories.create_for(&members).await? {
+                self.count_replaced(&path);
+            }
+            let (directories, others): (Vec<_>, Vec<_>) = members.into_iter().partition(Member::is_directory);
+            for directory in directories {
+                match self.directories.note_attributes(&directory) {
+                    Ok(()) => self.report.directories += 1,
+                    Err(error) => self.fail(&directory.path, error)?,
+                }
+            }
+            let (hard_links, others) = others.into_iter().partition(|member| member.link_to.is_some());
+            self.create(others).await?;
+            self.create(hard_links).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates files and links with different names.
+    async fn create(&mut self, members: Vec<Member>) -> Result<()> {
+        let (mut members, places) = self.find_places(members).await?;
+        let contents = members.iter_mut().zip(&places).map(|(member, place)| {
+            (std::mem::replace(&mut member.content, MemberContent::Stored(Vec::new())), place.similar_file.as_deref())
+        });
+        let contents: Vec<_> = contents.collect();
+        let stored = self.writer.store(contents).await?;
+        let (mut entries, mut created) = (Vec::new(), Vec::new());
+        for ((member, place), stored) in members.into_iter().zip(places).zip(stored) {
+            let written_bytes = stored.written_bytes;
+            if stored.is_partial {
+                // The error of the archive follows.
+            } else if place.is_equal_link || place.similar_file.as_ref().is_some_and(|file| stored.are_those_of(file)) {
+                self.report.unchanged += 1;
+                self.note_done(&member);
+            } else if let Some(parent) = place.parent.filter(|_| !self.options.is_dry_run) {
+                entries.push(creation(&member, parent, &place, stored)?);
+                created.push((member, written_bytes));
+            } else {
+                self.report.planned.push(path_buf(&member.path));
+                self.count_created(&member, written_bytes, occupant(&place));
+            }
+        }
+        let results = commit::create_all(self.client.namespace(), entries).await?;
+        let mut ended = Ok(());
+        for ((member, written_bytes), result) in created.into_iter().zip(results) {
+            match result {
+                Ok(occupant) => self.count_created(&member, written_bytes, occupant),
+                Err(error) if error.kind() == ErrorKind::Stale && written_bytes == 0 => ended = Err(changed()),
+                Err(error) => self.fail(&member.path, error)?,
+            }
+        }
+        ended
+    }
+
+    /// Returns the members that can be created, and their places.
+    async fn find_places(&mut self, members: Vec<Member>) -> Result<(Vec<Member>, Vec<MemberPlace>)> {
+        let searches: Vec<_> = members.iter().map(|member| self.find_place(member)).collect();
+        let results: Vec<_> = stream::iter(searches).buffered(REQUESTS_AT_ONCE).collect().await;
+        let mut placed = (Vec::new(), Vec::new());
+        for (member, result) in members.into_iter().zip(results) {
+            match result {
+                Ok(place) => placed.extend([(member, place)]),
+                Err(error) => self.fail(&member.path, error)?,
+            }
+        }
+        Ok(placed)
+    }
+
+    /// Sends no request for a new name in a new directory.
+    async fn find_place(&self, member: &Member) -> Result<MemberPlace> {
+        let (path, directory) = (&member.path[..], self.directories.get(split(&member.path).0)?);
+        let mut place = MemberPlace { parent: directory.ino, ..MemberPlace::default() };
+        let may_exist =
+            directory.has_entries || self.archives.contains_key(&self.hash(path)) || self.directories.contains(path);
+        if may_exist || member.link_to.is_some() {
+            Box::pin(self.examine(member, &mut place)).await?;
+        }
+        Ok(place)
+    }
+
+    /// Finds the file of a hard link, and compares the member with the entry that has its name.
+    async fn examine(&self, member: &Member, place: &mut MemberPlace) -> Result<()> {
+        if let Some(target) = &member.link_to {
+            // An older file of that name may have any content.
+            let is_unpacked = self.archives.contains_key(&self.hash(target));
+            let found = if is_unpacked { self.lookup(target).await? } else { None };
+            if found.is_none() && !(is_unpacked && self.options.is_dry_run) {
+                let message = format!("is a hard link to '{}', which was not unpacked", printable(target));
+                return Err(Error::new(ErrorKind::NotFound, message));
+            }
+            place.linked = found.map(|attr| attr.ino);
+        }
+        place.existing = self.lookup(&member.path).await?;
+        let (Some(there), inode) = (&place.existing, &member.inode) else { return Ok(()) };
+        let is_similar = (there.kind, there.mode, there.uid) == (inode.kind.kind(), inode.mode, inode.uid)
+            && inode.mtime.is_none_or(|mtime| mtime == there.mtime);
+        match &inode.kind {
+            _ if there.kind == FileKind::Directory && there.size > 0 => {
+                return Err(Error::new(ErrorKind::IsDirectory, "a directory has this name, and is not empty"));
+            }
+            _ if member.link_to.is_some() => place.is_equal_link = place.linked == Some(there.ino),
+            NewKind::Symlink(target) if is_similar => {
+                place.is_equal_link = self.client.namespace().read_link(there.ino).await? == *target;
+            }
+            NewKind::File if is_similar && there.size == member.size => {
+                let file = if_exists(self.client.content().open(there.ino).await)?;
+                place.similar_file = file.filter(|file| file.attr().version == there.version).map(Box::new);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn lookup(&self, path: &[u8]) -> Result<Option<Attr>> {
+        let (directory, name) = split(path);
+        let Some(parent) = self.directories.get(directory)?.ino else { return Ok(None) };
+        if_exists(self.client.namespace().lookup(parent, Name::new(name)?).await)
+    }
+
+    fn hash(&self, path: &[u8]) -> u64 {
+        self.archives.hasher().hash_one(path)
+    }
+
+    fn count_created(&mut self, member: &Member, written_bytes: u64, occupant: NameOccupant) {
+        // In a dry run, an earlier member has not occupied the name.
+        if occupant != NameOccupant::Nothing || self.archives.contains_key(&self.hash(&member.path)) {
+            self.count_replaced(&member.path);
+        }
+        if occupant == NameOccupant::EmptyDirectory {
+            self.directories.remove(&member.path);
+        }
+        *if member.is_file() { &mut self.report.files } else { &mut self.report.links } += 1;
+        self.report.bytes = self.report.bytes.saturating_add(member.size);
+        self.report.written_bytes += written_bytes;
+        self.note_done(member);
+    }
+
+    fn note_done(&mut self, member: &Member) {
+        self.archives.insert(self.hash(&member.path), self.archive);
+        self.options.progress.files.fetch_add(member.is_file().into(), Relaxed);
+    }
+
+    fn count_replaced(&mut self, path: &[u8]) {
+        match self.archives.remove(&self.hash(path)) {
+            None => self.report.replaced += 1,
+            Some(archive) if archive == self.archive => self.report.repeated += 1,
+            Some(earlier_archive) => {
+                self.report.collisions += 1;
+                let collision = NameCollision { path: path_buf(path), earlier_archive, later_archive: self.archive };
+                self.report.first_collision.get_or_insert(collision);
+            }
+        }
+    }
+
+    /// Records the failure of a member. Returns an error that concerns the whole cluster.
+    fn fail(&mut self, path: &[u8], error: Error) -> Result<()> {
+        if is_of_the_cluster(error.kind()) {
+            return Err(error.context(printable(path)));
+        }
+        self.report.failed.push(self.problem(path, error));
+        Ok(())
+    }
+
+    fn problem(&self, path: &[u8], error: Error) -> UnpackProblem {
+        UnpackProblem { archive: self.archive, member: Some(path_buf(path)), error }
+    }
+}
+
+fn creation(member: &Member, parent: InodeId, place: &MemberPlace, stored: MemberExtents) -> Result<EntryCreation> {
+    let (MemberExtents { extents, stripes, .. }, size_min) = (stored, member.size);
+    let mtime = member.inode.mtime.map_or(SetTime::Now, SetTime::At);
+    let content = ContentChange { keep_bytes: Some(0), extents, holes: Vec::new(), stripes, size_min, mtime };
+    let inode = match place.linked {
+        Some(ino) => EntryInode::Linked(ino),
+        None => EntryInode::New(member.inode.clone(), member.is_file().then_some(content)),
+    };
+    Ok(EntryCreation { parent, name: Name::new(split(&member.path).1)?, inode, occupant: occupant(place) })
+}
+
+fn occupant(place: &MemberPlace) -> NameOccupant {
+    match &place.existing {
+        None => NameOccupant::Nothing,
+        Some(attr) if attr.kind == FileKind::Directory => NameOccupant::EmptyDirectory,
+        Some(_) => NameOccupant::FileOrLink,
+    }
+}
+
+fn path_buf(path: &[u8]) -> PathBuf {
+    OsStr::from_bytes(path).into()
+}

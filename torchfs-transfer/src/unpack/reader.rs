@@ -1,0 +1,197 @@
+//! Reads one archive on a blocking thread: opens it, recognizes its format by its first bytes, and words its errors.
+
+use super::archive_file::{ArchiveCursor, ArchiveFile};
+use super::group::GroupSender;
+use super::options::ArchiveSource;
+use super::tar_format::{self, TarInput};
+use super::zip_format;
+use flate2::bufread::GzDecoder;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::runtime::Handle;
+use torchfs_core::text::printable;
+use torchfs_core::{Client, Error, ErrorKind, IoContext, Progress, Result};
+
+/// The buffer behind a pipe or a decompressor.
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// The largest window that zstd(1) writes, with `--long=31`.
+const ZSTD_WINDOW_LOG_MAX: u32 = 31;
+
+/// The format of an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ArchiveFormat {
+    Tar,
+    Zip,
+    Gzip,
+    Zstd,
+    Bzip2,
+    Xz,
+}
+
+impl ArchiveFormat {
+    fn of(start: &[u8]) -> Self {
+        match start {
+            // A tar archive begins with a name, which may look like any of the others.
+            _ if tar_format::is_header(start) => ArchiveFormat::Tar,
+            [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] | [b'P', b'K', 7, 8, ..] => ArchiveFormat::Zip,
+            [0x1f, 0x8b, ..] => ArchiveFormat::Gzip,
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => ArchiveFormat::Zstd,
+            [b'B', b'Z', b'h', b'1'..=b'9', ..] => ArchiveFormat::Bzip2,
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ArchiveFormat::Xz,
+            _ => ArchiveFormat::Tar,
+        }
+    }
+}
+
+/// Sends the members of an archive. Those before a failure are sent too, unless they may be damaged.
+///
+/// # Errors
+/// If the archive cannot be read to its end.
+pub fn read(client: &Client, archive: &ArchiveSource, mut sender: GroupSender) -> Result<()> {
+    let progress = sender.progress().clone();
+    let (format, result) = match open(client, archive, &progress)? {
+        OpenArchive::File(file) => read_file(Arc::new(file), &mut sender),
+        OpenArchive::Pipe(pipe) => read_pipe(CountedPipe { pipe, progress }, &mut sender),
+    }
+    .map_err(|error| explained(error, &sender))?;
+    let Err(error) = result else { return sender.send().map_err(|error| explained(error, &sender)) };
+    // A compressed stream has its checksums behind the members that they cover.
+    let is_compressed = !matches!(format, ArchiveFormat::Tar | ArchiveFormat::Zip);
+    let is_suspect = is_compressed && error.kind() != io::ErrorKind::UnexpectedEof && cause_of(&error).is_none();
+    let sent = if is_suspect || sender.is_empty() { sender.check_file() } else { sender.send() };
+    let error = explained(sent.err().unwrap_or(error), &sender);
+    match is_suspect && sender.has_sent {
+        true => Err(Error::new(error.kind(), format!("{error}; files that were unpacked from it may be damaged too"))),
+        false => Err(error),
+    }
+}
+
+enum OpenArchive {
+    File(ArchiveFile),
+    Pipe(File),
+}
+
+fn open(client: &Client, archive: &ArchiveSource, progress: &Progress) -> Result<OpenArchive> {
+    let mut file = match archive {
+        ArchiveSource::Stored(path) => {
+            let content =
+                Handle::current().block_on(async { client.content().open(client.stat(path).await?.ino).await });
+            return Ok(OpenArchive::File(ArchiveFile::Stored(client.clone(), Box::new(content?))));
+        }
+        ArchiveSource::Local(path) => File::open(path).io(|| "open it")?,
+        ArchiveSource::Stdin => File::from(io::stdin().as_fd().try_clone_to_owned().io(|| "open it")?),
+    };
+    let found = file.metadata().io(|| "look at it")?;
+    if !found.is_file() || file.stream_position().io(|| "look at it")? > 0 {
+        return Ok(OpenArchive::Pipe(file));
+    }
+    if *archive == ArchiveSource::Stdin {
+        progress.bytes_total.fetch_add(found.len(), Relaxed);
+    }
+    Ok(OpenArchive::File(ArchiveFile::Local(file, Box::new(found))))
+}
+
+/// Returns the format, and the result of reading the members.
+fn read_file(file: Arc<ArchiveFile>, sender: &mut GroupSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
+    sender.file = Some(file.clone());
+    let mut cursor = ArchiveCursor::new(file.clone(), sender.progress().clone());
+    let format = ArchiveFormat::of(&tar_format::read_block(&mut cursor)?);
+    cursor.rewind()?;
+    let result = match (format, &*file) {
+        (ArchiveFormat::Zip, _) => zip_format::read(ArchiveCursor::new(file.clone(), Arc::default()), cursor, sender),
+        // The stripes of another profile would not give the files the redundancy of their directory.
+        (ArchiveFormat::Tar, ArchiveFile::Stored(_, content))
+            if content.attr().profile == Some(sender.profile)
+                && content.range(0..file.size()).map_err(io::Error::other)?.shared_extents(0).is_some() =>
+        {
+            tar_format::read(TarInput::Shared(cursor, content), sender)
+        }
+        _ => read_stream(format, cursor, sender),
+    };
+    Ok((format, result))
+}
+
+/// As [`read_file`].
+fn read_pipe(mut pipe: CountedPipe, sender: &mut GroupSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
+    let start = tar_format::read_block(&mut pipe)?;
+    let format = ArchiveFormat::of(&start);
+    Ok((format, read_stream(format, BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(pipe)), sender)))
+}
+
+fn read_stream(format: ArchiveFormat, input: impl BufRead, sender: &mut GroupSender) -> io::Result<()> {
+    let plain: Box<dyn Read + '_> = match format {
+        ArchiveFormat::Tar => Box::new(input),
+        ArchiveFormat::Gzip => Box::new(GzipStreams(Some(GzDecoder::new(input)))),
+        ArchiveFormat::Bzip2 => Box::new(bzip2::bufread::MultiBzDecoder::new(input)),
+        ArchiveFormat::Xz => Box::new(lzma_rust2::XzReader::new(input, true)),
+        ArchiveFormat::Zstd => {
+            let mut decoder = zstd::Decoder::with_buffer(input)?;
+            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+            Box::new(decoder)
+        }
+        ArchiveFormat::Zip => {
+            let message = "a zip archive cannot be read from a pipe, because its index is at its end; save it first";
+            return Err(io::Error::other(Error::new(ErrorKind::InvalidInput, message)));
+        }
+    };
+    tar_format::read(TarInput::Streamed(&mut BufReader::with_capacity(BUFFER_BYTES, plain)), sender)
+}
+
+/// The error of this crate that has passed through a decoder.
+fn cause_of(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Errors of formats and decoders mean damage.
+fn explained(error: io::Error, sender: &GroupSender) -> Error {
+    if let Some(cause) = cause_of(&error) {
+        return cause.clone();
+    }
+    let place = sender.latest_name.as_ref().map(|name| format!(" in or after the member '{}'", printable(name)));
+    let place = place.unwrap_or_default();
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => Error::new(ErrorKind::Corrupt, format!("is truncated{place}")),
+        _ => Error::new(ErrorKind::Corrupt, format!("is damaged{place}: {error}")),
+    }
+}
+
+/// Reads gzip streams that follow each other. Like gzip(1), it accepts the zeros with which some programs pad their output.
+struct GzipStreams<R>(Option<GzDecoder<R>>);
+
+impl<R: BufRead> Read for GzipStreams<R> {
+    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
+        while let Some(decoder) = &mut self.0 {
+            let bytes = decoder.read(room)?;
+            if bytes > 0 || room.is_empty() {
+                return Ok(bytes);
+            }
+            let input = decoder.get_mut();
+            while input.fill_buf()?.first() == Some(&0) {
+                input.consume(1);
+            }
+            let has_more = !input.fill_buf()?.is_empty();
+            self.0 = self.0.take().filter(|_| has_more).map(|ended| GzDecoder::new(ended.into_inner()));
+        }
+        Ok(0)
+    }
+}
+
+/// A pipe whose bytes count as progress.
+struct CountedPipe {
+    pipe: File,
+    progress: Arc<Progress>,
+}
+
+impl Read for CountedPipe {
+    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
+        let bytes = rustix::io::retry_on_intr(|| rustix::io::read(&self.pipe, &mut *room));
+        let bytes = bytes.io(|| "read it").map_err(io::Error::other)?;
+        self.progress.bytes_total.fetch_add(bytes as u64, Relaxed);
+        self.progress.bytes.fetch_add(bytes as u64, Relaxed);
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,66 @@
+//! [`UnpackReport`]: the result of unpacking archives.
+
+use std::path::PathBuf;
+use torchfs_core::Error;
+
+/// What was unpacked, or would be in a dry run. Archives are named by their index in the list of archives.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct UnpackReport {
+    /// Regular files that were created.
+    pub files: u64,
+    /// Members that are directories.
+    pub directories: u64,
+    /// Hard and symbolic links that were created.
+    pub links: u64,
+    /// The size of the created files.
+    pub bytes: u64,
+    /// The part of `bytes` that was written to storage nodes. The rest is shared, or holes.
+    pub written_bytes: u64,
+    /// Files and links that were there already, with the same content, mode, owner and time.
+    pub unchanged: u64,
+    /// Entries that the target had before, and that a member has replaced.
+    pub replaced: u64,
+    /// Members that a later member of the same archive has replaced.
+    pub repeated: u64,
+    /// Members that a different member of a later archive has replaced.
+    pub collisions: u64,
+    /// The first of the `collisions`.
+    pub first_collision: Option<NameCollision>,
+    /// Members that match the exclusions.
+    pub excluded: u64,
+    /// Members that macOS has added, and that were left out.
+    pub macos_files: u64,
+    /// Files without the setuid or setgid bit of their member.
+    pub setuid_removed: u64,
+    /// Devices, pipes and sockets. They are never created.
+    pub skipped: Vec<UnpackProblem>,
+    /// Members and archives that could not be unpacked.
+    pub failed: Vec<UnpackProblem>,
+    /// Only for a dry run: the files and links that would be created, below the target.
+    pub planned: Vec<PathBuf>,
+}
+
+/// Two archives have a member of the same name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NameCollision {
+    /// The path below the target.
+    pub path: PathBuf,
+    /// The archive whose member was replaced.
+    pub earlier_archive: usize,
+    /// The archive whose member has replaced it.
+    pub later_archive: usize,
+}
+
+/// Why a member, or the rest of an archive, was not unpacked.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct UnpackProblem {
+    /// The archive.
+    pub archive: usize,
+    /// `None` if the error has ended the archive.
+    pub member: Option<PathBuf>,
+    /// The reason.
+    pub error: Error,
+}

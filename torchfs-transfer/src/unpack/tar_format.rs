@@ -1,0 +1,205 @@
+//! Finds the members of a tar archive. Archives that follow each other count as one, so that no member is overlooked.
+//!
+//! The `tar` crate decodes headers. Its iterator is not used: it knows no sparse files in the PAX format, hides where the
+//! data of other sparse files is, and accepts an archive that is cut between two members.
+
+use super::archive_file::ArchiveCursor;
+use super::group::GroupSender;
+use super::member::{Member, MemberContent, MemberHeader, MemberKind};
+use super::tar_records::{BLOCK_BYTES, EXTENSION_BYTES_MAX, TarRecords};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
+use tar::Header;
+use torchfs_core::content::FileContent;
+use torchfs_core::meta::Timestamp;
+use torchfs_core::{Error, ErrorKind};
+
+/// The bytes of a header that hold its checksum. They count as spaces.
+const CHECKSUM_FIELD: Range<usize> = 148..156;
+
+/// The uncompressed bytes of an archive.
+pub enum TarInput<'a> {
+    /// The members share the extents of the archive, and only headers are read.
+    Shared(ArchiveCursor, &'a FileContent),
+    Streamed(&'a mut dyn Read),
+}
+
+/// Sends all members.
+///
+/// # Errors
+/// Those of `input` and `sender`; `UnexpectedEof` for a truncated archive; others for a damaged one.
+pub fn read(mut input: TarInput<'_>, sender: &mut GroupSender) -> io::Result<()> {
+    let (mut global, mut records) = (TarRecords::default(), None);
+    let mut next = input.first_header()?;
+    while let Some(header) = next {
+        match header.entry_type().as_byte() {
+            b'g' => global.add_pax(&input.extension(&header)?)?,
+            b'x' | b'X' => records.get_or_insert_with(|| global.clone()).add_pax(&input.extension(&header)?)?,
+            b'L' => records.get_or_insert_with(|| global.clone()).path = Some(until_nul(input.extension(&header)?)),
+            b'K' => records.get_or_insert_with(|| global.clone()).link = Some(until_nul(input.extension(&header)?)),
+            // The label of a volume is no member.
+            b'V' => records = None,
+            b'M' => {
+                let message = "is a later volume of a multi-volume archive, which is not supported";
+                return Err(io::Error::other(Error::new(ErrorKind::Unsupported, message)));
+            }
+            _ => input.member(&header, records.take().unwrap_or_else(|| global.clone()), sender)?,
+        }
+        next = input.next_header(0)?;
+    }
+    if records.is_some() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+}
+
+/// Reads the next block. It is shorter at the end of the input.
+///
+/// # Errors
+/// Those of `input`.
+pub fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut block = Vec::with_capacity(BLOCK_BYTES as usize);
+    input.take(BLOCK_BYTES).read_to_end(&mut block)?;
+    Ok(block)
+}
+
+/// Whether a block has the checksum of a header. Old programs added its bytes with a sign.
+pub fn is_header(block: &[u8]) -> bool {
+    let sum = |value: fn(&u8) -> i64| {
+        let all: i64 = block.iter().map(value).sum();
+        all - block[CHECKSUM_FIELD].iter().map(|byte| value(byte) - i64::from(b' ')).sum::<i64>()
+    };
+    let is_right = |stored: i64| stored == sum(|&byte| byte.into()) || stored == sum(|&byte| (byte as i8).into());
+    block.len() as u64 == BLOCK_BYTES && Header::from_byte_slice(block).cksum().is_ok_and(|sum| is_right(sum.into()))
+}
+
+impl TarInput<'_> {
+    fn reader(&mut self) -> &mut dyn Read {
+        match self {
+            TarInput::Shared(cursor, _) => cursor,
+            TarInput::Streamed(reader) => reader,
+        }
+    }
+
+    fn first_header(&mut self) -> io::Result<Option<Header>> {
+        let block = read_block(self.reader())?;
+        if is_header(&block) {
+            return Ok(Some(Header::from_byte_slice(&block).clone()));
+        }
+        if block == [0; BLOCK_BYTES as usize] {
+            return self.next_header(1);
+        }
+        let message = match block.is_empty() {
+            true => "is empty, and so not an archive",
+            false => "is not a zip archive, nor a tar archive (plain or with gzip, zstd, bzip2 or xz)",
+        };
+        Err(io::Error::other(Error::new(ErrorKind::InvalidInput, message)))
+    }
+
+    /// Returns `None` at the end of the input, which must follow an end marker of zeros.
+    fn next_header(&mut self, mut zero_blocks: u64) -> io::Result<Option<Header>> {
+        loop {
+            let block = read_block(self.reader())?;
+            let (is_whole, is_zeros) = (block.len() as u64 == BLOCK_BYTES, block.iter().all(|&byte| byte == 0));
+            match (is_zeros, is_whole, zero_blocks) {
+                (true, true, _) => zero_blocks += 1,
+                (true, false, 1..) => return Ok(None),
+                (_, false, 0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                (false, _, 1) => return Err(io::Error::other("a header consists of zeros")),
+                _ if is_header(&block) => return Ok(Some(Header::from_byte_slice(&block).clone())),
+                (_, _, 0) => return Err(io::Error::other("a header has a wrong checksum")),
+                _ => return Err(io::Error::other("other data follows the end of the archive")),
+            }
+        }
+    }
+
+    fn extension(&mut self, header: &Header) -> io::Result<Vec<u8>> {
+        let size = header.entry_size()?;
+        if size > EXTENSION_BYTES_MAX {
+            return Err(io::Error::other(format!("an extended header has {size} bytes")));
+        }
+        let mut data = vec![0; size as usize];
+        self.reader().read_exact(&mut data)?;
+        self.skip(padding(size))?;
+        Ok(data)
+    }
+
+    /// Reads the member whose header was read last.
+    fn member(&mut self, header: &Header, mut records: TarRecords, sender: &mut GroupSender) -> io::Result<()> {
+        let stored_bytes = match header.entry_type().as_byte() {
+            // Links, devices, directories and pipes have no data, whatever their size says.
+            b'1'..=b'6' => 0,
+            _ => records.size.map_or_else(|| header.entry_size(), Ok)?,
+        };
+        let mut data_bytes = stored_bytes;
+        if header.entry_type().is_gnu_sparse() {
+            records.read_gnu_map(header, self.reader())?;
+        } else if records.has_map_in_data {
+            data_bytes = data_bytes.saturating_sub(records.read_map_in_data(self.reader())?);
+        }
+        let (size, ranges) = records.data_ranges(data_bytes)?;
+        let described = describe(header, records, size);
+        let is_file = matches!(described.kind, MemberKind::File { .. });
+        match sender.admit(described)? {
+            Some(member) if is_file => self.add_file(member, ranges, sender)?,
+            other => {
+                other.into_iter().for_each(|member| sender.add(member));
+                self.skip(data_bytes)?;
+            }
+        }
+        self.skip(padding(stored_bytes))
+    }
+
+    fn add_file(&mut self, member: Member, ranges: Vec<Range<u64>>, sender: &mut GroupSender) -> io::Result<()> {
+        let data_bytes = ranges.iter().map(|range| range.end - range.start).sum();
+        let (mut start, archive) = match self {
+            TarInput::Shared(cursor, archive) => (cursor.position(), *archive),
+            TarInput::Streamed(reader) => return sender.add_with_data(member, ranges, &mut reader.take(data_bytes)),
+        };
+        self.skip(data_bytes)?;
+        let mut extents = Vec::new();
+        for range in ranges {
+            let data = archive.range(start..start + (range.end - range.start)).map_err(io::Error::other)?;
+            extents.extend(data.shared_extents(range.start).expect("all of the archive can be shared"));
+            start = data.offsets().end;
+        }
+        sender.add(Member { content: MemberContent::Stored(extents), ..member });
+        Ok(())
+    }
+
+    fn skip(&mut self, bytes: u64) -> io::Result<()> {
+        let is_whole = match self {
+            TarInput::Shared(cursor, archive) => {
+                cursor.seek(SeekFrom::Start(cursor.position().saturating_add(bytes)))? <= archive.attr().size
+            }
+            TarInput::Streamed(reader) => io::copy(&mut reader.take(bytes), &mut io::sink())? == bytes,
+        };
+        if is_whole { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+}
+
+fn describe(header: &Header, records: TarRecords, size: u64) -> MemberHeader {
+    let name = records.sparse_path.or(records.path).unwrap_or_else(|| header.path_bytes().into_owned());
+    let link = || records.link.unwrap_or_else(|| header.link_name_bytes().unwrap_or_default().into_owned());
+    let kind = match header.entry_type().as_byte() {
+        b'1' => MemberKind::HardLink(link()),
+        b'2' => MemberKind::Symlink(link()),
+        b'3' | b'4' => MemberKind::Special("device"),
+        b'6' => MemberKind::Special("named pipe"),
+        b'5' | b'D' => MemberKind::Directory,
+        _ if name.ends_with(b"/") => MemberKind::Directory,
+        // POSIX makes a regular file of every unknown type.
+        _ => MemberKind::File { size },
+    };
+    let id = |record: Option<u64>, field: io::Result<u64>| u32::try_from(record.or(field.ok())?).ok();
+    let owner = id(records.uid, header.uid()).zip(id(records.gid, header.gid()));
+    // A time before 1970 is stored in two's complement.
+    let mtime = header.mtime().ok().map(|seconds| Timestamp { seconds: seconds as i64, nanos: 0 });
+    MemberHeader { name, kind, mode: header.mode().ok(), owner, mtime: records.mtime.or(mtime) }
+}
+
+fn padding(bytes: u64) -> u64 {
+    bytes.wrapping_neg() % BLOCK_BYTES
+}
+
+fn until_nul(mut name: Vec<u8>) -> Vec<u8> {
+    name.truncate(name.iter().position(|&byte| byte == 0).unwrap_or(name.len()));
+    name
+}
