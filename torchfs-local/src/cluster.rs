@@ -264,15 +264,9 @@ impl LocalCluster {
     /// None at present.
     pub async fn shutdown(self) -> Result<()> {
         let stores = std::mem::take(&mut *self.stores.lock());
-        let stopping = stores.into_iter().flatten().map(|node| async move {
-            let _ = timeout(SHUTDOWN_DEADLINE, node.shutdown()).await;
-        });
-        join_all(stopping).await;
+        join_all(stores.into_iter().flatten().map(|node| timeout(SHUTDOWN_DEADLINE, node.shutdown()))).await;
         let metas = std::mem::take(&mut *self.metas.lock());
-        let stopping = metas.into_iter().flatten().map(|node| async move {
-            let _ = timeout(SHUTDOWN_DEADLINE, node.shutdown()).await;
-        });
-        join_all(stopping).await;
+        join_all(metas.into_iter().flatten().map(|node| timeout(SHUTDOWN_DEADLINE, node.shutdown()))).await;
         Ok(())
     }
 

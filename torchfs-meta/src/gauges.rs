@@ -38,7 +38,7 @@ pub async fn count_stripes(server: Arc<MetadataServer>) {
         let begin = Instant::now();
         let counted = match server.consensus.leading() {
             Some(term) => {
-                let unrestored = server.repairs().for_term(term).unrestored_stripes();
+                let unrestored = server.repairs.lock().for_term(term).unrestored_stripes();
                 server.read(move |view| stripe_counts(view, &unrestored)).await
             }
             None => Ok(StripeCounts::default()),

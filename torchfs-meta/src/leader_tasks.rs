@@ -99,7 +99,7 @@ impl LeaderTasks {
         if self.term != Some(term) {
             info!(term, "this node leads the metadata cluster");
             // Silence of storage nodes counts from here on.
-            self.server.node_tracker().for_term(term);
+            self.server.node_tracker.lock().for_term(term);
             self.server.leases.leads(term);
             self.term = Some(term);
             self.leading_since = Some(Instant::now());
@@ -108,7 +108,7 @@ impl LeaderTasks {
             // This node may have missed the reports for inodes that were dropped long ago.
             let recently = self.server.proposer.cluster_time().minus(DROPPED_AGE + DROPPED_RECENTLY);
             self.dropped_upto = state::orphans_key(recently);
-            *self.server.client_activity() = ClientActivity::default();
+            *self.server.client_activity.lock() = ClientActivity::default();
             self.last_run = Instant::now();
         }
         // Every run must read the cluster clock, because it counts from reading to reading.
@@ -116,7 +116,7 @@ impl LeaderTasks {
         // Without a majority the state cannot change, and the leader cannot tell which clients are silent.
         self.server.read_barrier().await?;
         self.discount_own_delay(term);
-        self.server.client_activity().listen(Instant::now(), RUN_GAP_MAX);
+        self.server.client_activity.lock().listen(Instant::now(), RUN_GAP_MAX);
         self.raise_format_level().await?;
         if self.server.state.cluster().borrow().is_none() {
             self.found_cluster().await?;
@@ -177,7 +177,7 @@ impl LeaderTasks {
         let gap = now.duration_since(std::mem::replace(&mut self.last_run, now));
         if gap > RUN_GAP_MAX {
             debug!(?gap, "the metadata leader was delayed");
-            self.server.node_tracker().for_term(term).discount_delay(gap, now);
+            self.server.node_tracker.lock().for_term(term).discount_delay(gap, now);
         }
     }
 
@@ -195,7 +195,7 @@ impl LeaderTasks {
     /// Releases the locks of clients that were silent for too long.
     async fn expire_locks(&self) -> Result<(), MetaFault> {
         let holders = state::lock_holders(&*self.server.state.view()?, LOCK_HOLDERS_MAX)?;
-        let silent = self.server.client_activity().silent(holders, self.server.settings.lock_expiry);
+        let silent = self.server.client_activity.lock().silent(holders, self.server.settings.lock_expiry);
         for client in silent {
             info!(%client, "a client is silent and loses its locks");
             self.server.proposer.propose_internal(InternalOp::ExpireLocks(client)).await?;
@@ -205,7 +205,7 @@ impl LeaderTasks {
 
     async fn mark_silent_nodes_down(&self, term: u64) -> Result<(), MetaFault> {
         let nodes = state::nodes(&*self.server.state.view()?)?;
-        let silent = self.server.node_tracker().for_term(term).silent(
+        let silent = self.server.node_tracker.lock().for_term(term).silent(
             &nodes,
             self.server.settings.node_down_after,
             Instant::now(),
@@ -221,7 +221,7 @@ impl LeaderTasks {
     /// Forgets nodes that registered but never reported. A node that starts later registers again.
     async fn forget_unused(&self, term: u64, nodes: &[NodeRecord]) -> Result<(), MetaFault> {
         let silent =
-            self.server.node_tracker().for_term(term).never_reported(nodes, UNUSED_NODE_EXPIRY, Instant::now());
+            self.server.node_tracker.lock().for_term(term).never_reported(nodes, UNUSED_NODE_EXPIRY, Instant::now());
         for node in silent {
             let forget = InternalOp::ForgetNode(node);
             if self.server.state.format_level() < MetaOp::Internal(forget.clone()).format_level()
@@ -236,7 +236,7 @@ impl LeaderTasks {
     }
 
     async fn reserve_stripe_ids(&self, term: u64) -> Result<(), MetaFault> {
-        let low = self.server.node_tracker().for_term(term).stripes.is_low();
+        let low = self.server.node_tracker.lock().for_term(term).stripes.is_low();
         if low { self.server.reserve_stripes(term, crate::stripe_ids::RESERVE).await } else { Ok(()) }
     }
 
@@ -245,9 +245,9 @@ impl LeaderTasks {
         let view = self.server.state.view()?;
         let next = state::next_stripe(&*view)?;
         let age = self.server.settings.abandoned_after;
-        let aged = self.server.node_tracker().for_term(term).stripes.aged(next, age, Instant::now());
+        let aged = self.server.node_tracker.lock().for_term(term).stripes.aged(next, age, Instant::now());
         let Some(aged) = aged.filter(|_| self.knows_open_files()) else { return Ok(()) };
-        let stripe = self.server.open_files().oldest_uncommitted().map_or(aged, |oldest| oldest.min(aged));
+        let stripe = self.server.open_files.lock().oldest_uncommitted().map_or(aged, |oldest| oldest.min(aged));
         if stripe > state::horizon(&*view)? {
             self.server.proposer.propose_internal(InternalOp::AdvanceHorizon { stripe }).await?;
         }
@@ -257,7 +257,7 @@ impl LeaderTasks {
     /// Whether all live clients have reported their open files.
     fn knows_open_files(&self) -> bool {
         let now = Instant::now();
-        let mut open_files = self.server.open_files();
+        let mut open_files = self.server.open_files.lock();
         open_files.forget(now);
         self.leading_since.is_some_and(|since| open_files.is_complete(since, now))
     }
@@ -284,7 +284,7 @@ impl LeaderTasks {
 
     /// The first of these inodes that no client has open, as many as one operation collects.
     fn unused(&self, orphans: &[(Vec<u8>, InodeId)]) -> Vec<InodeId> {
-        let open_files = self.server.open_files();
+        let open_files = self.server.open_files.lock();
         let unused = orphans.iter().map(|(_, ino)| *ino).filter(|ino| !open_files.may_be_open(*ino));
         unused.take(state::COLLECT_INODES_MAX).collect()
     }

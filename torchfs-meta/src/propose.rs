@@ -6,7 +6,7 @@ use crate::clock::ClusterClock;
 use crate::raft::{Consensus, ConsensusError, LogPosition, Proposal, ProposalOutcome, StateStore};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
 use large::{LARGE_PROPOSAL_BYTES, LargeProposals};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ struct OpenRequest<'a>(&'a Proposer, u64);
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        self.0.inner().open.remove(&self.1);
+        self.0.inner.lock().open.remove(&self.1);
     }
 }
 
@@ -60,10 +60,6 @@ impl Proposer {
     #[must_use]
     pub fn new(consensus: Consensus, state: Arc<StateStore>) -> Self {
         Proposer { consensus, state, client: ClientId::random(), inner: Mutex::default(), large: LargeProposals::new() }
-    }
-
-    fn inner(&self) -> MutexGuard<'_, ProposerState> {
-        self.inner.lock()
     }
 
     /// Proposes a client's command and waits until it is applied. Returns the outcome and the position in the log.
@@ -93,7 +89,7 @@ impl Proposer {
     /// As for [`Proposer::propose`].
     pub async fn propose_own(&self, op: MetaOp) -> Result<OpReply, MetaFault> {
         let (sequence, answered_below) = {
-            let mut inner = self.inner();
+            let mut inner = self.inner.lock();
             inner.sequence += 1;
             let sequence = inner.sequence;
             inner.open.insert(sequence);
@@ -140,7 +136,7 @@ impl Proposer {
             return self.consensus.reports().wall_time();
         }
         let has_majority = self.consensus.confirmed().is_some_and(|asked| asked < MAJORITY_SILENCE_MAX);
-        self.inner().clock.read(Instant::now(), self.state.cluster_time(), has_majority)
+        self.inner.lock().clock.read(Instant::now(), self.state.cluster_time(), has_majority)
     }
 
     /// Converts a consensus error to a reply for the client.

@@ -31,7 +31,7 @@ impl MetadataServer {
         // The removal operation itself reports an unknown node.
         let Some(record) = records.into_iter().find(|record| record.id == node) else { return Ok(()) };
         let presence =
-            self.node_tracker().for_term(term).presence(&record, self.settings.node_down_after, Instant::now());
+            self.node_tracker.lock().for_term(term).presence(&record, self.settings.node_down_after, Instant::now());
         if record.state != NodeState::Down || presence != Presence::Gone {
             let message = format!("storage node {node} ({}) is up: stop it first", record.addr);
             return Err(Error::new(ErrorKind::InvalidInput, message).into());
@@ -75,14 +75,14 @@ impl MetadataServer {
     /// Collects deleted files that name any of these stripes, if no client has them open. Every client must have had
     /// time to report its open files. Collects nothing if other files use the stripes too.
     async fn collect_deleted(&self, stripes: BTreeSet<StripeId>) -> Result<(), MetaFault> {
-        let settling = self.open_files().settling();
-        if !self.open_files().has_settled(Instant::now()) {
+        let settling = self.open_files.lock().settling();
+        if !self.open_files.lock().has_settled(Instant::now()) {
             return Ok(());
         }
         let before = self.proposer.cluster_time().minus(settling);
         let wanted = stripes.clone();
         let deleted = self.read(move |view| state::orphans_in(view, before, &wanted)).await?;
-        let is_unused = |ino: &InodeId| !self.open_files().may_be_open(*ino);
+        let is_unused = |ino: &InodeId| !self.open_files.lock().may_be_open(*ino);
         let unused: Vec<InodeId> = deleted.into_iter().filter(is_unused).collect();
         let users = unused.clone();
         if !self.read(move |view| state::are_used_only_by(view, &stripes, &users)).await? {

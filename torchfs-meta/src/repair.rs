@@ -17,7 +17,7 @@ impl MetadataServer {
         if self.state.format_level() < FORMAT_LEVEL_REPAIR {
             return Ok(());
         }
-        let Some(round) = self.repairs().for_term(term).begin_survey(begin) else { return Ok(()) };
+        let Some(round) = self.repairs.lock().for_term(term).begin_survey(begin) else { return Ok(()) };
         let nodes = state::nodes(&*self.state.view()?)?;
         let available = self.availability(term, &nodes);
         let survey = self.read(move |view| state::repair_survey(view, &available, STRIPES_MAX, round)).await?;
@@ -28,11 +28,11 @@ impl MetadataServer {
         }
         // Repair comes first.
         let balance = if survey.shards == 0 { self.plan_balance(term, &nodes).await? } else { None };
-        let mut repairs = self.repairs();
+        let mut repairs = self.repairs.lock();
         let repairs = repairs.for_term(term);
         let bad = repairs.new_bad_shards(&survey);
         let mut targets = {
-            let mut tracker = self.node_tracker();
+            let mut tracker = self.node_tracker.lock();
             let tracker = tracker.for_term(term);
             bad.into_iter().for_each(|(node, shards)| tracker.note_bad_shards(node, shards));
             RepairTargets::new(&nodes, tracker)
@@ -49,12 +49,12 @@ impl MetadataServer {
         if !state::is_rebalancing(&*self.state.view()?)? {
             return Ok(None);
         }
-        let loads = self.node_tracker().for_term(term).loads();
+        let loads = self.node_tracker.lock().for_term(term).loads();
         let capacity = |node: &NodeRecord| loads.get(&node.id).map_or(node.capacity_bytes, |load| load.capacity_bytes);
         let capacities = nodes.iter().map(|node| (node.id, capacity(node))).collect();
         let nodes = nodes.to_vec();
         let plan = self.read(move |view| state::balance_plan(view, &nodes, &capacities, STRIPES_MAX)).await?;
-        if plan.moves.is_empty() && self.repairs().for_term(term).is_idle() {
+        if plan.moves.is_empty() && self.repairs.lock().for_term(term).is_idle() {
             self.proposer.propose_own(MetaOp::SetRebalancing(false)).await?;
             return Ok(None);
         }
@@ -65,7 +65,7 @@ impl MetadataServer {
         let silences = self.grace_left(term, nodes);
         let lost = silences.iter().filter(|(_, left)| left.is_zero()).map(|(node, _)| *node);
         let draining = nodes.iter().filter(|node| node.state == NodeState::Draining).map(|node| node.id);
-        let targets = self.node_tracker().for_term(term).candidates(nodes, &[], usize::MAX);
+        let targets = self.node_tracker.lock().for_term(term).candidates(nodes, &[], usize::MAX);
         NodeAvailability {
             free_bytes: targets.iter().map(|target| (target.node, target.free_bytes())).collect(),
             leaving: lost.chain(draining).collect(),
@@ -75,7 +75,7 @@ impl MetadataServer {
 
     /// The nodes that are down, with the time until their shards are restored elsewhere.
     fn grace_left(&self, term: u64, nodes: &[NodeRecord]) -> Vec<(NodeId, Duration)> {
-        let silences = self.node_tracker().for_term(term).silences(nodes, Instant::now());
+        let silences = self.node_tracker.lock().for_term(term).silences(nodes, Instant::now());
         let grace =
             |node| if is_replaced(node, nodes) { self.settings.node_down_after } else { self.settings.repair_after };
         silences.into_iter().map(|(node, silence)| (node, grace(node).saturating_sub(silence))).collect()
@@ -87,12 +87,12 @@ impl MetadataServer {
         let silent_nodes =
             self.grace_left(term, &nodes).into_iter().map(|(node, left)| (node, left.as_secs())).collect();
         let is_rebalancing = state::is_rebalancing(&*self.state.view()?)?;
-        Ok(RepairStatus { silent_nodes, is_rebalancing, ..self.repairs().for_term(term).status() })
+        Ok(RepairStatus { silent_nodes, is_rebalancing, ..self.repairs.lock().for_term(term).status() })
     }
 
     /// The next shards for a storage node that has finished its earlier ones.
     pub(crate) fn next_moves(&self, term: u64, node: NodeId) -> Vec<ShardMove> {
-        let mut repairs = self.repairs();
+        let mut repairs = self.repairs.lock();
         let repairs = repairs.for_term(term);
         repairs.note_idle(node);
         repairs.take(node)
@@ -100,7 +100,7 @@ impl MetadataServer {
 
     /// Updates the plan after a request.
     pub(crate) fn note_stored_shards(&self, shards: &[ShardId]) {
-        shards.iter().for_each(|shard| self.repairs().note_stored(*shard));
+        shards.iter().for_each(|shard| self.repairs.lock().note_stored(*shard));
     }
 }
 

@@ -22,7 +22,7 @@ use crate::stripe_ids::RESERVE;
 use async_trait::async_trait;
 use health::SurveyCache;
 use numbers::TermNumbers;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -62,12 +62,12 @@ pub struct MetadataServer {
     pub(crate) settings: MetaSettings,
     pub(crate) security: Arc<NodeSecurity>,
     pub(crate) policy: Arc<dyn PlacementPolicy>,
-    node_tracker: Mutex<NodeTracker>,
-    repairs: Mutex<RepairPlanner>,
+    pub(crate) node_tracker: Mutex<NodeTracker>,
+    pub(crate) repairs: Mutex<RepairPlanner>,
     watchers: Semaphore,
     reads: Arc<Semaphore>,
-    open_files: Mutex<OpenFileTracker>,
-    client_activity: Mutex<ClientActivity>,
+    pub(crate) open_files: Mutex<OpenFileTracker>,
+    pub(crate) client_activity: Mutex<ClientActivity>,
     surveys: SurveyCache,
     /// Allows one removal of a storage node at a time.
     pub(crate) removing: Semaphore,
@@ -117,22 +117,6 @@ impl MetadataServer {
         }
     }
 
-    pub(crate) fn node_tracker(&self) -> MutexGuard<'_, NodeTracker> {
-        self.node_tracker.lock()
-    }
-
-    pub(crate) fn repairs(&self) -> MutexGuard<'_, RepairPlanner> {
-        self.repairs.lock()
-    }
-
-    pub(crate) fn open_files(&self) -> MutexGuard<'_, OpenFileTracker> {
-        self.open_files.lock()
-    }
-
-    pub(crate) fn client_activity(&self) -> MutexGuard<'_, ClientActivity> {
-        self.client_activity.lock()
-    }
-
     pub(crate) async fn read_barrier(&self) -> Result<u64, MetaFault> {
         self.consensus.read_barrier().await.map_err(|refused| self.proposer.fault(refused))
     }
@@ -156,7 +140,7 @@ impl MetadataServer {
     pub(crate) fn status_of(&self, term: u64, map: ClusterMap, totals: Totals) -> Status {
         let metas = self.consensus.member_list().into_iter().map(|member| member.status).collect();
         let leader = self.consensus.id();
-        let mut node_tracker = self.node_tracker();
+        let mut node_tracker = self.node_tracker.lock();
         let node_tracker = node_tracker.for_term(term);
         totals.status(map, leader, metas, |node| node_tracker.load(node))
     }
@@ -164,7 +148,7 @@ impl MetadataServer {
     /// Returns unused stripe ids. They are reserved through Raft.
     async fn stripe_ids(&self, term: u64, count: u32) -> Result<Vec<StripeId>, MetaFault> {
         loop {
-            if let Some(ids) = self.node_tracker().for_term(term).stripes.take(count) {
+            if let Some(ids) = self.node_tracker.lock().for_term(term).stripes.take(count) {
                 return Ok(ids);
             }
             self.reserve_stripes(term, RESERVE.max(count)).await?;
@@ -174,7 +158,7 @@ impl MetadataServer {
     pub(crate) async fn reserve_stripes(&self, term: u64, count: u32) -> Result<(), MetaFault> {
         match self.proposer.propose_internal(InternalOp::ReserveStripes { count }).await? {
             OpReply::Stripes(first) => {
-                self.node_tracker().for_term(term).stripes.add(first, count);
+                self.node_tracker.lock().for_term(term).stripes.add(first, count);
                 Ok(())
             }
             other => {
@@ -201,7 +185,7 @@ impl MetadataServer {
             if let MetaOp::MoveShard { shard, to, .. } = op
                 && state::restored_backup(&*self.state.view()?)?.is_none()
             {
-                self.repairs().check_assigned(*shard, *to)?;
+                self.repairs.lock().check_assigned(*shard, *to)?;
             }
             if let MetaOp::Security(op) = op {
                 self.prepare_security_change(op).await?;
@@ -229,7 +213,7 @@ impl MetadataServer {
             let nodes = state::nodes(&*self.state.view()?)?;
             let after = self.settings.node_down_after;
             let is_held = |node: &&NodeRecord| {
-                let presence = self.node_tracker().for_term(term).presence(node, after, Instant::now());
+                let presence = self.node_tracker.lock().for_term(term).presence(node, after, Instant::now());
                 node.uuid != *uuid && node.addr == *addr && matches!(presence, Presence::Seen(_))
             };
             if let Some(other) = nodes.iter().find(is_held) {
@@ -241,7 +225,7 @@ impl MetadataServer {
                 check_is_gone(
                     record,
                     addr,
-                    self.node_tracker().for_term(term).presence(record, after, Instant::now()),
+                    self.node_tracker.lock().for_term(term).presence(record, after, Instant::now()),
                 )?;
             }
         }
@@ -255,7 +239,7 @@ impl MetadataServer {
             if let OpReply::Registered { node, .. } = reply
                 && let Some(term) = self.consensus.leading()
             {
-                self.node_tracker().for_term(term).note_contact(*node, Instant::now());
+                self.node_tracker.lock().for_term(term).note_contact(*node, Instant::now());
             }
         }
     }
@@ -266,7 +250,7 @@ impl MetadataServer {
         if let Some(term) = self.consensus.leading()
             && find_node(&*self.state.view()?, beat).is_ok()
         {
-            self.node_tracker().for_term(term).note_contact(beat.node, Instant::now());
+            self.node_tracker.lock().for_term(term).note_contact(beat.node, Instant::now());
         }
         Ok(())
     }
@@ -342,7 +326,7 @@ impl MetaService for MetadataServer {
         let (client, changes_namespace) = (command.request.client, !command.op.touches().is_empty());
         let is_lock = command.op.ops().iter().any(|op| matches!(op, MetaOp::SetLock { .. }));
         if is_lock && self.consensus.leading().is_some() {
-            self.client_activity().note(client);
+            self.client_activity.lock().note(client);
         }
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
@@ -369,7 +353,7 @@ impl MetaService for MetadataServer {
             MetaQuery::ShardMoves(node) => Ok(QueryReply::ShardMoves(self.next_moves(term, node))),
             MetaQuery::Repair => Ok(QueryReply::Repair(self.repair_status(term)?)),
             MetaQuery::FsStat => {
-                let loads = self.node_tracker().for_term(term).loads();
+                let loads = self.node_tracker.lock().for_term(term).loads();
                 Ok(QueryReply::FsStat(state::fs_stat(&*self.state.view()?, &loads)?))
             }
             MetaQuery::Security => {
@@ -416,7 +400,7 @@ impl MetaService for MetadataServer {
         let records = state::nodes(&*self.state.view()?)?;
         {
             // One lock for both steps. Otherwise another request could take the space that this one has found.
-            let mut tracker = self.node_tracker();
+            let mut tracker = self.node_tracker.lock();
             let on_disk = Allocate { shard_bytes: request.shard_bytes + SHARD_OVERHEAD_BYTES, ..request.clone() };
             if !tracker.for_term(term).is_full(&records, &on_disk) {
                 return Ok(tracker.allocate(&*self.policy, &records, &request, ids)?);
@@ -425,7 +409,7 @@ impl MetaService for MetadataServer {
         if self.note_refused_write().await? {
             return Err(space_is_being_freed().into());
         }
-        Ok(self.node_tracker().for_term(term).allocate(&*self.policy, &records, &request, ids)?)
+        Ok(self.node_tracker.lock().for_term(term).allocate(&*self.policy, &records, &request, ids)?)
     }
 
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault> {
@@ -433,7 +417,7 @@ impl MetaService for MetadataServer {
         self.note_presence(&beat)?;
         let term = self.read_barrier().await?;
         let record = find_node(&*self.state.view()?, &beat)?;
-        self.node_tracker().for_term(term).report(beat.node, beat.load, Instant::now());
+        self.node_tracker.lock().for_term(term).report(beat.node, beat.load, Instant::now());
         self.update_node_record(&beat, record).await?;
         if !beat.deleted.is_empty() {
             self.reclaim.lock().last_deletion = Some(Instant::now());
@@ -464,7 +448,7 @@ impl MetaService for MetadataServer {
             return Err(Error::new(ErrorKind::Unavailable, message).into());
         };
         self.leases.leads(self.read_barrier().await?);
-        let is_new = self.client_activity().note(watch.client);
+        let is_new = self.client_activity.lock().note(watch.client);
         // After a restore from a backup, the numbers of lost changes are used again for other changes.
         let seen = watch.seen.filter(|_| !is_new || !self.consensus.is_restored());
         let answer = self.leases.watch(self.state.feed(), Watch { seen, ..watch }, self.consensus.confirmed()).await;
@@ -473,7 +457,7 @@ impl MetaService for MetadataServer {
 
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<Vec<String>, MetaFault> {
         report.check()?;
-        self.open_files().add(&report, Instant::now());
+        self.open_files.lock().add(&report, Instant::now());
         Ok(self.consensus.members().addrs.into_values().collect())
     }
 

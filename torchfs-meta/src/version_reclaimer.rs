@@ -100,7 +100,7 @@ impl MetadataServer {
     /// Some inodes without a name that have content, are not open, and are due for collection in a range of time.
     async fn closed_orphans(&self, due: Range<Timestamp>) -> Result<Vec<InodeId>> {
         let mut inodes = self.read(move |view| state::orphans_with_data(view, due, VERSIONS_DROPPED_MAX)).await?;
-        let open_files = self.open_files();
+        let open_files = self.open_files.lock();
         inodes.retain(|ino| !open_files.may_be_open(*ino));
         Ok(inodes)
     }
@@ -108,7 +108,7 @@ impl MetadataServer {
     /// Bytes that the storage nodes use above the limit. Garbage does not count, because it is deleted soon.
     fn excess_bytes(&self, term: u64) -> Result<u64> {
         let view = self.state.view()?;
-        let nodes = self.node_tracker().for_term(term).candidates(&state::nodes(&*view)?, &[], usize::MAX);
+        let nodes = self.node_tracker.lock().for_term(term).candidates(&state::nodes(&*view)?, &[], usize::MAX);
         let (mut used, mut capacity) = (0, 0);
         for node in nodes.iter().filter(|node| node.capacity_bytes > 0) {
             used += u128::from(node.used_bytes);

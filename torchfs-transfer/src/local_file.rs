@@ -148,14 +148,10 @@ impl LocalFile {
         LocalFile { tree, path, metadata, pieces_left, written_end, progress: Mutex::new(WriteState::New) }
     }
 
-    fn progress(&self) -> parking_lot::MutexGuard<'_, WriteState> {
-        self.progress.lock()
-    }
-
     /// A complete file that was there before. It may get further names.
     pub fn existing(tree: Arc<LocalTree>, path: PathBuf, metadata: FileMetadata, id: FileId) -> Self {
         let file = LocalFile::new(tree, path, metadata, 0);
-        *file.progress() = WriteState::Done(id);
+        *file.progress.lock() = WriteState::Done(id);
         file
     }
 
@@ -179,7 +175,7 @@ impl LocalFile {
 
     /// Opens the file; `None` if it is already completed or has failed.
     fn open(&self) -> Result<Option<Arc<File>>> {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         match &*progress {
             WriteState::Open { file, .. } => Ok(Some(Arc::clone(file))),
             WriteState::Done(_) | WriteState::Failed => Ok(None),
@@ -194,7 +190,7 @@ impl LocalFile {
     }
 
     fn fail(&self, error: Error) -> Option<FinishedFile> {
-        match std::mem::replace(&mut *self.progress(), WriteState::Failed) {
+        match std::mem::replace(&mut *self.progress.lock(), WriteState::Failed) {
             WriteState::Failed => return None,
             WriteState::Open { temporary_file, directory, .. } => temporary_file.remove(&directory),
             WriteState::New | WriteState::Done(_) => {}
@@ -206,7 +202,7 @@ impl LocalFile {
     pub fn finish(&self) -> Option<FinishedFile> {
         let FileMetadata { attr, existing_permissions, .. } = &self.metadata;
         let finished = self.open().and_then(|_| {
-            let progress = self.progress();
+            let progress = self.progress.lock();
             let WriteState::Open { file, directory, temporary_file } = &*progress else { return Ok(None) };
             // The last extent may end before the file does; a hole at the end needs the size.
             if self.written_end.load(Ordering::Relaxed) != attr.size {
@@ -227,7 +223,7 @@ impl LocalFile {
         });
         match finished {
             Ok(Some(id)) => {
-                *self.progress() = WriteState::Done(id);
+                *self.progress.lock() = WriteState::Done(id);
                 Some(FinishedFile { path: self.path.clone(), result: Ok(attr.size) })
             }
             Ok(None) => None,
@@ -237,7 +233,7 @@ impl LocalFile {
 
     /// Adds another name for a completed file.
     pub fn link(&self, second: &Path) -> Result<()> {
-        let WriteState::Done(id) = *self.progress() else {
+        let WriteState::Done(id) = *self.progress.lock() else {
             let message = format!("hard link to {}, which could not be copied", self.path.display());
             return Err(Error::new(ErrorKind::NotFound, message));
         };
@@ -252,7 +248,7 @@ impl LocalFile {
 
 impl Drop for LocalFile {
     fn drop(&mut self) {
-        if let WriteState::Open { directory, temporary_file, .. } = &*self.progress() {
+        if let WriteState::Open { directory, temporary_file, .. } = &*self.progress.lock() {
             temporary_file.remove(directory);
         }
     }
@@ -564,7 +560,7 @@ mod tests {
             let file = Arc::new(File::create_new(directory.path().join(&name)).expect("creates"));
             let under_way = file_of_two_pieces(&path);
             let (directory, _) = under_way.tree.locate(&path).expect("opens");
-            *under_way.progress() =
+            *under_way.progress.lock() =
                 WriteState::Open { file, directory, temporary_file: TemporaryFile::Named(name.clone()) };
             under_way
         };

@@ -207,7 +207,8 @@ fn front_ends_send_no_metadata_requests_themselves() {
     let mut files = rust_files();
     files.retain(|path, text| {
         let is_front_end = front_ends.iter().any(|directory| path.starts_with(directory));
-        is_front_end && !is_test(path) && without_tests(text).contains(".meta()")
+        let sends = |text: &str| text.contains(".meta()") || text.contains(".namespace().store()");
+        is_front_end && !is_test(path) && sends(&without_tests(text))
     });
     assert!(files.is_empty(), "add a function to torchfs-core instead: {:#?}", files.keys());
 }

@@ -70,14 +70,6 @@ pub struct RunningAgent {
     pub connection: AgentConnection,
 }
 
-#[derive(Serialize)]
-struct AgentJson<'a> {
-    socket: String,
-    log: String,
-    #[serde(flatten)]
-    info: &'a AgentInfo,
-}
-
 impl RunningAgent {
     async fn at(files: &AgentFiles) -> CommandResult<Option<RunningAgent>> {
         let connection = AgentConnection::open(files.socket()).await?;
@@ -116,9 +108,9 @@ impl RunningAgent {
         self.connection.info()
     }
 
-    fn json(&self) -> AgentJson<'_> {
+    fn json(&self) -> impl Serialize {
         let (socket, log) = (self.files.socket().display().to_string(), self.files.log().display().to_string());
-        AgentJson { socket, log, info: self.info() }
+        json::object! { socket: socket, log: log, #[serde(flatten)] info: self.info() }
     }
 }
 
@@ -145,14 +137,13 @@ async fn status(as_json: bool) -> CommandResult {
     for agent in &mut agents {
         let stats: serde_json::Value = agent.connection.stats().await?;
         let number = |part: &str, field: &str| stats[part][field].as_u64().unwrap_or(0);
-        let (AgentJson { socket, log, info }, others) =
-            (agent.json(), number("agent", "connections").saturating_sub(1));
-        let others = counted(others, "connection", "connections");
+        let (socket, log, info) = (agent.files.socket().display(), agent.files.log(), agent.info());
+        let others = counted(number("agent", "connections").saturating_sub(1), "connection", "connections");
         writeln!(out, "process {} (torchfs {}) has {others}", info.pid, info.version)?;
         writeln!(out, "  cluster  {} at {}", info.cluster, info.metadata_addrs.join(","))?;
         let (used, limit) = (size_text(number("cache", "used_bytes")), size_text(number("cache", "limit_bytes")));
         writeln!(out, "  cache    {used} of {limit} in {}", info.cache_dir.as_deref().unwrap_or_default())?;
-        writeln!(out, "  socket   {socket}\n  log      {log}")?;
+        writeln!(out, "  socket   {socket}\n  log      {}", log.display())?;
     }
     Ok(out.flush()?)
 }

@@ -52,12 +52,10 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
     }
     let Some(started) = stop.before(Box::pin(start(global, &args))).await else { return Ok(()) };
     let served = started?;
-    if !global.quiet {
-        let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
-        note!("mounted on {shown}; Ctrl-C or `umount {quoted}` stops it");
-        if served.mounted.client().is_none() {
-            note!("{WAITING}");
-        }
+    let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
+    remark!(global, "mounted on {shown}; Ctrl-C or `umount {quoted}` stops it");
+    if served.mounted.client().is_none() {
+        remark!(global, "{WAITING}");
     }
     served.until_stopped(stop).await
 }

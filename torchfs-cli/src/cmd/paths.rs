@@ -79,10 +79,7 @@ pub async fn expand_all(
 ) -> CommandResult<Vec<RemotePath>> {
     let mut found = Vec::with_capacity(paths.len());
     for path in paths {
-        match client.expand_pattern(path, scope).await {
-            Ok(matching) => found.extend(matching),
-            Err(error) => results.note(Err(CommandError::from(error).context(path)))?,
-        }
+        found.extend(results.check(path, client.expand_pattern(path, scope).await)?.unwrap_or_default());
     }
     Ok(found)
 }

@@ -18,8 +18,10 @@ use std::path::{Path, PathBuf};
 use tokio::sync::OnceCell;
 use torchfs_core::{Client, Error, ErrorKind};
 use torchfs_objects::{Access, ObjectSource, ObjectTarget, ObjectUrl};
-use torchfs_transfer::{Exclusions, ObjectReport, PlannedAction, SkipReason, SyncOptions, SyncReport, TreeOptions};
-use torchfs_transfer::{sync_from_cluster, sync_from_objects, sync_to_cluster, sync_to_objects};
+use torchfs_transfer::{
+    Exclusions, ObjectReport, PlannedAction, SyncOptions, SyncReport, TreeOptions, sync_from_cluster,
+    sync_from_objects, sync_to_cluster, sync_to_objects,
+};
 
 /// Copies until done or interrupted, then deletes uncommitted data in the cluster and incomplete uploads.
 pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) -> CommandResult {
@@ -150,7 +152,7 @@ pub struct ReportStyle {
 pub fn show_report(report: ObjectReport, paths: &SyncPaths, summary: Summary, style: ReportStyle) -> CommandResult {
     let mut out = output::stdout();
     if style.is_json {
-        json::write(&mut out, &SyncJson::new(&report, style.is_dry_run))?;
+        json::write(&mut out, &report_json(&report, style.is_dry_run))?;
     } else {
         for (action, path) in &report.sync.planned {
             let path = if path == Path::new("") { Path::new(".") } else { path };
@@ -237,63 +239,30 @@ fn in_source(paths: &SyncPaths, path: &Path) -> PathBuf {
     }
 }
 
-/// The output of `sync --json`.
-#[derive(Debug, Serialize)]
-struct SyncJson {
-    dry_run: bool,
-    copied_files: u64,
-    copied_directories: u64,
-    copied_others: u64,
-    copied_bytes: u64,
-    unchanged: u64,
-    new_attributes: u64,
-    deleted: u64,
-    /// Without --delete. A directory counts once.
-    only_in_dst: u64,
-    failed: usize,
-    /// Only for a dry run.
-    changes: Vec<ChangeJson>,
-    /// Only with a URL: entries that the other side cannot have.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    skipped: Vec<SkippedJson>,
-}
-
-#[derive(Debug, Serialize)]
-struct SkippedJson {
-    path: String,
-    reason: String,
-}
-
-#[derive(Debug, Serialize)]
-struct ChangeJson {
-    action: &'static str,
-    path: String,
-}
-
-impl SyncJson {
-    fn new(report: &ObjectReport, dry_run: bool) -> Self {
-        let skip = |(path, reason): &(PathBuf, SkipReason)| SkippedJson {
-            path: path.to_string_lossy().into_owned(),
-            reason: reason.to_string(),
-        };
-        let (skipped, report) = (report.skipped.iter().map(skip).collect(), &report.sync);
-        let change = |(action, path): &(PlannedAction, PathBuf)| ChangeJson {
-            action: action_text(*action),
-            path: path.to_string_lossy().into_owned(),
-        };
-        SyncJson {
-            dry_run,
-            copied_files: report.copied.files,
-            copied_directories: report.copied.directories,
-            copied_others: report.copied.others,
-            copied_bytes: report.copied.bytes,
-            unchanged: report.unchanged,
-            new_attributes: report.updated,
-            deleted: report.deleted,
-            only_in_dst: report.only_in_target,
-            failed: report.copied.failed.len() + report.not_deleted.len(),
-            changes: report.planned.iter().map(change).collect(),
-            skipped,
-        }
+/// `sync --json`.
+fn report_json(ObjectReport { sync: report, skipped, .. }: &ObjectReport, dry_run: bool) -> impl Serialize {
+    let changes = report
+        .planned
+        .iter()
+        .map(|(action, path)| json::object! { action: action_text(*action), path: path.to_string_lossy() });
+    let reasons =
+        skipped.iter().map(|(path, reason)| json::object! { path: path.to_string_lossy(), reason: reason.to_string() });
+    json::object! {
+        dry_run: dry_run,
+        copied_files: report.copied.files,
+        copied_directories: report.copied.directories,
+        copied_others: report.copied.others,
+        copied_bytes: report.copied.bytes,
+        unchanged: report.unchanged,
+        new_attributes: report.updated,
+        deleted: report.deleted,
+        /// Without --delete. A directory counts once.
+        only_in_dst: report.only_in_target,
+        failed: report.copied.failed.len() + report.not_deleted.len(),
+        /// Only for a dry run.
+        changes: changes.collect::<Vec<_>>(),
+        /// Only with a URL: entries that the other side cannot have.
+        #[serde(flatten)]
+        skipped: (!skipped.is_empty()).then(|| json::object! { skipped: reasons.collect::<Vec<_>>() }),
     }
 }

@@ -1,6 +1,6 @@
 //! [`Caller`]: the thread that made a request, and its process.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fs;
@@ -111,13 +111,9 @@ impl WriterList {
 }
 
 impl WriterProcesses {
-    fn list(&self) -> MutexGuard<'_, WriterList> {
-        self.0.lock()
-    }
-
     /// Adds the process of a writer.
     pub fn add(&self, writer: WritingThread) {
-        let mut list = self.list();
+        let mut list = self.0.lock();
         match list.process(writer.thread) {
             Some(process) if !list.processes.contains(&process) => list.processes.push(process),
             Some(_) => {}
@@ -132,13 +128,13 @@ impl WriterProcesses {
 
     /// Whether /proc did not show one of the writers.
     pub fn has_unknown(&self) -> bool {
-        self.list().has_unknown
+        self.0.lock().has_unknown
     }
 
     /// Call this for a close(2). Returns whether it must commit: its process is a writer, or it may be one and no other
     /// is known whose close is still to come.
     pub fn close(&self, closer: WritingThread) -> bool {
-        let mut list = self.list();
+        let mut list = self.0.lock();
         if let Some(at) = list.tables.iter().position(|&table| Some(table) == closer.descriptors) {
             list.tables.swap_remove(at);
             return true;
@@ -152,7 +148,7 @@ impl WriterProcesses {
 
     /// Removes all processes.
     pub fn clear(&self) {
-        *self.list() = WriterList::default();
+        *self.0.lock() = WriterList::default();
     }
 }
 

@@ -4,7 +4,7 @@
 //! show every thread. See docs/decisions/0048-callers.md of the repository.
 
 use crate::fs::caller::Caller;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
@@ -126,7 +126,7 @@ impl ExitingThreads {
         if !thread.is_known() {
             return pending().await;
         }
-        let is_known = self.threads().contains(&thread);
+        let is_known = self.0.lock().contains(&thread);
         if is_known && thread.exit_signal().is_some() {
             return;
         }
@@ -134,15 +134,11 @@ impl ExitingThreads {
         while !thread.exit_signal().is_some_and(|signal| signal != 0 || is_outage()) {
             tokio::time::sleep(INTERVAL).await;
         }
-        let mut threads = self.threads();
+        let mut threads = self.0.lock();
         if threads.len() >= THREADS_MAX {
             threads.clear();
         }
         threads.insert(thread);
-    }
-
-    fn threads(&self) -> MutexGuard<'_, HashSet<Caller>> {
-        self.0.lock()
     }
 }
 

@@ -5,7 +5,7 @@
 use super::{apply, are_stripes_counted, changes, fs_stat, garbage_shards, health, horizon, map, nodes, query, totals};
 use crate::kv::{Durability, Kv, KvRead};
 use async_trait::async_trait;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
@@ -61,7 +61,7 @@ impl StandaloneMetaStore {
 
     /// Sets the time of all later operations.
     pub fn set_time(&self, now: Timestamp) {
-        self.inner().now = now;
+        self.inner.lock().now = now;
     }
 
     /// The underlying key-value store.
@@ -75,7 +75,7 @@ impl StandaloneMetaStore {
     /// # Errors
     /// The error of the operation.
     pub fn internal(&self, op: InternalOp) -> Result<OpReply> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         self.apply_internal(&mut inner, op)
     }
 
@@ -87,12 +87,8 @@ impl StandaloneMetaStore {
         if !command.op.is_public() {
             return Err(Error::new(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this"));
         }
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         self.write(&mut inner, command)
-    }
-
-    fn inner(&self) -> MutexGuard<'_, StandaloneState> {
-        self.inner.lock()
     }
 
     fn apply_internal(&self, inner: &mut StandaloneState, op: InternalOp) -> Result<OpReply> {
@@ -151,7 +147,7 @@ impl MetaStore for StandaloneMetaStore {
     }
 
     async fn query(&self, question: MetaQuery) -> Result<QueryReply> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         match question {
             MetaQuery::Status => self.status(&inner).map(|status| QueryReply::Status(Box::new(status))),
             MetaQuery::Health => {
@@ -166,7 +162,7 @@ impl MetaStore for StandaloneMetaStore {
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
         request.profile.checked()?;
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         self.place(StripeId(0), 0)?;
         match self.apply_internal(&mut inner, InternalOp::ReserveStripes { count: request.stripes })? {
             OpReply::Stripes(first) => self.place(first, request.stripes),
@@ -175,7 +171,7 @@ impl MetaStore for StandaloneMetaStore {
     }
 
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let map_now = map(self.view())?;
         let Some(record) = map_now.node(beat.node).filter(|record| record.uuid == beat.uuid) else {
             return Err(Error::new(ErrorKind::NotFound, format!("storage node {} is not registered", beat.node)));

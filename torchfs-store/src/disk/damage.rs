@@ -1,6 +1,6 @@
 //! Damaged shards, remembered until the leader knows of them.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use torchfs_core::metrics::STORE_DAMAGED_SHARDS;
 use torchfs_core::{Error, ShardId};
@@ -23,7 +23,7 @@ enum ReportState {
 impl DamagedShards {
     /// Adds a shard and logs it the first time.
     pub fn add(&self, shard: ShardId, error: &Error) {
-        let mut shards = self.shards();
+        let mut shards = self.0.lock();
         if shards.len() < DAMAGED_MAX && !shards.contains_key(&shard) {
             warn!(%shard, %error, "a shard is damaged");
             STORE_DAMAGED_SHARDS.increment(1);
@@ -33,19 +33,19 @@ impl DamagedShards {
 
     /// Removes a shard whose damaged file was deleted or can be read again.
     pub fn remove(&self, shard: ShardId) {
-        self.shards().remove(&shard);
+        self.0.lock().remove(&shard);
     }
 
     /// Returns at most `limit` shards that are not reported yet.
     pub fn unreported(&self, limit: usize) -> Vec<ShardId> {
-        let shards = self.shards();
+        let shards = self.0.lock();
         let due = shards.iter().filter(|(_, report)| **report == ReportState::Due);
         due.map(|(&shard, _)| shard).take(limit).collect()
     }
 
     /// Marks shards as reported.
     pub fn reported(&self, reported: &[ShardId]) {
-        let mut shards = self.shards();
+        let mut shards = self.0.lock();
         for shard in reported {
             if let Some(report) = shards.get_mut(shard) {
                 *report = ReportState::Done;
@@ -55,10 +55,6 @@ impl DamagedShards {
 
     /// Marks all shards as not reported, because a leader may have lost the report.
     pub fn report_again(&self) {
-        self.shards().values_mut().for_each(|report| *report = ReportState::Due);
-    }
-
-    fn shards(&self) -> MutexGuard<'_, BTreeMap<ShardId, ReportState>> {
-        self.0.lock()
+        self.0.lock().values_mut().for_each(|report| *report = ReportState::Due);
     }
 }

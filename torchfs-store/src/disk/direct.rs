@@ -5,7 +5,7 @@
 //! any address, and the device requires aligned addresses. So the bytes pass through a small buffer that stays in the
 //! processor's cache.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, OFlags, StatxFlags};
 use rustix::io::Errno;
 use std::fs::File;
@@ -44,7 +44,7 @@ impl DirectWriter {
             Err(Errno::INVAL) => return Ok(0),
             set => set?,
         }
-        let mut buffer = self.idle().pop().unwrap_or_default();
+        let mut buffer = self.0.lock().pop().unwrap_or_default();
         let mut written = 0;
         while written < end {
             let chunk = buffer.chunk(BUFFER_BYTES.min(end - written));
@@ -52,17 +52,13 @@ impl DirectWriter {
             file.write_all_at(chunk, written as u64)?;
             written += chunk.len();
         }
-        let mut idle = self.idle();
+        let mut idle = self.0.lock();
         if idle.len() < IDLE_MAX {
             idle.push(buffer);
         }
         drop(idle);
         rustix::fs::fcntl_setfl(file, flags)?;
         Ok(written)
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<AlignedBuffer>> {
-        self.0.lock()
     }
 }
 
@@ -129,6 +125,6 @@ mod tests {
             file.read_exact_at(&mut back, 0).expect("read");
             assert!(back == noise[..total]);
         }
-        assert!(buffers.idle().len() <= 1);
+        assert!(buffers.0.lock().len() <= 1);
     }
 }

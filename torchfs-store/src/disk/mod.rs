@@ -213,12 +213,8 @@ impl DiskStore {
 }
 
 impl Inner {
-    fn identity(&self) -> MutexGuard<'_, StoreIdentity> {
-        self.identity.lock()
-    }
-
     fn expected(&self, shard: ShardId) -> Result<ShardIdentity> {
-        match self.identity().registration {
+        match self.identity.lock().registration {
             Some(registration) => Ok(ShardIdentity { cluster: registration.cluster, shard }),
             None => Err(Error::new(ErrorKind::Unavailable, "this storage node has not joined a cluster yet")),
         }
@@ -281,11 +277,11 @@ impl StorageEngine for DiskStore {
     }
 
     fn identity(&self) -> StoreIdentity {
-        *self.0.identity()
+        *self.0.identity.lock()
     }
 
     fn register(&self, registration: Registration) -> Result<()> {
-        let mut identity = self.0.identity();
+        let mut identity = self.0.identity.lock();
         let next = StoreIdentity { registration: Some(registration), ..*identity };
         if let Some(old) = identity.registration.filter(|old| old.cluster != registration.cluster) {
             return Err(wrong_cluster(self.root(), old, registration.cluster));

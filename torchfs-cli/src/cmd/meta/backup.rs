@@ -35,12 +35,10 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
     remark!(global, "start the node, with its present address:");
     let (listen, peers, data) = (shell_quoted(&addr), shell_quoted(format!("{id}={addr}")), shell_quoted(&data));
     println!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}");
-    if !global.quiet {
-        others.iter().for_each(|addr| note!("then add a node: torchfs meta add {}", shell_quoted(addr)));
-        note!("storage nodes delete nothing until `torchfs meta confirm-restore`");
-        note!("before that, {REVIEW}");
-        note!("machines that were admitted after the backup need a new token once the restore is confirmed");
-    }
+    others.iter().for_each(|addr| remark!(global, "then add a node: torchfs meta add {}", shell_quoted(addr)));
+    remark!(global, "storage nodes delete nothing until `torchfs meta confirm-restore`");
+    remark!(global, "before that, {REVIEW}");
+    remark!(global, "machines that were admitted after the backup need a new token once the restore is confirmed");
     Ok(())
 }
 
