@@ -8,6 +8,7 @@ import sys
 import time
 from pathlib import Path
 
+import lazy
 import transfers
 from harness import Failed, end_with_all  # type: ignore[import-not-found,unused-ignore]
 from servers import Garage
@@ -16,6 +17,8 @@ from work import start_cluster  # type: ignore[import-not-found,unused-ignore]
 CASES = {
     "rate": transfers.import_rate,
     "round-trip": transfers.round_trip,
+    "names": lazy.names,
+    "epoch": lazy.first_epoch,
 }
 
 
@@ -33,6 +36,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--large-mb", type=int, default=100, metavar="N", help="size of each (default 100)")
     parser.add_argument("--delay-ms", type=int, default=20, metavar="N", help="delay of each request (default 20)")
     parser.add_argument("--requests", type=int, default=256, metavar="N", help="in flight in `rate` (default 256)")
+    parser.add_argument("--names", type=int, default=100_000, metavar="N", help="objects in `names` (default 100000)")
     options = parser.parse_args()
     if unknown := [name for name in options.cases if name not in CASES]:
         parser.error(f"no case {', '.join(unknown)}: choose from {', '.join(CASES)}")

@@ -5,6 +5,7 @@ mod agent;
 mod bucket;
 mod cluster;
 mod files;
+mod import;
 mod meta;
 mod mount_options;
 mod refusal;
@@ -24,6 +25,7 @@ pub use files::{
     CatArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs, UndeleteArgs,
     VersionsArgs,
 };
+pub use import::ImportArgs;
 pub use meta::{MetaAction, MetaArgs, MetaNodeArgs};
 pub use mount_options::{MountOption, translate_mount_helper};
 pub use refusal::report_refusal;
@@ -39,14 +41,18 @@ pub use warm::{PinArgs, UnpinArgs, WarmArgs};
 use crate::exit::EXIT_CODES;
 use clap::{Arg, Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use parking_lot::Mutex;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
+use torchfs_core::Client;
 use torchfs_core::layout::Profile;
 use torchfs_core::placement::FailureDomain;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
 use torchfs_core::security::{Encryption, JoinToken};
+use torchfs_objects::Access;
 use values::PATH_RULES;
 
 /// A distributed file system for machine-learning training data.
@@ -92,6 +98,19 @@ pub struct GlobalArgs {
     /// The name of the command, for messages and for `torchfs status`
     #[arg(skip)]
     pub command: String,
+    /// The credentials for the origins of lazy files
+    #[arg(skip = origin_access())]
+    pub origin_access: Access,
+    /// The latest connection of the command, which stores what it has read from origins before the process ends
+    #[arg(skip)]
+    pub connected: Arc<Mutex<Option<Client>>>,
+}
+
+/// A variable permits the role of the instance, because Python starts its agent without flags.
+fn origin_access() -> Access {
+    let mut access = Access::default();
+    access.instance_credentials = std::env::var_os("TORCHFS_INSTANCE_CREDENTIALS").is_some_and(|value| value == "1");
+    access
 }
 
 impl GlobalArgs {
@@ -143,6 +162,8 @@ pub enum CliCommand {
     Sync(SyncArgs),
     /// Make the members of tar and zip archives into files; those of stored tar archives without a copy
     Unpack(UnpackArgs),
+    /// Make files of the objects in a bucket. With --lazy, all names appear at once, and bytes come when they are read
+    Import(ImportArgs),
     /// List directories
     Ls(LsArgs),
     /// Write files to stdout
@@ -351,6 +372,8 @@ Mount options for -o, as in fstab(5):
   commit=SECONDS           how often data appended to open files is committed
                            (default 5; 0: only by close and fsync)
   local_lock=all           locks hold on this machine only and cost no requests
+  instance_credentials     read lazily imported files with the role of this
+                           cloud machine
   hard                     wait while the cluster does not answer (default)
   soft                     return errors after timeo instead
   timeo=SECONDS            time limit of soft (default 60)

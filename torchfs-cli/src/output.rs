@@ -187,6 +187,12 @@ pub fn write_latencies(out: &mut impl Write, head: &str, rows: &[(&str, LatencyS
     write_table(out, &latencies)
 }
 
+/// What exists only at the origins of lazy imports. `None` if there is nothing.
+pub fn origin_text(files: u64, bytes: u64) -> Option<String> {
+    let text = || format!("{}, {}", counted(files, "file", "files"), size_text(bytes));
+    (files > 0).then(|| format!("only at their origin: {}; `torchfs import --fill DIR` stores them", text()))
+}
+
 #[cfg(test)]
 #[path = "output_test.rs"]
 mod tests;

@@ -4,6 +4,7 @@ use crate::local_tree::FileId;
 use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
 use std::collections::HashMap;
+use torchfs_core::content::FileContent;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name, NewInode, NewKind};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
@@ -31,17 +32,18 @@ impl PageWithXattrs {
 /// # Errors
 /// Errors of metadata.
 pub async fn list_one(namespace: &Namespace, attr: Attr) -> Result<PageWithXattrs> {
-    let mut listing = Listing { entries: Vec::new(), stripes: Vec::new(), more: false };
-    let mut entry = DirEntry { name: Name::new("file")?, attr, target: None, extents: Vec::new() };
-    match entry.attr.kind {
-        FileKind::File => {
-            let (attr, content) = namespace.open(entry.attr.ino).await?;
-            (entry.attr, entry.extents, listing.stripes) = (attr, content.extents, content.stripes);
+    let name = Name::new("file")?;
+    let listing = if attr.kind == FileKind::File {
+        let (attr, content) = namespace.open(attr.ino).await?;
+        FileContent::new(attr, content).into_listing(name)
+    } else {
+        let target = if attr.kind == FileKind::Symlink { Some(namespace.read_link(attr.ino).await?) } else { None };
+        Listing {
+            entries: vec![DirEntry { name, attr, target, extents: Vec::new() }],
+            stripes: Vec::new(),
+            more: false,
         }
-        FileKind::Symlink => entry.target = Some(namespace.read_link(entry.attr.ino).await?),
-        _ => {}
-    }
-    listing.entries.push(entry);
+    };
     PageWithXattrs::complete(namespace, listing).await
 }
 

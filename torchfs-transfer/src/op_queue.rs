@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{
-    AttrChange, ContentChange, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, SetTime, XattrMode, XattrName,
+    AddedOp, AttrChange, ContentChange, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, OriginObject, SetTime,
+    XattrMode, XattrName,
 };
 use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
@@ -53,6 +54,21 @@ pub enum OpKind {
         if_exists: IfExists,
         /// The content of a file.
         content: Option<ContentChange>,
+    },
+    /// Creates a file whose content is at an origin, or replaces the file with this name.
+    CreateLazy {
+        /// The directory.
+        parent: Slot,
+        /// The name in it.
+        name: Name,
+        /// The new inode.
+        inode: NewInode,
+        /// Handling of an existing entry with this name.
+        if_exists: IfExists,
+        /// The content.
+        object: Box<OriginObject>,
+        /// An attribute that is set in the same operation.
+        xattr: Option<(XattrName, Vec<u8>)>,
     },
     /// Adds a name to a file.
     Link {
@@ -220,6 +236,10 @@ impl OpQueue {
             OpKind::Create { parent, name, inode, if_exists, content } => {
                 MetaOp::Create { parent: self.number(parent), name, inode, if_exists, content }
             }
+            OpKind::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
+                AddedOp::CreateLazy { parent: self.number(parent), name, inode, if_exists, object: *object, xattr }
+                    .into()
+            }
             OpKind::Link { of, parent, name } => {
                 MetaOp::Link { ino: self.number(of), parent: self.number(parent), name }
             }
@@ -286,7 +306,7 @@ pub fn is_of_the_cluster(kind: ErrorKind) -> bool {
 impl OpKind {
     fn needs(&self) -> impl Iterator<Item = Slot> + use<> {
         let (first, second) = match self {
-            OpKind::Create { parent, .. } => (Some(*parent), None),
+            OpKind::Create { parent, .. } | OpKind::CreateLazy { parent, .. } => (Some(*parent), None),
             OpKind::Link { of, parent, .. } => (Some(*parent), Some(*of)),
             OpKind::SetAttr { of, .. } => (Some(*of), None),
             OpKind::Xattr { .. } => (None, None),
@@ -297,7 +317,7 @@ impl OpKind {
     fn can_replace(&self) -> bool {
         match self {
             OpKind::Create { inode, .. } => inode.kind != NewKind::Directory,
-            OpKind::Link { .. } => true,
+            OpKind::CreateLazy { .. } | OpKind::Link { .. } => true,
             OpKind::Xattr { .. } | OpKind::SetAttr { .. } => false,
         }
     }
@@ -313,6 +333,7 @@ impl OpKind {
                 let stripes: usize = stripes.map(stripe_bytes).sum();
                 64 + name.as_bytes().len() + target + 24 * extents + stripes
             }
+            OpKind::CreateLazy { name, object, .. } => 256 + name.as_bytes().len() + object.key.len(),
             OpKind::Link { name, .. } => 32 + name.as_bytes().len(),
             OpKind::Xattr { name, value, .. } => 32 + name.as_bytes().len() + value.len(),
             OpKind::SetAttr { .. } => 48,

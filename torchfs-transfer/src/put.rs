@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, SetTime};
+use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, OriginObject, SetTime};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
@@ -282,6 +282,7 @@ impl<'a> TreeUpload<'a> {
             EntryContent::Stored(content) => {
                 self.create_with(entry, content.size_min, content.extents, content.stripes)
             }
+            EntryContent::Lazy(object) => self.create_lazy(entry, object),
             _ => self.create(entry, None),
         }
     }
@@ -333,6 +334,14 @@ impl<'a> TreeUpload<'a> {
             _ => IfExists::Fail,
         };
         let what = OpKind::Create { parent, name, inode, if_exists, content };
+        self.submit(PendingOp { path, what, slot, xattrs });
+    }
+
+    /// The mode of the entry is final, and its last attribute is set together with the content.
+    fn create_lazy(&mut self, entry: SourceEntry, object: Box<OriginObject>) {
+        let SourceEntry { path, parent, name, slot, inode, mut xattrs, needs_new_inode, .. } = entry;
+        let if_exists = if needs_new_inode { IfExists::Fail } else { IfExists::Replace };
+        let what = OpKind::CreateLazy { parent, name, inode, if_exists, object, xattr: xattrs.pop() };
         self.submit(PendingOp { path, what, slot, xattrs });
     }
 
@@ -490,6 +499,12 @@ impl<'a> TreeUpload<'a> {
                 self.report.files += 1;
                 self.report.bytes += content.size_min;
                 self.options.progress.files.fetch_add(1, Relaxed);
+            }
+            OpKind::CreateLazy { object, .. } => {
+                self.report.files += 1;
+                self.report.bytes += object.size;
+                self.options.progress.files.fetch_add(1, Relaxed);
+                self.options.progress.bytes.fetch_add(object.size, Relaxed);
             }
             OpKind::Create { inode, .. } if inode.kind == NewKind::Directory => self.report.directories += 1,
             OpKind::Create { .. } | OpKind::Link { .. } => self.report.others += 1,

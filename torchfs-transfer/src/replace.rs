@@ -1,7 +1,7 @@
 //! Replaces an existing entry of the cluster by a new one, in one step for readers.
 
 use crate::options::ExistingPermissions;
-use torchfs_core::meta::{FileKind, IfExists, MetaOp, Name, NewKind, OpReply, RenameMode};
+use torchfs_core::meta::{AddedOp, FileKind, IfExists, MetaOp, Name, NewKind, OpReply, RenameMode};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{ErrorKind, Result};
 
@@ -32,7 +32,17 @@ pub async fn replace(namespace: &Namespace, op: MetaOp, permissions: ExistingPer
             }
             (parent, name, MetaOp::Link { ino, parent, name: temporary.clone() })
         }
-        other => unreachable!("only what makes a name can find it taken: {other:?}"),
+        other => {
+            let Some(AddedOp::CreateLazy { parent, name, inode, object, xattr, .. }) = other.added().cloned() else {
+                unreachable!("only what makes a name can find it taken: {other:?}")
+            };
+            let if_exists = IfExists::Fail;
+            (
+                parent,
+                name,
+                AddedOp::CreateLazy { parent, name: temporary.clone(), inode, if_exists, object, xattr }.into(),
+            )
+        }
     };
     namespace.apply(make).await?;
     match namespace.rename((parent, temporary.clone()), (parent, name), RenameMode::Replace).await {

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
-use torchfs_core::meta::{AttrChange, ContentChange, Name, NewInode, NewKind, Timestamp};
+use torchfs_core::meta::{AttrChange, ContentChange, Name, NewInode, NewKind, OriginObject, Timestamp};
 use torchfs_core::{ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
@@ -108,6 +108,8 @@ pub enum EntryContent {
     Memory(Bytes),
     /// Content that is on storage nodes already. The sender counts it in the totals and bytes of the progress.
     Stored(Box<ContentChange>),
+    /// An object that stays at its origin. The sender counts it in the totals of the progress.
+    Lazy(Box<OriginObject>),
 }
 
 /// Location of a file's data, and a stamp that detects changes.

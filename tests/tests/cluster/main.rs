@@ -17,6 +17,7 @@ mod failed_disk;
 mod full_disk;
 mod hosts;
 mod kernel_view;
+mod lazy_import;
 mod leases;
 mod lock_expiry;
 mod locks;

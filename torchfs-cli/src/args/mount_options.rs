@@ -44,6 +44,8 @@ pub enum MountOption {
     LocalLocks(bool),
     /// `exec`, `noexec`
     NoExec(bool),
+    /// `instance_credentials`
+    InstanceCredentials,
     /// `remount`
     Remount,
     /// `hard`, `soft`
@@ -113,6 +115,7 @@ impl FromStr for MountOption {
             ("noallow_other", None) => Ok(MountOption::AllowOther(false)),
             ("exec", None) => Ok(MountOption::NoExec(false)),
             ("noexec", None) => Ok(MountOption::NoExec(true)),
+            ("instance_credentials", None) => Ok(MountOption::InstanceCredentials),
             ("remount", None) => Ok(MountOption::Remount),
             ("commit", Some(seconds)) => seconds_in(seconds, 0..=u32::MAX.into()).map(MountOption::Commit),
             ("local_lock", Some("all")) => Ok(MountOption::LocalLocks(true)),
@@ -144,7 +147,7 @@ impl FromStr for MountOption {
             _ => {
                 let known = "ro, rw, allow_other, noallow_other, cache_dir=DIR, cache_size=SIZE, eviction=POLICY";
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
-                            hard, soft, timeo=SECONDS, umount_timeo=SECONDS, read_buffers=SIZE";
+                            hard, soft, timeo=SECONDS, umount_timeo=SECONDS, read_buffers=SIZE, instance_credentials";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -230,6 +233,11 @@ impl MountArgs {
     /// How long an unmount waits for the cluster.
     pub fn unmount_patience(&self) -> Duration {
         last!(self, UnmountTimeout).copied().unwrap_or(UNMOUNT_PATIENCE)
+    }
+
+    /// Whether origins may be read with the role of the instance.
+    pub fn has_instance_credentials(&self) -> bool {
+        self.options.contains(&MountOption::InstanceCredentials)
     }
 
     /// Whether other users may use the mount, if given.

@@ -175,6 +175,7 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
         let dir = cache_dir(options, cluster)?;
         let cache = Cache::builder(&dir).max_bytes(options.cache_size.of(disk_bytes(&dir)?));
         let client = Client::builder().metadata_addrs(metas(global)?).encryption(global.encryption).cache(cache);
+        let client = client.origin_access(global.origin_access.clone());
         let client = client.patience(options.timeout.0).listed_as(PeerKind::Program("torchfs agent".to_owned()));
         Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running))
     };
@@ -182,7 +183,8 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
     let (client, files, running) = connected?;
     let mut settings = AgentSettings::default();
     (settings.idle, settings.metadata_addrs) = (options.idle.0, metas(global)?);
-    let served = torchfs_agent::serve(client, (&files, &running), settings, stop.next()).await;
+    let served = torchfs_agent::serve(client.clone(), (&files, &running), settings, stop.next()).await;
+    stop.before(super::finish_filling(&client, super::FILL_DEADLINE)).await;
     // The next agent must not begin before this process has left the cache directory.
     std::mem::forget(running);
     Ok(served?)

@@ -33,6 +33,11 @@ pub async fn run(global: &GlobalArgs, mut args: DuArgs) -> CommandResult {
         write_line(&mut out, &args, &total, b"total")?;
     }
     out.flush()?;
+    if let Some(line) =
+        output::origin_text(total.origin_files, total.origin_bytes).filter(|_| !args.json && !global.quiet)
+    {
+        note!("{line}");
+    }
     results.finish()
 }
 

@@ -83,6 +83,9 @@ fn write_totals(out: &mut impl Write, nodes: &[NodeRecord], report: &FsckReport,
             "{node}: {shards} unused ({size}); it deletes moved shards within an hour, and others within a day"
         )?;
     }
+    if let Some(line) = output::origin_text(report.origin_files, report.origin_bytes) {
+        writeln!(out, "{line}")?;
+    }
     let affected = match report.affected_files {
         0 if depth == CheckDepth::Data => "all of them whole".to_owned(),
         0 => "no shard is missing; --read-data also verifies the content".to_owned(),

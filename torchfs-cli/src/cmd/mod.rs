@@ -15,6 +15,7 @@ mod du;
 mod fsck;
 mod get;
 mod get_objects;
+mod import;
 mod listen;
 mod ln;
 mod ls;
@@ -70,6 +71,9 @@ use tracing_subscriber::EnvFilter;
 /// Deadline for deleting uncommitted data at the end, so that Ctrl-C stays quick.
 const CLEANUP_DEADLINE: Duration = Duration::from_secs(2);
 
+/// Deadline for storing what was read from the origins of lazy files, at the end.
+const FILL_DEADLINE: Duration = Duration::from_secs(10);
+
 /// Deadline for cancelled work at the end of the process.
 const END_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -83,32 +87,52 @@ const NULL_DEVICE: (u32, u32) = (1, 3);
 pub fn run(cli: Cli) -> CommandResult {
     start_logging(&cli)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().io(|| "start the runtime")?;
-    let outcome = runtime.block_on(Box::pin(dispatch(cli)));
+    let outcome = runtime.block_on(Box::pin(run_to_end(cli)));
     runtime.shutdown_timeout(END_DEADLINE);
     outcome
 }
 
-async fn dispatch(cli: Cli) -> CommandResult {
+async fn run_to_end(cli: Cli) -> CommandResult {
+    let (mut stop, connected) = (StopSignals::listen()?, cli.global.connected.clone());
+    let outcome = Box::pin(dispatch(cli, &mut stop)).await;
+    let client = connected.lock().take();
+    if let Some(client) = client {
+        let is_interrupted = outcome.as_ref().is_err_and(|failure| failure.exit == Exit::Interrupted);
+        stop.before(finish_filling(&client, if is_interrupted { CLEANUP_DEADLINE } else { FILL_DEADLINE })).await;
+    }
+    outcome
+}
+
+/// Stores what a client has read from the origins of lazy files.
+async fn finish_filling(client: &Client, deadline: Duration) {
+    if !client.finish_filling(deadline).await {
+        tracing::warn!(
+            "some files that were read from their origin are not stored; the next reader fetches them again"
+        );
+    }
+}
+
+async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
     let global = &cli.global;
-    let mut stop = StopSignals::listen()?;
     match cli.command {
         // These handle signals themselves.
-        CliCommand::Up(args) => up::run(global, args, &mut stop).await,
-        CliCommand::Meta(args) => meta::run(global, args, &mut stop).await,
-        CliCommand::Store(args) => store::run(global, args, &mut stop).await,
-        CliCommand::Mount(args) => mount::run(global, args, &mut stop).await,
-        CliCommand::Agent(args) => agent::run(global, args, &mut stop).await,
-        CliCommand::Demo(args) => demo::run(global, args, &mut stop).await,
-        CliCommand::Put(args) => put::run(global, args, &mut stop).await,
+        CliCommand::Up(args) => up::run(global, args, stop).await,
+        CliCommand::Meta(args) => meta::run(global, args, stop).await,
+        CliCommand::Store(args) => store::run(global, args, stop).await,
+        CliCommand::Mount(args) => mount::run(global, args, stop).await,
+        CliCommand::Agent(args) => agent::run(global, args, stop).await,
+        CliCommand::Demo(args) => demo::run(global, args, stop).await,
+        CliCommand::Put(args) => put::run(global, args, stop).await,
         CliCommand::Get(args) => match get::target_url(&args)? {
-            Some(url) => get_objects::run(global, &args, &url, &mut stop).await,
-            None => get::run(global, args, &mut stop).await,
+            Some(url) => get_objects::run(global, &args, &url, stop).await,
+            None => get::run(global, args, stop).await,
         },
-        CliCommand::Sync(args) => sync::run(global, args, &mut stop).await,
-        CliCommand::Unpack(args) => unpack::run(global, args, &mut stop).await,
-        CliCommand::Rm(args) => rm::run(global, args, &mut stop).await,
-        CliCommand::Warm(args) => warm::run(global, args, &mut stop).await,
-        CliCommand::Trace(args) => trace::run(global, args, &mut stop).await,
+        CliCommand::Sync(args) => sync::run(global, args, stop).await,
+        CliCommand::Unpack(args) => unpack::run(global, args, stop).await,
+        CliCommand::Import(args) => import::run(global, args, stop).await,
+        CliCommand::Rm(args) => rm::run(global, args, stop).await,
+        CliCommand::Warm(args) => warm::run(global, args, stop).await,
+        CliCommand::Trace(args) => trace::run(global, args, stop).await,
         CliCommand::Completions(args) => completions::run(args),
         // A signal drops these.
         CliCommand::Umount(args) => stop.or_interrupted(umount::run(args)).await,
@@ -212,7 +236,10 @@ async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
         "status" => client.unlisted(),
         command => client.listed_as(PeerKind::Program(format!("torchfs {command}"))),
     };
-    client.connect().await.map_err(|error| cannot_connect(global, error))
+    let client = client.origin_access(global.origin_access.clone()).connect().await;
+    let client = client.map_err(|error| cannot_connect(global, error))?;
+    *global.connected.lock() = Some(client.clone());
+    Ok(client)
 }
 
 /// The settings of connections to nodes of the cluster.

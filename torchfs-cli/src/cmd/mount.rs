@@ -85,6 +85,7 @@ impl RunningMount {
             never = Box::pin(run_daily(|| self.mounted.client().filter(|_| !self.read_only).cloned())) => match never {},
         };
         let Some(client) = self.mounted.client() else { return ended };
+        stop.before(super::finish_filling(client, super::FILL_DEADLINE)).await;
         client.release_uncommitted(CLEANUP_DEADLINE).await;
         let cache_dir = client.cache_dir().unwrap_or(&self.cache_dir);
         ended.and_then(|()| check_unsaved_writes(cache_dir, std::process::id()))
@@ -122,6 +123,9 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
     let mut client = Client::builder().metadata_addrs(metas).cache(cache).listed_as(listed_as);
     client = client.read_buffer_bytes(args.read_buffer_bytes());
     client = client.patience(args.patience()).encryption(global.encryption);
+    let mut access = global.origin_access.clone();
+    access.instance_credentials |= args.has_instance_credentials();
+    client = client.origin_access(access);
     if let Some(subdir) = &args.subdir {
         client = client.directory(subdir.bytes());
     }

@@ -3,14 +3,16 @@
 use super::paths::RemotePaths;
 use crate::args::{GlobalArgs, RemotePath, StatArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::output::json::StoredContent;
 use crate::output::{self, count_text, json, kind_text, mode_text, size_text, time_text};
 use futures::{StreamExt, stream};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::sync::Arc;
 use torchfs_core::Client;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, Content, FileKind};
+use torchfs_core::meta::{Attr, FileKind};
 
 /// Concurrent requests: enough to hide the round trip.
 const REQUESTS: usize = 16;
@@ -19,7 +21,7 @@ const REQUESTS: usize = 16;
 struct FileInfo {
     attr: Attr,
     target: Option<Vec<u8>>,
-    content: Option<Content>,
+    content: Option<StoredContent>,
     policy: Option<(Profile, bool)>,
 }
 
@@ -48,8 +50,14 @@ async fn find(client: &Client, path: &RemotePath) -> CommandResult<FileInfo> {
     let mut info = FileInfo { attr, target: None, content: None, policy: None };
     match info.attr.kind {
         FileKind::File => {
-            let (attr, content) = client.namespace().open(info.attr.ino).await?;
-            (info.attr, info.content) = (attr, Some(content));
+            let file = client.content().open(info.attr.ino).await?;
+            let (extents, mut stripes): (_, Vec<_>) = file.stripe_extents()?.into_iter().unzip();
+            stripes.sort_by_key(|stripe| stripe.id);
+            stripes.dedup_by_key(|stripe| stripe.id);
+            let stripes = stripes.into_iter().map(Arc::unwrap_or_clone).collect();
+            let (origin_bytes, origin_url) = (file.origin_bytes(), client.content().origin_url(&file).await?);
+            info.content = Some(StoredContent { extents, stripes, origin_bytes, origin_url });
+            info.attr = file.attr().clone();
         }
         FileKind::Directory => info.policy = Some(client.namespace().profile(info.attr.ino).await?),
         FileKind::Symlink => info.target = Some(client.namespace().read_link(info.attr.ino).await?),
@@ -84,6 +92,12 @@ fn write_text(out: &mut impl Write, path: &RemotePath, info: &FileInfo) -> io::R
     if let Some(content) = &info.content {
         line("stored", stored_line(content))?;
         line("nodes", nodes_line(content))?;
+        if let Some(url) = &content.origin_url {
+            line(
+                "origin",
+                format!("{} only at {}", size_text(content.origin_bytes), output::printable(url.as_bytes())),
+            )?;
+        }
     }
     Ok(())
 }
@@ -98,7 +112,7 @@ fn size_line(attr: &Attr) -> String {
     }
 }
 
-fn stored_line(content: &Content) -> String {
+fn stored_line(content: &StoredContent) -> String {
     let shapes: BTreeMap<String, usize> = content.stripes.iter().fold(BTreeMap::new(), |mut shapes, stripe| {
         *shapes.entry(stripe.shape.profile.to_string()).or_default() += 1;
         shapes
@@ -111,7 +125,7 @@ fn stored_line(content: &Content) -> String {
     format!("extents: {extents}, stripes: {stripes}{note}")
 }
 
-fn nodes_line(content: &Content) -> String {
+fn nodes_line(content: &StoredContent) -> String {
     let shards = content.stripes.iter().flat_map(|stripe| &stripe.nodes).flatten();
     let per_node: BTreeMap<_, usize> = shards.fold(BTreeMap::new(), |mut counts, &node| {
         *counts.entry(node).or_default() += 1;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::CacheStats;
 use torchfs_core::config::url_path;
+use torchfs_core::content::OriginStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{Error, ErrorKind};
@@ -92,6 +93,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
         json::write(out, report)?;
     } else {
         write_text(out, owner, &report.stats, report.traffic)?;
+        write_origin(out, report.origin.unwrap_or_default())?;
     }
     Ok(out.flush()?)
 }
@@ -163,6 +165,22 @@ fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()>
     }
     let spares = counted(traffic.spare_requests, "spare request", "spare requests");
     writeln!(out, "\n{spares} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
+}
+
+fn write_origin(out: &mut impl Write, origin: OriginStats) -> io::Result<()> {
+    if origin.fetches == 0 {
+        return Ok(());
+    }
+    let (fetched, stored) = (size_text(origin.fetched_bytes), size_text(origin.stored_bytes));
+    write!(
+        out,
+        "\nlazy files: {fetched} fetched from origins in {}, {stored} stored",
+        counted(origin.fetches, "request", "requests")
+    )?;
+    match origin.failed_bytes {
+        0 => writeln!(out),
+        failed => writeln!(out, "; {} could not be stored, see the log", size_text(failed)),
+    }
 }
 
 /// Names a faster way if many small files were written one by one, as `cp -r`, `tar` and `rsync` do.

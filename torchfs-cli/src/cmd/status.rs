@@ -134,7 +134,10 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
         write_clients(out, list)?;
         writeln!(out)?;
     }
-    write_totals(out, status, findings.retained.unwrap_or_default())
+    write_totals(out, status, findings.retained.unwrap_or_default())?;
+    let origins = findings.origins.unwrap_or_default();
+    let at_origins = output::origin_text(origins.files, origins.bytes.try_into().unwrap_or(u64::MAX));
+    at_origins.iter().try_for_each(|line| writeln!(out, "{line}"))
 }
 
 /// The error of a node's clock, if it is large.

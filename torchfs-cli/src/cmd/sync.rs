@@ -81,7 +81,7 @@ async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(Glob
 }
 
 /// The path in TorchFS that an argument beside a URL means.
-async fn beside_url(global: &GlobalArgs, argument: &OsStr) -> CommandResult<(GlobalArgs, RemotePath)> {
+pub async fn beside_url(global: &GlobalArgs, argument: &OsStr) -> CommandResult<(GlobalArgs, RemotePath)> {
     let (global, path) = mark_mounted(global, argument).await?;
     if !path.as_bytes().starts_with(b"/") {
         return Err(not_in_torchfs("a path in TorchFS begins with '/', or is below a mountpoint"));
@@ -205,7 +205,7 @@ fn other_counts(report: &SyncReport) -> String {
 }
 
 /// Reports what could not be copied or deleted, by its path in the source or target.
-fn report_failures(command: &'static str, report: SyncReport, paths: &SyncPaths) -> CommandResult {
+pub fn report_failures(command: &'static str, report: SyncReport, paths: &SyncPaths) -> CommandResult {
     let mut results = BatchResult::new(command);
     let mut note = |path: PathBuf, error: Error| {
         let is_in_the_way = error.kind() == ErrorKind::IsDirectory;
@@ -240,7 +240,7 @@ fn in_source(paths: &SyncPaths, path: &Path) -> PathBuf {
 }
 
 /// `sync --json`.
-fn report_json(ObjectReport { sync: report, skipped, .. }: &ObjectReport, dry_run: bool) -> impl Serialize {
+pub fn report_json(ObjectReport { sync: report, skipped, .. }: &ObjectReport, dry_run: bool) -> impl Serialize {
     let changes = report
         .planned
         .iter()

@@ -27,7 +27,7 @@ use torchfs_core::RemotePath;
 use torchfs_core::admin::{FileFinding, FsckReport, TokenList};
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::{Extent, Profile, Stripe};
-use torchfs_core::meta::{Attr, Content, FileKind, FileVersion, FsStat, StripeCondition};
+use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, StripeCondition};
 use torchfs_core::namespace::TreeUsage;
 use torchfs_core::security::{ClusterContext, Token};
 use torchfs_core::text::controls_terminal;
@@ -139,8 +139,21 @@ fn kind_word(kind: FileKind) -> &'static str {
     }
 }
 
+/// Where the bytes of a file are.
+#[derive(Debug)]
+pub struct StoredContent {
+    pub extents: Vec<Extent>,
+    pub stripes: Vec<Stripe>,
+    pub origin_bytes: u64,
+    pub origin_url: Option<String>,
+}
+
 /// An element of `stat --json`, which continues an [`entry`].
-pub fn stat<E: Serialize>(entry: E, policy: Option<Profile>, content: Option<&Content>) -> impl Serialize + use<E> {
+pub fn stat<E: Serialize>(
+    entry: E,
+    policy: Option<Profile>,
+    content: Option<&StoredContent>,
+) -> impl Serialize + use<E> {
     let extent = |&Extent { offset, len, stripe, stripe_offset }: &Extent| {
         object! { offset: offset, len: len, stripe: stripe.to_string(), stripe_offset: stripe_offset }
     };
@@ -165,6 +178,9 @@ pub fn stat<E: Serialize>(entry: E, policy: Option<Profile>, content: Option<&Co
         file: content.map(|content| object! {
             extents: content.extents.iter().map(extent).collect::<Vec<_>>(),
             stripes: content.stripes.iter().map(stripe).collect::<Vec<_>>(),
+            /// Bytes that exist only at the origin of a lazy import, and the URL of their object, or null.
+            origin_bytes: content.origin_bytes,
+            origin_url: content.origin_url.clone(),
         }),
     }
 }
@@ -178,6 +194,9 @@ pub fn usage(path: &[u8], usage: &TreeUsage) -> impl Serialize + use<> {
         files: usage.files,
         directories: usage.directories,
         others: usage.others,
+        /// Files with bytes that exist only at the origin of a lazy import, and these bytes.
+        origin_files: usage.origin_files,
+        origin_bytes: usage.origin_bytes,
     }
 }
 
@@ -265,6 +284,9 @@ pub fn fsck_totals(report: &FsckReport) -> impl Serialize {
     object! {
         checked_files: report.checked_files,
         affected_files: report.affected_files,
+        /// Files with bytes that exist only at the origin of a lazy import, and these bytes.
+        origin_files: report.origin_files,
+        origin_bytes: report.origin_bytes,
         /// Storage nodes that do not answer.
         silent_nodes: report.silent_nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
         /// Shards that no file needs, by storage node. Null if only some files were checked.

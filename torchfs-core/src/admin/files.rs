@@ -6,6 +6,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::layout::{Extent, Stripe};
 use crate::meta::{FileKind, StripeCondition};
+use crate::namespace::origin_bytes;
 use crate::namespace::walk::{TreePage, TreePages};
 use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
@@ -17,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct StoredPage {
     pub files: Vec<(RemotePath, BTreeSet<StripeId>)>,
     pub stripes: Vec<Stripe>,
+    /// For each file, the bytes that exist only at an origin.
+    pub origin_bytes: Vec<u64>,
 }
 
 /// A file, or all files below a directory.
@@ -37,7 +40,8 @@ impl StoredFiles {
             FileKind::File => {
                 let (_, content) = client.namespace().open(attr.ino).await?;
                 let files = vec![(path, stripes_of(&content.extents))];
-                Ok(StoredFiles::File(Some(StoredPage { files, stripes: content.stripes })))
+                let origin_bytes = vec![origin_bytes(&content.extents)];
+                Ok(StoredFiles::File(Some(StoredPage { files, stripes: content.stripes, origin_bytes })))
             }
             _ => Err(Error::new(ErrorKind::InvalidInput, format!("{path}: is neither a file nor a directory"))),
         }
@@ -50,9 +54,10 @@ impl StoredFiles {
         };
         Ok(page.map(|TreePage { directory, listing, .. }| {
             let files = listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File);
+            let origin_bytes = files.clone().map(|entry| origin_bytes(&entry.extents)).collect();
             let files =
                 files.map(|entry| (directory.join(entry.name.as_bytes()), stripes_of(&entry.extents))).collect();
-            StoredPage { files, stripes: listing.stripes }
+            StoredPage { files, stripes: listing.stripes, origin_bytes }
         }))
     }
 }

@@ -5,7 +5,7 @@ use super::peers::PeerVersions;
 use super::repair_status::{self, StorageNode};
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
-use crate::meta::{Health, MetaHealth, NodeState, RepairStatus, RestoredBackup, RetainedTotals, Status};
+use crate::meta::{Health, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup, RetainedTotals, Status};
 use crate::rpc::PeerList;
 use crate::security::SecurityState;
 
@@ -20,6 +20,8 @@ pub struct HealthFindings {
     pub repair: Option<RepairStatus>,
     /// What can be restored.
     pub retained: Option<RetainedTotals>,
+    /// What exists only at the origins of lazy imports.
+    pub origins: Option<OriginTotals>,
     /// The profile of the root directory.
     pub(super) profile: Profile,
     /// Reasons reported by storage nodes that are down but still run.
@@ -45,6 +47,7 @@ impl HealthFindings {
             health,
             repair,
             retained,
+            origins: None,
             profile,
             reasons_down,
             bad_shards,

@@ -63,6 +63,10 @@ pub struct FsckReport {
     pub checked_files: u64,
     /// The number of files that are not whole.
     pub affected_files: u64,
+    /// The number of files of which some or all bytes exist only at the origin of a lazy import, which is not checked.
+    pub origin_files: u64,
+    /// These bytes.
+    pub origin_bytes: u64,
     /// Storage nodes that do not answer.
     pub silent_nodes: Vec<NodeId>,
     /// Shards that no file needs, by storage node. `None` if only some files were checked.
@@ -99,6 +103,8 @@ impl FileSystemCheck {
             let findings = self.comparison.check(&page.stripes).await?;
             self.progress.files.fetch_add(files, Relaxed);
             self.report.checked_files += files;
+            self.report.origin_files += page.origin_bytes.iter().filter(|bytes| **bytes > 0).count() as u64;
+            self.report.origin_bytes += page.origin_bytes.iter().sum::<u64>();
             for (path, stripes) in page.files {
                 let stripes: Vec<_> = stripes.iter().filter_map(|stripe| findings.get(stripe)).collect();
                 let Some(finding) = FileFinding::of(path, &stripes, &self.repair) else { continue };

@@ -53,6 +53,7 @@ pub async fn health(client: &Client) -> Result<HealthReport> {
             _ => None,
         },
         retained: retained_totals(client).await,
+        origins: if_known(client.meta().origin_totals()).await,
         status,
         health,
         peers,

@@ -143,7 +143,7 @@ struct Place {
 }
 
 impl Place {
-    /// The file has several stripes or holes, so metadata must be asked.
+    /// The file has several stripes, holes or bytes at an origin, so metadata must be asked.
     const UNKNOWN: Place = Place { stripe: u32::MAX, at: 0 };
 
     /// The file is listed but may not be read.

@@ -6,7 +6,7 @@ use super::shared_file::{BackgroundUploads, LastCommit, SharedFile, SizeChange};
 use super::small::{SmallWriteLocation, SmallWrites};
 use super::spans::{self, Append, CommitPlan};
 use super::write::{gather, store};
-use crate::content::{FileContent, Origin};
+use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{StripeId, Version};
 use crate::layout::{Extent, ExtentMap, Profile, Stripe};
@@ -128,7 +128,7 @@ impl File {
         };
         let LastCommit::Periodic { from } = last_commit else { return None };
         let age = Timestamp::from(SystemTime::now()).since(base.attr.ctime);
-        if age > MERGE_AGE_MAX || base.origin == Origin::Guess {
+        if age > MERGE_AGE_MAX || base.provenance == Provenance::Guess {
             return None;
         }
         let nothing = Append { offset: base.attr.size, bytes: 0, replaces_from: from };
@@ -319,7 +319,7 @@ impl File {
     async fn new_base(&self, change: &ContentChange, attr: Attr) -> FileContent {
         let latest = self.open.state().latest.clone();
         let base = latest.changed(change, attr);
-        if base.origin == Origin::Cluster {
+        if base.provenance == Provenance::Cluster {
             return base;
         }
         // The commit itself has succeeded, whatever the answer.

@@ -31,7 +31,7 @@ impl File {
     ///
     /// # Errors
     /// `FileTooLarge`, `NotPermitted` if `target` was opened for reading, `InvalidInput` for overlapping ranges of one
-    /// file.
+    /// file. `Unsupported` for bytes that are only at the origin of a lazy import: call [`File::fill`] first.
     pub fn copy_range(&self, offset: u64, target: &File, target_offset: u64, len: u64) -> Result<u64> {
         let pieces = {
             let state = self.open.state();
@@ -107,9 +107,15 @@ fn underneath(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>
     let hole = |range: Range<u64>| FilePiece { range, source: PieceSource::Hole { upload: None } };
     let seen = range.start..range.end.min(state.visible()).max(range.start);
     let piece = |(range, location)| match location {
-        Location::Hole => hole(range),
-        Location::Stripe { stripe, at } => FilePiece { range, source: PieceSource::Sent { stripe, at, upload: None } },
+        Location::Hole => Ok(hole(range)),
+        Location::Stripe { stripe, at } => {
+            Ok(FilePiece { range, source: PieceSource::Sent { stripe, at, upload: None } })
+        }
+        Location::Origin(_) => Err(Error::new(
+            ErrorKind::Unsupported,
+            "bytes that are only at their origin cannot be shared: fill the file",
+        )),
     };
-    let unseen = (seen.end < range.end).then(|| hole(seen.end..range.end));
-    Ok(state.latest.locate(seen)?.into_iter().map(piece).chain(unseen).collect())
+    let unseen = (seen.end < range.end).then(|| Ok(hole(seen.end..range.end)));
+    state.latest.locate(seen)?.into_iter().map(piece).chain(unseen).collect()
 }

@@ -3,7 +3,7 @@
 use super::Client;
 use super::shared_file::{OpenLock, SharedFile};
 use crate::cache::{CachedFile, UncachedFile};
-use crate::content::{FileContent, Origin};
+use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::Attr;
@@ -40,7 +40,7 @@ pub enum OpenMode {
 }
 
 /// Names the content of a version of one file.
-type ContentId = (Version, Origin);
+type ContentId = (Version, Provenance);
 
 /// State of one open: readahead, cache entry and lock.
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ impl File {
         note_read();
         let base = self.latest();
         if let Some(cache) = &self.client.inner.cache
-            && base.origin == Origin::Cluster
+            && base.provenance == Provenance::Cluster
         {
             let key = base.key();
             self.client.inner.catalogs.note_version(key);

@@ -41,7 +41,7 @@ impl File {
             let range = range.start..range.end.min(visible).max(range.start);
             let data = |(part, location)| match location {
                 Location::Hole => None,
-                Location::Stripe { .. } => Some(part),
+                Location::Stripe { .. } | Location::Origin(_) => Some(part),
             };
             // Bytes without a location count as data, so that a reader gets their error.
             let parts = state.latest.locate(range.clone());

@@ -13,6 +13,8 @@ mod commit;
 mod copy;
 mod file;
 mod file_lock;
+mod fill;
+mod filler;
 mod holes;
 #[cfg(any(test, feature = "test-util"))]
 mod in_memory;
@@ -49,6 +51,7 @@ pub use async_io::{FileReader, FileWriter};
 pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot};
 pub use bulk::StripeRetention;
 pub use file::{File, OpenMode};
+pub use fill::FillReport;
 pub use open_options::OpenOptions;
 pub use periodic::PeriodicCommits;
 pub use pins::Pin;
@@ -63,7 +66,7 @@ pub use vfs::Vfs;
 pub use warm::{WarmOrder, Warming};
 
 use crate::cache::{Cache, CacheBuilder, PinnedPath, Prefetcher, READ_BUFFER_BYTES_DEFAULT, ReadBuffers};
-use crate::content::{FileContent, RangeReader};
+use crate::content::{FileContent, FillPolicy, OriginParts, RangeReader};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId};
 use crate::meta::{Attr, FileKind, MetaSession, MetaStore, Subdirectory};
@@ -71,13 +74,14 @@ use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
 use crate::rpc::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, MetaClient, PeerKind, StorePool};
-use crate::security::{Encryption, Keyring};
+use crate::security::{ClientAccess, Encryption, Keyring, Role};
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
 use crate::shard::ShardStores;
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
+use filler::Filler;
 use parking_lot::Mutex;
 use pins::PinManager;
 use records::RecordOrders;
@@ -91,6 +95,7 @@ use std::path::Path;
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_objects::Access;
 use upload_limit::UploadLimit;
 
 /// Memory for uploads of all files together, in units of [`UPLOAD_UNIT_BYTES`]. It grows with the window of writes.
@@ -141,6 +146,8 @@ struct Inner {
     records: RecordOrders,
     /// Prefetches files into the cache.
     _prefetcher: Option<Prefetcher>,
+    /// Stores what was fetched from origins.
+    filler: Filler,
     /// Keeps pinned files in the cache.
     pin_manager: Option<PinManager>,
     /// Stores writes that could not be committed. It lies in the cache directory.
@@ -211,6 +218,7 @@ pub struct ClientBuilder {
     kind: Option<PeerKind>,
     is_unlisted: bool,
     is_without_metadata_cache: bool,
+    origin_access: Access,
 }
 
 /// The part of the cluster that does not answer, and for how long it has not.
@@ -326,6 +334,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets the credentials for the origins of lazily imported files. The endpoint, region and account are those of
+    /// the import. Default: the environment variables and profiles of this process, but not the role of its instance.
+    #[must_use]
+    pub fn origin_access(mut self, access: Access) -> Self {
+        self.origin_access = access;
+        self
+    }
+
     /// Connects.
     ///
     /// # Errors
@@ -387,7 +403,11 @@ impl ClientBuilder {
         let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
         let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
         let stripes = StripeIo::new(namespace.session().clone(), stores);
-        let content = RangeReader::new(namespace.clone(), stripes.clone());
+        let catalogs = Arc::<Catalogs>::default();
+        let (origins, fetched) =
+            OriginParts::new(namespace.clone(), self.origin_access, fill_policy(connection.as_ref()));
+        let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
+        let content = RangeReader::new(namespace.clone(), stripes.clone(), origins);
         let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (cache, recovery, pins) = match self.cache {
             Some(cache) => {
@@ -399,7 +419,6 @@ impl ClientBuilder {
         };
         let staging = Staging::open(cache.clone()).await;
         let without_cache = || ReadBuffers::new(self.read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
-        let catalogs = Arc::<Catalogs>::default();
         let cluster = ClusterSource::new(content.clone(), catalogs.clone());
         let prefetcher = cache.clone().map(|cache| Prefetcher::start(cache, Arc::new(cluster)));
         let pin_manager =
@@ -422,6 +441,7 @@ impl ClientBuilder {
             open: Mutex::default(),
             catalogs,
             _prefetcher: prefetcher,
+            filler,
             pin_manager,
             cache,
             recovery,
@@ -435,6 +455,14 @@ impl ClientBuilder {
             }),
         });
         Ok(Client::of(inner))
+    }
+}
+
+/// A client with read-only credentials stores nothing.
+fn fill_policy(connection: Option<&ClusterConnection>) -> FillPolicy {
+    match connection.and_then(|connection| connection.meta.endpoint().role()) {
+        Some(Role::Client(ClientAccess::ReadOnly)) => FillPolicy::ReadOnly,
+        _ => FillPolicy::Store,
     }
 }
 
@@ -536,7 +564,11 @@ impl Client {
     /// writes. Takes at most `deadline`. Call it before the process ends; otherwise the cluster reclaims that space
     /// after a day. A commit that still refers to such a stripe fails with `Stale`.
     pub async fn release_uncommitted(&self, deadline: Duration) {
-        self.inner.stripes.release_uncommitted(deadline).await;
+        let began = tokio::time::Instant::now();
+        // The stripes of the filler are about to be committed.
+        if let Ok(_idle) = tokio::time::timeout(deadline, self.inner.filler.hold()).await {
+            self.inner.stripes.release_uncommitted(deadline.saturating_sub(began.elapsed())).await;
+        }
     }
 
     /// The directory of the cache, if there is one. It is the configured directory or, if other clients use that too, a

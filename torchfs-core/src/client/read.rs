@@ -5,7 +5,7 @@ use super::overlay::{FilePiece, PieceSource};
 use super::shared_file::OpenFileState;
 use crate::blocking::blocking;
 use crate::cache::{ByteSource, CachedFile, UncachedFile};
-use crate::content::{FileContent, Origin, StoredVersion};
+use crate::content::{FileContent, Provenance, StoredVersion};
 use crate::error::Result;
 use crate::settings::META_DEADLINE;
 use crate::stripe::StripeIo;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 /// Pieces of one read that are fetched at a time.
 const PIECES_AT_A_TIME: usize = 8;
 
-/// A range of a read, by its origin.
+/// A range of a read, by its source.
 enum ReadPart {
     Written(FilePiece),
     Committed(Range<u64>),
@@ -79,7 +79,7 @@ impl File {
 
     /// The readahead of a version that has no cache entry.
     fn uncached(&self, base: &FileContent) -> Arc<UncachedFile> {
-        let (client, version) = (&self.client.inner, (base.attr.version, base.origin));
+        let (client, version) = (&self.client.inner, (base.attr.version, base.provenance));
         match &mut *self.reader.uncached.lock() {
             Some((known, file)) if *known == version => file.clone(),
             other => {
@@ -100,7 +100,7 @@ impl File {
     /// The cache entry of a version. `None` if there is no cache, or it cannot take this version.
     pub(super) fn cache_entry(&self, base: &FileContent) -> Option<Arc<CachedFile>> {
         let cache = self.client.inner.cache.as_ref()?;
-        if base.origin == Origin::Guess {
+        if base.provenance == Provenance::Guess {
             return None;
         }
         let key = base.key();

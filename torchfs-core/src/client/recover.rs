@@ -155,6 +155,7 @@ impl Client {
                 for range in untouched {
                     match &source {
                         Some(source) => {
+                            source.fill(range.clone()).await?;
                             source.copy_range(range.start, &file, range.start, range.end - range.start)?;
                         }
                         None => replaced.push(range),

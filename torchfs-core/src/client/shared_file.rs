@@ -4,7 +4,7 @@
 use super::overlay::{FilePiece, Overlay, PieceSource};
 use super::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};
 use super::upload_limit::UploadLimit;
-use crate::content::{FileContent, Origin};
+use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
 use crate::layout::Profile;
@@ -405,7 +405,7 @@ impl OpenFileState {
     pub fn periodic_end(&self) -> Option<u64> {
         let size = self.latest.attr.size;
         let is_refused = self.last_commit == LastCommit::Failed || self.lost.is_some();
-        if is_refused || self.latest.origin == Origin::Guess || self.change.visible(size) < size {
+        if is_refused || self.latest.provenance == Provenance::Guess || self.change.visible(size) < size {
             return None;
         }
         let appended = self.overlay.appended(size).filter(|appended| appended.end == self.size())?;

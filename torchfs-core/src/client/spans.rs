@@ -139,7 +139,8 @@ fn overlapping(pieces: &[FilePiece], range: Range<u64>) -> impl Iterator<Item = 
     pieces.iter().filter(overlaps).map(move |piece| piece.slice(&range))
 }
 
-/// The whole content of a span in order: new pieces over the committed version. Holes stay holes.
+/// The whole content of a span in order: new pieces over the committed version. Holes stay holes, and bytes at
+/// an origin stay there.
 fn whole_span(base: &FileContent, keep: Option<u64>, pieces: &[FilePiece], span: &Range<u64>) -> Vec<FilePiece> {
     let visible = span.start..span.end.min(keep.unwrap_or(u64::MAX)).max(span.start);
     let mut under = ExtentMap::new(base.extents().within(visible));

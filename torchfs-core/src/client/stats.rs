@@ -2,6 +2,7 @@
 
 use super::Client;
 use crate::cache::{Cache, CacheStats, EpochRow, EpochStats};
+use crate::content::OriginStats;
 use crate::error::Result;
 use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
@@ -39,6 +40,12 @@ impl Client {
     #[must_use]
     pub fn traffic(&self) -> TrafficStats {
         self.inner.stripes.traffic()
+    }
+
+    /// What this client has fetched from the origins of lazy imports, and stored of it.
+    #[must_use]
+    pub fn origin_stats(&self) -> OriginStats {
+        self.content().origins().stats()
     }
 
     /// Counts and latencies of requests to the cluster.

@@ -203,6 +203,9 @@ mod tests {
     #[tokio::test]
     async fn usage_counts_a_file_with_two_names_once() {
         let usage = client().await.usage("/d").await.expect("counts");
-        assert_eq!(usage, TreeUsage { files: 4, directories: 3, others: 1, bytes: 20, allocated_bytes: 20 });
+        assert_eq!(
+            usage,
+            TreeUsage { files: 4, directories: 3, others: 1, bytes: 20, allocated_bytes: 20, ..Default::default() }
+        );
     }
 }

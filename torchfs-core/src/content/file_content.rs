@@ -1,10 +1,11 @@
 //! [`FileContent`]: one committed version of a file. It alone turns extents into [locations](Location).
 
-use super::location::{FileRange, Location};
+use super::location::{FileRange, LazyFile, Location, ORIGIN_PART_BYTES, OriginPart};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
 use crate::layout::{Extent, ExtentMap, Stripe};
-use crate::meta::{Attr, Content, ContentChange, DirEntry};
+use crate::meta::{Attr, Content, ContentChange, DirEntry, Listing, Name, OriginObjectId};
+use crate::namespace::origin_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,16 +14,18 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct FileContent {
     pub(crate) attr: Attr,
-    pub(crate) origin: Origin,
+    pub(crate) provenance: Provenance,
     extents: ExtentMap,
     stripes: BTreeMap<StripeId, Arc<Stripe>>,
+    /// `None` if no byte is at an origin.
+    lazy: Option<Arc<LazyFile>>,
     /// Whether the extents have all stored bytes of the file. Only then are the gaps between them holes.
     is_complete: bool,
 }
 
-/// The origin of a [`FileContent`].
+/// How a client has learned a [`FileContent`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum Provenance {
     /// It matches the content that the cluster has for this version.
     Cluster,
     /// Computed from this client's commit and an outdated version: other clients committed in between, and the result
@@ -39,6 +42,13 @@ impl ListedStripes {
     #[must_use]
     pub fn new(stripes: Vec<Stripe>) -> Self {
         ListedStripes(stripes.into_iter().map(|stripe| (stripe.id, Arc::new(stripe))).collect())
+    }
+
+    /// The location of a listed file that is one piece of one stripe. It is cheaper than [`FileContent::of_entry`].
+    pub(crate) fn only_location(&self, entry: &DirEntry) -> Option<Location> {
+        let [only] = entry.extents[..] else { return None };
+        let stripe = self.0.get(&only.stripe).filter(|_| only.offset == 0 && only.end() == entry.attr.size)?;
+        Some(Location::Stripe { stripe: stripe.clone(), at: only.stripe_offset })
     }
 }
 
@@ -59,7 +69,22 @@ impl FileContent {
 
     fn of_parts(attr: Attr, extents: ExtentMap, stripes: BTreeMap<StripeId, Arc<Stripe>>) -> Self {
         let is_complete = extents.extents().iter().map(|extent| u64::from(extent.len)).sum::<u64>() >= attr.allocated;
-        FileContent { attr, origin: Origin::Cluster, extents, stripes, is_complete }
+        let key = FileKey { ino: attr.ino, version: attr.version };
+        let lazy = |profile| Arc::new(LazyFile { key, profile, stored: Default::default() });
+        let lazy = attr.profile.filter(|_| origin_bytes(extents.extents()) > 0).map(lazy);
+        FileContent { attr, provenance: Provenance::Cluster, extents, stripes, lazy, is_complete }
+    }
+
+    /// A listing whose only entry is this version, for [`FileContent::of_entry`].
+    #[must_use]
+    pub fn into_listing(self, name: Name) -> Listing {
+        let FileContent { attr, extents, stripes, provenance: _, lazy: _, is_complete: _ } = self;
+        let entry = DirEntry { name, attr, target: None, extents: extents.extents().to_vec() };
+        Listing {
+            entries: vec![entry],
+            stripes: stripes.into_values().map(Arc::unwrap_or_clone).collect(),
+            more: false,
+        }
     }
 
     /// The version that a commit produces if no other client commits in between.
@@ -78,10 +103,10 @@ impl FileContent {
         stripes.extend(change.stripes.iter().map(|stripe| (stripe.id, Arc::new(stripe.clone()))));
         let named: BTreeSet<StripeId> = extents.extents().iter().map(|extent| extent.stripe).collect();
         stripes.retain(|id, _| named.contains(id));
-        let follows = attr.version.0 == self.attr.version.0 + 1 && self.origin == Origin::Cluster;
-        let origin = if follows { Origin::Cluster } else { Origin::Guess };
+        let follows = attr.version.0 == self.attr.version.0 + 1 && self.provenance == Provenance::Cluster;
+        let provenance = if follows { Provenance::Cluster } else { Provenance::Guess };
         let changed = FileContent::of_parts(attr, extents, stripes);
-        FileContent { origin, is_complete: self.is_complete || changed.is_complete, ..changed }
+        FileContent { provenance, is_complete: self.is_complete || changed.is_complete, ..changed }
     }
 
     /// The attributes of this version.
@@ -109,16 +134,42 @@ impl FileContent {
         Ok(FileRange { key: self.key(), parts: self.locate(range.clone())?, range })
     }
 
-    /// The ranges that are stored, in order, one for each location. All other bytes are holes.
+    /// The ranges that are stored, in the cluster or at an origin, in order, one for each location. All other bytes are holes.
     ///
     /// # Errors
     /// As [`FileContent::range`].
     pub fn stored_ranges(&self) -> Result<Vec<FileRange>> {
         let stored = |(part, location)| match location {
             Location::Hole => None,
-            Location::Stripe { .. } => Some(FileRange::at(self.key(), part, location)),
+            Location::Stripe { .. } | Location::Origin(_) => Some(FileRange::at(self.key(), part, location)),
         };
         Ok(self.locate(0..self.attr.size)?.into_iter().filter_map(stored).collect())
+    }
+
+    /// The extents that are on storage nodes, in order, each with its stripe.
+    ///
+    /// # Errors
+    /// As [`FileContent::range`].
+    pub fn stripe_extents(&self) -> Result<Vec<(Extent, Arc<Stripe>)>> {
+        let in_stripe = |(part, location): (Range<u64>, Location)| match location {
+            Location::Hole | Location::Origin(_) => None,
+            Location::Stripe { stripe, at } => {
+                let len = (part.end - part.start) as u32;
+                Some((Extent { offset: part.start, len, stripe: stripe.id, stripe_offset: at }, stripe))
+            }
+        };
+        Ok(self.locate(0..self.attr.size)?.into_iter().filter_map(in_stripe).collect())
+    }
+
+    /// The number of bytes that exist only at the origin of a lazy import.
+    #[must_use]
+    pub fn origin_bytes(&self) -> u64 {
+        origin_bytes(self.extents.extents())
+    }
+
+    /// The object that has these bytes.
+    pub(crate) fn origin_object(&self) -> Option<OriginObjectId> {
+        self.extents.extents().iter().find_map(|extent| OriginObjectId::of(extent.stripe))
     }
 
     /// Returns the location of each byte of a range, in order.
@@ -129,6 +180,10 @@ impl FileContent {
                 parts.push(self.gap(end..extent.offset)?);
             }
             end = extent.end();
+            if let (Some(object), Some(file)) = (OriginObjectId::of(extent.stripe), &self.lazy) {
+                self.locate_at_origin(file, object, extent.offset..end, &mut parts);
+                continue;
+            }
             let (stripe, at) = (self.stripe(&extent)?.clone(), extent.stripe_offset);
             parts.push((extent.offset..end, Location::Stripe { stripe, at }));
         }
@@ -136,6 +191,27 @@ impl FileContent {
             parts.push(self.gap(end..range.end)?);
         }
         Ok(parts)
+    }
+
+    /// Adds the locations of a range that lies in one extent of an object.
+    fn locate_at_origin(
+        &self,
+        file: &Arc<LazyFile>,
+        object: OriginObjectId,
+        mut rest: Range<u64>,
+        parts: &mut Vec<(Range<u64>, Location)>,
+    ) {
+        while !rest.is_empty() {
+            let start = rest.start / ORIGIN_PART_BYTES * ORIGIN_PART_BYTES;
+            let around = self.extents.within(start..start + ORIGIN_PART_BYTES).find(|extent| rest.start < extent.end());
+            let range = around.map(|extent| extent.offset..extent.end()).expect("the range lies in an extent");
+            let wanted = rest.start..rest.end.min(range.end);
+            rest.start = wanted.end;
+            match file.stored.lock().get(&range.start) {
+                Some(stored) => parts.extend(stored.slice(wanted).parts),
+                None => parts.push((wanted, Location::Origin(OriginPart { file: file.clone(), object, range }))),
+            }
+        }
     }
 
     fn gap(&self, gap: Range<u64>) -> Result<(Range<u64>, Location)> {

@@ -1,7 +1,10 @@
 //! [`Location`]: where bytes of a file are. [`FileRange`] is a range of a file with its locations.
 
 use crate::ids::FileKey;
-use crate::layout::Stripe;
+use crate::layout::{Profile, Stripe};
+use crate::meta::OriginObjectId;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,6 +16,35 @@ pub(crate) enum Location {
     Hole,
     /// The bytes of a stripe from `at` on.
     Stripe { stripe: Arc<Stripe>, at: u32 },
+    /// The bytes of an object at an origin, at the same offsets as in the file.
+    Origin(OriginPart),
+}
+
+/// An [`OriginPart`] lies between two multiples of this: a full stripe of the default profile.
+pub(super) const ORIGIN_PART_BYTES: u64 = 16 << 20;
+
+/// The bytes of a lazy file that are fetched and stored together.
+#[derive(Clone, Debug)]
+pub(crate) struct OriginPart {
+    pub file: Arc<LazyFile>,
+    pub object: OriginObjectId,
+    /// The offsets of the whole part, of which a location may need less.
+    pub range: Range<u64>,
+}
+
+impl OriginPart {
+    pub fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+}
+
+/// A version of a file that had bytes at an origin when it was opened.
+#[derive(Debug)]
+pub(crate) struct LazyFile {
+    pub key: FileKey,
+    pub profile: Profile,
+    /// The parts that were found stored since, by their first offset.
+    pub stored: Mutex<BTreeMap<u64, FileRange>>,
 }
 
 /// A range of one version of a file, with all that is needed to read it.
@@ -28,6 +60,30 @@ impl FileRange {
     /// A range that has one location.
     pub(crate) fn at(key: FileKey, range: Range<u64>, location: Location) -> Self {
         FileRange { key, range: range.clone(), parts: vec![(range, location)] }
+    }
+
+    /// The bytes of this range that are inside `range`.
+    pub(super) fn slice(&self, range: Range<u64>) -> FileRange {
+        let cut = |(part, location): &(Range<u64>, Location)| {
+            let inside = part.start.max(range.start)..part.end.min(range.end);
+            let location = match location {
+                _ if inside.is_empty() => return None,
+                Location::Hole | Location::Origin(_) => location.clone(),
+                Location::Stripe { stripe, at } => {
+                    Location::Stripe { stripe: stripe.clone(), at: at + (inside.start - part.start) as u32 }
+                }
+            };
+            Some((inside, location))
+        };
+        FileRange { key: self.key, parts: self.parts.iter().filter_map(cut).collect(), range }
+    }
+
+    /// The parts at an origin that this range needs.
+    pub(crate) fn origin_parts(&self) -> impl Iterator<Item = &OriginPart> {
+        self.parts.iter().filter_map(|(_, location)| match location {
+            Location::Hole | Location::Stripe { .. } => None,
+            Location::Origin(part) => Some(part),
+        })
     }
 
     /// The offsets in the file.
@@ -47,7 +103,7 @@ impl FileRange {
     pub fn stripe(&self) -> Option<&Stripe> {
         let [(_, only)] = &self.parts[..] else { return None };
         match only {
-            Location::Hole => None,
+            Location::Hole | Location::Origin(_) => None,
             Location::Stripe { stripe, .. } => Some(stripe),
         }
     }
@@ -58,7 +114,7 @@ impl FileRange {
         let mut pieces = Vec::new();
         for (part, location) in self.parts {
             match location {
-                Location::Hole => pieces.push(FileRange::at(self.key, part, location)),
+                Location::Hole | Location::Origin(_) => pieces.push(FileRange::at(self.key, part, location)),
                 Location::Stripe { stripe, mut at } => {
                     let mut offset = part.start;
                     for covered in stripe.shape.covering(stripe_range(&part, at)) {

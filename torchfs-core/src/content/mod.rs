@@ -18,12 +18,17 @@
 
 mod file_content;
 mod location;
+mod origin_objects;
+mod origin_parts;
 mod reader;
 mod sharing;
 
-pub(crate) use file_content::Origin;
+pub(crate) use file_content::Provenance;
 pub use file_content::{FileContent, ListedStripes};
 pub use location::FileRange;
-pub(crate) use location::Location;
+pub(crate) use location::{Location, OriginPart};
+pub use origin_objects::origin_record;
+pub use origin_parts::OriginStats;
+pub(crate) use origin_parts::{FetchedParts, FillMessage, FillPolicy, OriginParts, UnstoredPart};
 pub use reader::RangeReader;
 pub(crate) use reader::StoredVersion;

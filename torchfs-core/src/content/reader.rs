@@ -1,7 +1,8 @@
 //! [`RangeReader`]: fetches the bytes of located ranges from their sources.
 
 use super::file_content::FileContent;
-use super::location::{FileRange, Location, stripe_range};
+use super::location::{FileRange, Location, OriginPart, stripe_range};
+use super::origin_parts::{OriginParts, PartContent};
 use crate::cache::ByteSource;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
@@ -9,10 +10,12 @@ use crate::namespace::Namespace;
 use crate::stripe::{StripeIo, StripeRead};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use futures::future::ready;
-use futures::{Stream, StreamExt, stream};
+use futures::future::{BoxFuture, ready};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, Stream, StreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Ranges that are read again at a time after their content has moved.
 const MOVED_RANGES_MAX: usize = 16;
@@ -20,16 +23,22 @@ const MOVED_RANGES_MAX: usize = 16;
 /// Reads ranges of committed files, past the cache. Cheap to clone.
 ///
 /// Reads follow content that compaction has moved. They fail with `Stale` if their version is deleted, and otherwise
-/// like [`StripeIo::read`].
+/// like [`StripeIo::read`]. Bytes that are only at an origin fail with `DataLoss` if their object has changed,
+/// with `PermissionDenied` without credentials for it, and with `Io` if the origin does not answer.
 #[derive(Clone, Debug)]
 pub struct RangeReader {
     namespace: Namespace,
     stripes: StripeIo,
+    origins: Arc<OriginParts>,
 }
 
 impl RangeReader {
-    pub(crate) fn new(namespace: Namespace, stripes: StripeIo) -> Self {
-        RangeReader { namespace, stripes }
+    pub(crate) fn new(namespace: Namespace, stripes: StripeIo, origins: Arc<OriginParts>) -> Self {
+        RangeReader { namespace, stripes, origins }
+    }
+
+    pub(crate) fn origins(&self) -> &OriginParts {
+        &self.origins
     }
 
     /// Returns the present version of a file.
@@ -44,7 +53,16 @@ impl RangeReader {
     /// The bytes that a caller should keep requested, so that all sources are busy.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
-        self.stripes.read_window_bytes()
+        self.stripes.read_window_bytes().max(self.origins.window_bytes())
+    }
+
+    /// The URL of the object that has the bytes of a file which are [only at an origin](FileContent::origin_bytes).
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn origin_url(&self, file: &FileContent) -> Result<Option<String>> {
+        let Some(object) = file.origin_object() else { return Ok(None) };
+        self.origins.url(object).await
     }
 
     /// Reads one range. Returns its bytes without a copy, in the pieces in which they have arrived.
@@ -113,25 +131,48 @@ impl RangeReader {
     pub(crate) fn fetch_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
         // Each read has a target: the index of its range, and its offset in that range.
         let (mut reads, mut targets, mut partial, mut holes) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let at_origins = FuturesUnordered::new();
         for (number, range) in ranges.into_iter().enumerate() {
-            let (len, reads_before) = (range.bytes() as usize, reads.len());
+            let (len, parts_before) = (range.bytes() as usize, reads.len() + at_origins.len());
             for (part, location) in range.parts {
+                let target = (number, (part.start - range.range.start) as usize);
                 match location {
                     Location::Hole => {}
                     Location::Stripe { stripe, at } => {
                         reads.push(StripeRead { stripe, range: stripe_range(&part, at) });
-                        targets.push((number, (part.start - range.range.start) as usize));
+                        targets.push(target);
                     }
+                    Location::Origin(whole) => at_origins.push(self.fetch_lazy(whole, part, target)),
                 }
             }
-            partial.push(PartialRange { len, parts: reads.len() - reads_before, arrived: Vec::new() });
-            holes.extend((reads.len() == reads_before).then_some((number, len)));
+            let parts = reads.len() + at_origins.len() - parts_before;
+            partial.push(PartialRange { len, parts, arrived: Vec::new() });
+            holes.extend((parts == 0).then_some((number, len)));
         }
-        let stored = self.stripes.read_each(reads).filter_map(move |(read, answer)| {
-            let (number, offset) = targets[read];
+        let in_stripes = self.stripes.read_each(reads).map(move |(read, answer)| (targets[read], answer));
+        let stored = stream::select(in_stripes, at_origins).filter_map(move |((number, offset), answer)| {
             ready(partial[number].add(offset, answer).map(|bytes| (number, bytes)))
         });
         stream::iter(holes).map(|(number, len)| (number, Ok(BytesMut::zeroed(len).freeze()))).chain(stored)
+    }
+
+    /// Reads bytes of a part that was at its origin, and returns them with `target`. A task does it, because a read
+    /// that is not polled would hold up the queue of the origin.
+    fn fetch_lazy(
+        &self,
+        part: OriginPart,
+        wanted: Range<u64>,
+        target: (usize, usize),
+    ) -> BoxFuture<'static, ((usize, usize), Result<Bytes>)> {
+        let reader = self.clone();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            match reader.origins.read(&part, wanted).await? {
+                PartContent::Fetched(bytes) => Ok(bytes),
+                PartContent::Stored(range) => reader.fetch(range).await,
+            }
+        }));
+        let ended = |error| Err(Error::caused(ErrorKind::Cancelled, "read from an origin", error));
+        task.map(move |read| (target, read.unwrap_or_else(ended))).boxed()
     }
 }
 

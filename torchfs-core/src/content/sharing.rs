@@ -18,6 +18,7 @@ impl FileRange {
                 Location::Stripe { stripe, at } => {
                     extents.push(Extent { offset, len, stripe: stripe.id, stripe_offset: *at });
                 }
+                Location::Origin(_) => return None,
             }
         }
         Some(extents)

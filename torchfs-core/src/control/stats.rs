@@ -3,6 +3,7 @@
 use super::json;
 use crate::cache::{CacheStats, EpochRow, EpochStats};
 use crate::client::{Client, Outage};
+use crate::content::OriginStats;
 use crate::latency::LatencyStats;
 use crate::observe::RequestStats;
 use crate::traffic::TrafficStats;
@@ -60,6 +61,8 @@ pub struct MountReport {
     pub epochs: Vec<EpochRow>,
     /// The cost of reads on the network. `None` from a mount of an earlier release.
     pub traffic: Option<TrafficStats>,
+    /// What was fetched from the origins of lazy imports. `None` from a mount of an earlier release.
+    pub origin: Option<OriginStats>,
 }
 
 impl MountReport {
@@ -81,7 +84,7 @@ impl MountReport {
             small_files_written: LatencyStats::default(),
             waits: client.outage().map(OutageStats::from),
         };
-        MountReport { stats, epochs, traffic: Some(client.traffic()) }
+        MountReport { stats, epochs, traffic: Some(client.traffic()), origin: Some(client.origin_stats()) }
     }
 
     /// Returns the report as text.
@@ -96,6 +99,7 @@ impl Serialize for MountReport {
         let mut fields = serde_json::to_value(&self.stats).map_err(ser::Error::custom)?;
         fields["epochs"] = serde_json::to_value(&self.epochs).map_err(ser::Error::custom)?;
         fields["traffic"] = serde_json::to_value(self.traffic).map_err(ser::Error::custom)?;
+        fields["origin"] = serde_json::to_value(self.origin).map_err(ser::Error::custom)?;
         fields.serialize(out)
     }
 }
@@ -106,7 +110,8 @@ impl<'de> Deserialize<'de> for MountReport {
         let stats = MountStats::deserialize(&fields).map_err(de::Error::custom)?;
         let epochs: Option<_> = Deserialize::deserialize(&fields["epochs"]).map_err(de::Error::custom)?;
         let traffic = Deserialize::deserialize(&fields["traffic"]).map_err(de::Error::custom)?;
-        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic })
+        let origin = Deserialize::deserialize(&fields["origin"]).map_err(de::Error::custom)?;
+        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic, origin })
     }
 }
 

@@ -18,6 +18,7 @@ pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
 #[doc(hidden)]
 pub use pattern::has_wildcards;
+pub(crate) use usage::origin_bytes;
 pub use usage::{TreeUsage, UsageCounter};
 pub use walk::WalkEntry;
 pub use watch::ChangeSubscription;

@@ -4,7 +4,8 @@ use super::Namespace;
 use super::walk::TreePages;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind};
+use crate::layout::Extent;
+use crate::meta::{Attr, FileKind, OriginObjectId};
 use crate::remote_path::RemotePath;
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -24,6 +25,10 @@ pub struct TreeUsage {
     pub bytes: u64,
     /// Their sizes without holes.
     pub allocated_bytes: u64,
+    /// Files of which some or all bytes exist only at the origin of a lazy import.
+    pub origin_files: u64,
+    /// These bytes. They count as allocated.
+    pub origin_bytes: u64,
 }
 
 impl AddAssign for TreeUsage {
@@ -33,6 +38,8 @@ impl AddAssign for TreeUsage {
         self.others += other.others;
         self.bytes += other.bytes;
         self.allocated_bytes += other.allocated_bytes;
+        self.origin_files += other.origin_files;
+        self.origin_bytes += other.origin_bytes;
     }
 }
 
@@ -59,13 +66,22 @@ impl UsageCounter {
         let root = RemotePath::new(path.as_ref()).with_trailing_slash(false);
         let attr = namespace.resolve(root.bytes()).await.context(|| &root)?.attr;
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{root}: no such file")))?;
-        let mut found = HashMap::from([(root.clone(), self.usage_of(&attr))]);
-        let depth = if attr.kind == FileKind::Directory { usize::MAX } else { 0 };
-        let mut pages = TreePages::new(namespace, attr.ino, root, depth);
+        // Only extents tell what is at an origin, and listings with them are much longer.
+        let has_lazy_files = namespace.session().origin_totals().await?.files > 0;
+        let extents = match attr.kind {
+            FileKind::File if has_lazy_files => namespace.open(attr.ino).await?.1.extents,
+            _ => Vec::new(),
+        };
+        let mut found = HashMap::from([(root.clone(), self.usage_of(&attr, &extents))]);
+        let mut pages = match attr.kind {
+            FileKind::Directory if has_lazy_files => TreePages::with_extents(namespace, attr.ino, root),
+            FileKind::Directory => TreePages::new(namespace, attr.ino, root, usize::MAX),
+            _ => TreePages::new(namespace, attr.ino, root, 0),
+        };
         while let Some(page) = pages.next_page().await? {
             let mut sum = TreeUsage::default();
             for entry in &page.listing.entries {
-                let own = self.usage_of(&entry.attr);
+                let own = self.usage_of(&entry.attr, &entry.extents);
                 sum += own;
                 if page.depth <= self.max_depth && (entry.attr.kind == FileKind::Directory || self.lists_files) {
                     found.insert(page.directory.join(entry.name.as_bytes()), own);
@@ -80,15 +96,34 @@ impl UsageCounter {
         Ok(found)
     }
 
-    fn usage_of(&mut self, attr: &Attr) -> TreeUsage {
+    fn usage_of(&mut self, attr: &Attr, extents: &[Extent]) -> TreeUsage {
         let none = TreeUsage::default();
         match attr.kind {
             FileKind::Directory => TreeUsage { directories: 1, ..none },
             _ if attr.nlink > 1 && !self.seen.insert(attr.ino) => none,
-            FileKind::File => TreeUsage { files: 1, bytes: attr.size, allocated_bytes: attr.allocated, ..none },
+            FileKind::File => {
+                let (bytes, allocated_bytes, origin_bytes) = (attr.size, attr.allocated, origin_bytes(extents));
+                TreeUsage {
+                    files: 1,
+                    bytes,
+                    allocated_bytes,
+                    origin_files: u64::from(origin_bytes > 0),
+                    origin_bytes,
+                    ..none
+                }
+            }
             _ => TreeUsage { others: 1, ..none },
         }
     }
+}
+
+/// The bytes of some extents that exist only at an origin.
+pub(crate) fn origin_bytes(extents: &[Extent]) -> u64 {
+    extents
+        .iter()
+        .filter(|extent| OriginObjectId::of(extent.stripe).is_some())
+        .map(|extent| u64::from(extent.len))
+        .sum()
 }
 
 /// Sorts paths by name, and a directory behind everything below it.

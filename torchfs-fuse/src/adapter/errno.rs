@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use torchfs_core::{Error, ErrorKind};
+use torchfs_trace::TracedOp;
 
 /// Minimum time between two log messages for the same failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -15,10 +16,12 @@ pub fn errno(error: &Error) -> Errno {
     Errno::from_i32(error.kind().errno())
 }
 
-/// The errno for the application. EIO is also logged, with the error.
+/// The errno for the application. EIO is also logged, with the error. So is a denied read, which only the origin
+/// of a lazy import causes.
 pub fn logged_errno(what: &'static str, error: &Error) -> Errno {
     let errno = errno(error);
-    if errno.code() == Errno::EIO.code() {
+    let is_denied_read = what == TracedOp::Read.name() && error.kind() == ErrorKind::PermissionDenied;
+    if errno.code() == Errno::EIO.code() || is_denied_read {
         static FAILURES: LazyLock<Mutex<RepeatedFailures>> = LazyLock::new(Mutex::default);
         let noted = FAILURES.lock().note((what, error.kind()), Instant::now());
         match noted {

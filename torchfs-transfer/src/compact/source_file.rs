@@ -36,11 +36,11 @@ pub struct SourceStripe {
 }
 
 impl SourceFile {
-    /// Returns `None` if a stripe of the file is not among `stripes`.
+    /// Returns `None` if a stripe of the file is not among `stripes`. Bytes at an origin are left out.
     pub fn new(entry: DirEntry, listed: &ListedStripes, stripes: &BTreeMap<StripeId, SourceStripe>) -> Option<Self> {
         let content = Arc::new(FileContent::of_entry(&entry, listed));
-        let with_stripe = |extent: Extent| Some((extent, stripes.get(&extent.stripe)?.clone()));
-        let extents = entry.extents.into_iter().map(with_stripe).collect::<Option<_>>()?;
+        let with_stripe = |(extent, _): (Extent, _)| Some((extent, stripes.get(&extent.stripe)?.clone()));
+        let extents = content.stripe_extents().ok()?.into_iter().map(with_stripe).collect::<Option<_>>()?;
         Some(SourceFile { attr: entry.attr, content, extents })
     }
 

@@ -37,7 +37,7 @@ const PACKED_FILES_MAX: u64 = 4096;
 /// The step that gives a new file its content.
 pub trait FileMaker: Send + Sync + 'static {
     /// Whether an existing file may stay if it has the size, time and ETag of its object. The entry has its extents.
-    fn accepts(&self, there: &DirEntry) -> bool;
+    fn accepts(&self, there: &DirEntry, object: &ObjectInfo) -> impl Future<Output = Result<bool>> + Send;
 
     /// The memory that [`FileMaker::content`] needs. It limits the files in progress.
     fn memory_bytes(&self, object: &ObjectInfo) -> u64;
@@ -199,9 +199,11 @@ struct FileStep<M> {
 impl<M: FileMaker> FileStep<M> {
     async fn run(self: Arc<Self>, file: ObjectFile) -> Result<FileOutcome> {
         let ObjectFile { parent, name, mut object, there } = file;
-        if let Some(there) = there.as_ref().filter(|there| self.maker.accepts(there)) {
+        if let Some(there) = &there {
             let _turn = self.queries.acquire().await;
-            if is_copy_of(self.client.namespace(), &there.attr, &object).await.context(|| object.key.clone())? {
+            let is_copy =
+                is_copy_of(self.client.namespace(), &there.attr, &object).await.context(|| object.key.clone())?;
+            if is_copy && self.maker.accepts(there, &object).await? {
                 return Ok(FileOutcome::Unchanged);
             }
         }

@@ -60,8 +60,8 @@ impl ObjectFetcher {
 }
 
 impl FileMaker for ObjectFetcher {
-    fn accepts(&self, there: &DirEntry) -> bool {
-        there.extents.iter().all(|extent| OriginObjectId::of(extent.stripe).is_none())
+    async fn accepts(&self, there: &DirEntry, _: &ObjectInfo) -> Result<bool> {
+        Ok(there.extents.iter().all(|extent| OriginObjectId::of(extent.stripe).is_none()))
     }
 
     fn memory_bytes(&self, object: &ObjectInfo) -> u64 {

@@ -8,7 +8,7 @@ use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
 /// `status --json`.
 pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl Serialize {
-    let findings @ HealthFindings { status, health, repair, retained, .. } = &report.findings;
+    let findings @ HealthFindings { status, health, repair, retained, origins, .. } = &report.findings;
     let (health, clients) = (health.as_ref(), findings.clients());
     let leader = status.metas.iter().find(|meta| meta.id == status.leader);
     let affected = affected.map(|files| files.iter().map(|file| affected_file(&file.path, file.condition)));
@@ -43,6 +43,9 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         retained_versions: retained.map(|retained| retained.versions),
         /// Their size without redundancy.
         retained_bytes: retained.map(|retained| retained.bytes),
+        /// Files with bytes that exist only at the origin of a lazy import, and these bytes.
+        origin_files: origins.map(|origins| origins.files),
+        origin_bytes: origins.map(|origins| u64::try_from(origins.bytes).unwrap_or(u64::MAX)),
         bad_shards: status.bad_shards,
         map_version: status.map.0,
         /// Null if the metadata nodes run an earlier release.

@@ -2,6 +2,7 @@
 
 use super::{Catalog, Folder, NOT_A_FILE, PathIndex, Place, Places, QUESTIONS_AT_A_TIME, Scope, find_directory, hash};
 use crate::blocking::blocking;
+use crate::content::{ListedStripes, Location};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
@@ -43,9 +44,9 @@ struct StripeTable {
 }
 
 impl StripeTable {
-    fn number(&mut self, stripe: &Stripe) -> u32 {
+    fn number(&mut self, stripe: Arc<Stripe>) -> u32 {
         *self.numbers.entry(stripe.id).or_insert_with(|| {
-            self.all.push(Arc::new(stripe.clone()));
+            self.all.push(stripe);
             self.all.len() as u32 - 1
         })
     }
@@ -166,7 +167,7 @@ impl DirectoryListing {
         reader: &UserCredentials,
         stripes: &Mutex<StripeTable>,
     ) -> DirectoryListing {
-        let by_id: FxHashMap<StripeId, &Stripe> = page.stripes.iter().map(|stripe| (stripe.id, stripe)).collect();
+        let listed = ListedStripes::new(page.stripes);
         let mut stripes = stripes.lock();
         for entry in &page.entries {
             let is_file = entry.attr.kind == FileKind::File;
@@ -189,7 +190,7 @@ impl DirectoryListing {
             if is_file {
                 let key = FileKey { ino: entry.attr.ino, version: entry.attr.version };
                 let is_readable = reader.may_read(&entry.attr);
-                let place = if is_readable { place_of(entry, &by_id, &mut stripes) } else { Place::UNREADABLE };
+                let place = if is_readable { place_of(entry, &listed, &mut stripes) } else { Place::UNREADABLE };
                 self.files.push((DataFile { key, bytes: entry.attr.size }, place));
             }
         }
@@ -211,13 +212,10 @@ impl DirectoryListing {
     }
 }
 
-fn place_of(entry: &DirEntry, by_id: &FxHashMap<StripeId, &Stripe>, stripes: &mut StripeTable) -> Place {
-    match &entry.extents[..] {
-        [only] if only.offset == 0 && u64::from(only.len) == entry.attr.size => match by_id.get(&only.stripe) {
-            Some(stripe) => Place { stripe: stripes.number(stripe), at: only.stripe_offset },
-            None => Place::UNKNOWN,
-        },
-        _ => Place::UNKNOWN,
+fn place_of(entry: &DirEntry, listed: &ListedStripes, stripes: &mut StripeTable) -> Place {
+    match listed.only_location(entry) {
+        Some(Location::Stripe { stripe, at }) => Place { stripe: stripes.number(stripe), at },
+        Some(Location::Hole | Location::Origin(_)) | None => Place::UNKNOWN,
     }
 }
 

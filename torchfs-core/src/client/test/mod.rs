@@ -7,6 +7,7 @@ mod content;
 mod copy;
 mod integrity;
 mod large;
+mod lazy;
 mod model;
 mod moved_shards;
 mod namespace;

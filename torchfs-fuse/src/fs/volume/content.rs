@@ -207,6 +207,7 @@ impl Volume {
         target.writers.add(caller.into());
         // The copy names the stripes of the source, and a notification about their compaction may have been dropped.
         self.refresh(source.file.ino()).await;
+        source.file.fill(from.1..from.1.saturating_add(bytes)).await?;
         source.file.copy_range(from.1, target.change(), to.1, bytes)
     }
 

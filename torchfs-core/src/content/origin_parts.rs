@@ -1,0 +1,335 @@
+//! [`OriginParts`]: fetches each part of a lazy file once, and keeps it in memory until it is stored.
+//!
+//! A part leaves the table of pending parts only after its commit, and metadata is asked only after a part has entered
+//! the table. So a reader finds the part in memory or in the cluster, and never fetches it again.
+
+use super::file_content::FileContent;
+use super::location::{FileRange, OriginPart};
+use super::origin_objects::OriginObjects;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::FileKey;
+use crate::meta::{OriginObject, OriginObjectId};
+use crate::namespace::Namespace;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared, join_all};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use torchfs_objects::Access;
+
+/// Memory for parts that are being fetched or stored.
+const PENDING_BYTES_MAX: usize = 256 << 20;
+
+/// A part counts as at least this much, which limits the number of pending parts.
+const PART_BYTES_MIN: u64 = 16 << 10;
+
+/// Bytes that readers keep requested from origins: one connection is slow, so eight parts are fetched at a time.
+const WINDOW_BYTES: u64 = 128 << 20;
+
+/// Readers keep that window for this long after a fetch.
+const WINDOW_LIFETIME: Duration = Duration::from_secs(5);
+
+/// A reader waits this long for memory. Then it fetches only its own bytes, which are not stored.
+const MEMORY_DEADLINE: Duration = Duration::from_secs(20);
+
+/// After a failure to store, readers store nothing for this long.
+const FAILURE_PAUSE: Duration = Duration::from_secs(30);
+
+/// What a client has fetched from the origins of lazy imports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OriginStats {
+    /// Ranges of objects that were fetched.
+    pub fetches: u64,
+    /// Their bytes.
+    pub fetched_bytes: u64,
+    /// Those that this client has stored in the cluster.
+    pub stored_bytes: u64,
+    /// Those that it has failed to store. They are fetched again.
+    pub failed_bytes: u64,
+}
+
+/// What a client does with fetched bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FillPolicy {
+    /// It fetches whole parts, and stores them.
+    Store,
+    /// It fetches only what is read.
+    ReadOnly,
+}
+
+/// The bytes of a part.
+#[derive(Clone, Debug)]
+pub(super) enum PartContent {
+    Fetched(Bytes),
+    /// They are in the cluster by now.
+    Stored(FileRange),
+}
+
+/// Reads the parts of lazy files, and passes them on to be stored.
+#[derive(Debug)]
+pub(crate) struct OriginParts {
+    shared: Arc<PartFetcher>,
+    policy: FillPolicy,
+    memory: Arc<Semaphore>,
+    fetches: Mutex<JoinSet<()>>,
+}
+
+#[derive(Debug)]
+struct PartFetcher {
+    namespace: Namespace,
+    objects: OriginObjects,
+    /// Its length is limited by the memory for parts.
+    queue: mpsc::UnboundedSender<FillMessage>,
+    table: Arc<Mutex<PartTable>>,
+}
+
+#[derive(Debug, Default)]
+struct PartTable {
+    pending: HashMap<PartKey, PendingPart>,
+    stats: OriginStats,
+    fetched_at: Option<Instant>,
+    /// The latest failure to store.
+    failure: Option<(Instant, Error)>,
+}
+
+type PartKey = (FileKey, Range<u64>);
+
+#[derive(Clone, Debug)]
+struct PendingPart {
+    content: Shared<BoxFuture<'static, Result<PartContent>>>,
+    stored: Shared<BoxFuture<'static, Result<()>>>,
+}
+
+/// The place of a part in the table and in memory, which it leaves when this is dropped.
+#[derive(Debug)]
+struct PartSlot {
+    table: Arc<Mutex<PartTable>>,
+    key: PartKey,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl Drop for PartSlot {
+    fn drop(&mut self) {
+        self.table.lock().pending.remove(&self.key);
+    }
+}
+
+/// The queue of the parts to store.
+pub(crate) type FetchedParts = mpsc::UnboundedReceiver<FillMessage>;
+
+#[derive(Debug)]
+pub(crate) enum FillMessage {
+    Part(UnstoredPart),
+    /// A caller waits for the parts so far.
+    Flush,
+}
+
+/// A fetched part. Readers get it from memory until it is [finished](UnstoredPart::finish).
+#[derive(Debug)]
+pub(crate) struct UnstoredPart {
+    pub part: OriginPart,
+    pub bytes: Bytes,
+    /// Whether a caller has asked to store it, rather than to read it.
+    is_requested: bool,
+    slot: PartSlot,
+    stored: oneshot::Sender<Result<()>>,
+}
+
+impl UnstoredPart {
+    /// Its share of the memory for parts.
+    pub fn weight(&self) -> u64 {
+        self.part.bytes().max(PART_BYTES_MIN)
+    }
+
+    /// The recent failure because of which this part should not be tried.
+    pub fn recent_failure(&self) -> Option<Error> {
+        self.slot.table.lock().recent_failure().filter(|_| !self.is_requested)
+    }
+
+    /// Reports the outcome. `Stale` means that the file has changed, and needs the part no longer.
+    pub fn finish(self, outcome: Result<()>) {
+        let mut table = self.slot.table.lock();
+        match &outcome {
+            Ok(()) => table.stats.stored_bytes += self.part.bytes(),
+            Err(error) if error.kind() == ErrorKind::Stale => {}
+            Err(error) => {
+                table.stats.failed_bytes += self.part.bytes();
+                if !self.is_requested && table.recent_failure().is_none() {
+                    table.failure = Some((Instant::now(), error.clone()));
+                    tracing::warn!("files that were read from their origin are not stored for now: {error}");
+                }
+            }
+        }
+        drop(table);
+        drop(self.slot);
+        self.stored.send(outcome).ok();
+    }
+}
+
+impl PartTable {
+    fn recent_failure(&self) -> Option<Error> {
+        self.failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_PAUSE).map(|(_, error)| error.clone())
+    }
+}
+
+impl OriginParts {
+    pub fn new(namespace: Namespace, access: Access, policy: FillPolicy) -> (Arc<Self>, FetchedParts) {
+        let (queue, fetched) = mpsc::unbounded_channel();
+        let objects = OriginObjects::new(namespace.session().clone(), access);
+        let shared = Arc::new(PartFetcher { namespace, objects, queue, table: Arc::default() });
+        let memory = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
+        (Arc::new(OriginParts { shared, policy, memory, fetches: Mutex::default() }), fetched)
+    }
+
+    pub fn stats(&self) -> OriginStats {
+        self.shared.table.lock().stats
+    }
+
+    /// The bytes that readers should keep requested. Zero while no origin is read.
+    pub fn window_bytes(&self) -> u64 {
+        let fetched_at = self.shared.table.lock().fetched_at;
+        if fetched_at.is_some_and(|at| at.elapsed() < WINDOW_LIFETIME) { WINDOW_BYTES } else { 0 }
+    }
+
+    pub(super) async fn url(&self, id: OriginObjectId) -> Result<Option<String>> {
+        let Some(object) = self.shared.objects.find(id).await? else { return Ok(None) };
+        self.shared.objects.url(&object).await.map(Some)
+    }
+
+    /// Returns some bytes of a part.
+    pub(super) async fn read(&self, part: &OriginPart, wanted: Range<u64>) -> Result<PartContent> {
+        let (mut pending, is_paused) = {
+            let table = self.shared.table.lock();
+            (table.pending.get(&key_of(part)).cloned(), table.recent_failure().is_some())
+        };
+        if pending.is_none() && self.policy == FillPolicy::Store && !is_paused {
+            pending = timeout(MEMORY_DEADLINE, self.begin(part, FetchPurpose::Read)).await.ok();
+        }
+        let Some(pending) = pending else { return self.shared.fetch(part, wanted).await };
+        Ok(match pending.content.await? {
+            PartContent::Stored(range) => PartContent::Stored(range.slice(wanted)),
+            PartContent::Fetched(bytes) if wanted == part.range => PartContent::Fetched(bytes),
+            PartContent::Fetched(bytes) => {
+                // A copy, because a slice would keep the whole part in memory.
+                let inside = (wanted.start - part.range.start) as usize..(wanted.end - part.range.start) as usize;
+                PartContent::Fetched(Bytes::copy_from_slice(&bytes[inside]))
+            }
+        })
+    }
+
+    /// Fetches a part. The result waits until it is stored.
+    ///
+    /// # Errors
+    /// Those of a read, and `PermissionDenied` for a client that may not write.
+    pub async fn fill(&self, part: &OriginPart) -> Result<impl Future<Output = Result<()>> + Send + use<>> {
+        if self.policy == FillPolicy::ReadOnly {
+            return Err(Error::new(ErrorKind::PermissionDenied, "read-only credentials cannot store files"));
+        }
+        let PendingPart { content, stored } = self.begin(part, FetchPurpose::Fill).await;
+        content.await.map(|_| stored)
+    }
+
+    /// Stores the fetched parts without waiting for more.
+    pub fn flush(&self) {
+        self.shared.queue.send(FillMessage::Flush).ok();
+    }
+
+    /// Waits until the parts that have arrived so far are stored, or have failed.
+    pub async fn settle(&self) {
+        let pending: Vec<PendingPart> = self.shared.table.lock().pending.values().cloned().collect();
+        let arrived = pending.into_iter().filter(|part| part.content.clone().now_or_never().is_some());
+        let stored: Vec<_> = arrived.map(|part| part.stored).collect();
+        self.flush();
+        join_all(stored).await;
+    }
+
+    /// Waits for memory, and starts to fetch a part unless it is pending.
+    async fn begin(&self, part: &OriginPart, purpose: FetchPurpose) -> PendingPart {
+        let memory = self.memory.clone().acquire_many_owned(part.bytes().max(PART_BYTES_MIN) as u32);
+        let memory = memory.await.expect("the semaphore is never closed");
+        let mut table = self.shared.table.lock();
+        if let Some(pending) = table.pending.get(&key_of(part)) {
+            return pending.clone();
+        }
+        let ((content, fetched), (stored, committed)) = (oneshot::channel(), oneshot::channel());
+        let pending = PendingPart { content: shared_result(fetched), stored: shared_result(committed) };
+        table.pending.insert(key_of(part), pending.clone());
+        drop(table);
+        let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), _memory: memory };
+        let (shared, part, is_requested) = (self.shared.clone(), part.clone(), purpose == FetchPurpose::Fill);
+        let mut fetches = self.fetches.lock();
+        while fetches.try_join_next().is_some() {}
+        fetches.spawn(async move {
+            let fetched = shared.fetch(&part, part.range.clone()).await;
+            if let Ok(PartContent::Fetched(bytes)) = &fetched {
+                let unstored = UnstoredPart { part, bytes: bytes.clone(), is_requested, slot, stored };
+                shared.queue.send(FillMessage::Part(unstored)).ok();
+            } else {
+                drop(slot);
+                stored.send(fetched.clone().map(drop)).ok();
+            }
+            content.send(fetched).ok();
+        });
+        pending
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FetchPurpose {
+    Read,
+    Fill,
+}
+
+impl PartFetcher {
+    /// Fetches bytes of a part, unless some client has stored it since it was located.
+    async fn fetch(&self, part: &OriginPart, wanted: Range<u64>) -> Result<PartContent> {
+        let object = self.objects.find(part.object).await?;
+        // The record of an object is deleted when its last part is stored.
+        let is_only_part = |object: &OriginObject| object.size == part.bytes();
+        if !object.as_ref().is_some_and(is_only_part)
+            && let Some(stored) = self.find_stored(part).await?
+        {
+            part.file.stored.lock().insert(part.range.start, stored.clone());
+            return Ok(PartContent::Stored(stored.slice(wanted)));
+        }
+        let object = object.ok_or_else(|| Error::new(ErrorKind::Stale, "the file was replaced while it was read"))?;
+        self.table.lock().fetched_at = Some(Instant::now());
+        let bytes = self.objects.read(&object, wanted).await?;
+        let mut table = self.table.lock();
+        table.stats.fetches += 1;
+        table.stats.fetched_bytes += bytes.len() as u64;
+        Ok(PartContent::Fetched(bytes))
+    }
+
+    /// The place of a part in the cluster, if its file still has the same version.
+    async fn find_stored(&self, part: &OriginPart) -> Result<Option<FileRange>> {
+        let key = part.file.key;
+        self.namespace.session().forget(key.ino);
+        let file = match self.namespace.open(key.ino).await {
+            Ok((attr, content)) if attr.version == key.version => FileContent::new(attr, content),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => return Ok(None),
+        };
+        Ok(Some(file.range(part.range.clone())?).filter(|range| range.origin_parts().next().is_none()))
+    }
+}
+
+fn key_of(part: &OriginPart) -> PartKey {
+    (part.file.key, part.range.clone())
+}
+
+fn shared_result<T: Clone + Send + 'static>(
+    result: oneshot::Receiver<Result<T>>,
+) -> Shared<BoxFuture<'static, Result<T>>> {
+    let ended = |_| Err(Error::new(ErrorKind::Cancelled, "the client has ended"));
+    result.map(move |result| result.unwrap_or_else(ended)).boxed().shared()
+}
