@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 from torchvision.transforms import PILToTensor  # type: ignore[import-untyped,unused-ignore]
 
 import torchfs
+from torchfs.loaders import announce
 
 CLASSES, WORKERS, BATCH = 10, 2, 64
 DEADLINE_SECONDS = 3600
@@ -107,7 +108,7 @@ def attributes(directory: Path) -> dict[Path, tuple[int, int]]:
 def epoch(url: str, members: int) -> dict[str, float]:
     """Reads all images once, in a shuffled and announced order."""
     dataset = torchfs.ImageFolder(url, PILToTensor())
-    loader = torchfs.announce(DataLoader(dataset, batch_size=BATCH, shuffle=True, num_workers=WORKERS))
+    loader = announce(DataLoader(dataset, batch_size=BATCH, shuffle=True, num_workers=WORKERS))
     begin = time.monotonic()
     samples = sum(len(labels) for _, labels in loader)
     seconds, counts = time.monotonic() - begin, torchfs.stats(url)["epochs"][-1]
