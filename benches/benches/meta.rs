@@ -5,22 +5,15 @@
 //! The metadata log avoids it by writing into a file of fixed length. So one mkdir, with a synchronised write on each
 //! of three nodes, can take less time than one synchronised append.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use torchfs_core::layout::Profile;
-use torchfs_core::meta::{IfExists, MetaOp, MetaSession, MetaStore, Name, NewInode, NewKind};
-use torchfs_core::rpc::{Endpoint, MetaClient};
-use torchfs_core::security::Encryption;
-use torchfs_core::{InodeId, MetaId};
-use torchfs_meta::{MetaConfig, MetaNode};
+use torchfs_benches::meta_cluster::{MetaCluster, bench_directory, inode, name};
+use torchfs_core::InodeId;
+use torchfs_core::meta::{IfExists, MetaOp, MetaSession, NewKind};
 
-const NODES: u64 = 3;
 const FOR: Duration = Duration::from_secs(5);
 const BATCH: usize = 500;
 const CLIENTS: usize = 32;
@@ -31,10 +24,10 @@ fn main() {
 }
 
 async fn measure() {
-    let directory = tempfile::tempdir_in(std::env::var("TORCHFS_BENCH_DIR").unwrap_or_else(|_| ".".into()));
-    let directory = directory.expect("a folder on the disk to measure; set TORCHFS_BENCH_DIR");
+    let directory = bench_directory();
     let before = syncs_per_second(directory.path());
-    let (nodes, session) = cluster(directory.path()).await;
+    let cluster = MetaCluster::start(directory.path()).await;
+    let session = cluster.session().await;
 
     let sequential = rate(|number| mkdir(session.clone(), format!("one-{number}"))).await;
     let concurrent = many_clients(&session).await;
@@ -53,9 +46,7 @@ async fn measure() {
     ] {
         println!("{what:<44}{rate:>12.0}{:>16.2}", rate / disk);
     }
-    for node in nodes {
-        node.shutdown().await;
-    }
+    cluster.shutdown().await;
 }
 
 /// Synchronised small appends to one file.
@@ -69,32 +60,6 @@ fn syncs_per_second(directory: &Path) -> f64 {
         count += 1;
     }
     f64::from(count) / begin.elapsed().as_secs_f64()
-}
-
-async fn cluster(directory: &Path) -> (Vec<MetaNode>, MetaSession) {
-    let mut listeners = BTreeMap::new();
-    for id in 1..=NODES {
-        listeners.insert(MetaId(id), TcpListener::bind("127.0.0.1:0").await.expect("binds"));
-    }
-    let addr = |listener: &TcpListener| listener.local_addr().expect("an address").to_string();
-    let peers: BTreeMap<MetaId, String> = listeners.iter().map(|(&id, listener)| (id, addr(listener))).collect();
-    let mut nodes = Vec::new();
-    for (id, listener) in listeners {
-        let data = directory.join(format!("meta-{id}"));
-        let config = MetaConfig {
-            id,
-            peers: peers.clone(),
-            data,
-            profile: Profile::DEFAULT,
-            accept_damage: false,
-            authority: None,
-            is_insecure: true,
-            encryption: Encryption::default(),
-        };
-        nodes.push(MetaNode::start(config, listener).await.expect("starts"));
-    }
-    let client = MetaClient::connect(peers.into_values().collect(), Endpoint::default()).await.expect("connects");
-    (nodes, MetaSession::new(Arc::new(client) as Arc<dyn MetaStore>))
 }
 
 /// Sequential calls of `work` per second.
@@ -115,14 +80,6 @@ async fn many_clients(session: &MetaSession) -> f64 {
         clients.spawn(async move { rate(|number| mkdir(session.clone(), format!("{client}-{number}"))).await });
     }
     clients.join_all().await.into_iter().sum()
-}
-
-fn inode(kind: NewKind) -> NewInode {
-    NewInode { kind, mode: 0o755, uid: 0, gid: 0, mtime: None }
-}
-
-fn name(text: String) -> Name {
-    Name::new(text).expect("a name")
 }
 
 async fn mkdir(session: MetaSession, text: String) {

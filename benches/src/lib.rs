@@ -1,1 +1,3 @@
 //! Benchmarks: see `README.md` and the programs in `benches/`.
+
+pub mod meta_cluster;

@@ -30,6 +30,9 @@ const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// Number of attempts. Each new leader makes a new snapshot.
 const ATTEMPTS: u32 = 5;
 
+/// Maximum number of requests for the first part. Together they wait for about an hour.
+const FIRST_PART_REQUESTS_MAX: u64 = 3600 / torchfs_protocol::settings::META_DEADLINE.as_secs();
+
 /// What a backup contains besides the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct BackupHeader {
@@ -68,7 +71,7 @@ pub async fn save(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup
 
 async fn save_once(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
     let transfer = rand::random();
-    let mut part = read_part(cluster, transfer, 0).await?;
+    let mut part = read_first_part(cluster, transfer).await?;
     let (backup, total_bytes) = (part.backup, part.total_bytes);
     let mut file = NewFile::create(path)?;
     file.write(&header_bytes(&BackupHeader { backup, authority: part.authority.take() })?)?;
@@ -83,6 +86,21 @@ async fn save_once(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBacku
         part = read_part(cluster, transfer, offset).await?;
         if part.bytes.is_empty() {
             return Err(Error::new(ErrorKind::Protocol, "the metadata leader sent an incomplete backup"));
+        }
+    }
+}
+
+/// The leader writes its whole state before it answers. That may take longer than one request waits.
+async fn read_first_part(cluster: &dyn MetaStore, transfer: u64) -> Result<BackupPart> {
+    let mut request = 1;
+    loop {
+        match read_part(cluster, transfer, 0).await {
+            Err(error) if error.kind().is_transient() && request < FIRST_PART_REQUESTS_MAX => {
+                // A cluster without a leader ends the wait.
+                cluster.change_members(MembersRequest::List).await.map_err(|_| error)?;
+                request += 1;
+            }
+            part => return part,
         }
     }
 }

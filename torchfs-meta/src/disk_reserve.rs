@@ -103,8 +103,9 @@ impl DiskReserve {
     pub fn usage(&self) -> Result<DiskUsage> {
         let disk = DiskUsage::of(&self.directory)?;
         let free = disk.available_bytes + self.held()?;
-        // A snapshot is written beside the previous one, and compaction rewrites tables.
-        let reserve = (RESERVE_BYTES + 2 * self.snapshot_bytes()?).min(disk.capacity_bytes / RESERVE_SHARE);
+        // Compaction rewrites tables, and a backup or a received snapshot needs room beside them.
+        let reserve =
+            (RESERVE_BYTES + 2 * table_bytes(&self.directory.join("state"))?).min(disk.capacity_bytes / RESERVE_SHARE);
         Ok(DiskUsage { available_bytes: free.saturating_sub(reserve), ..disk })
     }
 
@@ -140,12 +141,20 @@ impl DiskReserve {
         let file = std::fs::metadata(self.path()).io(|| format!("look at {}", self.path().display())).if_found()?;
         Ok(file.map_or(0, |file| file.len()))
     }
+}
 
-    fn snapshot_bytes(&self) -> Result<u64> {
-        let paths = private_dir::list(&self.directory.join("snapshots"))?;
-        // A snapshot that is deleted in the meantime does not count.
-        Ok(paths.iter().filter_map(|path| Some(path.metadata().ok()?.len())).max().unwrap_or(0))
-    }
+/// The size of the files in the subdirectories of a store. Its journals are not among them.
+fn table_bytes(store: &Path) -> Result<u64> {
+    Ok(private_dir::list(store)?.iter().map(|path| directory_bytes(path)).sum())
+}
+
+/// The size of all files below a directory. What is deleted in the meantime does not count.
+fn directory_bytes(directory: &Path) -> u64 {
+    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => directory_bytes(&entry.path()),
+        found => found.map_or(0, |file| file.len()),
+    };
+    std::fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 /// Advice for the case that only root can use the space of the deleted reserve file. File systems such as ext4 reserve

@@ -165,11 +165,13 @@ impl MetaNode {
         tasks.spawn(rpc_server.run(listener, stop.clone()));
         let disk = Arc::new(DiskMonitor::new(&config.data, PROBE_DEADLINE));
         let (reporting, advising, monitoring) = (consensus.clone(), consensus.clone(), disk.clone());
+        let trimming = consensus.clone();
         let leader_tasks = LeaderTasks::new(server.clone(), config.profile);
         let reclaimer = SpaceReclaimer::new(consensus.clone(), files);
         tasks.spawn(until(&stop, async move { security.run().await }));
         tasks.spawn(until(&stop, async move { leader_tasks.run().await }));
         tasks.spawn(until(&stop, async move { reporting.collect_reports().await }));
+        tasks.spawn(until(&stop, async move { trimming.trim_log(settings.compaction.keep).await }));
         tasks.spawn(until(&stop, async move { reclaimer.run().await }));
         tasks.spawn(until(&stop, async move { advising.log_advice().await }));
         tasks.spawn(until(&stop, gauges::update(consensus.clone(), state.clone())));

@@ -25,9 +25,9 @@ pub const FORMAT_LEVEL_LISTED_ACCESS: u32 = 8;
 /// When the log is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
-    /// Number of entries after which a snapshot is made.
+    /// Number of entries after which the log is purged.
     pub entries: u64,
-    /// Number of entries before the snapshot that are kept for followers that lag a little.
+    /// Number of entries that a purge keeps for followers that lag a little.
     pub keep: u64,
 }
 

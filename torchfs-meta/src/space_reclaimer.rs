@@ -66,13 +66,7 @@ impl SpaceReclaimer {
         let consensus = self.consensus.clone();
         blocking(move || consensus.reports().disk().release()).await?;
         self.drop_journals().await?;
-        let (consensus, [_, state]) = (self.consensus.clone(), self.stores.clone());
-        let (free, needed) =
-            blocking(move || Ok((consensus.reports().disk().free_bytes()?, state.table_bytes()?))).await?;
-        // The node would end if a snapshot did not fit.
-        if free > needed {
-            self.consensus.purge_log().await?;
-        }
+        self.consensus.purge_log().await?;
         for store in self.stores.clone() {
             blocking(move || store.compact()).await?;
         }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 
@@ -34,6 +34,10 @@ const JOINING_SILENCE: Duration = Duration::from_secs(6);
 
 /// How long a snapshot may take, and the purge after it.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Time between two purges of the log, and the maximum number of entries in one. Raft waits while they are deleted.
+const PURGE_INTERVAL: Duration = Duration::from_millis(250);
+const PURGE_ENTRIES_MAX: u64 = 20_000;
 
 /// Why a request to Raft failed.
 #[derive(Clone, Debug)]
@@ -290,6 +294,29 @@ impl Consensus {
         self.wait_for("the log is purged", |metrics| metrics.purged.is_some_and(|id| id.index >= applied)).await
     }
 
+    /// Purges the log up to `keep` entries before the last snapshot, until dropped. Followers that catch up after a
+    /// snapshot keep the entries that they need.
+    pub(crate) async fn trim_log(&self, keep: u64) {
+        loop {
+            sleep(PURGE_INTERVAL).await;
+            if let Some(upto) = self.next_purge(keep)
+                && self.raft.trigger().purge_log(upto).await.is_err()
+            {
+                // The node ends, and reports why Raft has stopped.
+                return;
+            }
+        }
+    }
+
+    fn next_purge(&self, keep: u64) -> Option<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let stored = |follower| Some(metrics.replication.as_ref()?.get(&follower)?.as_ref()?.index);
+        let needless = self.peers.catch_ups.purge_limit(stored).min(metrics.snapshot?.index.checked_sub(keep)?);
+        let first = metrics.purged.map_or(0, |id| id.index + 1);
+        (needless >= first).then(|| needless.min(first + PURGE_ENTRIES_MAX - 1))
+    }
+
     async fn wait_for(&self, what: &str, is_reached: impl Fn(&RaftMetrics<TypeConfig>) -> bool) -> Result<()> {
         let mut metrics = self.raft.metrics();
         let reached = async {
@@ -342,8 +369,8 @@ fn config(compaction: Compaction) -> Result<Config> {
         election_timeout_max: ELECTION_MS.1,
         install_snapshot_timeout: super::network::INSTALL_DEADLINE.as_millis() as u64,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.entries),
-        max_in_snapshot_log_to_keep: compaction.keep,
-        purge_batch_size: 256,
+        // `Consensus::trim_log` purges, because it knows what followers need after a snapshot.
+        max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: compaction.entries.saturating_mul(2),
         max_payload_entries: 1024,
         // Followers write to their disks while the leader writes to its own.

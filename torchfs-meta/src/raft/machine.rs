@@ -3,8 +3,10 @@
 //! The key space `state-N` holds the state and the id of the last applied entry, so one batch changes both. A snapshot
 //! is installed into `state-N+1`. Then one synchronous write of the key `generation` in the key space `current`
 //! switches to it. A crash before that write leaves the old state, a crash after it the new one.
+//!
+//! The state itself is Raft's snapshot. Taking one writes nothing, and a follower is sent a view of the latest state.
 
-use super::snapshot::{self, SnapshotFile, SnapshotMeta};
+use super::snapshot::{SnapshotFile, SnapshotMeta};
 use super::{LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::kv::{Durability, Kv, KvRead, KvStore, WriteBatch};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
@@ -18,14 +20,13 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tokio::sync::watch;
 use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::meta::{
     ChangeFeed, InternalOp, MetaOp, MetaQuery, MetaRequest, OpReply, QueryReply, RequestChanges, RestoredBackup,
     Timestamp,
 };
-use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result, private_dir};
 
 /// The key of the [`AppliedRecord`]; the state's own keys never begin with this byte.
@@ -57,7 +58,10 @@ pub struct StateStore {
     store: Arc<dyn KvStore>,
     directory: PathBuf,
     current: RwLock<StateGeneration>,
+    /// The snapshot file that an earlier release has left, until the state is at least as new.
     snapshot: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
+    /// Number of blocks of snapshots that were verified or installed.
+    pub(super) snapshot_progress: AtomicU64,
     cluster: watch::Sender<Option<ClusterId>>,
     access_rules: watch::Sender<Arc<AccessRules>>,
     format_level: AtomicU32,
@@ -110,6 +114,7 @@ impl StateStore {
             directory: directory.to_path_buf(),
             current: RwLock::new(current),
             snapshot: Mutex::new(snapshot),
+            snapshot_progress: AtomicU64::new(0),
             cluster,
             access_rules,
             format_level,
@@ -233,25 +238,28 @@ impl StateStore {
         }
     }
 
-    /// Keeps the newer one of the previous snapshot and this one. Deletes the files of all others.
-    fn keep_snapshot(&self, meta: SnapshotMeta, file: SnapshotFile) -> Result<()> {
-        let mut kept = self.snapshot.lock();
-        if kept.as_ref().is_some_and(|(old, _)| old.last_log_id > meta.last_log_id) {
+    /// Removes the snapshot files of an earlier release unless the state is older. After a downgrade, that release would
+    /// send such a file although the entries after it are purged. Without a file, it writes a new one.
+    fn remove_outdated_snapshots(&self) -> Result<()> {
+        let (applied, mut snapshot) = (self.applied()?, self.snapshot.lock());
+        if snapshot.take_if(|(meta, _)| meta.last_log_id <= applied).is_none() {
             return Ok(());
         }
-        *kept = Some((meta, file));
-        let keep = kept.as_ref().map(|(_, file)| file.path());
+        self.sync()?;
         for path in snapshot_files(&self.directory)? {
-            if Some(path.as_path()) != keep {
-                std::fs::remove_file(&path).io(|| format!("remove old snapshot {}", path.display()))?;
-            }
+            std::fs::remove_file(&path).io(|| format!("remove old snapshot {}", path.display()))?;
         }
-        Ok(())
+        private_dir::sync(&self.directory)
     }
 
-    fn snapshot_path(&self, meta: &SnapshotMeta) -> PathBuf {
-        let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
-        self.directory.join(format!("{index:020}-{term}.snapshot"))
+    /// The present state as a snapshot.
+    fn take_snapshot(&self) -> Result<SnapshotOf> {
+        let view: Arc<dyn KvRead> = self.view()?.into();
+        let record = read_record(&*view)?;
+        let meta = SnapshotMeta { last_log_id: record.applied, last_membership: record.membership };
+        // A start removes leftovers with this extension.
+        let path = self.directory.join(format!("{:016x}.tmp", rand::random::<u64>()));
+        Ok(Snapshot { snapshot: SnapshotFile::of_view(view, meta.clone(), path), meta })
     }
 
     fn apply(&self, record: &mut AppliedRecord, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
@@ -306,15 +314,10 @@ impl StateStore {
     /// # Errors
     /// An I/O error; `NoSpace` if the disk is full.
     pub fn write_backup(&self) -> Result<(u64, SnapshotFile)> {
-        let view = self.view()?;
-        let record = read_record(&*view)?;
-        let index = record.index();
-        let meta = SnapshotMeta { last_log_id: record.applied, last_membership: record.membership };
-        // A start removes leftovers with this extension.
-        let path = self.directory.join(format!("{:016x}.received", rand::random::<u64>()));
-        let file = snapshot::write(&*view, &meta, &path)?;
-        std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
-        Ok((index, file))
+        let Snapshot { meta, snapshot } = self.take_snapshot()?;
+        let (_, file) = snapshot.store().and_then(|()| SnapshotFile::open(snapshot.path()))?;
+        std::fs::remove_file(file.path()).io(|| format!("remove {}", file.path().display()))?;
+        Ok((meta.last_log_id.map_or(0, |id| id.index), file))
     }
 
     /// Fills a new store with the state of a backup. `last` becomes its last applied entry.
@@ -336,16 +339,7 @@ impl StateStore {
         let mut batch = state::restore(&*kv, source, last_meta_id)?;
         batch.changes.push((RECORD.to_vec(), Some(encode(&record)?)));
         kv.write(batch, Durability::Process)?;
-        self.build(&*self.view()?)?;
         self.sync()
-    }
-
-    fn build(&self, view: &dyn KvRead) -> Result<(SnapshotMeta, SnapshotFile)> {
-        let record = read_record(view)?;
-        let meta = SnapshotMeta { last_log_id: record.applied, last_membership: record.membership };
-        let file = snapshot::write(view, &meta, &self.snapshot_path(&meta))?;
-        self.keep_snapshot(meta.clone(), file.clone())?;
-        Ok((meta, file))
     }
 
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<AppliedRecord> {
@@ -356,6 +350,7 @@ impl StateStore {
         }
         let kv = self.store.space(&name)?;
         file.for_each(|entries| {
+            self.snapshot_progress.fetch_add(1, Ordering::Relaxed);
             let changes = entries.into_iter().map(|(key, value)| (key, Some(value))).collect();
             kv.write(WriteBatch { changes }, Durability::Process)
         })?;
@@ -380,25 +375,10 @@ impl StateStore {
         self.set_cluster_time(record.time);
         self.feed.reset(record.index());
         self.store.remove(&space_name(old.generation))?;
-        self.adopt(meta, file)?;
+        self.remove_outdated_snapshots()?;
         self.access_rules.send_replace(Arc::new(state::access_rules(&*self.current().kv)?));
         self.learn_cluster()?;
         Ok(record)
-    }
-
-    /// Makes the installed snapshot the one that this node sends to others.
-    fn adopt(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<()> {
-        let path = self.snapshot_path(meta);
-        if file.path() != path {
-            // If several nodes run in one process, the file may be in the directory of another node. It is then written
-            // anew.
-            if file.path().parent() == Some(&self.directory) {
-                publish(file.path(), &path)?;
-            } else {
-                snapshot::write(&*self.view()?, meta, &path)?;
-            }
-        }
-        self.keep_snapshot(meta.clone(), SnapshotFile::open(&path)?.1)
     }
 }
 
@@ -441,6 +421,7 @@ impl StateMachine {
     /// An I/O error.
     pub fn new(state: Arc<StateStore>) -> Result<Self> {
         let record = read_record(&*state.current().kv)?;
+        state.remove_outdated_snapshots()?;
         Ok(StateMachine { state, record })
     }
 
@@ -477,7 +458,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { state: self.state.clone(), view: self.state.view().map(Some) }
+        SnapshotBuilder { state: self.state.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
@@ -487,26 +468,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf>> {
-        Ok(self.state.snapshot.lock().clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        let newer = self.state.snapshot.lock().clone();
+        match newer {
+            Some((meta, snapshot)) => Ok(Some(Snapshot { meta, snapshot })),
+            None if self.record.applied.is_none() => Ok(None),
+            None => self.blocking(StateStore::take_snapshot).await.map(Some),
+        }
     }
 }
 
-/// Writes a snapshot of the state at one point in time.
+/// Tells Raft up to which entry the log may be purged. The purge synchronises the state first.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     state: Arc<StateStore>,
-    view: Result<Option<Box<dyn KvRead>>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf> {
-        let view = std::mem::replace(&mut self.view, Ok(None)).map_err(storage)?;
-        let view = view.ok_or_else(|| io::Error::other("a snapshot is built once"))?;
         let state = self.state.clone();
-        let built = spawn_blocking(move || state.build(&*view)).await.map_err(io::Error::other)?;
-        let (meta, snapshot) = built.map_err(storage)?;
-        Ok(Snapshot { meta, snapshot })
+        spawn_blocking(move || state.take_snapshot()).await.map_err(io::Error::other)?.map_err(storage)
     }
 }

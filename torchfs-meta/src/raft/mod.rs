@@ -5,10 +5,12 @@
 //! - The **log** ([`log`]) is synchronous: one disk write per group of appends.
 //! - The **state** ([`machine`]) is not. Each batch also holds the id of the entry that it applies. After a power cut
 //!   the state is therefore consistent but older, and the log replays the rest. For this reason the state is
-//!   synchronised before the log is purged.
+//!   synchronised before the log is purged. It is Raft's snapshot, so no change causes a copy of the whole state.
 
+mod catch_up;
 mod consensus;
 mod gate;
+mod installation;
 mod joining;
 mod log;
 mod machine;

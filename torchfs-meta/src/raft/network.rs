@@ -1,5 +1,6 @@
 //! Messages between metadata nodes, and the connections that carry them. [`super::peer`] answers them.
 
+use super::catch_up::CatchUps;
 use super::members::{Members, MembershipReader};
 use super::peer_levels::PeerLevels;
 use super::report::NodeReport;
@@ -28,7 +29,7 @@ use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 /// How long a peer may take to store entries. Its disk may be busy. Heartbeats have their own, shorter deadline.
 const APPEND_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a peer may take to store one chunk of a snapshot, and to verify and install the whole snapshot.
+/// How long a peer may take to store one chunk of a snapshot, and to answer the last one.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
 pub(super) const INSTALL_DEADLINE: Duration = Duration::from_secs(300);
 
@@ -111,7 +112,7 @@ pub(super) enum GreetingRefusal {
 }
 
 /// Consecutive bytes of a snapshot file.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub(super) struct SnapshotChunk {
     pub(super) vote: Vote,
@@ -119,7 +120,8 @@ pub(super) struct SnapshotChunk {
     pub(super) transfer: u64,
     pub(super) offset: u64,
     pub(super) bytes: bytes::Bytes,
-    /// Whether this is the last chunk. The receiver then installs the snapshot.
+    /// Whether this is the last chunk. The receiver then installs the snapshot. While it answers `Stored`, the
+    /// sender repeats the chunk.
     pub(super) last: bool,
 }
 
@@ -165,6 +167,7 @@ pub struct RaftPeers {
     incarnations: Arc<Incarnations>,
     ungreeted: watch::Sender<BTreeSet<MetaId>>,
     pub(super) levels: PeerLevels,
+    pub(super) catch_ups: CatchUps,
 }
 
 impl RaftPeers {
@@ -193,6 +196,7 @@ impl RaftPeers {
             incarnations,
             ungreeted,
             levels,
+            catch_ups: CatchUps::default(),
         }
     }
 
@@ -373,21 +377,23 @@ impl PeerConnection {
     }
 
     async fn send_chunks(&self, vote: Vote, snapshot: SnapshotFile) -> Result<SnapshotResponse<TypeConfig>> {
-        let transfer = rand::random();
-        let mut offset = 0;
+        let mut encoder = snapshot.encoder()?;
+        // The encoder releases the view of the state with its last block.
+        drop(snapshot);
+        let (transfer, mut offset) = (rand::random(), 0);
         loop {
-            let file = snapshot.clone();
-            let bytes: bytes::Bytes = blocking(move || file.read_at(offset, CHUNK_BYTES)).await?.into();
-            let end = offset + bytes.len() as u64;
-            let last = end >= snapshot.bytes();
-            let deadline = if last { INSTALL_DEADLINE } else { CHUNK_DEADLINE };
-            match self
-                .ask(PeerRequest::Snapshot(SnapshotChunk { vote, transfer, offset, bytes, last }), deadline)
-                .await?
-            {
-                PeerResponse::Installed(response) => return Ok(response),
-                PeerResponse::Stored if !last => offset = end,
-                _ => return Err(unexpected()),
+            let bytes: bytes::Bytes;
+            (bytes, encoder) = blocking(move || Ok((encoder.next_part(CHUNK_BYTES)?.into(), encoder))).await?;
+            let chunk = SnapshotChunk { vote, transfer, offset, bytes, last: encoder.is_done() };
+            offset += chunk.bytes.len() as u64;
+            let deadline = if chunk.last { INSTALL_DEADLINE } else { CHUNK_DEADLINE };
+            loop {
+                match self.ask(PeerRequest::Snapshot(chunk.clone()), deadline).await? {
+                    PeerResponse::Installed(response) => return Ok(response),
+                    PeerResponse::Stored if chunk.last => {}
+                    PeerResponse::Stored => break,
+                    _ => return Err(unexpected()),
+                }
             }
         }
     }
@@ -437,6 +443,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let _transfer = self.peers.catch_ups.begin(self.target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = self.send_chunks(vote, snapshot.snapshot) => sent.map_err(|error| match error.kind() {

@@ -2,17 +2,16 @@
 
 use super::consensus::Consensus;
 use super::gate::AdmissionGate;
+use super::installation::Installation;
 use super::joining::{committed, recover_from};
-use super::network::{
-    Envelope, GreetingRefusal, GreetingReply, INSTALL_DEADLINE, PeerRequest, PeerResponse, RaftPeers, SnapshotChunk,
-};
+use super::network::{Envelope, GreetingRefusal, GreetingReply, PeerRequest, PeerResponse, RaftPeers, SnapshotChunk};
 use super::report::NodeReports;
 use super::snapshot::{SnapshotFile, SnapshotMeta};
-use super::{LogEntry, StateMachine, StateStore, TypeConfig, decode, encode, stopped};
+use super::{LogEntry, StateMachine, StateStore, TypeConfig, Vote, decode, encode, stopped};
 use crate::identity::{Incarnations, Introduction, PeerMatch};
 use async_trait::async_trait;
 use openraft::errors::RaftError;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use openraft::storage::Snapshot;
 use openraft::{EntryPayload, Raft};
 use parking_lot::Mutex;
@@ -23,9 +22,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use torchfs_protocol::blocking::blocking;
-use torchfs_protocol::private_dir::publish;
 use torchfs_protocol::rpc::{Payload, RaftService};
 use torchfs_protocol::{Error, ErrorKind, IoContext, MetaId, Result};
 
@@ -43,6 +41,8 @@ struct PeerService {
     id: MetaId,
     raft: Raft<TypeConfig, StateMachine>,
     snapshots: Arc<SnapshotReceiver>,
+    /// The latest transfer that is complete, and the vote after its installation.
+    installation: Mutex<Option<(u64, Installation<Vote>)>>,
     peers: Arc<RaftPeers>,
     gate: Arc<AdmissionGate>,
     incarnations: Arc<Incarnations>,
@@ -71,7 +71,17 @@ impl PeerService {
         let snapshots = Arc::new(SnapshotReceiver { state: of.state.clone(), partial: Mutex::default() });
         let (peers, gate, incarnations) = (of.peers.clone(), of.gate.clone(), of.incarnations.clone());
         let (raft, reports) = (of.raft.clone(), of.reports.clone());
-        PeerService { id: of.id, raft, snapshots, peers, gate, incarnations, reports, refused: AtomicU64::default() }
+        PeerService {
+            id: of.id,
+            raft,
+            snapshots,
+            installation: Mutex::default(),
+            peers,
+            gate,
+            incarnations,
+            reports,
+            refused: AtomicU64::default(),
+        }
     }
 
     async fn answer(&self, request: PeerRequest) -> Result<PeerResponse> {
@@ -224,17 +234,25 @@ impl PeerService {
     }
 
     async fn receive_chunk(&self, chunk: SnapshotChunk) -> Result<PeerResponse> {
-        let vote = chunk.vote;
-        let snapshots = self.snapshots.clone();
-        let Some((meta, snapshot)) = blocking(move || snapshots.add_chunk(chunk)).await? else {
-            return Ok(PeerResponse::Stored);
-        };
-        let install = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot });
-        match timeout(INSTALL_DEADLINE, install).await {
-            Ok(Ok(response)) => Ok(PeerResponse::Installed(response)),
-            Ok(Err(fatal)) => Err(stopped(RaftError::<_>::Fatal(fatal))),
-            Err(_) => Err(Error::new(ErrorKind::Timeout, "the snapshot is still being installed")),
+        let (snapshots, raft) = (self.snapshots.clone(), self.raft.clone());
+        if !chunk.last {
+            // An abandoned installation would keep its file open.
+            drop(self.installation.lock().take());
+            return blocking(move || snapshots.add_chunk(&chunk)).await.map(|()| PeerResponse::Stored);
         }
+        let (transfer, vote) = (chunk.transfer, chunk.vote);
+        let install = async move {
+            let (meta, snapshot) = blocking(move || snapshots.finish(&chunk)).await?;
+            let installed = raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+            installed.map(|response| response.vote).map_err(|fatal| stopped(RaftError::<TypeConfig>::Fatal(fatal)))
+        };
+        let installation = {
+            let mut latest = self.installation.lock();
+            latest.take_if(|(known, _)| *known != transfer);
+            latest.get_or_insert_with(|| (transfer, Installation::new(install))).1.clone()
+        };
+        let vote = installation.wait(|| self.snapshots.state.snapshot_progress.load(Ordering::Relaxed)).await?;
+        Ok(vote.map_or(PeerResponse::Stored, |vote| PeerResponse::Installed(SnapshotResponse::new(vote))))
     }
 }
 
@@ -304,14 +322,13 @@ struct PartialSnapshot {
 
 impl Drop for PartialSnapshot {
     fn drop(&mut self) {
-        // After the last chunk the file has been renamed. Otherwise it is a leftover, which the next start removes at
-        // the latest.
+        // A complete snapshot is open by now, and needs no name. The next start removes a leftover.
         std::fs::remove_file(&self.path).ok();
     }
 }
 
 impl SnapshotReceiver {
-    fn add_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(SnapshotMeta, SnapshotFile)>> {
+    fn add_chunk(&self, chunk: &SnapshotChunk) -> Result<()> {
         let mut slot = self.partial.lock();
         if chunk.offset == 0 {
             *slot = None;
@@ -321,30 +338,26 @@ impl SnapshotReceiver {
         let partial = match slot.as_mut() {
             // The chunk was sent again because its answer was lost.
             Some(partial) if partial.transfer == chunk.transfer && partial.bytes == end && !chunk.last => {
-                return Ok(None);
+                return Ok(());
             }
             Some(partial) if partial.transfer == chunk.transfer && partial.bytes == chunk.offset => partial,
-            _ => {
-                return Err(Error::new(
-                    ErrorKind::Conflict,
-                    "this chunk does not continue the current snapshot transfer",
-                ));
-            }
+            _ => return Err(not_continued()),
         };
-        let what = || format!("write {}", partial.path.display());
-        partial.file.write_all_at(&chunk.bytes, chunk.offset).io(what)?;
+        partial.file.write_all_at(&chunk.bytes, chunk.offset).io(|| format!("write {}", partial.path.display()))?;
         partial.bytes = end;
-        if !chunk.last {
-            return Ok(None);
-        }
-        partial.file.sync_all().io(what)?;
-        let whole = partial.path.with_extension("received");
-        publish(&partial.path, &whole)?;
-        *slot = None;
-        let (meta, snapshot) = SnapshotFile::open(&whole)?;
-        // Verifies the whole file before any of it is used.
-        snapshot.for_each(|_| Ok(()))?;
-        Ok(Some((meta, snapshot)))
+        Ok(())
+    }
+
+    /// Adds the last chunk, and verifies the whole snapshot before any of it is used.
+    fn finish(&self, chunk: &SnapshotChunk) -> Result<(SnapshotMeta, SnapshotFile)> {
+        self.add_chunk(chunk)?;
+        let whole = self.partial.lock().take_if(|partial| partial.transfer == chunk.transfer);
+        let (meta, snapshot) = whole.ok_or_else(not_continued).and_then(|whole| SnapshotFile::open(&whole.path))?;
+        snapshot.for_each(|_| {
+            self.state.snapshot_progress.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        })?;
+        Ok((meta, snapshot))
     }
 
     fn begin(&self, transfer: u64) -> Result<PartialSnapshot> {
@@ -352,4 +365,8 @@ impl SnapshotReceiver {
         let file = File::create(&path).io(|| format!("make {}", path.display()))?;
         Ok(PartialSnapshot { transfer, file, path, bytes: 0 })
     }
+}
+
+fn not_continued() -> Error {
+    Error::new(ErrorKind::Conflict, "this chunk does not continue the current snapshot transfer")
 }

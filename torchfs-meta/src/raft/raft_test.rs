@@ -255,6 +255,64 @@ async fn a_crash_while_a_snapshot_is_installed_leaves_the_old_state_or_the_new()
     assert_ne!(dump(&state), whole, "and work goes on");
 }
 
+/// The bytes that this thread has written to files.
+fn written_bytes() -> u64 {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").expect("reads");
+    counters.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()).expect("a counter")
+}
+
+/// Regression: every 20,000 entries, each node wrote its whole state.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_is_taken_and_sent_without_writing_the_state() {
+    let directory = tempfile::tempdir().expect("directory");
+    let (_, mut machine, state) = open(&directory);
+    apply(&mut machine, 0..20).await;
+    let built = machine.get_snapshot_builder().await.build_snapshot().await.expect("builds");
+    assert_eq!(built.meta.last_log_id, Some(entry(19).log_id));
+    apply(&mut machine, 20..25).await;
+    let current = machine.get_current_snapshot().await.expect("reads").expect("there is a state");
+    let expected = dump(&state);
+    apply(&mut machine, 25..30).await;
+
+    let (before, mut encoder, mut sent) = (written_bytes(), current.snapshot.encoder().expect("encodes"), Vec::new());
+    while !encoder.is_done() {
+        sent.extend(encoder.next_part(100).expect("encodes"));
+    }
+    assert_eq!(written_bytes(), before);
+    assert_eq!(std::fs::read_dir(state.snapshot_directory()).expect("lists").count(), 0);
+
+    let (path, mut received) = (directory.path().join("received"), Vec::new());
+    std::fs::write(&path, sent).expect("writes");
+    let (meta, file) = SnapshotFile::open(&path).expect("opens");
+    let take = |entries| {
+        received.extend(entries);
+        Ok(())
+    };
+    file.for_each(take).expect("is whole");
+    assert_eq!((meta.last_log_id, received), (Some(entry(24).log_id), expected));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_snapshot_file_of_an_earlier_release_stays_only_while_the_state_is_older() {
+    let (from, to) = (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
+    let (_, mut source, state) = open(&from);
+    apply(&mut source, 0..20).await;
+    let bytes = state.write_backup().expect("writes").1.read_at(0, usize::MAX).expect("reads");
+    apply(&mut open(&to).1, 0..5).await;
+    let path = to.path().join("snapshots/00000000000000000019-1.snapshot");
+    std::fs::write(&path, &bytes).expect("writes");
+    {
+        let (_, mut machine, copy) = open(&to);
+        let snapshot = machine.get_current_snapshot().await.expect("reads").expect("there is the file");
+        machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await.expect("installs");
+        assert_eq!(dump(&copy), dump(&state));
+        assert!(!path.exists());
+    }
+    std::fs::write(&path, &bytes).expect("writes");
+    assert_eq!(dump(&open(&to).2), dump(&state));
+    assert!(!path.exists());
+}
+
 proptest::proptest! {
     /// Small numbers are variants, lengths and flags, so they lead the decoder further into a message.
     #[test]

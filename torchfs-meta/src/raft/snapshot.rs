@@ -1,5 +1,4 @@
-//! Snapshot files: the whole state in one file. It is written to a temporary file, synchronised and renamed, and read
-//! block by block.
+//! Snapshots: the whole state as a sequence of blocks, for a follower or a backup.
 //!
 //! Layout (integers little-endian): magic `TFSMSNAP`, format version (u32), then blocks. A block is the length of its
 //! body (u32), the CRC32C of the body (u32) and the body. The first body is the [`SnapshotMeta`]. Each further body is
@@ -8,11 +7,10 @@
 use super::{TypeConfig, decode, encode};
 use crate::kv::{KeyValue, KvRead};
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use torchfs_protocol::private_dir::publish;
+use std::sync::{Arc, OnceLock};
 use torchfs_protocol::{Context, Error, ErrorKind, IoContext, Result};
 
 /// The last entry and the membership that a snapshot reflects.
@@ -29,10 +27,18 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// Maximum size of a block that a reader accepts: a run of the largest values.
 const BLOCK_BYTES_MAX: u32 = 256 << 20;
 
-/// An open snapshot file. It stays readable after a newer snapshot has replaced it.
+/// A snapshot. One that Raft takes is only a view of the state, until a method needs its file.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
-    file: Arc<File>,
+    path: PathBuf,
+    file: Arc<OnceLock<Result<OpenSnapshot>>>,
+    view: Option<(Arc<dyn KvRead>, SnapshotMeta)>,
+}
+
+/// An open snapshot file. It stays readable after its name is removed.
+#[derive(Debug)]
+struct OpenSnapshot {
+    file: File,
     path: PathBuf,
     /// Where the snapshot begins in the file.
     start: u64,
@@ -53,9 +59,75 @@ impl SnapshotFile {
     /// # Errors
     /// As [`SnapshotFile::open`].
     pub fn open_at(path: &Path, start: u64) -> Result<(SnapshotMeta, SnapshotFile)> {
+        let (meta, file) = OpenSnapshot::open(path, start)?;
+        Ok((meta, SnapshotFile { path: path.to_path_buf(), file: Arc::new(OnceLock::from(Ok(file))), view: None }))
+    }
+
+    /// The snapshot of a view. Nothing is written to `path` yet.
+    pub(super) fn of_view(view: Arc<dyn KvRead>, meta: SnapshotMeta, path: PathBuf) -> Self {
+        SnapshotFile { path, file: Arc::default(), view: Some((view, meta)) }
+    }
+
+    /// Produces the bytes of the snapshot of a view, without a file.
+    pub(super) fn encoder(&self) -> Result<SnapshotEncoder> {
+        let no_view = || Error::new(ErrorKind::InvalidInput, "only snapshots of the present state are encoded");
+        let (view, meta) = self.view.as_ref().ok_or_else(no_view)?;
+        SnapshotEncoder::new(view.clone(), meta)
+    }
+
+    /// Writes the file if it does not exist yet.
+    pub(super) fn store(&self) -> Result<()> {
+        self.file().map(drop)
+    }
+
+    fn file(&self) -> Result<&OpenSnapshot> {
+        self.file.get_or_init(|| write(self.encoder()?, &self.path)).as_ref().map_err(Error::clone)
+    }
+
+    /// The size of the file; 0 if it cannot be written. Reads return the error then.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.file().map_or(0, |file| file.bytes)
+    }
+
+    /// The path at which the file was opened or written.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.file().map_or(&self.path, |file| &file.path)
+    }
+
+    /// Reads up to `bytes_max` bytes, fewer at the end of the file.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn read_at(&self, offset: u64, bytes_max: usize) -> Result<Vec<u8>> {
+        let file = self.file()?;
+        let len = file.bytes.saturating_sub(offset).min(bytes_max as u64) as usize;
+        let mut bytes = vec![0; len];
+        file.read_exact(&mut bytes, offset)?;
+        Ok(bytes)
+    }
+
+    /// Calls `take` with every run of keys in order. Verifies the whole file.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Corrupt`], or an error of `take`.
+    pub fn for_each(&self, mut take: impl FnMut(Vec<KeyValue>) -> Result<()>) -> Result<()> {
+        let file = self.file()?;
+        let mut blocks = file.blocks();
+        blocks.next_body()?;
+        while let Some(body) = blocks.next_body()? {
+            take(decode(&body, "a block").context(|| file.name())?)?;
+        }
+        Ok(())
+    }
+}
+
+impl OpenSnapshot {
+    fn open(path: &Path, start: u64) -> Result<(SnapshotMeta, OpenSnapshot)> {
         let file = File::open(path).io(|| format!("open snapshot {}", path.display()))?;
         let bytes = file.metadata().io(|| format!("open snapshot {}", path.display()))?.len().saturating_sub(start);
-        let snapshot = SnapshotFile { file: Arc::new(file), path: path.to_path_buf(), start, bytes };
+        let snapshot = OpenSnapshot { file, path: path.to_path_buf(), start, bytes };
         let mut header = [0; HEADER_BYTES as usize];
         snapshot.read_exact(&mut header, 0)?;
         if &header[..8] != MAGIC {
@@ -73,42 +145,6 @@ impl SnapshotFile {
         let meta = blocks.next_body()?.ok_or_else(|| snapshot.corrupt("it has no description"))?;
         let meta = decode(&meta, "its description").context(|| snapshot.name())?;
         Ok((meta, snapshot))
-    }
-
-    /// The size of the file.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    /// The path at which the file was opened.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Reads up to `bytes_max` bytes, fewer at the end of the file.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn read_at(&self, offset: u64, bytes_max: usize) -> Result<Vec<u8>> {
-        let len = self.bytes.saturating_sub(offset).min(bytes_max as u64) as usize;
-        let mut bytes = vec![0; len];
-        self.read_exact(&mut bytes, offset)?;
-        Ok(bytes)
-    }
-
-    /// Calls `take` with every run of keys in order. Verifies the whole file.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`], or an error of `take`.
-    pub fn for_each(&self, mut take: impl FnMut(Vec<KeyValue>) -> Result<()>) -> Result<()> {
-        let mut blocks = self.blocks();
-        blocks.next_body()?;
-        while let Some(body) = blocks.next_body()? {
-            take(decode(&body, "a block").context(|| self.name())?)?;
-        }
-        Ok(())
     }
 
     fn blocks(&self) -> BlockReader<'_> {
@@ -132,7 +168,7 @@ impl SnapshotFile {
 }
 
 struct BlockReader<'a> {
-    snapshot: &'a SnapshotFile,
+    snapshot: &'a OpenSnapshot,
     at: u64,
 }
 
@@ -166,38 +202,57 @@ impl BlockReader<'_> {
     }
 }
 
-/// Writes everything in `view` to `path`. The file appears only when it is complete and on disk.
-///
-/// # Errors
-/// An I/O error; [`ErrorKind::NoSpace`] if the disk is full.
-pub fn write(view: &dyn KvRead, meta: &SnapshotMeta, path: &Path) -> Result<SnapshotFile> {
-    let aside = path.with_extension("tmp");
-    let written = write_aside(view, meta, &aside).and_then(|()| publish(&aside, path));
-    if written.is_err() {
-        // The first error matters. The next start removes a leftover.
-        std::fs::remove_file(&aside).ok();
-    }
-    written?;
-    Ok(SnapshotFile::open(path)?.1)
+/// Produces the bytes of a snapshot in parts.
+#[derive(Debug)]
+pub(super) struct SnapshotEncoder {
+    /// The view and its next key; `None` after the last block.
+    rest: Option<(Arc<dyn KvRead>, Vec<u8>)>,
+    encoded: Vec<u8>,
 }
 
-fn write_aside(view: &dyn KvRead, meta: &SnapshotMeta, path: &Path) -> Result<()> {
-    let what = || format!("write snapshot {}", path.display());
-    let file = File::create(path).io(what)?;
-    let mut out = BufWriter::with_capacity(BLOCK_BYTES, file);
-    out.write_all(MAGIC).io(what)?;
-    out.write_all(&VERSION.to_le_bytes()).io(what)?;
-    write_block(&mut out, &encode(meta)?).io(what)?;
-    let mut from = Vec::new();
-    loop {
-        let entries = run_of_keys(view, &from)?;
-        let Some((last, _)) = entries.last() else { break };
-        from.clone_from(last);
-        from.push(0);
-        write_block(&mut out, &encode(&entries)?).io(what)?;
+impl SnapshotEncoder {
+    fn new(view: Arc<dyn KvRead>, meta: &SnapshotMeta) -> Result<Self> {
+        let mut encoded = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+        append_block(&mut encoded, &encode(meta)?);
+        Ok(SnapshotEncoder { rest: Some((view, Vec::new())), encoded })
     }
-    write_block(&mut out, &[]).io(what)?;
-    out.into_inner().map_err(std::io::IntoInnerError::into_error).io(what)?.sync_all().io(what)
+
+    /// Returns the next `bytes_max` bytes, or fewer at the end.
+    pub(super) fn next_part(&mut self, bytes_max: usize) -> Result<Vec<u8>> {
+        while self.encoded.len() < bytes_max
+            && let Some((view, from)) = &mut self.rest
+        {
+            let entries = run_of_keys(&**view, from)?;
+            if let Some((last, _)) = entries.last() {
+                *from = [last.as_slice(), &[0]].concat();
+                append_block(&mut self.encoded, &encode(&entries)?);
+            } else {
+                self.rest = None;
+                append_block(&mut self.encoded, &[]);
+            }
+        }
+        let later = self.encoded.split_off(bytes_max.min(self.encoded.len()));
+        Ok(std::mem::replace(&mut self.encoded, later))
+    }
+
+    /// Whether all bytes were returned.
+    pub(super) fn is_done(&self) -> bool {
+        self.rest.is_none() && self.encoded.is_empty()
+    }
+}
+
+/// Writes a snapshot to a file. It is not synchronised, because the next start of the node removes it.
+fn write(mut encoder: SnapshotEncoder, path: &Path) -> Result<OpenSnapshot> {
+    let what = || format!("write snapshot {}", path.display());
+    let mut file = File::create(path).io(what)?;
+    while !encoder.is_done() {
+        if let Err(error) = encoder.next_part(BLOCK_BYTES).and_then(|part| file.write_all(&part).io(what)) {
+            // The first error matters.
+            std::fs::remove_file(path).ok();
+            return Err(error);
+        }
+    }
+    Ok(OpenSnapshot::open(path, 0)?.1)
 }
 
 fn run_of_keys(view: &dyn KvRead, from: &[u8]) -> Result<Vec<KeyValue>> {
@@ -213,10 +268,10 @@ fn run_of_keys(view: &dyn KvRead, from: &[u8]) -> Result<Vec<KeyValue>> {
     Ok(entries)
 }
 
-fn write_block(out: &mut impl Write, body: &[u8]) -> std::io::Result<()> {
-    out.write_all(&(body.len() as u32).to_le_bytes())?;
-    out.write_all(&crc32c::crc32c(body).to_le_bytes())?;
-    out.write_all(body)
+fn append_block(encoded: &mut Vec<u8>, body: &[u8]) {
+    encoded.extend((body.len() as u32).to_le_bytes());
+    encoded.extend(crc32c::crc32c(body).to_le_bytes());
+    encoded.extend(body);
 }
 
 #[cfg(test)]

@@ -282,8 +282,10 @@ async fn replicas_are_equal_byte_by_byte_also_one_restored_by_snapshot() {
     cluster.restart(lagging).await;
     random_work(&session, 50).await;
     assert!(equal_replicas(&cluster).await.len() > 100);
-    let snapshots = cluster.data(lagging).join("snapshots");
-    assert_eq!(std::fs::read_dir(snapshots).expect("lists").count(), 1, "it has the snapshot and no leftover");
+    for id in cluster.peers.keys() {
+        let snapshots = std::fs::read_dir(cluster.data(*id).join("snapshots")).expect("lists");
+        assert_eq!(snapshots.count(), 0, "node {id} has no copy of its state and no leftover");
+    }
     // The state is the same after a restart of the restored node.
     cluster.stop(lagging).await;
     cluster.restart(lagging).await;
