@@ -43,7 +43,7 @@ def first_epoch(garage: Garage, options: argparse.Namespace) -> None:
     paths = sorted(str(path.relative_to(source)) for path in source.rglob("*.png"))
     contents = {path: (source / path).read_bytes() for path in paths}
     sample = shuffled(paths, 0)[:UNANNOUNCED_FILES]
-    rows = []
+    rows: list[tuple[str, int, int, float]] = []
     with proxied(options.delay_ms) as proxy:
         options.cluster.environment["AWS_ENDPOINT_URL"] = os.environ["AWS_ENDPOINT_URL"]
         for title, directory, order in [

@@ -75,7 +75,7 @@ impl BucketHost {
         let mut python = Command::new("python3");
         python.envs(stop.get_envs().filter_map(|(name, value)| Some((name, value?)))).envs(self.variables());
         python.env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../torchfs-py/src"));
-        python.env("TORCHFS_META", self.cluster.meta_addrs()).env("TORCHFS", stop.get_program());
+        python.env("TORCHFS_META", self.cluster.meta_addrs()).env("TORCHFS_BIN", stop.get_program());
         let output = run(python.args(["-B", "-c", program]));
         run(&mut stop).ok();
         output.ok()
