@@ -4,6 +4,7 @@
 //! Ranges come from prefetched records or the cache if they are there. Otherwise exactly their bytes are fetched.
 
 mod reader;
+mod resolver;
 
 pub use reader::{BatchPart, BatchReader};
 
@@ -17,6 +18,7 @@ use crate::waits::note_read;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use reader::{EntrySource, LocatedEntry};
+use resolver::BatchResolver;
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -107,12 +109,13 @@ impl Client {
     async fn find_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
         // While metadata does not answer, each path would wait for its own deadline.
         let outage = OnceLock::<Error>::new();
+        let resolver = BatchResolver::new(self.namespace(), paths);
         let find = |path| {
-            let outage = &outage;
+            let (outage, resolver) = (&outage, &resolver);
             async move {
                 let found = match outage.get() {
                     Some(error) => Err(error.clone()),
-                    None => self.find_source(path).await,
+                    None => self.find_source(resolver, path).await,
                 };
                 if let Some(error) = found.as_ref().err().filter(|error| error.kind().is_transient()) {
                     outage.get_or_init(|| error.clone());
@@ -124,8 +127,8 @@ impl Client {
         stream::iter(finding).buffered(LOOKUPS_AT_A_TIME).collect().await
     }
 
-    async fn find_source(&self, path: &[u8]) -> Result<Arc<BatchFile>> {
-        let found = BatchFile::find(self.namespace(), path).await?;
+    async fn find_source(&self, resolver: &BatchResolver<'_>, path: &[u8]) -> Result<Arc<BatchFile>> {
+        let found = BatchFile::found(path, resolver.resolve(path).await?)?;
         // The extents of a large file are long, and an order of records has them already.
         match self.inner.records.source(found.file) {
             Some(known) => Ok(known),

@@ -30,7 +30,11 @@ fn data_file(attr: &Attr) -> DataFile {
 impl BatchFile {
     /// The current version of the regular file at a path, without its extents.
     pub async fn find(namespace: &Namespace, path: &[u8]) -> Result<BatchFile> {
-        let attr = namespace.resolve(path).await?.attr;
+        BatchFile::found(path, namespace.resolve(path).await?.attr)
+    }
+
+    /// As [`BatchFile::find`], for a path that is resolved.
+    pub fn found(path: &[u8], attr: Option<Attr>) -> Result<BatchFile> {
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such file"))?;
         match attr.kind {
             FileKind::File => Ok(BatchFile { path: path.into(), file: data_file(&attr), content: OnceCell::new() }),

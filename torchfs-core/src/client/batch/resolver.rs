@@ -1,0 +1,78 @@
+//! [`BatchResolver`]: resolves the paths of a batch, and each directory that several of them share only once.
+
+use crate::error::{ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{Attr, FileKind, Name};
+use crate::namespace::Namespace;
+use crate::settings::PATH_BYTES_MAX;
+use std::collections::HashMap;
+use tokio::sync::OnceCell;
+
+pub(super) struct BatchResolver<'a> {
+    namespace: &'a Namespace,
+    /// By path: the number of entries in the directory, and its inode. `None` if the path is no directory.
+    directories: HashMap<&'a [u8], (usize, OnceCell<Result<Option<InodeId>>>)>,
+}
+
+/// The directory of a path, and its last name.
+fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
+    let slash = path.iter().rposition(|&byte| byte == b'/').filter(|_| path.len() <= PATH_BYTES_MAX)?;
+    Some(path.split_at(slash + 1))
+}
+
+impl<'a> BatchResolver<'a> {
+    pub fn new(namespace: &'a Namespace, paths: &[&'a [u8]]) -> Self {
+        let mut directories: HashMap<_, (usize, _)> = HashMap::new();
+        for (directory, _) in paths.iter().filter_map(|path| split(path)) {
+            directories.entry(directory).or_default().0 += 1;
+        }
+        BatchResolver { namespace, directories }
+    }
+
+    /// The attributes that [`Namespace::resolve`] finds.
+    pub async fn resolve(&self, path: &[u8]) -> Result<Option<Attr>> {
+        if let Some((directory, name)) = split(path)
+            && let Some((2.., inode)) = self.directories.get(directory)
+            && let Ok(name) = Name::new(name.to_vec())
+            && let Some(parent) = inode.get_or_init(|| self.directory(directory)).await.clone()?
+        {
+            match self.namespace.lookup(parent, name).await {
+                Ok(attr) if attr.kind != FileKind::Symlink => return Ok(Some(attr)),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                // A link is followed below. A directory may have been replaced since it was resolved.
+                _ => {}
+            }
+        }
+        Ok(Box::pin(self.namespace.resolve(path)).await?.attr)
+    }
+
+    async fn directory(&self, path: &[u8]) -> Result<Option<InodeId>> {
+        let attr = Box::pin(self.namespace.resolve(path)).await?.attr;
+        Ok(attr.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.ino))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Client;
+
+    #[tokio::test]
+    async fn each_path_resolves_as_it_does_alone() {
+        let client = Client::in_memory().await.unwrap();
+        client.mkdir_all("/d/sub").await.unwrap();
+        client.write_file("/d/file", "bytes").await.unwrap();
+        client.symlink("file", "/d/link").await.unwrap();
+        client.symlink("d", "/alias").await.unwrap();
+        let directories = ["", "/", "/d/", "d//", "/alias/", "/d/sub/../", "/none/", "/none/x/", "/d/file/"];
+        let names = ["file", "link", "sub", "none", ".", "..", "", &"n".repeat(256)];
+        let paths: Vec<String> = directories.iter().flat_map(|at| names.map(|name| format!("{at}{name}"))).collect();
+        let paths: Vec<&[u8]> = paths.iter().map(String::as_bytes).collect();
+        let resolver = BatchResolver::new(client.namespace(), &paths);
+        for path in paths {
+            let alone = client.namespace().resolve(path).await.map(|resolved| resolved.attr);
+            let kind = |error: crate::Error| error.kind();
+            assert_eq!(resolver.resolve(path).await.map_err(kind), alone.map_err(kind), "{}", path.escape_ascii());
+        }
+    }
+}
