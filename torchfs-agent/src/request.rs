@@ -9,7 +9,7 @@ use torchfs_core::policy::OrderName;
 pub const PROTOCOL: u32 = 1;
 
 /// Most entries of one request.
-const ENTRIES_MAX: usize = 65_536;
+pub const ENTRIES_MAX: usize = 65_536;
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]

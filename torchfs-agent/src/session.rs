@@ -2,7 +2,7 @@
 
 use crate::answer::{RequestError, RequestResult, done};
 use crate::frame::FrameStream;
-use crate::request::{AgentOp, AgentRequest, PROTOCOL};
+use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState, reserve};
 use crate::{names, orders, reads, writes};
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use std::time::Instant;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::cache::AnsweredRequest;
+use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::waits::measured;
 
 /// Longest header of a request.
@@ -27,6 +28,9 @@ const PARSED_FACTOR: usize = 16;
 
 /// Most memory that counts for the parsed parts.
 const PARSED_BYTES_MAX: usize = 64 << 20;
+
+/// Memory of the largest `read` that is not refused.
+const READ_BYTES_MAX: usize = ENTRIES_MAX * (reads::ENTRY_BYTES + PATH_BYTES_MAX);
 
 struct AgentSession {
     peer: AgentPeer,
@@ -117,7 +121,7 @@ impl AgentSession {
             }
             AgentOp::Read => {
                 let directory_bytes = request.directory.as_ref().map_or(0, |directory| directory.0.len());
-                request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(PARSED_BYTES_MAX)
+                request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(READ_BYTES_MAX)
             }
             AgentOp::Copy => writes::COPY_BYTES,
             _ => 0,
