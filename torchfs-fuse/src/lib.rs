@@ -361,7 +361,9 @@ fn check_mountpoint(mountpoint: &Path) -> Result<()> {
 
 fn mount_error(mountpoint: &Path, error: std::io::Error) -> Error {
     let at = mountpoint.display();
-    let refused = |reason: &str| format!("mount {at}: {reason} (Python needs no mount: see docs/containers.md)");
+    let page = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs/containers.md");
+    let refused =
+        |reason: &str| format!("mount {at}: {reason} (Python reads torchfs:///PATH without a mount: see {page})");
     let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
     if !Path::new("/dev/fuse").exists() {
         return Error::caused(ErrorKind::NotPermitted, refused("this machine has no /dev/fuse"), error);
