@@ -7,8 +7,8 @@ use std::time::Duration;
 use torchfs_core::admin::{HealthFindings, HealthReport};
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
-    self, Attr, Content, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus, RetainedTotals,
-    StoreStatus, Timestamp,
+    self, Attr, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus, RetainedTotals, StoreStatus,
+    Timestamp,
 };
 use torchfs_core::{ClusterId, InodeId, MapVersion, MetaId, NodeId, NodeUuid, StripeId, Version};
 
@@ -178,13 +178,16 @@ fn ls_json_has_its_shape() {
 fn stat_json_says_where_the_content_is() {
     let shape = StripeShape::for_content(Profile::DEFAULT, 5);
     let nodes = vec![Some(NodeId(1)), None, None, None, Some(NodeId(2)), Some(NodeId(3))];
-    let content = Content {
+    let content = crate::output::json::StoredContent {
+        origin_bytes: 0,
+        origin_url: None,
         extents: vec![Extent { offset: 0, len: 5, stripe: StripeId(9), stripe_offset: 0 }],
         stripes: vec![Stripe { id: StripeId(9), shape, nodes, hashes: Vec::new() }],
     };
     let stat = stat_json(entry(b"/a/b", &attr(), None), None, Some(&content));
     let mut expected = entry_json();
     expected["extents"] = json!([{ "offset": 0, "len": 5, "stripe": "0000000000000009", "stripe_offset": 0 }]);
+    (expected["origin_bytes"], expected["origin_url"]) = (json!(0), json!(null));
     expected["stripes"] = json!([{
         "id": "0000000000000009", "profile": "4+2", "data_bytes": 5, "shard_bytes": 5,
         "nodes": [1, null, null, null, 2, 3]

@@ -11,7 +11,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{

@@ -22,10 +22,10 @@ use torchfs_core::meta::{
     MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport,
     QueryReply, Watch, WatchAnswer,
 };
-use torchfs_core::rpc::{Endpoint, MetaFault, MetaService, ScrubControl, Server, StorePool};
+use torchfs_core::rpc::{Endpoint, MetaFault, MetaService, Server, StorePool};
 use torchfs_core::security::{Encryption, Keyring};
 use torchfs_core::shard::memory::MemoryStores;
-use torchfs_core::shard::{ShardRead, ShardStore, ShardStores};
+use torchfs_core::shard::{ScrubControl, ShardRead, ShardStore, ShardStores};
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ClusterId, Error, ErrorKind, MapVersion, NodeId, NodeUuid, Result, ShardId, StripeId};
 

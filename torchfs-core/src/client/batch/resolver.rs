@@ -10,8 +10,15 @@ use tokio::sync::OnceCell;
 
 pub(super) struct BatchResolver<'a> {
     namespace: &'a Namespace,
-    /// By path: the number of entries in the directory, and its inode. `None` if the path is no directory.
-    directories: HashMap<&'a [u8], (usize, OnceCell<Result<Option<InodeId>>>)>,
+    directories: HashMap<&'a [u8], BatchDirectory>,
+}
+
+#[derive(Default)]
+struct BatchDirectory {
+    /// How many paths of the batch are in it.
+    paths: usize,
+    /// `None` if its path is no directory.
+    inode: OnceCell<Result<Option<InodeId>>>,
 }
 
 /// The directory of a path, and its last name.
@@ -22,9 +29,9 @@ fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
 
 impl<'a> BatchResolver<'a> {
     pub fn new(namespace: &'a Namespace, paths: &[&'a [u8]]) -> Self {
-        let mut directories: HashMap<_, (usize, _)> = HashMap::new();
+        let mut directories: HashMap<_, BatchDirectory> = HashMap::new();
         for (directory, _) in paths.iter().filter_map(|path| split(path)) {
-            directories.entry(directory).or_default().0 += 1;
+            directories.entry(directory).or_default().paths += 1;
         }
         BatchResolver { namespace, directories }
     }
@@ -32,7 +39,7 @@ impl<'a> BatchResolver<'a> {
     /// The attributes that [`Namespace::resolve`] finds.
     pub async fn resolve(&self, path: &[u8]) -> Result<Option<Attr>> {
         if let Some((directory, name)) = split(path)
-            && let Some((2.., inode)) = self.directories.get(directory)
+            && let Some(BatchDirectory { paths: 2.., inode }) = self.directories.get(directory)
             && let Ok(name) = Name::new(name.to_vec())
             && let Some(parent) = inode.get_or_init(|| self.directory(directory)).await.clone()?
         {
