@@ -144,9 +144,6 @@ fn class(file: usize) -> usize {
     (file / 50).min(DIRECTORIES - 1)
 }
 
-/// Epochs until one must have had its files in time.
-const EPOCHS_MAX: u64 = 12;
-
 /// Trains with a cache that holds a quarter of the files.
 async fn train(files: usize, file_bytes: usize, requests_per_file_max: f64) {
     let cluster = Cluster::start();
@@ -154,20 +151,7 @@ async fn train(files: usize, file_bytes: usize, requests_per_file_max: f64) {
     let all = (files * file_bytes) as u64;
     let least = all - all / 4;
     let mut epochs = Vec::new();
-    // On a busy machine a lease may expire for a moment and files may be late. Then further epochs follow.
-    let unmet = |epochs: &[EpochCounts]| {
-        let none = |holds: &dyn Fn(&EpochCounts) -> bool| !epochs.iter().any(holds);
-        let checks = [
-            (none(&|epoch| epoch.metadata == 0), "metadata is asked"),
-            (none(&|epoch| epoch.stats.hits as f64 >= 0.99 * files as f64), "files are late"),
-            (none(&|epoch| epoch.storage as f64 / files as f64 <= requests_per_file_max), "too many requests"),
-        ];
-        checks.into_iter().find_map(|(is_unmet, what)| is_unmet.then_some(what))
-    };
-    for number in 0..EPOCHS_MAX {
-        if number >= 4 && unmet(&epochs).is_none() {
-            break;
-        }
+    for number in 0..4 {
         let epoch = trainer.read_epoch(number, Duration::from_millis(1), |_| {}).await;
         let stats = epoch.stats;
         assert_eq!((stats.opens, stats.hits + stats.late + stats.misses), (files as u64, files as u64));
@@ -181,7 +165,12 @@ async fn train(files: usize, file_bytes: usize, requests_per_file_max: f64) {
         assert!(stats.storage_bytes as f64 <= most, "at least {least}: {stats:?}");
         epochs.push(epoch);
     }
-    assert_eq!(unmet(&epochs), None, "in each of {epochs:?}");
+    // On a busy machine a lease may expire for a moment and files may be late, but not in every epoch.
+    let one = |holds: &dyn Fn(&EpochCounts) -> bool| epochs.iter().any(holds);
+    assert!(one(&|epoch| epoch.metadata == 0), "metadata is asked in each of {epochs:?}");
+    assert!(one(&|epoch| epoch.stats.hits as f64 >= 0.99 * files as f64), "files are late in each of {epochs:?}");
+    let per_file = |epoch: &EpochCounts| epoch.storage as f64 / files as f64;
+    assert!(one(&|epoch| per_file(epoch) <= requests_per_file_max), "too many requests in each of {epochs:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

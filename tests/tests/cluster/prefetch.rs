@@ -16,9 +16,6 @@ const DIRECTORIES: usize = 3;
 const FILES: usize = 900;
 const FILE_BYTES: usize = 8 * 1024;
 
-/// Epochs until one must have had its files in time.
-const EPOCHS_MAX: usize = 20;
-
 /// Time that training spends on each file.
 const WORK: Duration = Duration::from_millis(2);
 
@@ -96,18 +93,13 @@ fn cache_counts(mount: &Mount) -> CacheCounts {
     CacheCounts { hits: of("hits"), misses: of("misses"), bytes: of("storage_bytes") }
 }
 
-/// Reads three epochs in the order of the listing. On a busy machine files may be late: then it reads further epochs,
-/// until they are in time.
+/// Reads three epochs in the order of the listing. On a busy machine some files may be late, but not in every epoch.
 fn assert_foreseen(mount: &Mount, contents: &[Vec<u8>]) -> Vec<CacheCounts> {
     let (paths, in_order) = (list(mount), (0..FILES).collect::<Vec<_>>());
     assert_eq!(paths.len(), FILES);
-    let mut epochs: Vec<CacheCounts> = Vec::new();
-    while epochs.len() < 3 || !epochs.iter().any(|epoch| epoch.hits * 100 >= 98 * FILES as u64) {
-        assert!(epochs.len() < EPOCHS_MAX, "files are late in each of {epochs:?}");
-        epochs.push(read(mount, &paths, contents, &in_order, WORK));
-    }
+    let epochs: Vec<CacheCounts> = (0..3).map(|_| read(mount, &paths, contents, &in_order, WORK)).collect();
     assert!(epochs.iter().all(|epoch| epoch.misses * 100 <= FILES as u64), "{epochs:?}");
-
+    assert!(epochs.iter().any(|epoch| epoch.hits * 100 >= 98 * FILES as u64), "{epochs:?}");
     epochs
 }
 
@@ -128,7 +120,7 @@ fn a_reader_in_the_order_of_the_listing_finds_its_files_there() {
     let auto = mounted(&cluster, "auto", "rw");
     let epochs = assert_foreseen(&auto, &contents);
     assert_eq!(auto.stats()["prefetch"], "auto");
-    let last = epochs.last().expect("three or more");
+    let last = epochs.last().expect("three");
     assert!(last.bytes <= all * 78 / 100, "the order repeats, and a quarter stays: {epochs:?}");
 }
 
