@@ -30,8 +30,6 @@ pub struct ByteBudget {
     used: Arc<Mutex<HashMap<u32, usize>>>,
 }
 
-impl ByteBudget {}
-
 /// A part of the budget. Dropping it releases the bytes.
 #[derive(Debug, Default)]
 pub struct ReservedBytes {
