@@ -7,7 +7,7 @@ use object_store::client::HttpRequest;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use torchfs_protocol::{Error, ErrorKind, Result};
-use url::Url;
+use url::{Host, Url};
 
 const REMEMBERED_MAX: usize = 1024;
 
@@ -52,12 +52,27 @@ pub(super) fn follow(request: &mut HttpRequest, location: &HeaderValue) -> Resul
     if to.origin() == from.origin() {
         // These fail only for URLs without a host.
         let _ = (to.set_username(from.username()), to.set_password(from.password()));
+    } else if to.host().is_some_and(is_instance_service) {
+        return Err(refused("the metadata service of a cloud instance"));
     } else {
         request.headers_mut().remove(AUTHORIZATION);
     }
     to.set_fragment(None);
     *request.uri_mut() = parse_uri(to.as_str())?;
     Ok(())
+}
+
+/// Whether Amazon, Google or Microsoft have their instance metadata service there.
+fn is_instance_service(host: Host<&str>) -> bool {
+    match host {
+        Host::Domain(name) => matches!(name.trim_end_matches('.'), "metadata" | "metadata.google.internal"),
+        Host::Ipv4(address) => address.is_link_local(),
+        Host::Ipv6(address) => {
+            address.is_unicast_link_local()
+                || address.to_ipv4_mapped().is_some_and(|address| address.is_link_local())
+                || matches!(address.segments(), [0xfd00, 0xec2, ..] | [0xfd20, 0xce, ..])
+        }
+    }
 }
 
 #[cfg(test)]
@@ -74,5 +89,10 @@ mod tests {
         assert_eq!(target("https://host/b").unwrap(), "https://user:password@host/b");
         assert_eq!(target("//other/b").unwrap(), "https://other/b");
         assert_eq!(target("http://host/b"), None);
+        for service in
+            ["//169.254.169.254/", "//[::ffff:a9fe:a9fe]/", "//[fd00:ec2::254]/", "//metadata.google.internal./"]
+        {
+            assert_eq!(target(service), None, "{service}");
+        }
     }
 }
