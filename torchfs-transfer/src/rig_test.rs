@@ -13,7 +13,7 @@ use torchfs_core::meta::memory::MemoryMeta;
 use torchfs_core::meta::{Attr, FileKind, MetaOp, MetaSession, Timestamp};
 use torchfs_core::shard::fault::{Fault, FaultyStore};
 use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
-use torchfs_core::{Client, ClusterId, InodeId, NodeId, NodeUuid, Version};
+use torchfs_core::{Client, ClientBuilder, ClusterId, InodeId, NodeId, NodeUuid, Version};
 
 /// Attributes of an inode for tests that only use its number and kind.
 pub fn attr(ino: u64, kind: FileKind) -> Attr {
@@ -50,6 +50,10 @@ impl TransferRig {
     }
 
     pub async fn with_umask(umask: u32) -> Self {
+        TransferRig::with_builder(Client::builder().umask(umask)).await
+    }
+
+    pub async fn with_builder(builder: ClientBuilder) -> Self {
         let meta = Arc::new(MemoryMeta::new(ClusterId(7), Profile::DEFAULT));
         let session = MetaSession::new(meta.clone());
         let stores = Arc::new(MemoryStores::default());
@@ -66,7 +70,7 @@ impl TransferRig {
             stores.insert(NodeId(number), store.clone());
             faults.push(store);
         }
-        let client = Client::builder().umask(umask).build_with(meta, stores).await.expect("a client");
+        let client = builder.build_with(meta, stores).await.expect("a client");
         TransferRig { client, faults }
     }
 

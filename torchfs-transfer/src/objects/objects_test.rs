@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use torchfs_core::meta::FileKind;
-use torchfs_core::{ErrorKind, Result};
+use torchfs_core::{Client, ErrorKind, Result};
 use torchfs_objects::testing::{MockHub, ProxyFault, TestProxy, TestServer};
 use torchfs_objects::{ObjectInfo, ObjectSource, ObjectTarget};
 
@@ -168,7 +168,9 @@ struct BucketRig {
 
 impl BucketRig {
     async fn new(server: TestServer) -> Self {
-        BucketRig { rig: TransferRig::new().await, proxy: TestProxy::start(server.address()).await, server }
+        let proxy = TestProxy::start(server.address()).await;
+        let builder = Client::builder().umask(0o022).origin_access(server.access(proxy.address()));
+        BucketRig { rig: TransferRig::with_builder(builder).await, proxy, server }
     }
 
     fn target(&self, prefix: &str) -> ObjectTarget {
@@ -310,7 +312,22 @@ impl BucketRig {
         assert!(self.objects_below("odd").await.keys().eq(["good"]));
     }
 
+    async fn an_export_to_the_origin_loses_no_lazy_file(&self) {
+        let (client, content) = (&self.rig.client, bytes(1, 2000));
+        self.fill("lazy", &["deleted", "replaced"].map(|key| (key.to_owned(), content.clone())).into()).await;
+        counts(crate::import_lazy(client, self.target("lazy").source(), "/lazy", deleting()).await);
+        // No key can have these names, so the export does not read the files.
+        client.rename("/lazy/deleted", "/lazy/first\n").await.unwrap();
+        client.rename("/lazy/replaced", "/lazy/second\n").await.unwrap();
+        self.rig.write_file("/lazy/replaced", b"new").await;
+        let report = self.export("/lazy", "lazy", deleting()).await.unwrap();
+        assert_eq!((report.sync.copied.files, report.sync.deleted), (1, 1));
+        let files = self.rig.files_below("/lazy").await;
+        assert!(files["first\n"] == content && files["second\n"] == content);
+    }
+
     async fn check_all(&self) {
+        Box::pin(self.an_export_to_the_origin_loses_no_lazy_file()).await;
         Box::pin(self.round_trip_with_faults()).await;
         Box::pin(self.a_changed_object_is_copied_in_its_new_version()).await;
         Box::pin(self.names_that_cannot_be_keys_are_reported()).await;

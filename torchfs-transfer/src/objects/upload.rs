@@ -1,8 +1,8 @@
 //! [`ObjectUpload`]: writes the files of a tree in the cluster as objects. Each object has the modification time of its
 //! file as a label, which a later run compares.
 //!
-//! The rules: the cluster is only read, an object has the bytes of one version, and nothing is deleted before both
-//! sides are listed completely.
+//! The rules: an object has the bytes of one version, and nothing is deleted before both sides are listed completely.
+//! The cluster is only read, except that lazy files of the source are filled before an object is replaced or deleted.
 
 use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
@@ -18,7 +18,7 @@ use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use torchfs_core::content::{FileContent, FileRange};
 use torchfs_core::meta::FileKind;
 use torchfs_core::settings::PACK_BYTES_MAX;
@@ -48,8 +48,10 @@ pub async fn upload_tree(
     }
     let listing = target.source().list();
     let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
-    let writer =
-        ObjectWriter { is_dry_run: options.is_dry_run, ..ObjectWriter::new(client, target, &options.copy.progress) };
+    let writer = ObjectWriter {
+        is_dry_run: options.is_dry_run,
+        ..ObjectWriter::new(client, source, target, &options.copy.progress)
+    };
     let upload = ObjectUpload {
         options,
         writer: Arc::new(writer),
@@ -79,7 +81,7 @@ pub async fn upload_file(
         return Err(Error::new(kind, format!("{}: is not a regular file", String::from_utf8_lossy(source))));
     }
     let content = client.content().open(attr.ino).await?;
-    let writer = ObjectWriter::new(client, target, progress);
+    let writer = ObjectWriter::new(client, source, target, progress);
     writer.count_found(&content);
     writer.write_in_parts(key, &content).await
 }
@@ -259,12 +261,29 @@ struct ObjectWriter {
     progress: Arc<Progress>,
     is_dry_run: bool,
     queries: Semaphore,
+    source: Vec<u8>,
+    filled: OnceCell<Result<()>>,
 }
 
 impl ObjectWriter {
-    fn new(client: &Client, target: &ObjectTarget, progress: &Arc<Progress>) -> Self {
+    fn new(client: &Client, source: &[u8], target: &ObjectTarget, progress: &Arc<Progress>) -> Self {
         let (client, target, progress) = (client.clone(), target.clone(), Arc::clone(progress));
-        ObjectWriter { client, target, progress, is_dry_run: false, queries: Semaphore::new(QUERIES_MAX) }
+        let (queries, source, filled) = (Semaphore::new(QUERIES_MAX), source.to_vec(), OnceCell::new());
+        ObjectWriter { client, target, progress, is_dry_run: false, queries, source, filled }
+    }
+
+    /// Precedes the loss of an object, which may have the only copy of a lazy file that was renamed.
+    async fn fill_source(&self) -> Result<()> {
+        let fill = async {
+            if self.client.namespace().origin_totals().await?.files == 0 {
+                return Ok(());
+            }
+            let failed = self.client.fill_tree(&self.source, Arc::default()).await?.failed;
+            failed.into_iter().next().map_or(Ok(()), |(path, error)| {
+                Err(error.context(format!("the object stays, because {path} is only at its origin")))
+            })
+        };
+        self.filled.get_or_init(|| fill.boxed()).await.clone()
     }
 
     /// Writes small files. Those of a packed stripe are read with few requests.
@@ -326,6 +345,11 @@ impl ObjectWriter {
             Ok(true) => Some(KeyOutcome::Unchanged),
             Ok(false) if self.is_dry_run => Some(KeyOutcome::Written(file.key.clone(), file.content.attr().size)),
             Ok(false) => {
+                if file.object.is_some()
+                    && let Err(error) = self.fill_source().await
+                {
+                    return Some(KeyOutcome::Failed(file.key.clone(), error));
+                }
                 self.count_found(&file.content);
                 None
             }
@@ -353,7 +377,12 @@ impl ObjectWriter {
     }
 
     async fn delete(self: Arc<Self>, key: String) -> Vec<KeyOutcome> {
-        vec![match self.target.delete(&key).await {
+        let deleted = async {
+            self.fill_source().await?;
+            self.target.delete(&key).await
+        }
+        .await;
+        vec![match deleted {
             Ok(()) => KeyOutcome::Deleted,
             Err(error) => KeyOutcome::NotDeleted(key, error),
         }]
