@@ -45,6 +45,10 @@ struct OpenSnapshot {
     bytes: u64,
 }
 
+// A view never changes, and the file is complete or missing. So a panic leaves nothing half done.
+impl std::panic::UnwindSafe for SnapshotFile {}
+impl std::panic::RefUnwindSafe for SnapshotFile {}
+
 impl SnapshotFile {
     /// Opens a file and checks its header.
     ///
