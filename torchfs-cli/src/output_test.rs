@@ -1,6 +1,6 @@
 //! Tests of the output formats: names, modes, sizes, times, and the structure of `--json`.
 
-use super::json::{SpaceJson, entry, stat as stat_json, status as status_json};
+use super::json::{SpaceJson, StoredContent, entry, stat as stat_json, status as status_json};
 use super::*;
 use serde_json::{Value, json, to_value};
 use std::time::Duration;
@@ -178,7 +178,7 @@ fn ls_json_has_its_shape() {
 fn stat_json_says_where_the_content_is() {
     let shape = StripeShape::for_content(Profile::DEFAULT, 5);
     let nodes = vec![Some(NodeId(1)), None, None, None, Some(NodeId(2)), Some(NodeId(3))];
-    let content = crate::output::json::StoredContent {
+    let content = StoredContent {
         origin_bytes: 0,
         origin_url: None,
         extents: vec![Extent { offset: 0, len: 5, stripe: StripeId(9), stripe_offset: 0 }],
@@ -252,7 +252,7 @@ fn status_json_has_its_shape() {
         ],
         "files": 3, "bytes": 100, "stored_bytes": 150, "stripes": 1, "degraded_stripes": 1, "bad_shards": 0,
           "map_version": 5, "deleted_bytes": 70, "retained_versions": 2, "retained_bytes": 30, "repair": null,
-          "clients": null, "client_count": null, "unfinished_writes": null
+          "clients": null, "client_count": null, "unfinished_writes": null, "origin_files": null, "origin_bytes": null
     });
     assert_eq!(to_value(status_json(&assessment, None)).expect("json"), expected);
 

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  torchfs unpack '/shards/*.tar' /train      archives in TorchFS: no data is written
+  torchfs unpack '/shards/*.tar' /train      stored archives: writes no data
   torchfs unpack -s '/shards/*.tar' /train   n014.tar becomes /train/n014/
   torchfs unpack images.zip b.tar.gz /data   archives on this machine
   cat a.tar.part* | torchfs unpack - /data   from stdin
