@@ -381,10 +381,16 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
         let mut removal = ClusterRemoval::new(self.step.client.namespace(), exclusions, *is_dry_run);
         for entries in extra.chunk_by(|one, other| one.parent == other.parent) {
             let (parent, directory) = (entries[0].parent, entries[0].path.parent().unwrap_or(Path::new("")));
-            removal.remove(parent, directory, entries.iter().map(|extra| extra.entry.clone()).collect()).await?;
-        }
-        if *is_dry_run {
-            self.report.sync.planned.extend(extra.into_iter().map(|extra| (PlannedAction::Delete, extra.path)));
+            if !is_dry_run {
+                removal.remove(parent, directory, entries.iter().map(|extra| extra.entry.clone()).collect()).await?;
+                continue;
+            }
+            for extra in entries {
+                let before = removal.removed;
+                removal.remove(parent, directory, vec![extra.entry.clone()]).await?;
+                let planned = (removal.removed > before).then(|| (PlannedAction::Delete, extra.path.clone()));
+                self.report.sync.planned.extend(planned);
+            }
         }
         self.report.sync.deleted += removal.removed;
         self.report.sync.not_deleted.append(&mut removal.failed);

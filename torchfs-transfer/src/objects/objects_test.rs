@@ -97,6 +97,16 @@ async fn a_second_run_copies_only_what_has_changed_on_either_side() {
 }
 
 #[tokio::test]
+async fn a_dry_run_deletes_no_directory_of_excluded_files() {
+    let files: Files = ["d/e/a.png", "k"].map(|key| (key.to_owned(), vec![1])).into();
+    let (rig, hub) = (TransferRig::new().await, hub_with(&files).await);
+    counts(sync_from_objects(&rig.client, &source_of(&hub), "/x", deleting()).await);
+    let options = SyncOptions { is_dry_run: true, exclusions: Exclusions::new(["*.png"]).unwrap(), ..deleting() };
+    let report = sync_from_objects(&rig.client, &source_of(&hub), "/x", options).await.unwrap().sync;
+    assert_eq!((report.deleted, report.planned), (0, Vec::new()));
+}
+
+#[tokio::test]
 async fn small_objects_share_a_stripe_in_the_order_of_their_keys() {
     let files: Files = (0..200).map(|number| (format!("{number:03}"), bytes(number, 100))).collect();
     let (rig, hub) = (TransferRig::new().await, hub_with(&files).await);

@@ -3,6 +3,7 @@
 use crate::exclusions::Exclusions;
 use crate::op_queue::is_of_the_cluster;
 use futures::TryStreamExt;
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -20,13 +21,15 @@ pub struct ClusterRemoval<'a> {
     is_dry_run: bool,
     /// Number of removed names.
     pub removed: u64,
+    /// Directories that stay, because they lead to excluded entries.
+    kept: HashSet<PathBuf>,
     /// Paths that could not be removed.
     pub failed: Vec<(PathBuf, Error)>,
 }
 
 impl<'a> ClusterRemoval<'a> {
     pub fn new(namespace: &'a Namespace, exclusions: &'a Exclusions, is_dry_run: bool) -> Self {
-        ClusterRemoval { namespace, exclusions, is_dry_run, removed: 0, failed: Vec::new() }
+        ClusterRemoval { namespace, exclusions, is_dry_run, removed: 0, kept: HashSet::new(), failed: Vec::new() }
     }
 
     /// Removes entries of the directory `parent`, whose path in the synchronized tree is `path`.
@@ -40,6 +43,7 @@ impl<'a> ClusterRemoval<'a> {
         while let Some((parent, path, DirEntry { name, attr, .. })) = found.pop() {
             let is_directory = attr.kind == FileKind::Directory;
             if self.exclusions.contains(&path, is_directory) {
+                self.kept.extend(path.ancestors().skip(1).map(Path::to_owned));
                 continue;
             }
             if !is_directory {
@@ -54,6 +58,7 @@ impl<'a> ClusterRemoval<'a> {
             directories.push((path, MetaOp::Rmdir { parent, name }));
         }
         self.apply(files).await?;
+        directories.retain(|(path, _)| !self.kept.contains(path));
         // Directories were found before those below them.
         while !directories.is_empty() {
             let innermost = directories.split_off(directories.len().saturating_sub(BATCH_OPS_MAX));
