@@ -38,7 +38,7 @@ fn json_is_complete_and_true() {
     assert_eq!(stat[1]["policy"], "2+1");
 
     let usage = json(&fixture.ok(["du", "-s", "--json", "/"]));
-    let expected = serde_json::json!([{ "path": "/", "bytes": 200_000, "allocated": 200_000, "files": 1, "directories": 2, "others": 1 }]);
+    let expected = serde_json::json!([{ "path": "/", "bytes": 200_000, "allocated": 200_000, "files": 1, "directories": 2, "others": 1, "origin_files": 0, "origin_bytes": 0 }]);
     assert_eq!(usage, expected);
 
     let space = json(&fixture.ok(["df", "--json"]));
