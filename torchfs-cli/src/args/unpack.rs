@@ -4,7 +4,9 @@ use clap::Args;
 use std::ffi::OsString;
 
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    override_usage = "torchfs unpack [OPTIONS] <ARCHIVE>... <DIR>",
+    after_help = "\
 Examples:
   torchfs unpack '/shards/*.tar' /train      stored archives: writes no data
   torchfs unpack -s '/shards/*.tar' /train   n014.tar becomes /train/n014/
@@ -18,7 +20,8 @@ A relative ARCHIVE is on this machine, unless it is in a mount. One that begins 
 wherever it exists. If both have it, write //PATH or use --local. Quote patterns for archives in TorchFS.
 
 Of members with the same name the last one stays, as with tar; the summary says so. Existing files are replaced unless they \
-are equal, so after an interruption the same command continues. No member is written outside of DIR.")]
+are equal, so after an interruption the same command continues. No member is written outside of DIR."
+)]
 pub struct UnpackArgs {
     /// Unpack each archive into a directory of its own, with the archive's name
     #[arg(short, long)]
