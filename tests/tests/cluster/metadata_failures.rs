@@ -115,8 +115,9 @@ fn regressions_10_and_11_everything_is_there_after_all_nodes_were_killed() {
 #[ignore = "long tier"]
 fn without_a_majority_the_client_gives_up_with_a_clear_error() {
     let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
-    cluster.kill_meta(0);
-    cluster.kill_meta(1);
+    let leader = cluster.leader();
+    cluster.kill_meta((leader + 1) % 3);
+    cluster.kill_meta(leader);
     let start = Instant::now();
     let text = cluster.torchfs(["mkdir", "/x"]).failed_with(torchfs_tests::exit::UNAVAILABLE);
     assert!(start.elapsed() < Duration::from_secs(60), "gave up only after {:?}", start.elapsed());
