@@ -146,6 +146,9 @@ async fn what_is_read_now_replaces_old_parts_of_open_files() {
     let (idle, busy) = (rig.open(1, 16 * MIB), rig.open(2, 1 << 30));
     idle.scan(0..16 * MIB).await;
     rig.fetched().await;
+    // Storing a part counts as a use, and the writers end in any order.
+    idle.scan(0..16 * MIB).await;
+    assert_eq!(rig.fetched().await, 0);
     for round in 0..2 {
         busy.read(100 * MIB..104 * MIB).await;
         rig.fetched().await;
