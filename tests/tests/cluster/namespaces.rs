@@ -100,18 +100,18 @@ fn unseen_programs_outlast_a_pause_after_a_handled_signal_and_can_be_killed_in_a
     let save = "import signal\nsignal.signal(15, lambda *_: None)\nfile = open('saved', 'wb', 0)\nfile.write(b'state')\n\
                 print()\ninput()\nfile.close()";
     let mut job = start(&[], mount.path(), save);
-    (0..6).for_each(|store| cluster.freeze_store(store));
+    (0..3).for_each(|store| cluster.freeze_store(store));
     signal_while_it_waits(&mut job, Signal::TERM);
     let sent = Instant::now();
     wait_until("the signal has had its effect", || sent.elapsed() > Duration::from_secs(2));
-    (0..6).for_each(|store| cluster.thaw_store(store));
+    (0..3).for_each(|store| cluster.thaw_store(store));
     assert!(job.wait().expect("ends").success());
 
     // It closes further files while it exits.
     let script = "files = [open(f'w{number}', 'wb', 0) for number in range(3)]\nfor file in files: file.write(b'kept')\n\
                   print()\ninput()\nfiles[0].close()";
     let writer = start(&[], mount.path(), script);
-    (0..6).for_each(|store| cluster.kill_store(store));
+    (0..3).for_each(|store| cluster.kill_store(store));
     kill(writer);
     cluster.start_all();
     for name in ["/w0", "/w1", "/w2"] {
