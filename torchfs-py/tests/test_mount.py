@@ -6,6 +6,7 @@ import random
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -177,9 +178,17 @@ def run(program, *arguments):
     return done.stdout
 
 
+def settled_epochs(mount, expected):
+    """The kernel reports the closed files of a process after its end, and only then does the mount withdraw its orders."""
+    deadline = time.monotonic() + 30
+    while (epochs := [each["epoch"] for each in mount.announced()["epochs"]]) != expected and time.monotonic() < deadline:
+        time.sleep(0.02)
+    return epochs
+
+
 def test_a_training_that_ends_leaves_no_order(mount):
     run(TRAINING, os.path.join(mount.point, "train"))
-    assert mount.announced()["epochs"] == []
+    assert settled_epochs(mount, []) == []
 
 
 def test_a_training_that_ends_leaves_what_others_announced(mount):
@@ -188,7 +197,8 @@ def test_a_training_that_ends_leaves_what_others_announced(mount):
     mount.announce({"epoch": 4}, ["other"])
     run(TRAINING, os.path.join(mount.point, "train"))
     named = follows_names(mount)
-    assert [each["epoch"] for each in mount.announced()["epochs"]] == ([4] if named else [4, 5, 6, 7]), "announced before"
+    expected = [4] if named else [4, 5, 6, 7]
+    assert settled_epochs(mount, expected) == expected, "announced before"
     mount.forget()
     run(TRAINING + "torchfs.find_mount(data.root).announce({}, ['other'])", os.path.join(mount.point, "train"))
     assert told(mount, 0 if named else 3)["entries"] == 1, "announced meanwhile"
@@ -198,7 +208,7 @@ def test_a_training_that_ends_leaves_what_others_announced(mount):
 def test_a_forked_process_withdraws_nothing(mount):
     run(TRAINING + "if os.fork() == 0: sys.exit()\nos.wait()\n"
         "assert torchfs.find_mount(data.root).announced()['epochs']", os.path.join(mount.point, "train"))
-    assert mount.announced()["epochs"] == []
+    assert settled_epochs(mount, []) == []
 
 
 def test_training_goes_on_when_files_vanish(mount):
