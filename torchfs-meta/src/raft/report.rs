@@ -68,6 +68,8 @@ pub struct NodeReports {
     own: OwnDirectory,
     format_level: u32,
     peers: Mutex<BTreeMap<MetaId, ReceivedReport>>,
+    /// The leader that this node knew when it requested these reports.
+    leader_at_request: Mutex<Option<MetaId>>,
     /// Why the cluster cannot store more, if that is the case.
     shortage: Mutex<Option<Error>>,
     clock: Mutex<WallClock>,
@@ -80,9 +82,9 @@ impl NodeReports {
     /// supports.
     #[must_use]
     pub fn new(disk: DiskReserve, own: OwnDirectory, format_level: u32) -> Self {
-        let (peers, shortage) = Default::default();
+        let (peers, leader_at_request, shortage, has_found_leader) = Default::default();
         let clock = Mutex::new(WallClock::new(Instant::now(), SystemTime::now().into()));
-        NodeReports { disk, own, format_level, peers, shortage, clock, has_found_leader: AtomicBool::default() }
+        NodeReports { disk, own, format_level, peers, leader_at_request, shortage, clock, has_found_leader }
     }
 
     /// This node's own report.
@@ -116,6 +118,17 @@ impl NodeReports {
 
     pub(super) fn note_leader(&self) {
         self.has_found_leader.store(true, Ordering::Relaxed);
+    }
+
+    /// Records answers to requests that were sent while this node knew `leader`.
+    pub(super) fn add(&self, reports: Vec<(MetaId, ReceivedReport)>, leader: Option<MetaId>) {
+        self.lock().extend(reports);
+        *self.leader_at_request.lock() = leader;
+    }
+
+    /// Whether the answers may be older than the election of `leader`.
+    pub(super) fn may_precede(&self, leader: MetaId) -> bool {
+        *self.leader_at_request.lock() != Some(leader)
     }
 
     /// The last answer of each peer.

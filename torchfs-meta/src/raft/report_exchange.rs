@@ -42,12 +42,17 @@ impl Consensus {
     /// Instructions for the operator if too few metadata nodes have an intact data directory to elect a leader.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
+        let leader = self.leader();
+        // Before the first election of a new cluster, the peers report empty directories.
+        if leader.is_some_and(|leader| self.reports.may_precede(leader)) {
+            return None;
+        }
         let peers = self.reports.peers().into_iter();
         let mut directories: BTreeMap<MetaId, DirectoryReport> =
             peers.filter_map(|(id, answer)| Some((id, answer.report.ok()?.directory))).collect();
         directories.insert(self.id, self.reports.directory());
         // A node that votes may still consider the last leader the current one.
-        if self.leader().is_some() && !directories.values().any(|directory| directory.lacks_leader) {
+        if leader.is_some() && !directories.values().any(|directory| directory.lacks_leader) {
             return None;
         }
         recovery::advice(1 + self.peers.others().count(), &directories)
@@ -75,6 +80,7 @@ impl Consensus {
     /// Requests reports from the peers until dropped.
     pub async fn collect_reports(&self) {
         loop {
+            let leader = self.leader();
             let peers: Vec<MetaId> = self.peers.others().collect();
             let reports = join_all(peers.iter().map(|peer| async { (*peer, self.ask_report(*peer).await) })).await;
             if self.incarnations.is_admitted() && !self.members().addrs.contains_key(&self.id) {
@@ -82,7 +88,7 @@ impl Consensus {
                 self.peers.greet_all_again();
             }
             let all_answer = reports.iter().all(|(_, received)| received.report.is_ok());
-            self.reports.lock().extend(reports);
+            self.reports.add(reports, leader);
             self.reports.compare_clocks(self.id, peers.len() + 1);
             if let Err(error) = self.compare_disks().await {
                 debug!(%error, "cannot compare the disks of the metadata nodes");

@@ -112,13 +112,7 @@ async fn followers_name_the_leader_and_do_nothing() {
     mkdir(&session, "a").await;
     let leader = cluster.leader().await;
     for (_, follower) in cluster.nodes.iter().filter(|(id, _)| **id != leader) {
-        let (service, began) = (follower.service(), Instant::now());
-        // Until the next reports of its peers, a follower of a new cluster may take their directories for empty.
-        while matches!(service.query(MetaQuery::Attr(ROOT)).await, Err(MetaFault::Failed(_)))
-            && began.elapsed() < PATIENCE
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let service = follower.service();
         let rmdir = MetaOp::Rmdir { parent: ROOT, name: name("a") };
         let refused = [
             service.apply(command(rmdir)).await.expect_err("not the leader"),
