@@ -19,6 +19,9 @@ const DIRECTORIES: usize = 4;
 /// Generous, because the machine may be busy.
 const EPOCH_DEADLINE: Duration = Duration::from_secs(180);
 
+/// Epochs within which one must be read without delays.
+const EPOCHS_MAX: u64 = 12;
+
 /// A client that reads like a mount: it watches for changes, looks names up and opens files by inode.
 struct Trainer {
     client: Client,
@@ -151,7 +154,9 @@ async fn train(files: usize, file_bytes: usize, requests_per_file_max: f64) {
     let all = (files * file_bytes) as u64;
     let least = all - all / 4;
     let mut epochs = Vec::new();
-    for number in 0..4 {
+    // On a busy machine a lease may expire for a moment and files may be late, but not in every epoch.
+    let mut shortcoming = None;
+    for number in 0..EPOCHS_MAX {
         let epoch = trainer.read_epoch(number, Duration::from_millis(1), |_| {}).await;
         let stats = epoch.stats;
         assert_eq!((stats.opens, stats.hits + stats.late + stats.misses), (files as u64, files as u64));
@@ -164,13 +169,25 @@ async fn train(files: usize, file_bytes: usize, requests_per_file_max: f64) {
         let most = 1.01 * least as f64 + (4 * file_bytes) as f64;
         assert!(stats.storage_bytes as f64 <= most, "at least {least}: {stats:?}");
         epochs.push(epoch);
+        shortcoming = common_shortcoming(&epochs, files, requests_per_file_max);
+        if number >= 3 && shortcoming.is_none() {
+            break;
+        }
     }
-    // On a busy machine a lease may expire for a moment and files may be late, but not in every epoch.
-    let one = |holds: &dyn Fn(&EpochCounts) -> bool| epochs.iter().any(holds);
-    assert!(one(&|epoch| epoch.metadata == 0), "metadata is asked in each of {epochs:?}");
-    assert!(one(&|epoch| epoch.stats.hits as f64 >= 0.99 * files as f64), "files are late in each of {epochs:?}");
-    let per_file = |epoch: &EpochCounts| epoch.storage as f64 / files as f64;
-    assert!(one(&|epoch| per_file(epoch) <= requests_per_file_max), "too many requests in each of {epochs:?}");
+    assert_eq!(shortcoming, None, "in each of {epochs:?}");
+}
+
+/// What is wrong with all of these epochs.
+fn common_shortcoming(epochs: &[EpochCounts], files: usize, requests_per_file_max: f64) -> Option<&'static str> {
+    if epochs.iter().all(|epoch| epoch.metadata > 0) {
+        Some("metadata is asked")
+    } else if epochs.iter().all(|epoch| (epoch.stats.hits as f64) < 0.99 * files as f64) {
+        Some("files are late")
+    } else if epochs.iter().all(|epoch| epoch.storage as f64 / files as f64 > requests_per_file_max) {
+        Some("too many requests")
+    } else {
+        None
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -40,6 +40,8 @@ fn cluster_with_metrics(meta: &str, store: &str) -> Cluster {
     cluster.kill_store(0);
     cluster.start_store_with(0, &with_metrics(cluster.store_args(0), store));
     cluster.wait_until_up();
+    // The cluster may not have noticed that the storage node was gone.
+    wait_until("both serve metrics", || TcpStream::connect(meta).is_ok() && TcpStream::connect(store).is_ok());
     cluster
 }
 
@@ -72,12 +74,15 @@ fn nodes_and_mounts_count_what_they_do() {
     assert_eq!(page.value("torchfs_meta_is_leader{node=\"1\"}"), 1.0);
     assert!(page.value("torchfs_meta_proposal_seconds_count") >= 1.0);
     assert!(page.value("torchfs_server_request_seconds_bucket{request=\"metadata_read\",le=\"+Inf\"}") >= 1.0);
-    assert!(page.value("torchfs_server_connections") >= 3.0, "the storage nodes are connected");
+    wait_until("the storage nodes are connected", || {
+        MetricsPage::fetch(&meta).value("torchfs_server_connections") >= 3.0
+    });
 
     if fuse_or_skip() {
         let option = format!("metrics={mount}");
         let mounted = Mount::start_with(&cluster, "mnt", &["-o", &option]);
         assert_eq!(fs::read(mounted.join("file")).expect("reads").len(), FILE_BYTES);
+        wait_until("spare requests are answered", || mounted.stats()["requests"]["in_flight"] == 0);
         let (page, stats) = (MetricsPage::fetch(&mount), mounted.stats());
         for (series, field) in [
             ("torchfs_mount_opens_total", "/opens"),

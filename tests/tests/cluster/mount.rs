@@ -256,7 +256,12 @@ assert os.stat('program').st_size == 0
 #[test]
 #[ignore = "long tier"]
 fn a_child_that_closes_what_it_inherited_does_not_publish_it() {
-    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
+    if !fuse_or_skip() {
+        return;
+    }
+    let cluster = Cluster::start_small();
+    // A periodic commit would publish it too.
+    let mount = Mount::start_with(&cluster, "mnt", &["-o", "commit=0"]);
     let mut file = fs::File::create(mount.join("file")).expect("creates");
     file.write_all(b"the first half,").expect("writes");
     // Opening with O_TRUNC and closing is a write like any other: it is visible when close(2) returns.

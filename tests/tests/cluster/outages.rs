@@ -277,7 +277,7 @@ fn an_unmount_without_a_cluster_keeps_what_is_not_stored() {
         return;
     }
     let mut cluster = Cluster::start();
-    let mut mount = Mount::start_with(&cluster, "mnt", &["-o", "umount_timeo=2"]);
+    let mut mount = Mount::start_with(&cluster, "mnt", &["-o", "umount_timeo=2,commit=0"]);
     let content = Noise::new(4).bytes(3_000_000);
     write_file(&cluster.dir().join("source"), &content);
     let script = "exec python3 -c \"

@@ -16,6 +16,9 @@ const DIRECTORIES: usize = 3;
 const FILES: usize = 900;
 const FILE_BYTES: usize = 8 * 1024;
 
+/// Epochs within which one must be read without delays. A mount keeps the counts of 32.
+const EPOCHS_MAX: usize = 15;
+
 /// Time that training spends on each file.
 const WORK: Duration = Duration::from_millis(2);
 
@@ -93,13 +96,16 @@ fn cache_counts(mount: &Mount) -> CacheCounts {
     CacheCounts { hits: of("hits"), misses: of("misses"), bytes: of("storage_bytes") }
 }
 
-/// Reads three epochs in the order of the listing. On a busy machine some files may be late, but not in every epoch.
+/// Reads epochs in the order of the listing: three, and more while a busy machine has made files late in each.
 fn assert_foreseen(mount: &Mount, contents: &[Vec<u8>]) -> Vec<CacheCounts> {
     let (paths, in_order) = (list(mount), (0..FILES).collect::<Vec<_>>());
     assert_eq!(paths.len(), FILES);
-    let epochs: Vec<CacheCounts> = (0..3).map(|_| read(mount, &paths, contents, &in_order, WORK)).collect();
+    let mut epochs: Vec<CacheCounts> = Vec::new();
+    while epochs.len() < 3 || !epochs.iter().any(|epoch| epoch.hits * 100 >= 98 * FILES as u64) {
+        assert!(epochs.len() < EPOCHS_MAX, "files are late in each of {epochs:?}");
+        epochs.push(read(mount, &paths, contents, &in_order, WORK));
+    }
     assert!(epochs.iter().all(|epoch| epoch.misses * 100 <= FILES as u64), "{epochs:?}");
-    assert!(epochs.iter().any(|epoch| epoch.hits * 100 >= 98 * FILES as u64), "{epochs:?}");
     epochs
 }
 

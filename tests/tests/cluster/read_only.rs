@@ -323,6 +323,7 @@ fn orders_warming_and_pins_work_and_writes_do_not() {
 
     let data = reader.join("data");
     let data = data.to_str().expect("UTF-8");
+    wait_until("all are on the disk of the cache", || cluster.torchfs(["warm", data, "--check"]).code == Some(0));
     let check: Value = serde_json::from_str(&cluster.torchfs(["warm", data, "--check", "--json"]).ok()).expect("JSON");
     assert_eq!(check["cached_files"], FILES, "{check}");
     cluster.torchfs(["pin", data]).ok();
@@ -434,7 +435,8 @@ fn locks_hold_among_the_programs_of_the_machine() {
     assert!(locked(&there).is_err());
     locked(&here).expect("on another mount it is another lock");
     drop(held);
-    locked(&there).expect("is free again");
+    // A process that another test starts meanwhile has the descriptor until it runs its program.
+    wait_until("it is free again", || locked(&there).is_ok());
     pair.unmount();
 }
 

@@ -55,6 +55,8 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
     fs::write(schedule(&mount), format!("{{\"epoch\": 1, \"folder\": \"data\"}}\n{lines}")).expect("announced");
     assert_eq!(shown(&mount)["epochs"].as_array().expect("a list").len(), 2, "both are announced");
     wait_until("everything has arrived", || mount.stats()["cache"]["storage_bytes"] == FILES * FILE_BYTES);
+    let is_cached = || run(cluster.command(["warm", "--check"]).arg(mount.join("data"))).code == Some(0);
+    wait_until("everything is in the cache", is_cached);
     for (number, content) in contents.iter().enumerate() {
         assert!(&fs::read(mount.join("data").join(name(number))).expect("reads") == content, "{}", name(number));
     }
@@ -62,7 +64,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
     assert_eq!((&stats["opens"], &stats["misses"]), (&FILES.into(), &0.into()), "{stats}");
     assert_eq!(stats["storage_bytes"], FILES * FILE_BYTES, "each once: {stats}");
     let hits = stats["hits"].as_u64().expect("a number") as usize;
-    assert!(hits >= FILES * 9 / 10, "the last ones may still have been on their way into the cache: {stats}");
+    assert!(hits >= FILES * 9 / 10, "{stats}");
     let point = mount.path().to_str().expect("UTF-8");
     let table = cluster.torchfs(["stats", point, "--epochs"]).ok();
     assert!(table.contains("from storage") && table.contains("in epoch 0, "), "{table}");

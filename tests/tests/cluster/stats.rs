@@ -35,6 +35,12 @@ fn reading_again_is_a_hit_and_asks_no_storage_node() {
             && number(&first, "/requests/storage_reads/p99_us") > 0
     );
 
+    // A reader gets its bytes before they are written to the disk.
+    let is_cached =
+        || cluster.torchfs(["warm", "--check", mount.join("file").to_str().expect("UTF-8")]).code == Some(0);
+    wait_until("it is in the cache", || is_cached() && mount.stats()["requests"]["in_flight"] == 0);
+    let first = mount.stats();
+
     // Drop the kernel's pages, so that the read reaches the mount.
     let file = fs::File::open(mount.join("file")).expect("opens");
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("advises");

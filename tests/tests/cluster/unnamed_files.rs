@@ -47,7 +47,8 @@ fn an_unnamed_file_is_gone_when_it_is_closed() {
     let mut file = create_unnamed(mount.path());
     file.write_all(&[7; 100_000]).expect("writes");
     drop(file);
-    assert_eq!(cluster.status()["files"], 0);
+    // The kernel reports the last close after close(2) has returned.
+    wait_until("the file is gone", || cluster.status()["files"] == 0);
     let visible = fs::read_dir(mount.path()).expect("lists").filter_map(Result::ok);
     assert_eq!(visible.filter(|entry| entry.file_name() != ".torchfs").count(), 0);
     mount.unmount();

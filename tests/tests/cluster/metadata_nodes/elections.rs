@@ -390,10 +390,10 @@ async fn a_watcher_misses_nothing_when_the_leader_changes() {
     assert_eq!(watching.await.expect("it goes on").0, directories[10..]);
 }
 
-/// Waits until every node applies entries at this format level.
+/// Waits until every node knows its cluster and applies entries at this format level. Either may come first.
 async fn format_level_of_all(cluster: &MetadataCluster, level: u32) {
     let begin = Instant::now();
-    while cluster.nodes.values().any(|node| node.state().format_level() != level) {
+    while cluster.nodes.values().any(|node| node.state().format_level() != level || node.cluster().borrow().is_none()) {
         assert!(begin.elapsed() < PATIENCE, "the format level is not raised");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -421,12 +421,13 @@ async fn every_node_knows_what_its_peers_report() {
     cluster.leader().await;
     let begin = Instant::now();
     for node in cluster.nodes.values() {
-        let reports = || node.consensus().reports().peers();
-        while reports().values().filter(|peer| peer.report.is_ok()).count() < 2 {
-            assert!(begin.elapsed() < PATIENCE, "{:?}", reports());
+        let mut reports = node.consensus().reports().peers();
+        while reports.values().filter(|peer| peer.report.is_ok()).count() < 2 {
+            assert!(begin.elapsed() < PATIENCE, "{reports:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
+            reports = node.consensus().reports().peers();
         }
-        for peer in reports().into_values() {
+        for peer in reports.into_values() {
             let report = peer.report.expect("a report");
             assert!(report.disk.capacity_bytes >= report.disk.available_bytes && report.disk.available_bytes > 0);
             assert!(Timestamp::from(std::time::SystemTime::now()).since(report.clock) < PATIENCE);

@@ -156,9 +156,17 @@ async fn a_leader_that_stops_alone_hands_over_first() {
     let writer = write(cluster.session().await, is_over.clone());
     let leader = cluster.leader().await;
     let term = cluster.nodes[&leader].consensus().term();
-    cluster.nodes[&leader].hand_over().await;
-    let next = cluster.nodes[&leader].leader().expect("the next leader");
-    assert!(next != leader && cluster.nodes[&next].consensus().term() > term);
+    let begin = Instant::now();
+    // The leader keeps its role if a peer answers late.
+    let next = loop {
+        cluster.nodes[&leader].hand_over().await;
+        if let Some(next) = cluster.nodes[&leader].leader().filter(|next| *next != leader) {
+            break next;
+        }
+        assert!(begin.elapsed() < PATIENCE, "the leader does not hand over");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    assert!(cluster.nodes[&next].consensus().term() > term);
     cluster.stop(leader).await;
     mkdir(&session, "after").await;
     is_over.store(true, Ordering::Relaxed);

@@ -41,10 +41,11 @@ async fn administrator(cluster: &MetadataCluster, authority: &CertificateAuthori
     session(cluster, endpoint(TlsCredentials::issued_by(authority, &subject).expect("issues"))).await
 }
 
-/// Waits until a new cluster can store tokens.
+/// Waits until a new cluster can store tokens. Its leader raises the format level, founds it, and then records its rules.
 async fn founded(cluster: &MetadataCluster, authority: &CertificateAuthority) -> MetaSession {
     let session = administrator(cluster, authority).await;
-    until("the level is raised", async || cluster.nodes.values().all(|node| node.state().format_level() >= 4)).await;
+    let has_rules = |node: &MetaNode| node.state().access_rules().borrow().allows_plain.is_some();
+    until("the cluster has access rules", async || cluster.nodes.values().all(has_rules)).await;
     session
 }
 
