@@ -184,6 +184,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn few_files_are_mistaken_for_open_ones() {
         let mut filter = InodeFilter::new();
         (0..1_000_000).for_each(|ino| filter.insert(InodeId(ino)));

@@ -164,6 +164,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
+        #[ignore = "long tier"]
         fn the_hash_follows_from_the_block_hashes(len in len()) {
             let (shard, hashes) = (bytes(len), block_hashes(&bytes(len)));
             prop_assert_eq!(hashes.len(), block_hashes_len(len));
@@ -173,6 +174,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "long tier"]
         fn good_blocks_pass_and_altered_ones_do_not(
             len in len(),
             first: prop::sample::Index,

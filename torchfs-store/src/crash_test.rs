@@ -168,6 +168,7 @@ impl CrashCase {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn no_crash_of_a_storage_node_loses_a_shard_that_moves() {
     let mut crashes = 0;
     for left in 0..REQUESTS_MAX {

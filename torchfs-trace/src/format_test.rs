@@ -82,6 +82,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn cut_anywhere_it_is_read_up_to_the_last_whole_entry(items in vec(items(), 0..12)) {
         let (bytes, items) = (encoded(&items), without_repeated_names(&items));
         let mut longest = 0;
@@ -97,6 +98,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn a_changed_byte_is_found(items in vec(items(), 1..20), at in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = encoded(&items);
         let at = at.index(bytes.len());

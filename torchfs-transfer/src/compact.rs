@@ -353,6 +353,7 @@ mod tests {
 
     /// Regression: a stripe with one small file left took its full space for ever.
     #[tokio::test]
+    #[ignore = "long tier"]
     async fn files_leave_stripes_whose_other_files_were_deleted() {
         let client = client().await;
         let keep_nothing = MetaOp::SetRetention { ino: InodeId::ROOT, retention: Some(Duration::ZERO) };
@@ -460,6 +461,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "long tier"]
     async fn the_space_of_overwritten_parts_of_a_large_file_is_freed() {
         let (before, after) = compact_writes([(0, 48 << 20), (7 << 20, 18 << 20), (36 << 20, 9 << 20)]).await;
         assert_eq!((before, after), (225 << 19, 72 << 20), "21 MiB of the first write move into two stripes");
@@ -479,6 +481,7 @@ mod tests {
 
     /// Regression: a slow reader of `torchfs cat` got an error although the file had not changed.
     #[tokio::test]
+    #[ignore = "long tier"]
     async fn a_download_continues_after_a_compaction_but_not_after_a_change() {
         use tokio::io::AsyncReadExt;
         for is_changed in [false, true] {

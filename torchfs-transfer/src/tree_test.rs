@@ -198,6 +198,7 @@ async fn put_replaces_the_entries_of_an_existing_tree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn a_replaced_file_is_always_complete() {
     let local = tempfile::tempdir().unwrap();
     let sources: Vec<PathBuf> = (0..2).map(|seed| make_directory(local.path().join(format!("{seed}")))).collect();
@@ -263,6 +264,7 @@ async fn nodes_that_fail_midway_end_the_copy_and_the_old_files_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn two_missing_nodes_are_harmless_and_three_lose_only_their_files() {
     let local = tempfile::tempdir().unwrap();
     let (source, back, spoiled) = (local.path().join("s"), local.path().join("b"), local.path().join("c"));
@@ -313,6 +315,7 @@ async fn get_replaces_existing_files_and_keeps_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn a_constantly_changing_file_is_complete_or_reported() {
     let local = tempfile::tempdir().unwrap();
     let source = make_directory(local.path().join("s"));
@@ -501,6 +504,7 @@ fn build(path: &Path, node: &TreeNode) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
+    #[ignore = "long tier"]
     fn random_trees_are_copied_exactly(first in node(), second in node()) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(async {

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 
 /// Number of seeds in the quick tier, and in both tiers together.
-const QUICK_SEEDS: u64 = 4;
+const QUICK_SEEDS: u64 = 2;
 const ALL_SEEDS: u64 = 10;
 
 /// Seeds within which the planted bug must be found.

@@ -50,6 +50,7 @@ fn a_port_that_is_not_torchfs_is_told_apart() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_storage_node_is_not_a_metadata_node() {
     let cluster = Cluster::start_small();
     let text = cluster.torchfs(["--meta", &cluster.store_addr(0), "ls", "/"]);
@@ -58,6 +59,7 @@ fn a_storage_node_is_not_a_metadata_node() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn files_and_folders_are_not_confused() {
     let cluster = Cluster::start_small();
     let file = cluster.dir().join("file");
@@ -77,6 +79,7 @@ fn files_and_folders_are_not_confused() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn regression_21_a_folder_that_is_not_empty_stays() {
     let cluster = Cluster::start_small();
     let file = cluster.dir().join("file");
@@ -157,6 +160,7 @@ fn messages_name_the_thing_and_the_next_step() {
 
 /// `get` names the file that cannot be read, not only the destination.
 #[test]
+#[ignore = "long tier"]
 fn a_file_that_is_lost_is_named() {
     let mut cluster = Cluster::start_small();
     let source = cluster.dir().join("source");
@@ -251,6 +255,7 @@ fn a_damaged_record_hides_no_other_from_recover() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn pasted_tokens_work_and_no_error_repeats_one() {
     let cluster = Cluster::start_small();
     let token = cluster.torchfs(["token", "create", "client"]).ok().trim().to_owned();

@@ -207,6 +207,7 @@ fn a_file_that_is_mounted_elsewhere_stays_the_file() {
 
 /// Several readers notice a new version at the same time. Each gets it with the right size.
 #[test]
+#[ignore = "long tier"]
 fn an_open_after_a_change_has_the_new_version() {
     let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");

@@ -160,6 +160,7 @@ fn a_signal_ends_a_program_that_unlocks_during_an_outage() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn locks_exclude_what_conflicts_and_nothing_else() {
     let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let other = Mount::start(&cluster, "other");

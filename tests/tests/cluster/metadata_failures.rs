@@ -82,6 +82,7 @@ fn create_directories_while_leaders_end(end: impl Fn(&mut Cluster, usize)) {
 
 /// Regression: the namespace was empty after a restart, and every size was 0 after a change of leader.
 #[test]
+#[ignore = "long tier"]
 fn regressions_10_and_11_everything_is_there_after_all_nodes_were_killed() {
     let mut cluster = Cluster::start();
     let source = cluster.dir().join("source");

@@ -487,6 +487,7 @@ fn regression_28_reading_files_starts_no_threads_for_each() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn what_one_client_writes_another_reads() {
     if !fuse_or_skip() {
         return;

@@ -260,6 +260,7 @@ fn a_named_order_ends_with_its_killed_process_or_its_descriptor() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn files_that_were_read_leave_the_small_cache_of_a_read_only_mount() {
     const CACHED_FILES: usize = 64;
     let Some((cluster, _writable)) = small_mounted_or_skip() else { return };

@@ -26,6 +26,7 @@ fn get(cluster: &Cluster, source: &str, name: &str) -> std::path::PathBuf {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn two_of_six_killed_reads_are_exact_and_writes_are_recorded_as_degraded() {
     let mut cluster = Cluster::start();
     let source = dataset(&cluster);

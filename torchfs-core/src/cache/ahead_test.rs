@@ -188,8 +188,9 @@ async fn shuffled_epochs_fetch_the_least(percent: u64) {
 }
 
 macro_rules! shuffled_epochs {
-    ($($name:ident: $percent:expr;)*) => {$(
+    ($($(#[$tier:meta])* $name:ident: $percent:expr;)*) => {$(
         #[tokio::test]
+        $(#[$tier])*
         async fn $name() {
             tokio::time::timeout(DEADLINE * 4, shuffled_epochs_fetch_the_least($percent)).await.expect("in time");
         }
@@ -197,9 +198,12 @@ macro_rules! shuffled_epochs {
 }
 
 shuffled_epochs! {
+    #[ignore = "long tier"]
     announced_shuffles_hit_and_fetch_the_least_with_a_cache_of_5_percent: 5;
     announced_shuffles_hit_and_fetch_the_least_with_a_cache_of_25_percent: 25;
+    #[ignore = "long tier"]
     announced_shuffles_hit_and_fetch_the_least_with_a_cache_of_50_percent: 50;
+    #[ignore = "long tier"]
     announced_shuffles_hit_and_fetch_the_least_with_a_cache_of_75_percent: 75;
 }
 

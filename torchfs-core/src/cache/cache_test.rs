@@ -113,6 +113,7 @@ fn runtime() -> tokio::runtime::Runtime {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(10))]
     #[test]
+    #[ignore = "long tier"]
     fn any_reads_in_any_order_are_right_and_fetch_each_byte_once(
         len in prop_oneof![1u64..5000, MIB - 2..MIB + 2, 1..24 * MIB],
         reads in prop::collection::vec((0.0..1.0f64, prop_oneof![1u64..5000, 1..3 * MIB]), 1..12),
@@ -291,6 +292,7 @@ async fn read_through(cache: &Cache, ino: u64, len: u64) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn complete_files_of_a_peer_are_copied_and_verified() {
     let one = CacheRig::new(64 * MIB);
     let open = |cluster| builder(one.dir.path(), 16 * MIB, cluster).open().expect("there is room");

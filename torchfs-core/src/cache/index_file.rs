@@ -386,6 +386,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn an_index_grows_with_the_cached_files_only() {
         let dir = tempfile::tempdir().expect("directory");
         let index = opened(dir.path());
@@ -407,6 +408,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn records_added_during_a_rewrite_are_kept() {
         let dir = tempfile::tempdir().expect("directory");
         let (index, next) = (opened(dir.path()), AtomicU64::new(0));
@@ -459,6 +461,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn an_index_stays_if_its_rewrite_fails() {
         let dir = tempfile::tempdir().expect("directory");
         let index = opened(dir.path());
@@ -513,6 +516,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn a_damaged_index_neither_panics_nor_names_other_content() {
         let corpus = Corpus::read("cache_index");
         let index = corpus.contents().next().expect("one");

@@ -207,6 +207,7 @@ async fn files_that_were_empty_when_they_were_listed_are_listed_again() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn the_parts_of_a_large_announced_file_arrive_in_their_places() {
     let cached = Cached::new(256 << 20).await;
     let data = pattern(3, (33 << 20) + 5);

@@ -173,6 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "long tier"]
     async fn directories_of_several_pages_are_complete() {
         let client = client().await;
         for number in 0..=LIST_ENTRIES_MAX {

@@ -163,6 +163,7 @@ async fn an_order_is_restricted_to_the_path() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn only_the_missing_part_of_a_file_is_fetched() {
     const MIB: usize = 1 << 20;
     let fixture = WarmFixture::new(256 << 20).await;
@@ -181,6 +182,7 @@ async fn only_the_missing_part_of_a_file_is_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_file_larger_than_the_cache_is_warmed_in_part() {
     const MIB: u64 = 1 << 20;
     let fixture = WarmFixture::new(6 * MIB).await;

@@ -169,6 +169,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
+    #[ignore = "long tier"]
     fn naive_conforms() {
         for (data, parity) in [(1, 1), (2, 1), (4, 2)] {
             conformance::suite(&Naive::new(Profile::new(data, parity).expect("profile")).expect("code"));

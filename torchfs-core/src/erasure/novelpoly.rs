@@ -146,6 +146,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn novelpoly_conforms() {
         for (data, parity) in [(1, 1), (2, 1), (3, 2), (4, 2), (6, 3)] {
             conformance::suite(&novelpoly(data, parity));

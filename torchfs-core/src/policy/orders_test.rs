@@ -182,6 +182,7 @@ fn each_worker_has_its_next_shard_even_if_it_opens_shards_twice() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_file_without_room_does_not_stop_other_orders() {
     let mut rig = OrdersRig::with_sizes(|at| if at == 0 { CACHE_BYTES } else { 1 });
     let (held, order) = (rig.dataset.files()[1].key, shuffled(2..FILES, 1));
@@ -194,6 +195,7 @@ fn a_file_without_room_does_not_stop_other_orders() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn names_and_entries_are_limited_for_all_orders_together() {
     let mut rig = OrdersRig::new();
     for number in 0..1024 {

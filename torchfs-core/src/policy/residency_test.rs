@@ -133,6 +133,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
+    #[ignore = "long tier"]
     fn sums_are_right_the_limit_holds_and_open_files_stay(calls in prop::collection::vec(call(), 1..100)) {
         for eviction in EvictionKind::ALL {
             let mut harness = Harness::new(eviction);

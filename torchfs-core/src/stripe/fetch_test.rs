@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn any_m_shards_may_be_in_any_trouble() {
     for trouble in Trouble::ALL {
         for lost in subsets(6, 2) {

@@ -164,6 +164,7 @@ async fn a_read_that_is_not_polled_blocks_no_other_and_a_dropped_one_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn writes_over_slow_links_send_each_shard_once() {
     // Each shard takes twice the deadline of a silent node.
     let links = LinkRig::new(0.2 * MB, Duration::ZERO).await;

@@ -67,6 +67,7 @@ async fn small_reads_receive_little_more_than_their_size() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn nodes_of_earlier_releases_are_read_and_cannot_alter_data() {
     let releases: [fn(&MemoryStore); 2] = [|store| store.set_sends_proofs(false), MemoryStore::remove_block_hashes];
     for release in releases {

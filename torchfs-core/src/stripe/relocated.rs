@@ -42,6 +42,7 @@ mod tests {
     use crate::layout::{Profile, StripeShape};
 
     #[test]
+    #[ignore = "long tier"]
     fn the_last_stripes_are_remembered_and_not_all() {
         let stripe = |id, node| {
             let shape = StripeShape::for_content(Profile::DEFAULT, 100);

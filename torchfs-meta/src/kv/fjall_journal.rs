@@ -253,6 +253,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn a_flipped_bit_never_loses_a_synchronised_batch_silently() {
         let (bytes, ends) = journal(6);
         let last_batch = ends[4];
@@ -292,6 +293,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn no_bytes_in_a_journal_crash_a_node() {
         Corpus::read("fjall_journal").fuzz(|bytes| {
             let (end, last) = whole_batches(bytes, &mut Vec::new());

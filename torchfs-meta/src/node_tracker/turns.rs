@@ -101,6 +101,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn a_node_shares_stripes_with_most_others_over_time() {
         let (nodes, mut turns) = (candidates(24, |_| String::new()), NodeTurns::default());
         let stripes = (0..2000).map(|key| place(&mut turns, &nodes, key)[..6].to_vec());

@@ -309,6 +309,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn no_bytes_in_a_snapshot_crash_a_node_or_give_another_state() {
         let directory = tempfile::tempdir().expect("directory");
         let path = directory.path().join("1-1.snapshot");

@@ -155,6 +155,7 @@ fn a_silent_client_loses_its_locks_and_is_refused_until_it_has_closed_the_file()
 }
 
 #[test]
+#[ignore = "long tier"]
 fn impossible_and_too_many_ranges_are_refused() {
     let mut locks = FileLocks::default();
     let mut attempt = |start, end| locks.apply(LockAction::Try, lock(0, LockMode::Shared, start, end));

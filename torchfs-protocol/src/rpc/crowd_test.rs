@@ -88,6 +88,7 @@ async fn frames_beyond_the_limit_arrive_one_by_one_without_disconnects() {
 
 /// Regression: 24 requests of 3 KB in total made a node hold 1 GiB.
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_client_that_reads_no_responses_uses_little_memory_and_delays_no_others() {
     let store = Arc::new(FaultyStore::new(Arc::new(MemoryStore::default())));
     // Memory for one response of the largest size.

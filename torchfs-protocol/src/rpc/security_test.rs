@@ -489,6 +489,7 @@ async fn a_running_client_renews_its_certificate_after_a_third_of_its_lifetime()
 
 /// Regression: a mount whose token was revoked did not use a new one before it was mounted again.
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_running_client_replaces_a_revoked_certificate_by_a_new_one() {
     let (home, authority) = (tempfile::tempdir().expect("a directory"), authority());
     let security = Security { revoked: [TokenId(5)].into(), ..Security::from(tls(&authority, META[0])) };
@@ -546,6 +547,7 @@ async fn old_and_new_certificates_work_together_while_the_authority_is_replaced(
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn broken_handshakes_do_not_disturb_others() {
     let authority = authority();
     let server = serve(&authority, Role::Store(OWN)).await;

@@ -330,6 +330,7 @@ async fn a_hung_server_ends_at_the_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn an_answer_over_a_slow_link_may_take_longer_than_the_deadline() {
     #[derive(Debug)]
     struct Large;

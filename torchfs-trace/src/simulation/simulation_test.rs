@@ -212,6 +212,7 @@ fn chunked(chunk: u32, seed: u64) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_order_that_repeats_is_served_from_history() {
     let orders = vec![chunked(1, 9); 4];
     let shuffled = Workload::shuffled(&equal(), 1, 1).expect("a workload");

@@ -141,6 +141,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
+    #[ignore = "long tier"]
     fn a_plan_makes_the_target_equal_to_the_source(source in directory(), target in directory(), deletes: bool) {
         let mut changed = target.clone();
         let plan = SyncPlanner::new(COMPARED).plan(&source.listing(), &target.listing());

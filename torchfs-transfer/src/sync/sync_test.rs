@@ -102,6 +102,7 @@ fn change(root: &Path, random: &mut StdRng) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn random_changes_are_synchronized() {
     let fixture = SyncFixture::new().await;
     let source = fixture.path("source");
@@ -132,6 +133,7 @@ async fn is_interrupted(sync: impl Future<Output = SyncReport>, options: &SyncOp
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
 async fn an_interrupted_sync_is_continued() {
     let fixture = SyncFixture::new().await;
     let source = fixture.path("source");

@@ -187,6 +187,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[tokio::test]
+    #[ignore = "long tier"]
     async fn the_content_of_large_members_is_not_fetched() {
         let (client, data) = (TransferRig::new().await.client, bytes(1, 20 << 20));
         let ino = client.write_file("/a", data.clone()).await.unwrap().ino;

@@ -62,6 +62,7 @@ fn the_cluster_of_torchfs_up_is_the_default_while_it_runs() {
 
 /// A new cluster of `torchfs meta` becomes the default and says so. A restart does not change the default.
 #[test]
+#[ignore = "long tier"]
 fn only_a_new_metadata_node_changes_the_default() {
     let mut cluster =
         Cluster::start_with(ClusterOptions { metas: 1, stores: 2, ec: "1+1", ..ClusterOptions::default() });

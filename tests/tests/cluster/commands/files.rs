@@ -39,6 +39,7 @@ fn a_tree_with_unusual_names_is_copied_unchanged() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn stdin_and_stdout_are_a_dash() {
     let fixture = CliFixture::start();
     let bytes: Vec<u8> = (0..20_000_000u32).map(|at| (at / 7) as u8).collect();
@@ -88,6 +89,7 @@ fn files_with_a_wrong_size_are_read_completely() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_pipe_or_device_as_target_is_written_to() {
     let fixture = CliFixture::start();
     let bytes: Vec<u8> = (0..3_000_000u32).map(|at| (at / 7) as u8).collect();
@@ -112,6 +114,7 @@ fn an_error_of_usage_names_only_what_is_missing() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn targets_work_like_cp() {
     let fixture = CliFixture::start();
     let (a, b) = (fixture.path("a"), fixture.path("b"));

@@ -11,6 +11,7 @@ fn write(fixture: &CliFixture, path: &str, content: &[u8]) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn patterns_match_existing_paths() {
     let fixture = CliFixture::start();
     fixture.ok(["mkdir", "-p", "/runs/a", "/runs/b", "/runs/.hidden"]);

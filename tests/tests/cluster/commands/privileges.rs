@@ -105,6 +105,7 @@ fn run_with_umask(fixture: &CliFixture, umask: &str, words: &[&str], input: &[u8
 }
 
 #[test]
+#[ignore = "long tier"]
 fn put_mkdir_and_get_follow_the_umask() {
     let fixture = CliFixture::start();
     let source = fixture.path("source");

@@ -154,6 +154,7 @@ fn repair_does_not_wait_for_a_node_that_is_down() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
     let fixture = start(4, NEVER);
     put(&fixture, "/missing");

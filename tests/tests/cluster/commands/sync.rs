@@ -56,6 +56,7 @@ fn both_directions_copy_only_what_has_changed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_unclear_direction_is_refused() {
     let fixture = CliFixture::start();
     let (source, empty) = (write_source(&fixture), fixture.path("empty"));
@@ -172,6 +173,7 @@ fn an_interrupted_put_or_get_names_the_command_that_continues() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_repeated_put_says_that_the_copy_is_nested() {
     let fixture = CliFixture::start();
     write_file(&fixture.path("images/cat/1"), b"12345");
@@ -209,6 +211,7 @@ fn a_dry_run_fails_where_the_real_one_would() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_ordinary_user_updates_directories_that_are_read_only() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: not root");

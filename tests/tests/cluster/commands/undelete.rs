@@ -80,6 +80,7 @@ fn patterns_match_deleted_files_and_a_deleted_name_is_no_pattern() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_name_of_a_restored_version_never_gets_other_content() {
     let fixture = start();
     write(&fixture, "/model", "good");
@@ -94,6 +95,7 @@ fn the_name_of_a_restored_version_never_gets_other_content() {
 
 /// Regression: it named the oldest checkpoint.
 #[test]
+#[ignore = "long tier"]
 fn a_second_undelete_names_the_version_that_it_has_replaced() {
     let fixture = start();
     for content in ["step one", "step two", "st"] {
@@ -107,6 +109,7 @@ fn a_second_undelete_names_the_version_that_it_has_replaced() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn after_two_short_saves_undelete_names_the_longer_version() {
     let fixture = start();
     for content in ["complete", "com", "comp"] {
@@ -118,6 +121,7 @@ fn after_two_short_saves_undelete_names_the_longer_version() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_file_that_could_not_be_restored_is_not_replaced() {
     let fixture = start();
     write(&fixture, "/model", "first");
@@ -131,6 +135,7 @@ fn a_file_that_could_not_be_restored_is_not_replaced() {
 
 /// Regression: root replaced /dev/stdout by a file.
 #[test]
+#[ignore = "long tier"]
 fn get_writes_files_and_versions_through_a_link_to_a_descriptor() {
     let fixture = start();
     write(&fixture, "/model", "first");

@@ -43,6 +43,7 @@ fn members_share_the_bytes_of_their_archive_and_outlive_it() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn arguments_name_local_or_stored_archives_and_problems_are_explained() {
     let fixture = CliFixture::start();
     write_shards(&fixture);

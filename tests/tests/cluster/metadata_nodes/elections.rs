@@ -371,6 +371,7 @@ async fn changes_until(session: &MetaSession, mut seen: u64, last: &str) -> (Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_watcher_misses_nothing_when_the_leader_changes() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let (watcher, session) = (cluster.session().await, cluster.session().await);
@@ -437,6 +438,7 @@ async fn every_node_knows_what_its_peers_report() {
 
 /// Regression: each of any number of clients could have megabytes of answers stored for an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn silent_clients_are_forgotten_sooner_when_their_answers_take_much_room() {
     let (client_expiry_min, collect_interval) = (Duration::from_secs(1), Duration::from_secs(2));
     let settings = MetaSettings { client_expiry_min, collect_interval, ..MetaSettings::default() };
@@ -503,6 +505,7 @@ async fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_
 /// Metadata nodes are upgraded one after the other. Until the last one is upgraded, all of them apply entries as the
 /// earlier release does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_rolling_upgrade_changes_the_format_level_when_every_node_has_the_new_release() {
     let latest = MetaSettings::default();
     let mut cluster = MetadataCluster::start(3, MetaSettings { format_level: 1, ..latest }).await;

@@ -201,6 +201,7 @@ async fn register(session: &MetaSession) -> NodeId {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_new_cluster_starts_from_a_backup() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));

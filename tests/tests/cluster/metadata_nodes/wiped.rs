@@ -140,6 +140,7 @@ async fn a_wiped_node_is_shown_as_joining_until_it_votes() {
 /// A machine is replaced by another one with a new address. The other nodes are restarted with this address, one after
 /// the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_node_is_replaced_by_one_at_another_address() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -165,6 +166,7 @@ async fn a_node_is_replaced_by_one_at_another_address() {
 
 /// A node that was wiped before the cluster was formed has lost nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn nodes_wiped_before_the_cluster_is_formed_form_it() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     cluster.leader().await;

@@ -111,6 +111,7 @@ async fn an_announced_epoch_fetches_each_object_once_and_the_next_one_none() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_large_file_is_fetched_and_stored_in_the_parts_that_are_read() {
     let files = contents(1, 33 * MIB);
     let rig = LazyRig::new(&files).await;

@@ -144,6 +144,7 @@ async fn run(steps: Vec<FileOperation>, cache_bytes: Option<u64>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
+    #[ignore = "long tier"]
     fn a_file_matches_the_model(
         steps in prop::collection::vec(step(), 1..24),
         cache_bytes in prop_oneof![Just(None), Just(Some(2 * MIB)), Just(Some(64 * MIB))],

@@ -84,6 +84,7 @@ async fn errors_name_the_path_and_have_the_right_kind() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn remove_all_takes_a_whole_tree_of_any_depth_and_width() {
     let rig = ClientRig::new().await;
     let client = rig.client().await;

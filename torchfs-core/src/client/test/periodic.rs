@@ -130,6 +130,7 @@ async fn a_periodic_commit_changes_no_version_that_another_client_made() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn many_small_appends_end_as_one_extent_and_are_stored_a_few_times() {
     const APPENDS: usize = 1000;
     let rig = ClientRig::new().await;
@@ -176,6 +177,7 @@ async fn a_commit_merges_the_extents_of_periodic_commits_and_keeps_times() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn a_file_that_is_written_fast_is_committed_in_full_stripes() {
     let rig = ClientRig::new().await;
     let client = rig.client().await;

@@ -198,6 +198,7 @@ async fn a_successful_commit_removes_the_saved_write() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn uploaded_stripes_are_part_of_a_saved_write() {
     let rig = ClientRig::new().await;
     let dir = tempfile::tempdir().expect("directory");
@@ -218,6 +219,7 @@ async fn uploaded_stripes_are_part_of_a_saved_write() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn saved_writes_are_limited_and_the_oldest_is_removed_first() {
     let rig = ClientRig::new().await;
     let dir = tempfile::tempdir().expect("directory");
@@ -276,6 +278,7 @@ async fn a_damaged_record_does_not_prevent_other_recoveries() {
 /// The client lost contact with metadata for too long. Its uncommitted stripes were abandoned and deleted by storage
 /// nodes.
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn the_rest_of_a_write_is_recovered_after_its_stripes_were_deleted() {
     let rig = ClientRig::new().await;
     let dir = tempfile::tempdir().expect("a directory");

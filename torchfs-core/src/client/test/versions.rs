@@ -75,6 +75,7 @@ async fn a_failed_fetch_does_not_erase_data_in_a_later_commit() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn small_sequential_reads_do_not_each_become_a_request() {
     let rig = ClientRig::new().await;
     let client = rig.client().await;

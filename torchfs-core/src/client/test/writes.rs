@@ -84,6 +84,7 @@ async fn opens_of_one_inode_share_uncommitted_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn a_failed_commit_is_reported_keeps_the_old_version_and_can_be_repeated() {
     let rig = ClientRig::new().await;
     let (one, two) = (rig.client().await, rig.client().await);
@@ -111,6 +112,7 @@ async fn a_failed_commit_is_reported_keeps_the_old_version_and_can_be_repeated()
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn abandoned_stripes_are_sent_again() {
     let rig = ClientRig::new().await;
     let client = rig.client().await;
@@ -202,6 +204,7 @@ async fn a_file_with_lost_writes_is_not_committed_until_it_is_truncated() {
 
 /// A commit that merges small extents rewrites bytes of other clients. It must use their latest version.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn writes_of_two_clients_to_separate_slots_are_both_kept() {
     const SLOT: usize = 100;
     let rig = ClientRig::new().await;

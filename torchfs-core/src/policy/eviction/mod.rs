@@ -296,6 +296,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn each_keeps_the_contract() {
         EvictionKind::ALL.into_iter().for_each(|eviction| conformance::run(&|| eviction.policy()));
     }

@@ -313,6 +313,7 @@ proptest! {
 
     /// Runs of neighbours, which the policies look for, and whatever may come between.
     #[test]
+    #[ignore = "long tier"]
     fn only_files_that_fit_and_are_not_cached_are_chosen(
         steps in prop::collection::vec((step(), 1..20u32, any::<bool>()), 1..80),
     ) {

@@ -238,6 +238,7 @@ fn epochs_that_are_withdrawn_leave_the_others_as_far_as_they_were_read() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn too_many_entries_are_refused_and_change_nothing() {
     let files = dataset(2);
     let too_long = Schedule::new(0, files.clone(), vec![0; ENTRIES_MAX + 1]).expect_err("too long");

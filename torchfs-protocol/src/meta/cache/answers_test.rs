@@ -291,6 +291,7 @@ fn a_completely_listed_directory_lacks_all_other_names() {
 
 /// Regression: of a million listed files, only the last 400,000 could be opened without a request.
 #[test]
+#[ignore = "long tier"]
 fn the_files_of_a_large_data_set_are_opened_from_memory_after_they_were_listed() {
     const FILES: u64 = 1000;
     const DIRECTORIES: u64 = 700;

@@ -85,6 +85,7 @@ async fn reading_a_directory_sends_few_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
 async fn creating_files_sends_few_lookups_and_none_for_their_directory() {
     const FILES: u64 = 2000;
     let far = RemoteStore::new(3, 0);
@@ -434,6 +435,7 @@ proptest! {
 
     /// Two clients take turns. Each gets the answers that the store would give.
     #[test]
+    #[ignore = "long tier"]
     fn memory_never_differs_from_the_store(
         seed in any::<u64>(),
         steps in prop::collection::vec((0usize..2, step()), 1..120),
@@ -444,6 +446,7 @@ proptest! {
 
 /// Clients run concurrently. After an acknowledged change, no client sees an older state.
 #[test]
+#[ignore = "long tier"]
 fn memory_is_never_older_than_what_was_acknowledged() {
     const FILES: usize = 4;
     let mut remembered = 0;

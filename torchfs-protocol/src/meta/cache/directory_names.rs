@@ -153,6 +153,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long tier"]
     fn it_is_bounded() {
         let mut names = DirectoryNames::default();
         names.made(Moment::default(), DIRECTORY);

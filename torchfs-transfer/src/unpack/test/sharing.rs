@@ -12,6 +12,7 @@ use torchfs_core::{ErrorKind, InodeId};
 const PACK: &str = "tar cf a.tar --sort=name -C source .; mkdir expected; tar xf a.tar -C expected";
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn headers_cost_few_requests_and_nothing_is_written() {
     let rig = UnpackRig::new().await;
     rig.write_files([1000; 2000].into_iter().chain([1 << 20, 100].repeat(8)));
@@ -75,6 +76,7 @@ async fn a_directory_with_another_profile_gets_stripes_of_its_own() {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn an_archive_that_changes_meanwhile_is_an_error() {
     let rig = UnpackRig::new().await;
     // Three groups: the reader waits with the second one until the first one is taken.
