@@ -1,7 +1,7 @@
 //! Nodes on small disks that become full: the errors are clear, and no data is lost.
 
 use std::fs;
-use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 use torchfs_core::meta::{IfExists, MetaOp, MetaSession, Name, NewInode, NewKind, XattrMode, XattrName};
 use torchfs_core::{ErrorKind, InodeId};
@@ -105,6 +105,11 @@ fn mount_with_small_cache(megabytes: u64) -> Option<(Cluster, SmallDisk, Mount)>
     Some((cluster, disk, mount))
 }
 
+/// The pieces of 1 MiB of `content` and their offsets, the last one first. Unlike sequential writes, they need the disk.
+fn backwards(content: &[u8]) -> impl Iterator<Item = (&[u8], u64)> {
+    content.chunks(1 << 20).enumerate().rev().map(|(number, piece)| (piece, (number as u64) << 20))
+}
+
 #[test]
 #[ignore = "long tier"]
 fn a_cache_that_fills_its_disk_makes_room_for_what_is_written() {
@@ -126,8 +131,8 @@ fn a_cache_that_fills_its_disk_makes_room_for_what_is_written() {
     // Another program takes the remaining space.
     disk.fill();
     let large = Noise::new(2).bytes(80 << 20);
-    let mut file = fs::File::create(mount.join("large")).expect("creates");
-    file.write_all(&large).expect("the cache makes room");
+    let file = fs::File::create(mount.join("large")).expect("creates");
+    backwards(&large).for_each(|(piece, at)| file.write_all_at(piece, at).expect("the cache makes room"));
     file.sync_all().expect("syncs");
     drop(file);
     assert!(cluster.torchfs(["cat", "/large"]).stdout == large);
@@ -150,10 +155,10 @@ fn open_shards_and_other_writers_do_not_make_a_checkpoint_fail() {
     wait_until("the open shards fill the disk", || disk.free_and_total().0 < 16 << 20);
     // Together they write more than the disk has, and none of them fills a stripe.
     let part = Noise::new(2).bytes(12 << 20);
-    let mut ranks: Vec<_> =
+    let ranks: Vec<_> =
         (0..5).map(|rank| fs::File::create(mount.join(format!("rank-{rank}"))).expect("creates")).collect();
-    for piece in part.chunks(1 << 20) {
-        ranks.iter_mut().for_each(|file| file.write_all(piece).expect("the writer waits for uploads"));
+    for (piece, at) in backwards(&part) {
+        ranks.iter().for_each(|file| file.write_all_at(piece, at).expect("the writer waits for uploads"));
     }
     for (rank, file) in ranks.into_iter().enumerate() {
         file.sync_all().expect("syncs");
@@ -170,20 +175,26 @@ fn a_write_that_finds_no_room_leaves_what_was_written_before_it() {
     let Some((cluster, disk, mount)) = mount_with_small_cache(48) else { return };
     disk.fill();
     let content = Noise::new(3).bytes(8 << 20);
-    let mut file = fs::File::create(mount.join("part")).expect("creates");
-    let mut written = 0;
+    let file = fs::File::create(mount.join("part")).expect("creates");
+    let mut expected = Vec::<u8>::new();
     let error = loop {
-        match file.write(&content[written..content.len().min(written + 100_000)]) {
-            Ok(0) => panic!("8 MiB were written to a full disk"),
-            Ok(len) => written += len,
+        // The gaps make these writes need the disk.
+        let at = expected.len() + 1;
+        let piece = content.get(at..at + 100_000).expect("less than 8 MiB are written to a full disk");
+        match file.write_at(piece, at as u64) {
+            Ok(len) => expected.extend([0].iter().chain(&piece[..len])),
             Err(error) => break error,
         }
     };
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{error}");
+    let written = expected.len();
     assert!(written > 0, "a little of a file is kept in memory");
     file.sync_all().expect("what was written can be stored");
     drop(file);
-    assert!(cluster.torchfs(["cat", "/part"]).stdout == content[..written], "{written} bytes were acknowledged");
+    assert!(cluster.torchfs(["cat", "/part"]).stdout == expected, "{written} bytes were acknowledged");
+
+    fs::write(mount.join("sequential"), &content).expect("sequential writes need no disk");
+    assert!(cluster.torchfs(["cat", "/sequential"]).stdout == content);
 
     disk.free();
     fs::write(mount.join("part"), &content).expect("writes");

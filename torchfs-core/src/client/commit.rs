@@ -2,7 +2,7 @@
 
 use super::File;
 use super::overlay::{FilePiece, PieceSource};
-use super::shared_file::{BackgroundUploads, LastCommit, SharedFile, SizeChange};
+use super::shared_file::{BackgroundUploads, LastCommit, OpenFileState, SharedFile, SizeChange};
 use super::small::{SmallWriteLocation, SmallWrites};
 use super::spans::{self, Append, CommitPlan};
 use super::write::{gather, store};
@@ -147,13 +147,7 @@ impl File {
 
     async fn commit_once(&self, trigger: CommitTrigger) -> Result<Attr> {
         let mut rollback = CommitRollback { open: Some(&self.open) };
-        let mut tasks = {
-            let mut state = self.open.state();
-            state.background_uploads = BackgroundUploads::Paused;
-            std::mem::take(&mut state.tasks)
-        };
-        while tasks.join_next().await.is_some() {}
-        let snapshot = self.take_snapshot(trigger)?;
+        let snapshot = self.take_snapshot(trigger).await?;
         let (change, attr) = self.store_and_publish(&snapshot).await?;
         rollback.open = None;
         let base = self.new_base(&change, attr).await;
@@ -170,8 +164,21 @@ impl File {
         Ok(attr)
     }
 
-    fn take_snapshot(&self, trigger: CommitTrigger) -> Result<CommitSnapshot> {
-        let mut state = self.open.state();
+    /// Pauses uploads and waits for them first, unless a periodic commit finds stored stripes.
+    async fn take_snapshot(&self, trigger: CommitTrigger) -> Result<CommitSnapshot> {
+        let mut tasks = {
+            let mut state = self.open.state();
+            if trigger == CommitTrigger::Timer && state.has_sent_prefix() {
+                return Self::snapshot_of(&mut state, trigger);
+            }
+            state.background_uploads = BackgroundUploads::Paused;
+            std::mem::take(&mut state.tasks)
+        };
+        while tasks.join_next().await.is_some() {}
+        Self::snapshot_of(&mut self.open.state(), trigger)
+    }
+
+    fn snapshot_of(state: &mut OpenFileState, trigger: CommitTrigger) -> Result<CommitSnapshot> {
         let end = match trigger {
             CommitTrigger::Request => u64::MAX,
             CommitTrigger::Timer => {

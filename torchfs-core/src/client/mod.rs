@@ -30,6 +30,7 @@ mod recover;
 mod recovery_store;
 mod reporter;
 mod schedule;
+mod sequential;
 mod shared_file;
 mod small;
 mod source_file;

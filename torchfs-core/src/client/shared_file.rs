@@ -2,6 +2,7 @@
 //! it.
 
 use super::overlay::{FilePiece, Overlay, PieceSource};
+use super::sequential::SequentialWrites;
 use super::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};
 use super::upload_limit::UploadLimit;
 use crate::content::{FileContent, Provenance};
@@ -99,7 +100,10 @@ pub(super) struct OpenFileState {
     pub borrowed: BTreeMap<StripeId, Instant>,
     /// Offset of the latest write.
     pub last_written: u64,
+    pub sequential: SequentialWrites,
     last_upload: u64,
+    /// The upload number of the latest commit.
+    commit_upload: u64,
     tail: Option<SharedBlock>,
     memory_bytes: u64,
 }
@@ -109,7 +113,7 @@ pub(super) struct OpenFileState {
 pub(super) enum BackgroundUploads {
     /// Full stripes are uploaded at once.
     Enabled,
-    /// No uploads: a commit is running, or an upload failed since the last commit.
+    /// No uploads: a commit of staged bytes is running, or an upload failed since the last commit.
     Paused,
 }
 
@@ -202,7 +206,9 @@ impl SharedFile {
                 lost: None,
                 borrowed: BTreeMap::new(),
                 last_written: 0,
+                sequential: SequentialWrites::default(),
                 last_upload: 0,
+                commit_upload: 0,
                 tail: None,
                 memory_bytes: 0,
             }),
@@ -288,6 +294,12 @@ impl OpenFileState {
         }
     }
 
+    /// Whether a write continues the file or the previous write, beyond the first bytes that every file has in memory.
+    pub fn is_sequential(&self, offset: u64, len: usize) -> bool {
+        let is_large = self.memory_bytes + len.max(BLOCK_BYTES) as u64 > FILE_MEMORY_BYTES_MAX;
+        (is_large || self.sequential.has_block()) && (offset == self.sequential.end || offset == self.size())
+    }
+
     /// Reserves staging space for `len` bytes of a write.
     ///
     /// # Errors
@@ -323,7 +335,7 @@ impl OpenFileState {
         let end = offset + len as u64;
         self.overlay.insert(FilePiece { range: offset..end, source: PieceSource::Staged { block, at: at as u32 } });
         self.change.size_min = self.change.size_min.max(end);
-        self.last_written = offset;
+        (self.last_written, self.sequential.end) = (offset, end);
         self.record_change();
     }
 
@@ -412,11 +424,21 @@ impl OpenFileState {
         Some(if appended.sent_end > size { appended.sent_end } else { appended.end })
     }
 
+    /// Whether a periodic commit would name only stripes that are stored. Uploads continue during such a commit.
+    pub fn has_sent_prefix(&self) -> bool {
+        let size = self.latest.attr.size;
+        self.background_uploads == BackgroundUploads::Enabled
+            && self.overlay.appended(size).is_some_and(|appended| appended.sent_end > size)
+    }
+
     /// Starts a commit of all changes before `end`. Returns its number, its pieces and its size change.
     pub fn begin_commit(&mut self, end: u64) -> (u64, Vec<FilePiece>, SizeChange) {
-        // All uploads have ended. An upload that panicked left its pieces marked as being sent.
-        self.overlay.stop_sending(|_| true);
+        if self.background_uploads == BackgroundUploads::Paused {
+            // All uploads have ended. An upload that panicked left its pieces marked as being sent.
+            self.overlay.stop_sending(|_| true);
+        }
         let number = self.next_upload();
+        self.commit_upload = number;
         self.overlay.start_sending(0..end, number);
         let mut change = std::mem::take(&mut self.change);
         if end < change.size_min {
@@ -430,7 +452,8 @@ impl OpenFileState {
 
     /// Restores the state before a commit that failed or was cancelled.
     pub fn abort_commit(&mut self) {
-        self.overlay.stop_sending(|_| true);
+        let is_paused = self.background_uploads == BackgroundUploads::Paused;
+        self.overlay.stop_sending(|upload| is_paused || upload == self.commit_upload);
         if let Some(change) = self.committing.take() {
             self.change = change.then(&self.change);
         }
@@ -442,6 +465,9 @@ impl OpenFileState {
         self.overlay.remove_committed(number);
         self.committing = None;
         self.memory_bytes = 0;
+        if self.overlay.is_empty() {
+            self.sequential.release_block();
+        }
         if base.attr.version >= self.latest.attr.version {
             self.latest = base;
         }

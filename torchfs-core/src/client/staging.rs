@@ -3,15 +3,20 @@
 //! Bytes are only added, in [`Block`]s, and never changed after a write. A block's space is released when its last user
 //! drops it. Therefore readers, uploads and later writes to the same range of a file do not interfere.
 //!
-//! The first bytes of each file stay in memory, so that small files need no disk. The rest of all files shares one file
-//! without a name. It needs one descriptor, and a killed process leaves nothing behind.
+//! The first bytes of each file stay in memory, so that small files need no disk. So do
+//! [sequential writes](super::sequential) while there is room. The rest of all files shares one file without a name. It
+//! needs one descriptor, and a killed process leaves nothing behind.
 //!
 //! Staging shares its disk with the cache and has priority: when the disk is full, the cache evicts content.
 //! After that, the writer [waits for uploads](super::staging_room).
 
+mod buffers;
+
 use crate::cache::Cache;
 use crate::error::{Context, ErrorKind, IoContext, Result};
 use crate::private_dir;
+use buffers::{ShardBuffer, ShardBuffers};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -22,11 +27,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Small writes share blocks of this size. Disk space is released in the same unit.
 pub(super) const BLOCK_BYTES: usize = 64 * 1024;
 
-/// Bytes of one file that may be staged in memory.
+/// Bytes of one file that may be staged in memory, apart from sequential writes.
 pub(super) const FILE_MEMORY_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Bytes of all files that may be staged in memory.
-const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// The sum of these bytes over all files. Sequential writes use what they leave, and more in large clusters.
+pub(super) const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Number of times that the cache is asked to free space before a write fails with `NoSpace`.
 const ROOM_ROUNDS_MAX: u32 = 8;
@@ -41,6 +46,9 @@ pub(super) struct Staging {
     /// The cache on the same disk.
     cache: Option<Cache>,
     memory_bytes: AtomicU64,
+    buffers: Arc<ShardBuffers>,
+    /// Sequential writes get no buffer that would raise the staged memory above this.
+    sequential_bytes_max: AtomicU64,
     spool: Mutex<Option<Spool>>,
 }
 
@@ -63,7 +71,16 @@ pub(super) struct Block {
 #[derive(Debug)]
 enum BlockStorage {
     Memory(Mutex<Vec<u8>>),
+    Shard(Mutex<ShardMemory>),
     Disk { file: Arc<File>, at: u64 },
+}
+
+/// The memory of a block of sequential writes.
+#[derive(Debug)]
+enum ShardMemory {
+    Filling(ShardBuffer),
+    /// The block is full, and uploads may refer to its bytes.
+    Shared(Bytes),
 }
 
 /// The preferred storage of a new block.
@@ -76,7 +93,14 @@ pub(super) enum PreferredStorage {
 impl Staging {
     /// Creates staging space in a directory, which need not exist yet. `cache` is the cache on the same disk.
     pub fn new(dir: impl Into<PathBuf>, cache: Option<Cache>) -> Arc<Self> {
-        Arc::new(Staging { dir: dir.into(), cache, memory_bytes: AtomicU64::new(0), spool: Mutex::default() })
+        Arc::new(Staging {
+            dir: dir.into(),
+            cache,
+            memory_bytes: AtomicU64::new(0),
+            buffers: Arc::default(),
+            sequential_bytes_max: AtomicU64::new(MEMORY_BYTES_MAX),
+            spool: Mutex::default(),
+        })
     }
 
     /// The staging space of a client: in the directory of its cache, or in the temporary directory.
@@ -120,6 +144,25 @@ impl Staging {
             PreferredStorage::Memory | PreferredStorage::Disk => self.take_disk(len as u64)?,
         };
         Ok(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
+    }
+
+    /// Allocates a block in memory for `len` bytes of one shard. Returns `None` if memory is short.
+    pub fn shard_block(self: &Arc<Self>, len: usize) -> Option<Arc<Block>> {
+        let bytes_max = self.sequential_bytes_max.load(Ordering::Relaxed);
+        let buffer = self.buffers.take(bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed)))?;
+        let place = BlockStorage::Shard(Mutex::new(ShardMemory::Filling(buffer)));
+        Some(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
+    }
+
+    /// Raises the memory for sequential writes to `bytes`, if it is less.
+    pub fn grow_sequential_memory(&self, bytes: u64) {
+        self.sequential_bytes_max.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether the staging file was ever opened.
+    #[cfg(test)]
+    pub fn has_file(&self) -> bool {
+        self.spool.lock().is_some()
     }
 
     fn take_memory(&self, len: u64) -> bool {
@@ -170,7 +213,21 @@ impl Block {
 
     /// Whether the block is in memory, so that access does not block.
     pub fn is_memory(&self) -> bool {
-        matches!(self.place, BlockStorage::Memory(_))
+        !matches!(self.place, BlockStorage::Disk { .. })
+    }
+
+    /// The bytes of a [shard block](Staging::shard_block), without a copy. All of them must have been written. Returns
+    /// `None` for other blocks.
+    pub fn share(&self) -> Option<Bytes> {
+        let BlockStorage::Shard(memory) = &self.place else { return None };
+        let mut memory = memory.lock();
+        let bytes = match std::mem::replace(&mut *memory, ShardMemory::Shared(Bytes::new())) {
+            ShardMemory::Filling(buffer) => Bytes::from_owner(buffer),
+            ShardMemory::Shared(bytes) => bytes,
+        };
+        assert_eq!(bytes.len(), self.len(), "only a full block is shared");
+        *memory = ShardMemory::Shared(bytes.clone());
+        Some(bytes)
     }
 
     /// Writes bytes to a part of the block that was not written before.
@@ -181,11 +238,12 @@ impl Block {
         assert!(at + bytes.len() <= self.len(), "{} bytes at {at} of a block of {}", bytes.len(), self.len);
         match &self.place {
             BlockStorage::Memory(memory) => {
-                let mut memory = memory.lock();
-                if memory.len() < at + bytes.len() {
-                    memory.resize(at + bytes.len(), 0);
-                }
-                memory[at..at + bytes.len()].copy_from_slice(bytes);
+                write_memory(&mut memory.lock(), at, bytes);
+                Ok(())
+            }
+            BlockStorage::Shard(memory) => {
+                let ShardMemory::Filling(buffer) = &mut *memory.lock() else { unreachable!("a shared block is full") };
+                write_memory(&mut buffer.bytes, at, bytes);
                 Ok(())
             }
             BlockStorage::Disk { file, at: start } => self.staging.with_room(bytes.len(), || {
@@ -206,6 +264,15 @@ impl Block {
                 out.copy_from_slice(&memory[at..at + out.len()]);
                 Ok(())
             }
+            BlockStorage::Shard(memory) => {
+                let memory = memory.lock();
+                let bytes: &[u8] = match &*memory {
+                    ShardMemory::Filling(buffer) => &buffer.bytes,
+                    ShardMemory::Shared(bytes) => bytes,
+                };
+                out.copy_from_slice(&bytes[at..at + out.len()]);
+                Ok(())
+            }
             BlockStorage::Disk { file, at: start } => {
                 let read = file.read_exact_at(out, start + at as u64);
                 read.io(|| format!("read from the staging directory {}", self.staging.dir.display()))
@@ -220,9 +287,21 @@ impl Drop for Block {
             BlockStorage::Memory(_) => {
                 self.staging.memory_bytes.fetch_sub(u64::from(self.len), Ordering::Relaxed);
             }
+            BlockStorage::Shard(_) => self.staging.buffers.release(),
             BlockStorage::Disk { file, at } => self.staging.release(file, *at, u64::from(self.len)),
         }
     }
+}
+
+/// Writes to memory that grows as needed. Concurrent writes may arrive in any order.
+fn write_memory(memory: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+    if memory.len() == at {
+        return memory.extend_from_slice(bytes);
+    }
+    if memory.len() < at + bytes.len() {
+        memory.resize(at + bytes.len(), 0);
+    }
+    memory[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
 /// Creates a file without a name in `dir`. Where the file system does not support that, the name is removed at once.

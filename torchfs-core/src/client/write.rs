@@ -1,7 +1,9 @@
 //! Writing: data is staged locally, and full stripes are sent to the cluster in the background.
 
 use super::overlay::{FilePiece, PieceSource};
+use super::sequential::BlockPart;
 use super::shared_file::{BackgroundUploads, OpenFileState, SharedFile};
+use super::staging::{FILE_MEMORY_BYTES_MAX, MEMORY_BYTES_MAX};
 use super::{File, UPLOAD_UNIT_BYTES, UPLOAD_UNITS_PER_STRIPE_MAX};
 use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
@@ -15,6 +17,9 @@ use std::sync::{Arc, Weak};
 
 /// Writes are staged in pieces of at most this size, so that the space of a long write is released gradually.
 const PIECE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Stripes of one file that are sent at a time, if they fit the staging memory. Large clusters get more.
+const FILE_UPLOADS: u64 = 4;
 
 impl File {
     pub(super) async fn stage(&self, mut offset: u64, mut data: Bytes) -> Result<()> {
@@ -39,6 +44,15 @@ impl File {
 
     async fn stage_piece(&self, offset: u64, piece: Bytes) -> Result<()> {
         let len = piece.len();
+        let uploads = {
+            let state = self.open.state();
+            state.is_sequential(offset, len).then(|| state.sequential.uploads.clone())
+        };
+        if let Some(uploads) = uploads
+            && let Some(parts) = uploads.wait_for(|| self.reserve_sequential(offset, len)).await
+        {
+            return self.fill_parts(offset, &piece, parts);
+        }
         let (block, at) = self.open.state().reserve(&self.client.inner.staging, len)?;
         if block.is_memory() {
             block.write(at, &piece)?;
@@ -50,13 +64,40 @@ impl File {
         Ok(())
     }
 
+    fn reserve_sequential(&self, offset: u64, len: usize) -> Option<Vec<BlockPart>> {
+        let mut state = self.open.state();
+        let run = offset.checked_sub(1).and_then(|before| state.overlay.staged_run(before));
+        state.sequential.reserve(&self.client.inner.staging, run.map_or(0, |run| offset - run.start), len)
+    }
+
+    /// Copies a write to its parts in memory. Readers and commits see all of it or nothing.
+    fn fill_parts(&self, mut offset: u64, mut data: &[u8], parts: Vec<BlockPart>) -> Result<()> {
+        for BlockPart { block, range } in &parts {
+            block.write(range.start, &data[..range.len()])?;
+            data = &data[range.len()..];
+        }
+        let mut state = self.open.state();
+        let start = offset;
+        for BlockPart { block, range } in parts {
+            state.record_write(offset, range.len(), block, range.start);
+            offset += range.len() as u64;
+        }
+        state.last_written = start;
+        Ok(())
+    }
+
     /// Stages bytes on this thread, without sending anything to the cluster.
     pub(super) fn stage_now(&self, offset: u64, data: &[u8]) -> Result<()> {
-        if !data.is_empty() {
-            let (block, at) = self.open.state().reserve(&self.client.inner.staging, data.len())?;
-            block.write(at, data)?;
-            self.open.state().record_write(offset, data.len(), block, at);
+        if data.is_empty() {
+            return Ok(());
         }
+        let is_sequential = self.open.state().is_sequential(offset, data.len());
+        if is_sequential && let Some(parts) = self.reserve_sequential(offset, data.len()) {
+            return self.fill_parts(offset, data, parts);
+        }
+        let (block, at) = self.open.state().reserve(&self.client.inner.staging, data.len())?;
+        block.write(at, data)?;
+        self.open.state().record_write(offset, data.len(), block, at);
         Ok(())
     }
 
@@ -70,7 +111,11 @@ impl File {
                 return;
             }
             let window_bytes = self.client.stripes().upload_window_bytes(profile);
-            self.open.uploads.grow_to((window_bytes / profile.stripe_bytes_max()) as usize);
+            let stripe_bytes = profile.stripe_bytes_max();
+            let upload_bytes = window_bytes.max(MEMORY_BYTES_MAX.min(FILE_UPLOADS * stripe_bytes));
+            self.open.uploads.grow_to((upload_bytes / stripe_bytes) as usize);
+            // One more stripe is filled meanwhile.
+            self.client.inner.staging.grow_sequential_memory(window_bytes + stripe_bytes);
             self.client.grow_upload_limit(profile);
             let permits =
                 (self.open.uploads.acquire(1).await, self.client.upload_permit(profile.stripe_bytes_max()).await);
@@ -116,8 +161,24 @@ impl StripeUpload {
 /// # Errors
 /// If staged bytes cannot be read; otherwise see [`StripeIo::write`].
 pub(super) async fn store(stripes: &StripeIo, profile: Profile, pieces: &[FilePiece]) -> Result<Stripe> {
-    let data = gather(stripes, pieces).await?;
-    stripes.write(StripeShape::for_content(profile, data.len() as u64), data).await
+    let shape = StripeShape::for_content(profile, pieces.iter().map(FilePiece::len).sum());
+    let shard_bytes = u64::from(shape.shard_bytes);
+    // Blocks that are whole shards are sent as they are. The pieces between them are copied.
+    let (mut buffers, mut copy_from, mut at) = (Vec::new(), 0, 0);
+    for (index, piece) in pieces.iter().enumerate() {
+        if piece.len() == shard_bytes
+            && at % shard_bytes == 0
+            && let PieceSource::Staged { block, .. } | PieceSource::Sending { block, .. } = &piece.source
+            && block.len() as u64 == shard_bytes
+            && let Some(shard) = block.share()
+        {
+            buffers.extend([gather(stripes, &pieces[copy_from..index]).await?, shard]);
+            copy_from = index + 1;
+        }
+        at += piece.len();
+    }
+    buffers.push(gather(stripes, &pieces[copy_from..]).await?);
+    stripes.write_pieces(shape, buffers).await
 }
 
 /// The concatenated bytes of pieces.
@@ -144,10 +205,7 @@ pub(super) async fn gather(stripes: &StripeIo, pieces: &[FilePiece]) -> Result<B
 }
 
 async fn append_staged(mut out: BytesMut, pieces: Vec<FilePiece>) -> Result<BytesMut> {
-    let all_memory = pieces.iter().all(|piece| match &piece.source {
-        PieceSource::Staged { block, .. } | PieceSource::Sending { block, .. } => block.is_memory(),
-        PieceSource::Sent { .. } | PieceSource::Hole { .. } => true,
-    });
+    let is_quick = is_in_memory(&pieces) && pieces.iter().map(FilePiece::len).sum::<u64>() <= FILE_MEMORY_BYTES_MAX;
     let append = move || {
         for piece in &pieces {
             if let PieceSource::Staged { block, at } | PieceSource::Sending { block, at, .. } = &piece.source {
@@ -158,7 +216,15 @@ async fn append_staged(mut out: BytesMut, pieces: Vec<FilePiece>) -> Result<Byte
         }
         Ok(out)
     };
-    if all_memory { append() } else { blocking(append).await }
+    if is_quick { append() } else { blocking(append).await }
+}
+
+/// Whether no piece is in the staging file.
+fn is_in_memory(pieces: &[FilePiece]) -> bool {
+    pieces.iter().all(|piece| match &piece.source {
+        PieceSource::Staged { block, .. } | PieceSource::Sending { block, .. } => block.is_memory(),
+        PieceSource::Sent { .. } | PieceSource::Hole { .. } => true,
+    })
 }
 
 impl super::Client {
@@ -171,11 +237,12 @@ impl super::Client {
         permits: impl Send + 'static,
     ) {
         let (open, stripes, patience) = (Arc::downgrade(file), self.stripes().clone(), self.inner.patience.clone());
+        let from_memory = is_in_memory(&pieces).then(|| state.sequential.uploads.begin());
         let stripe_upload = StripeUpload { open, stripes, patience, profile, upload, pieces };
         while state.tasks.try_join_next().is_some() {}
         state.tasks.spawn(async move {
             stripe_upload.run().await;
-            drop(permits);
+            drop((permits, from_memory));
         });
     }
 

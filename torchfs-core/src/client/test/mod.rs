@@ -15,6 +15,7 @@ mod open;
 mod paths;
 mod periodic;
 mod recover;
+mod sequential;
 mod versions;
 mod writes;
 
