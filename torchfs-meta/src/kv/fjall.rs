@@ -304,6 +304,9 @@ type KeyChange = (Vec<u8>, Option<Vec<u8>>);
 /// Keeps only the last change of each key. All changes of a fjall batch have the same sequence number, so a key may
 /// occur only once.
 fn last_of_each(changes: Vec<KeyChange>) -> Vec<KeyChange> {
+    if changes.is_sorted_by(|one, next| one.0 < next.0) {
+        return changes;
+    }
     let mut place: HashMap<Vec<u8>, usize> = HashMap::with_capacity(changes.len());
     let mut last: Vec<KeyChange> = Vec::with_capacity(changes.len());
     for (key, value) in changes {

@@ -147,7 +147,10 @@ pub(super) fn change(
     change: &ContentChange,
 ) -> TxResult<()> {
     stripe::admit(tx, change)?;
-    let ExtentRewrite { live, detached } = extent::rewrite(tx, ino, change)?;
+    let ExtentRewrite { live, detached } = match inode.allocated {
+        0 if tx.first_new_inode.is_some_and(|first| ino >= first) => extent::write_first(tx, ino, change)?,
+        _ => extent::rewrite(tx, ino, change)?,
+    };
     let detached_bytes = detach(tx, times, ino, inode, &detached)?;
     adjust(tx, times.cluster, ino, inode, &live)?;
     let old_size = inode.size;

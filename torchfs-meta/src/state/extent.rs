@@ -43,12 +43,24 @@ pub(super) struct ExtentRewrite {
 
 /// Applies a change to a file's extents.
 pub(super) fn rewrite(tx: &mut Tx<'_>, ino: InodeId, change: &ContentChange) -> TxResult<ExtentRewrite> {
+    rewrite_with(tx, ino, change, load)
+}
+
+/// Like [`rewrite`], for a file without extents. It saves the scan, which costs more than the rest of a new file.
+pub(super) fn write_first(tx: &mut Tx<'_>, ino: InodeId, change: &ContentChange) -> TxResult<ExtentRewrite> {
+    rewrite_with(tx, ino, change, |_, _, _| Ok(Vec::new()))
+}
+
+/// A function like [`load`].
+type ChunkLoader = fn(&Tx<'_>, InodeId, Range<u64>) -> TxResult<Vec<(Vec<u8>, Vec<Extent>)>>;
+
+fn rewrite_with(tx: &mut Tx<'_>, ino: InodeId, change: &ContentChange, load: ChunkLoader) -> TxResult<ExtentRewrite> {
     let removed = removed_ranges(change);
     let (Some(first), Some(last)) = (removed.first(), removed.last()) else { return Ok(ExtentRewrite::default()) };
     let is_first_level = tx.format_level()? < 2;
     // Level 1 rewrites everything between the first and the last change.
     let all = first.start..last.end;
-    let runs = read_runs(tx, ino, if is_first_level { std::slice::from_ref(&all) } else { &removed })?;
+    let runs = read_runs(tx, ino, if is_first_level { std::slice::from_ref(&all) } else { &removed }, load)?;
     count_chunks(tx, runs.iter().map(|run| run.chunks.len()).sum())?;
     let (mut removed, mut added) = (&removed[..], &change.extents[..]);
     let (mut live, mut detached) = (LiveChange::new(), Vec::new());
@@ -89,7 +101,7 @@ struct ChunkRun {
 }
 
 /// Reads the chunks that sorted ranges touch. Ranges that touch the same chunk are in one run.
-fn read_runs(tx: &Tx<'_>, ino: InodeId, ranges: &[Range<u64>]) -> TxResult<Vec<ChunkRun>> {
+fn read_runs(tx: &Tx<'_>, ino: InodeId, ranges: &[Range<u64>], load: ChunkLoader) -> TxResult<Vec<ChunkRun>> {
     let mut runs: Vec<ChunkRun> = Vec::new();
     // The end of the last chunk that was read.
     let mut read_to = None;

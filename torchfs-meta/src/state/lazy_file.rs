@@ -27,9 +27,9 @@ pub(super) fn create(
         return dir::create(tx, times, location, new, if_exists, None);
     }
     // The numbers of stripes are not reused even after a restore, so clients can cache objects by their id.
-    let id = edit_counters(tx, |counters| {
+    let (id, next_inode) = edit_counters(tx, |counters| {
         counters.next_stripe.0 += 1;
-        OriginObjectId(counters.next_stripe.0 - 1)
+        (OriginObjectId(counters.next_stripe.0 - 1), counters.next_inode)
     })?;
     let content = object.content(id);
     if !content.extents.is_empty() {
@@ -38,6 +38,9 @@ pub(super) fn create(
     extent::count_new(tx, content.extents.len())?;
     let attr = dir::create(tx, times, location, new, if_exists, Some(&content))?;
     let Some((name, value)) = attribute else { return Ok(attr) };
+    if attr.ino.0 >= next_inode {
+        return xattr::set_first(tx, times, attr.ino, name, value);
+    }
     xattr::set(tx, times, attr.ino, name, value, XattrMode::Either)?;
     Ok(inode::get_named(tx, attr.ino)?.attr(attr.ino))
 }

@@ -15,6 +15,9 @@ use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 /// The first byte of every record: its format version.
 const FORMAT: u8 = 1;
 
+/// Most records fit into this many bytes, so their buffers need not grow.
+const RECORD_BYTES_USUAL: usize = 120;
+
 /// Why an operation did not complete.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
@@ -48,7 +51,9 @@ pub(super) fn broken<T>(message: impl Into<String>) -> TxResult<T> {
 
 /// Encodes a record with its format byte.
 pub(super) fn encode<T: Serialize>(record: &T) -> TxResult<Vec<u8>> {
-    postcard::to_extend(record, vec![FORMAT])
+    let mut bytes = Vec::with_capacity(RECORD_BYTES_USUAL);
+    bytes.push(FORMAT);
+    postcard::to_extend(record, bytes)
         .map_err(|error| TxError::Broken(Error::caused(ErrorKind::Corrupt, "encode a metadata record", error)))
 }
 

@@ -1,9 +1,10 @@
 //! Extended attributes, with the rules of setxattr(2).
 
+use super::record::InodeRecord;
 use super::tx::{Tx, TxResult, broken, decode, fail};
 use super::{EntryTimes, inode, keys};
 use crate::settings::FORMAT_LEVEL_XATTR_LIMIT;
-use torchfs_protocol::meta::{XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
+use torchfs_protocol::meta::{Attr, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
 use torchfs_protocol::settings::XATTR_BYTES_MAX;
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -18,10 +19,7 @@ pub(super) fn set(
     value: &[u8],
     mode: XattrMode,
 ) -> TxResult<()> {
-    if value.len() > XATTR_BYTES_MAX {
-        let message = format!("attribute '{name}' of {} bytes; at most {XATTR_BYTES_MAX} are possible", value.len());
-        return fail(ErrorKind::TooLarge, message);
-    }
+    check_value(name, value)?;
     let mut inode = inode::get(tx, ino)?;
     let old = find(tx, ino, name)?;
     let there = old.is_some();
@@ -46,6 +44,29 @@ pub(super) fn set(
     tx.put(keys::xattr(ino, name), &value)
 }
 
+/// Like [`set`], for an inode that the same operation has created. Its total stays absent until the next change counts it.
+pub(super) fn set_first(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    ino: InodeId,
+    name: &XattrName,
+    value: &[u8],
+) -> TxResult<Attr> {
+    check_value(name, value)?;
+    let inode = InodeRecord { xattr_bytes: list_bytes(name), ctime: times.wall, ..inode::get(tx, ino)? };
+    inode::put(tx, ino, &inode)?;
+    tx.put(keys::xattr(ino, name), &value)?;
+    Ok(inode.attr(ino))
+}
+
+fn check_value(name: &XattrName, value: &[u8]) -> TxResult<()> {
+    if value.len() > XATTR_BYTES_MAX {
+        let message = format!("attribute '{name}' of {} bytes; at most {XATTR_BYTES_MAX} are possible", value.len());
+        return fail(ErrorKind::TooLarge, message);
+    }
+    Ok(())
+}
+
 pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, name: &XattrName) -> TxResult<()> {
     let mut inode = inode::get(tx, ino)?;
     let old = get(tx, ino, name)?;
@@ -64,6 +85,8 @@ fn count_value(tx: &mut Tx<'_>, ino: InodeId, old_bytes: usize, new_bytes: usize
     }
     let before = match tx.get::<u64>(&keys::xattr_total(ino))? {
         Some(bytes) => bytes,
+        // The record of the inode does not have this change yet.
+        None if inode::get(tx, ino)?.xattr_bytes == 0 => 0,
         None => sum_of_values(tx, ino)?,
     };
     let after = before.saturating_sub(old_bytes as u64) + new_bytes as u64;
