@@ -439,8 +439,9 @@ impl ComparedStores {
         ] {
             self.ask(query).expect("answers");
         }
-        let objects = |first, following| AddedQuery::OriginObjects { first: OriginObjectId(first), following };
-        for query in [AddedQuery::Origin(origin(1).id()), AddedQuery::OriginTotals, objects(0, 255), objects(16, 1)] {
+        let objects = |first: u64| AddedQuery::OriginObjects((first..first + 32).map(OriginObjectId).collect());
+        let objects = (0..256).step_by(32).map(objects);
+        for query in objects.chain([AddedQuery::Origin(origin(1).id()), AddedQuery::OriginTotals]) {
             self.ask(query.to_query().expect("encodes")).expect("answers");
         }
     }

@@ -5,7 +5,7 @@
 
 use super::keys;
 use super::record::{InodeRecord, ObjectRecord};
-use super::tx::{Tx, TxResult, broken, decode, fail};
+use super::tx::{Tx, TxResult, broken, fail};
 use torchfs_protocol::meta::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -48,16 +48,12 @@ pub(super) fn adjust_object(tx: &mut Tx<'_>, id: OriginObjectId, bytes: i64) -> 
 }
 
 /// Answers [`AddedQuery::OriginObjects`](torchfs_protocol::meta::AddedQuery::OriginObjects).
-pub(super) fn objects(
-    tx: &Tx<'_>,
-    first: OriginObjectId,
-    following: u8,
-) -> TxResult<Vec<(OriginObjectId, OriginObject)>> {
-    let last = OriginObjectId(first.0.saturating_add(following.into()));
-    let object = |key: &[u8], bytes: &[u8]| {
-        Ok((OriginObjectId(keys::last_number(key).unwrap_or_default()), decode::<ObjectRecord>(key, bytes)?.object))
-    };
-    tx.read_range(&keys::object(first), &keys::end_of(&keys::object(last)), usize::from(following) + 1, object)
+pub(super) fn objects(tx: &Tx<'_>, ids: &[OriginObjectId]) -> TxResult<Vec<(OriginObjectId, OriginObject)>> {
+    let mut objects = Vec::with_capacity(ids.len());
+    for &id in ids {
+        objects.extend(tx.get::<ObjectRecord>(&keys::object(id))?.map(|record| (id, record.object)));
+    }
+    Ok(objects)
 }
 
 /// The bytes of a file that are only at an origin.

@@ -101,7 +101,7 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
 fn answer_added(tx: &Tx<'_>, query: &AddedQuery) -> TxResult<QueryReply> {
     Ok(match query {
         AddedQuery::Origin(id) => AddedQuery::reply(&origin::get(tx, *id)?)?,
-        AddedQuery::OriginObjects { first, following } => AddedQuery::reply(&origin::objects(tx, *first, *following)?)?,
+        AddedQuery::OriginObjects(ids) => AddedQuery::reply(&origin::objects(tx, ids)?)?,
         AddedQuery::OriginTotals => AddedQuery::reply(&origin::totals(tx)?)?,
         _ => return fail(ErrorKind::Unsupported, format!("the state cannot answer {query:?}")),
     })

@@ -20,13 +20,9 @@ const QUERY_INODE: InodeId = InodeId(0);
 pub enum AddedQuery {
     /// The record of an origin. Answers [`OriginRecord`](super::OriginRecord), or fails with `NotFound`.
     Origin(OriginId),
-    /// The objects with consecutive ids that exist. Answers `Vec<(OriginObjectId, OriginObject)>`, sorted by id.
-    OriginObjects {
-        /// The first id.
-        first: OriginObjectId,
-        /// Number of further ids.
-        following: u8,
-    },
+    /// The objects with these ids that exist. Answers `Vec<(OriginObjectId, OriginObject)>`, in the same order. Any twelve
+    /// ids fit into a query.
+    OriginObjects(Vec<OriginObjectId>),
     /// What exists only at origins. Answers [`OriginTotals`](super::OriginTotals).
     OriginTotals,
 }

@@ -9,6 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of queries in flight for one call.
 const QUERIES_MAX: usize = 16;
 
+/// An id has up to ten bytes, and a query up to 127.
+const QUERY_OBJECTS_MAX: usize = 12;
+
 impl MetaSession {
     /// [`AddedOp::CreateOrigin`]. If the origin exists, nothing is sent that needs an administrator.
     ///
@@ -31,8 +34,8 @@ impl MetaSession {
         self.query_added(AddedQuery::Origin(id)).await
     }
 
-    /// Returns the records of objects. One request reads up to 256 that were created one after the other. An object is
-    /// left out if no extent names it any more, because its file was filled, replaced or collected.
+    /// Returns the records of objects. An object is left out if no extent names it any more, because its file was
+    /// filled, replaced or collected.
     ///
     /// # Errors
     /// The error of a query.
@@ -40,19 +43,12 @@ impl MetaSession {
         &self,
         ids: &BTreeSet<OriginObjectId>,
     ) -> Result<BTreeMap<OriginObjectId, OriginObject>> {
-        let mut runs: Vec<(OriginObjectId, u8)> = Vec::new();
-        for &id in ids {
-            match runs.last_mut().filter(|(first, _)| id.0 - first.0 <= u8::MAX.into()) {
-                Some((first, following)) => *following = (id.0 - first.0) as u8,
-                None => runs.push((id, 0)),
-            }
-        }
-        let read = |(first, following)| {
-            self.query_added::<Vec<(OriginObjectId, OriginObject)>>(AddedQuery::OriginObjects { first, following })
-        };
-        let (mut pages, mut objects) = (stream::iter(runs).map(read).buffer_unordered(QUERIES_MAX), BTreeMap::new());
+        let ids = Vec::from_iter(ids.iter().copied());
+        let queries = Vec::from_iter(ids.chunks(QUERY_OBJECTS_MAX).map(|ids| AddedQuery::OriginObjects(ids.to_vec())));
+        let read = |query| self.query_added::<Vec<(OriginObjectId, OriginObject)>>(query);
+        let (mut pages, mut objects) = (stream::iter(queries).map(read).buffer_unordered(QUERIES_MAX), BTreeMap::new());
         while let Some(page) = pages.try_next().await? {
-            objects.extend(page.into_iter().filter(|(id, _)| ids.contains(id)));
+            objects.extend(page);
         }
         Ok(objects)
     }

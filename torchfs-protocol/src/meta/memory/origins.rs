@@ -56,9 +56,9 @@ impl NamespaceModel {
     pub(super) fn query_added(&self, query: &AddedQuery) -> Result<QueryReply> {
         match query {
             AddedQuery::Origin(id) => AddedQuery::reply(self.origin(*id)?),
-            AddedQuery::OriginObjects { first, following } => {
+            AddedQuery::OriginObjects(ids) => {
                 let extents = || self.inodes.values().flat_map(|inode| inode.extents.extents());
-                let objects = self.objects.range(*first..=OriginObjectId(first.0.saturating_add((*following).into())));
+                let objects = ids.iter().filter_map(|id| self.objects.get_key_value(id));
                 let named = objects.filter(|(id, _)| extents().any(|extent| extent.stripe == id.stripe()));
                 AddedQuery::reply(&named.collect::<Vec<_>>())
             }
