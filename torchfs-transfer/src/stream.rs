@@ -78,7 +78,7 @@ pub async fn store(
     let mut stored = Vec::new();
     let mut size = 0;
     let ended = loop {
-        let data = match read_full(&mut reader, content_bytes_per_stripe(profile) as usize).await {
+        let data = match read_full(&mut reader, content_bytes_per_stripe(profile) as usize, size).await {
             Ok(data) if data.is_empty() => break Ok(()),
             Ok(data) => data,
             Err(error) => break Err(error),
@@ -103,9 +103,9 @@ pub async fn store(
     Ok(StoredStream { size, extents, stripes, ended })
 }
 
-/// Reads until there are `bytes` bytes or the stream ends.
-async fn read_full(reader: &mut (impl AsyncRead + Unpin), bytes: usize) -> Result<Bytes> {
-    let mut data = BytesMut::new();
+/// Reads until there are `bytes` bytes or the stream ends. It has had `earlier_bytes` so far.
+async fn read_full(reader: &mut (impl AsyncRead + Unpin), bytes: usize, earlier_bytes: u64) -> Result<Bytes> {
+    let mut data = BytesMut::with_capacity(earlier_bytes.min(bytes as u64) as usize);
     while data.len() < bytes {
         // The buffer grows as needed, so that a short stream does not allocate a whole stripe.
         data.reserve((bytes - data.len()).min(data.len().max(64 << 10)));
