@@ -30,10 +30,19 @@ pub struct Extraction<'a> {
     options: &'a UnpackOptions,
     writer: ContentWriter<'a>,
     directories: DirectoryTable<'a>,
-    /// The archive of each file and link so far, by the hash of its path. Paths would take ten times the memory.
-    archives: HashMap<u64, usize>,
+    /// The files and links so far, by the hash of their path. Paths would take several times the memory.
+    unpacked: HashMap<u64, UnpackedMember>,
     archive: usize,
     report: UnpackReport,
+}
+
+/// What the report has counted for a name. It is taken back if a later member replaces it.
+#[derive(Clone, Copy, Debug)]
+struct UnpackedMember {
+    archive: usize,
+    files: u8,
+    links: u8,
+    bytes: u64,
 }
 
 /// Where a member goes, and what is there.
@@ -53,8 +62,8 @@ impl<'a> Extraction<'a> {
     pub fn new(client: &'a Client, target: &'a [u8], profile: Profile, options: &'a UnpackOptions) -> Self {
         let writer = ContentWriter { client, profile, is_dry_run: options.is_dry_run };
         let directories = DirectoryTable::new(client, target, options.is_dry_run);
-        let (archives, archive, report) = Default::default();
-        Extraction { client, options, writer, directories, archives, archive, report }
+        let (unpacked, archive, report) = Default::default();
+        Extraction { client, options, writer, directories, unpacked, archive, report }
     }
 
     pub fn begin_archive(&mut self, archive: usize) {
@@ -129,7 +138,9 @@ impl<'a> Extraction<'a> {
                 // The error of the archive follows.
             } else if place.is_equal_link || place.similar_file.as_ref().is_some_and(|file| stored.are_those_of(file)) {
                 self.report.unchanged += 1;
-                self.note_done(&member);
+                let earlier = self.unpacked.get(&self.hash(&member.path)).copied();
+                let counted = earlier.unwrap_or(UnpackedMember { archive: 0, files: 0, links: 0, bytes: 0 });
+                self.note_done(&member, UnpackedMember { archive: self.archive, ..counted });
             } else if let Some(parent) = place.parent.filter(|_| !self.options.is_dry_run) {
                 entries.push(creation(&member, parent, &place, stored)?);
                 created.push((member, written_bytes));
@@ -169,7 +180,7 @@ impl<'a> Extraction<'a> {
         let (path, directory) = (&member.path[..], self.directories.get(split(&member.path).0)?);
         let mut place = MemberPlace { parent: directory.ino, ..MemberPlace::default() };
         let may_exist =
-            directory.has_entries || self.archives.contains_key(&self.hash(path)) || self.directories.contains(path);
+            directory.has_entries || self.unpacked.contains_key(&self.hash(path)) || self.directories.contains(path);
         if may_exist || member.link_to.is_some() {
             Box::pin(self.examine(member, &mut place)).await?;
         }
@@ -180,7 +191,7 @@ impl<'a> Extraction<'a> {
     async fn examine(&self, member: &Member, place: &mut MemberPlace) -> Result<()> {
         if let Some(target) = &member.link_to {
             // An older file of that name may have any content.
-            let is_unpacked = self.archives.contains_key(&self.hash(target));
+            let is_unpacked = self.unpacked.contains_key(&self.hash(target));
             let found = if is_unpacked { self.lookup(target).await? } else { None };
             if found.is_none() && !(is_unpacked && self.options.is_dry_run) {
                 let message = format!("is a hard link to '{}', which was not unpacked", printable(target));
@@ -216,38 +227,49 @@ impl<'a> Extraction<'a> {
     }
 
     fn hash(&self, path: &[u8]) -> u64 {
-        self.archives.hasher().hash_one(path)
+        self.unpacked.hasher().hash_one(path)
     }
 
     fn count_created(&mut self, member: &Member, written_bytes: u64, occupant: NameOccupant) {
         // In a dry run, an earlier member has not occupied the name.
-        if occupant != NameOccupant::Nothing || self.archives.contains_key(&self.hash(&member.path)) {
+        if occupant != NameOccupant::Nothing || self.unpacked.contains_key(&self.hash(&member.path)) {
             self.count_replaced(&member.path);
         }
         if occupant == NameOccupant::EmptyDirectory {
             self.directories.remove(&member.path);
         }
-        *if member.is_file() { &mut self.report.files } else { &mut self.report.links } += 1;
+        let (files, links) = (u8::from(member.is_file()), u8::from(!member.is_file()));
+        self.report.files += u64::from(files);
+        self.report.links += u64::from(links);
         self.report.bytes = self.report.bytes.saturating_add(member.size);
         self.report.written_bytes += written_bytes;
-        self.note_done(member);
+        self.note_done(member, UnpackedMember { archive: self.archive, files, links, bytes: member.size });
     }
 
-    fn note_done(&mut self, member: &Member) {
-        self.archives.insert(self.hash(&member.path), self.archive);
+    fn note_done(&mut self, member: &Member, counted: UnpackedMember) {
+        self.unpacked.insert(self.hash(&member.path), counted);
         self.options.progress.files.fetch_add(member.is_file().into(), Relaxed);
     }
 
     fn count_replaced(&mut self, path: &[u8]) {
-        match self.archives.remove(&self.hash(path)) {
-            None => self.report.replaced += 1,
-            Some(archive) if archive == self.archive => self.report.repeated += 1,
-            Some(earlier_archive) => {
-                self.report.collisions += 1;
-                let collision = NameCollision { path: path_buf(path), earlier_archive, later_archive: self.archive };
-                self.report.first_collision.get_or_insert(collision);
-            }
+        let Some(earlier) = self.unpacked.remove(&self.hash(path)) else {
+            self.report.replaced += 1;
+            return;
+        };
+        self.report.files -= u64::from(earlier.files);
+        self.report.links -= u64::from(earlier.links);
+        self.report.bytes = self.report.bytes.saturating_sub(earlier.bytes);
+        if earlier.archive == self.archive {
+            self.report.repeated += 1;
+            return;
         }
+        self.report.collisions += 1;
+        let (earlier_archive, later_archive) = (earlier.archive, self.archive);
+        self.report.first_collision.get_or_insert(NameCollision {
+            path: path_buf(path),
+            earlier_archive,
+            later_archive,
+        });
     }
 
     /// Records the failure of a member. Returns an error that concerns the whole cluster.

@@ -7,15 +7,15 @@ use torchfs_core::Error;
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct UnpackReport {
-    /// Regular files that were created.
+    /// Regular files that were created, without those that a later member has replaced.
     pub files: u64,
     /// Members that are directories.
     pub directories: u64,
-    /// Hard and symbolic links that were created.
+    /// Hard and symbolic links that were created, counted like `files`.
     pub links: u64,
     /// The size of the created files.
     pub bytes: u64,
-    /// The part of `bytes` that was written to storage nodes. The rest is shared, or holes.
+    /// The bytes that were written to storage nodes. Shared bytes and holes are not written.
     pub written_bytes: u64,
     /// Files and links that were there already, with the same content, mode, owner and time.
     pub unchanged: u64,

@@ -43,12 +43,13 @@ async fn equal_names_in_two_archives_are_reported_or_kept_apart() {
     rig.python("tar('a.tar', ('0.cls', '1'), ('1.cls', '1')); tar('b.tar', ('2.cls', '2'), ('1.cls', '2'))");
     rig.shell("gzip b.tar");
     let archives = [rig.stored("a.tar").await, rig.local("b.tar.gz")];
-    let counts = |report: &UnpackReport| (report.files, report.collisions, report.replaced, report.written_bytes);
+    let counts =
+        |report: &UnpackReport| (report.files, report.bytes, report.collisions, report.replaced, report.written_bytes);
     let planned = rig.unpack_with(&archives, "/t/u", UnpackOptions { is_dry_run: true, ..Default::default() }).await;
     assert_eq!(planned.planned, ["0.cls", "1.cls", "2.cls", "1.cls"].map(Path::new));
     assert_eq!(rig.names("/").await, ["a.tar"]);
     let report = rig.unpack(&archives, "/t/u").await;
-    assert_eq!([counts(&planned), counts(&report)], [(4, 1, 0, 2); 2]);
+    assert_eq!([counts(&planned), counts(&report)], [(3, 3, 1, 0, 2); 2]);
     let first = report.first_collision.unwrap();
     assert_eq!((first.path, first.earlier_archive, first.later_archive), ("1.cls".into(), 0, 1));
     assert_eq!(rig.text("/t/u/1.cls").await, "2");
