@@ -99,18 +99,11 @@ pub struct GlobalArgs {
     #[arg(skip)]
     pub command: String,
     /// The credentials for the origins of lazy files
-    #[arg(skip = origin_access())]
+    #[arg(skip = BucketArgs::default().access())]
     pub origin_access: Access,
     /// The latest connection of the command, which stores what it has read from origins before the process ends
     #[arg(skip)]
     pub connected: Arc<Mutex<Option<Client>>>,
-}
-
-/// A variable permits the role of the instance, because Python starts its agent without flags.
-fn origin_access() -> Access {
-    let mut access = Access::default();
-    access.instance_credentials = std::env::var_os("TORCHFS_INSTANCE_CREDENTIALS").is_some_and(|value| value == "1");
-    access
 }
 
 impl GlobalArgs {

@@ -23,7 +23,7 @@ pub struct BucketArgs {
     /// Send no credentials; for public buckets
     #[arg(long, conflicts_with = "instance_credentials")]
     pub anonymous: bool,
-    /// Use the role of this cloud machine, from its instance metadata service
+    /// Use the role of this cloud machine, from its instance metadata service; also with TORCHFS_INSTANCE_CREDENTIALS=1
     #[arg(long)]
     pub instance_credentials: bool,
     /// Requests in flight at most; fewer are sent while the server throttles [default: 256]
@@ -40,7 +40,9 @@ impl BucketArgs {
         access.profile.clone_from(&self.aws_profile);
         access.account.clone_from(&self.azure_account);
         access.anonymous = self.anonymous;
-        access.instance_credentials = self.instance_credentials;
+        // Python starts its agent without flags.
+        let is_permitted = std::env::var_os("TORCHFS_INSTANCE_CREDENTIALS").is_some_and(|value| value == "1");
+        access.instance_credentials = self.instance_credentials || is_permitted;
         access.requests_max = self.requests.map(usize::from);
         access
     }

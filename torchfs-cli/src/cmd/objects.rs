@@ -13,16 +13,30 @@ use torchfs_transfer::SkipReason;
 /// Skipped entries that are listed. Further ones are counted.
 const SKIPPED_SHOWN_MAX: usize = 10;
 
+const SCHEMES: [&str; 7] = ["s3", "gs", "az", "hf", "http", "https", "urls"];
+
 /// The URL in an argument; `None` if it is a path.
 ///
 /// # Errors
 /// `Usage` for a URL that is not valid.
 pub fn parse_url(argument: &OsStr) -> CommandResult<Option<ObjectUrl>> {
     if !ObjectUrl::is_url(argument) {
-        return Ok(None);
+        return check_slashes(argument).map(|()| None);
     }
     let text = argument.to_str().ok_or_else(|| CommandError::usage("a URL must be UTF-8"))?;
     Ok(Some(ObjectUrl::parse(text)?))
+}
+
+/// Refuses a URL with one slash, which Python's `Path` makes of one with two. The message leaves out the rest, which may
+/// contain a secret.
+fn check_slashes(argument: &OsStr) -> CommandResult {
+    let text = argument.to_string_lossy();
+    let Some((scheme, _)) = text.split_once(":/") else { return Ok(()) };
+    if !SCHEMES.contains(&scheme) || Path::new(&format!("{scheme}:")).exists() {
+        return Ok(());
+    }
+    let hint = format!("write {scheme}://; a directory on this machine with that name is ./{scheme}:");
+    Err(CommandError::usage(format!("a URL has two slashes after '{scheme}:'")).hint(hint))
 }
 
 /// Refuses flags that would have no effect. `attribute_flags` has those for attributes of files, and whether each is

@@ -43,7 +43,15 @@ pub(super) struct OriginObjects {
     access: Access,
     records: Batcher<OriginObjectId, Option<OriginObject>>,
     /// All reads from one origin share its connections and its limit of requests.
-    sources: Mutex<HashMap<OriginId, Arc<OnceCell<ObjectSource>>>>,
+    sources: Mutex<HashMap<OriginId, Arc<OnceCell<OriginSource>>>>,
+}
+
+/// An origin that this client has opened.
+#[derive(Clone, Debug)]
+struct OriginSource {
+    objects: ObjectSource,
+    /// Whether its import had no credentials on purpose. No reader sends any then.
+    is_anonymous: bool,
 }
 
 impl OriginObjects {
@@ -67,23 +75,25 @@ impl OriginObjects {
     }
 
     pub async fn url(&self, object: &OriginObject) -> Result<String> {
-        Ok(self.source(object.origin).await?.url().join(&object.key).to_string())
+        Ok(self.source(object.origin).await?.objects.url().join(&object.key).to_string())
     }
 
     /// Reads bytes of the version of the object that was imported.
     pub async fn read(&self, object: &OriginObject, range: Range<u64>) -> Result<Bytes> {
         let source = self.source(object.origin).await?;
         let version = ObjectInfo::new(&object.key, object.size, object.etag.clone().unwrap_or_default());
-        source.read(&version, range).await.map_err(|error| explained(&error, source.url()))
+        source.objects.read(&version, range).await.map_err(|error| explained(&error, &source))
     }
 
-    async fn source(&self, id: OriginId) -> Result<ObjectSource> {
+    async fn source(&self, id: OriginId) -> Result<OriginSource> {
         let source = self.sources.lock().entry(id).or_default().clone();
         let open = || async {
             let record = self.session.origin(id).await?;
             let unknown = |error| Error::caused(ErrorKind::Protocol, format!("the options of {}", record.url), error);
-            let place = serde_json::from_str(&record.options).map_err(unknown)?;
-            ObjectSource::open(&ObjectUrl::parse(&record.url)?, &with_place_of(self.access.clone(), place))
+            let place: Access = serde_json::from_str(&record.options).map_err(unknown)?;
+            let (is_anonymous, access) = (place.anonymous, with_place_of(self.access.clone(), place));
+            let objects = ObjectSource::open(&ObjectUrl::parse(&record.url)?, &access);
+            objects.map(|objects| OriginSource { objects, is_anonymous })
         };
         source.get_or_try_init(open).await.cloned()
     }
@@ -91,16 +101,21 @@ impl OriginObjects {
 
 /// Adds the remedy to an error of an origin. The kinds of the origin would blame the file or the cluster: a missing
 /// file, moved content, or storage nodes to wait for.
-fn explained(error: &Error, origin: &ObjectUrl) -> Error {
+fn explained(error: &Error, origin: &OriginSource) -> Error {
+    // An origin does not record its directories, and files can be moved.
+    let url = shell_quoted(origin.objects.url().to_string());
+    let repeat = format!("repeat `torchfs import --lazy {url}` with its directory");
+    let reverts = "that also reverts files that were changed in TorchFS, which --dry-run lists";
     let (kind, remedy) = match error.kind() {
         ErrorKind::Stale | ErrorKind::NotFound => {
-            let command = format!("torchfs import --lazy {} DIR", shell_quoted(origin.to_string()));
-            (ErrorKind::DataLoss, format!("`{command}` imports changed objects; --delete also removes deleted ones"))
+            (ErrorKind::DataLoss, format!("{repeat}, and with --delete for deleted objects; {reverts}"))
+        }
+        ErrorKind::PermissionDenied if origin.is_anonymous => {
+            (ErrorKind::PermissionDenied, format!("{repeat}, with credentials and without --anonymous; {reverts}"))
         }
         ErrorKind::PermissionDenied => {
-            let remedy = "start this mount, agent or command with credentials for the origin \
-                          (TORCHFS_INSTANCE_CREDENTIALS=1 permits those of the instance), \
-                          or run `torchfs import --fill DIR` on a machine that has them";
+            let remedy = "start this mount, agent or command with credentials for the origin, \
+                          or store its directory with `torchfs import --fill` on a machine that has them";
             (ErrorKind::PermissionDenied, remedy.to_owned())
         }
         _ => (ErrorKind::Io, "read it again when this machine reaches the origin".to_owned()),

@@ -1,7 +1,7 @@
 //! [`AwsSigner`]: endpoint, region and credentials for S3, from options, variables and profiles, in this order.
 
 use super::aws_profile::{AwsProfile, CredentialProgram, checked_keys};
-use super::{INSTANCE_ORIGIN, checked_endpoint, credentials_error, refusal_hint, token_retries};
+use super::{INSTANCE_HINT, INSTANCE_ORIGIN, checked_endpoint, credentials_error, refusal_hint, token_retries};
 use crate::access::Access;
 use crate::object_url::is_plain_name;
 use crate::transport::{Connections, HttpRefusal, RequestSigner, StoreConnector, parse_uri, store_error};
@@ -26,6 +26,7 @@ pub(crate) struct AwsSigner {
     is_region_fixed: bool,
     /// With their origin, for messages.
     credentials: Option<(AwsCredentialProvider, String)>,
+    hint: String,
     pub(crate) connections: Arc<Connections>,
 }
 
@@ -39,14 +40,15 @@ impl AwsSigner {
         }
         let authorities = environment.path("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle").map(Into::into));
         let connections = Arc::new(Connections::new(authorities));
+        let endpoint = find_endpoint(access, &profile)?.filter(|endpoint| *endpoint != amazon_endpoint(&region));
+        let credentials =
+            if access.anonymous { None } else { find_credentials(access, &profile, &region, &connections)? };
+        let origin = credentials.as_ref().map(|(_, origin)| origin.as_str());
         Ok(AwsSigner {
             bucket: bucket.to_owned(),
-            endpoint: find_endpoint(access, &profile)?.filter(|endpoint| *endpoint != amazon_endpoint(&region)),
-            credentials: if access.anonymous {
-                None
-            } else {
-                find_credentials(access, &profile, &region, &connections)?
-            },
+            endpoint,
+            hint: refusal_hint(access, origin, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"),
+            credentials,
             region: RwLock::new(region.into()),
             is_region_fixed: access.region.is_some(),
             connections,
@@ -98,8 +100,7 @@ impl RequestSigner for AwsSigner {
     }
 
     fn hint(&self) -> String {
-        let origin = self.credentials.as_ref().map(|(_, origin)| origin.as_str());
-        refusal_hint(origin, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE")
+        self.hint.clone()
     }
 
     fn learn(&self, refusal: &HttpRefusal) -> Result<bool> {
@@ -171,8 +172,7 @@ fn find_credentials(
 fn profile_credentials(access: &Access, profile: &AwsProfile) -> Result<Option<AwsCredentialProvider>> {
     let program = |arguments: &[&str]| Some(Arc::new(CredentialProgram::new(arguments, access)) as _);
     if profile.get("credential_source").is_some_and(|source| source != "Environment") && !access.instance_credentials {
-        let message =
-            format!("the AWS profile {} uses the role of this machine; pass --instance-credentials", profile.name);
+        let message = format!("the AWS profile {} needs the instance metadata service; {INSTANCE_HINT}", profile.name);
         return Err(Error::new(ErrorKind::PermissionDenied, message));
     }
     if ["role_arn", "sso_session", "sso_start_url", "login_session"].iter().any(|name| profile.get(name).is_some()) {

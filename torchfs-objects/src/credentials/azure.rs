@@ -19,6 +19,7 @@ pub(crate) struct AzureSigner {
     pub(crate) endpoint: String,
     /// With their origin, for messages.
     credentials: Option<(AzureCredentialProvider, &'static str)>,
+    hint: String,
 }
 
 /// The value of AZURE_STORAGE_CONNECTION_STRING.
@@ -56,7 +57,10 @@ impl AzureSigner {
             format!("https://{account}.blob.{}", suffix.as_deref().unwrap_or("core.windows.net"))
         });
         let credentials = if access.anonymous { None } else { find_credentials(access, &connection, connections)? };
-        Ok(AzureSigner { account, endpoint: checked_endpoint(&endpoint)?, credentials })
+        let ways =
+            "set AZURE_STORAGE_KEY, AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_CONNECTION_STRING, or run `az login`";
+        let hint = refusal_hint(access, credentials.as_ref().map(|(_, origin)| *origin), ways);
+        Ok(AzureSigner { account, endpoint: checked_endpoint(&endpoint)?, credentials, hint })
     }
 }
 
@@ -73,9 +77,7 @@ impl RequestSigner for AzureSigner {
     }
 
     fn hint(&self) -> String {
-        let ways =
-            "set AZURE_STORAGE_KEY, AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_CONNECTION_STRING, or run `az login`";
-        refusal_hint(self.credentials.as_ref().map(|(_, origin)| *origin), ways)
+        self.hint.clone()
     }
 }
 

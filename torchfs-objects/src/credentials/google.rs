@@ -14,6 +14,7 @@ pub(crate) struct GoogleSigner {
     pub(crate) endpoint: String,
     /// With their origin, for messages.
     credentials: Option<(GcpCredentialProvider, String)>,
+    hint: String,
 }
 
 impl GoogleSigner {
@@ -21,10 +22,11 @@ impl GoogleSigner {
         let emulator = access.environment.get("STORAGE_EMULATOR_HOST");
         let emulator = emulator.map(|host| if host.contains("://") { host } else { format!("http://{host}") });
         let endpoint = access.endpoint.clone().or(emulator);
-        Ok(GoogleSigner {
-            endpoint: checked_endpoint(endpoint.as_deref().unwrap_or("https://storage.googleapis.com"))?,
-            credentials: if access.anonymous { None } else { find_credentials(access, connections)? },
-        })
+        let endpoint = checked_endpoint(endpoint.as_deref().unwrap_or("https://storage.googleapis.com"))?;
+        let credentials = if access.anonymous { None } else { find_credentials(access, connections)? };
+        let ways = "set GOOGLE_APPLICATION_CREDENTIALS, or run `gcloud auth application-default login`";
+        let hint = refusal_hint(access, credentials.as_ref().map(|(_, origin)| origin.as_str()), ways);
+        Ok(GoogleSigner { endpoint, credentials, hint })
     }
 }
 
@@ -39,8 +41,7 @@ impl RequestSigner for GoogleSigner {
     }
 
     fn hint(&self) -> String {
-        let origin = self.credentials.as_ref().map(|(_, origin)| origin.as_str());
-        refusal_hint(origin, "set GOOGLE_APPLICATION_CREDENTIALS, or run `gcloud auth application-default login`")
+        self.hint.clone()
     }
 }
 

@@ -8,11 +8,18 @@ mod aws_profile;
 pub(crate) mod azure;
 pub(crate) mod google;
 
+use crate::access::Access;
 use crate::transport::store_error;
 use http::HeaderValue;
 use object_store::RetryConfig;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use url::Url;
+
+pub(crate) const ANONYMOUS_HINT: &str = "--anonymous sends no credentials, so the data must be public";
+
+/// Mounts, agents and `cat` have no flags for buckets.
+const INSTANCE_HINT: &str =
+    "TORCHFS_INSTANCE_CREDENTIALS=1 permits the role of this machine, as does --instance-credentials of a copy";
 
 /// Checks an endpoint and returns it without a slash at its end. Errors do not repeat it: it may have a password.
 pub(crate) fn checked_endpoint(text: &str) -> Result<String> {
@@ -43,12 +50,13 @@ pub(crate) fn bearer_header(token: &str) -> Result<HeaderValue> {
 }
 
 /// The hint for a refused request. `origin` names the credentials that it had, and `ways` how to give some.
-fn refusal_hint(origin: Option<&str>, ways: &str) -> String {
+fn refusal_hint(access: &Access, origin: Option<&str>, ways: &str) -> String {
     match origin {
-        Some(origin) => format!("the credentials came from {origin}; public data may need --anonymous"),
-        None => format!(
-            "the request had no credentials: {ways}, or pass --instance-credentials to use the role of this machine"
-        ),
+        Some(origin) => {
+            format!("the credentials came from {origin}; public data may need a copy or import with --anonymous")
+        }
+        None if access.anonymous => ANONYMOUS_HINT.to_owned(),
+        None => format!("the request had no credentials: {ways}; {INSTANCE_HINT}"),
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::{ObjectPage, ObjectProvider, bare_etag, check_addressable, parse_page, relative_key};
 use crate::access::{Access, read_settings};
-use crate::credentials::{bearer_header, checked_endpoint};
+use crate::credentials::{ANONYMOUS_HINT, bearer_header, checked_endpoint};
 use crate::object_info::ObjectInfo;
 use crate::object_url::{HubRepository, ObjectUrl, UrlRoot, encode_component, encode_path};
 use crate::transport::{HttpTransport, LINKED_ETAG, RequestSigner, header, new_request, origin, parse_uri};
@@ -28,6 +28,7 @@ pub(crate) struct HubProvider {
 struct HubSigner {
     origin: String,
     token: Option<HeaderValue>,
+    is_anonymous: bool,
 }
 
 #[derive(Deserialize)]
@@ -55,7 +56,8 @@ impl HubProvider {
         let endpoint = access.endpoint.clone().or_else(|| access.environment.get("HF_ENDPOINT"));
         let endpoint = checked_endpoint(endpoint.as_deref().unwrap_or("https://huggingface.co"))?;
         let token = if access.anonymous { None } else { find_token(access)? };
-        let signer = Arc::new(HubSigner { origin: origin(&parse_uri(&endpoint)?), token });
+        let signer =
+            Arc::new(HubSigner { origin: origin(&parse_uri(&endpoint)?), token, is_anonymous: access.anonymous });
         Ok(HubProvider {
             url: url.clone(),
             access: access.clone(),
@@ -157,6 +159,7 @@ impl RequestSigner for HubSigner {
     fn hint(&self) -> String {
         let remedy = match self.token {
             Some(_) => "check the token in HF_TOKEN or of `hf auth login`, and accept the terms of a gated repository",
+            None if self.is_anonymous => ANONYMOUS_HINT,
             None => "a private or gated repository needs HF_TOKEN or `hf auth login`",
         };
         format!("check the name, which begins with hf://datasets/ for a dataset; {remedy}")

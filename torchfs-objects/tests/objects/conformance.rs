@@ -260,7 +260,7 @@ async fn wrong_keys_are_refused(server: &TestServer, secret_variable: &str, key_
         (name, value)
     };
     access.environment = server.variables(server.address()).into_iter().map(wrong).collect();
-    for (anonymous, hint) in [(false, key_variable), (true, "--instance-credentials")] {
+    for (anonymous, hint) in [(false, key_variable), (true, "--anonymous sends no credentials")] {
         access.anonymous = anonymous;
         let error = ObjectSource::locate(&server.url("bucket/data set/small"), &access).await.expect_err("refuses");
         assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");

@@ -81,15 +81,15 @@ async fn without_credentials_requests_are_anonymous_and_the_error_names_the_reme
     {
         let (request, error) = rig.attempt(url, &rig.access(&[("AZURE_STORAGE_ACCOUNT", "account")])).await;
         assert!(request.starts_with("/b?") && !request.contains("authorization"), "{request}");
-        assert!(
-            error.to_string().contains(variable) && error.to_string().contains("--instance-credentials"),
-            "{error}"
-        );
+        for remedy in [variable, "--instance-credentials", "TORCHFS_INSTANCE_CREDENTIALS=1"] {
+            assert!(error.to_string().contains(remedy), "{error}");
+        }
     }
     let mut anonymous = rig.access(&[("AWS_ACCESS_KEY_ID", "KEY"), ("AWS_SECRET_ACCESS_KEY", "SECRET-")]);
     anonymous.anonymous = true;
-    let (request, _) = rig.attempt("s3://b", &anonymous).await;
+    let (request, error) = rig.attempt("s3://b", &anonymous).await;
     assert!(request.starts_with("/b?") && !request.contains("authorization"), "{request}");
+    assert!(error.to_string().contains("--anonymous") && !error.to_string().contains("AWS_ACCESS_KEY_ID"), "{error}");
 }
 
 #[tokio::test]

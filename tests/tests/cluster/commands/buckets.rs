@@ -34,6 +34,8 @@ fn a_repository_and_files_of_a_web_server_are_imported() {
         (2, &["sync", "--checksum", &url, "/x"], "ETag"),
         (2, &["sync", "-p", &url, "/x"], "-p does not apply"),
         (2, &["sync", "--anonymous", "local", "/x"], "need a URL"),
+        (2, &["sync", "s3:/bucket", "/x"], "two slashes"),
+        (2, &["get", "/labels.csv", "s3:/bucket"], "two slashes"),
     ] {
         let refused = torchfs(code, words).stderr;
         assert!(refused.contains(reason), "{words:?}: {refused}");

@@ -139,6 +139,7 @@ async fn changed_deleted_and_refused_objects_give_errors_with_a_remedy() {
     let import = "torchfs import --lazy http://";
     let expected = [
         ("/0", ErrorKind::DataLoss, import),
+        ("/0", ErrorKind::DataLoss, "reverts files that were changed"),
         ("/1", ErrorKind::DataLoss, import),
         ("/2", ErrorKind::PermissionDenied, "credentials"),
     ];
