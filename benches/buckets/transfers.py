@@ -71,7 +71,7 @@ def round_trip(garage: Garage, options: argparse.Namespace) -> None:
 def import_rate(garage: Garage, options: argparse.Namespace) -> None:
     """torchfs sync against rclone copy to the local disk, with the same number of requests in flight"""
     dataset = dataset_of(garage, options)
-    print_head(f"import, {options.delay_ms} ms per request", "`torchfs sync`", "`rclone copy`", "ratio")
+    print_head(f"import, {options.delay_ms} ms per request", "`torchfs sync`", "`rclone copy`", "ratio", "with `sync` after it", "ratio")
     parts = [
         ("images", "PNG files, files/s", options.images),
         ("large", "large files, MB/s", options.large_files * options.large_mb),
@@ -80,9 +80,13 @@ def import_rate(garage: Garage, options: argparse.Namespace) -> None:
     fastest = [f"--transfers={options.requests}", "--fast-list", "--use-server-modtime", "--s3-no-head-object"]
     with proxied(options.delay_ms):
         for prefix, title, amount in (part for part in parts if part[2]):
+            os.sync()
             ours = torchfs_seconds("sync", f"--requests={options.requests}", f"s3://{dataset.bucket}/{prefix}", f"/rate/{prefix}")
             began, copy = time.monotonic(), new_directory()
             rclone("copy", *fastest, f"s3:{dataset.bucket}/{prefix}/", copy)
             theirs = time.monotonic() - began
+            os.sync()
+            durable = time.monotonic() - began
             expect_same(dataset.directory / prefix, copy)
-            print_row(title, f"{amount / ours:,.0f}", f"{amount / theirs:,.0f}", ratio(amount / ours, amount / theirs))
+            baselines = [cell for peer in (theirs, durable) for cell in (f"{amount / peer:,.0f}", ratio(peer, ours))]
+            print_row(title, f"{amount / ours:,.0f}", *baselines)
