@@ -529,6 +529,8 @@ Examples:
   torchfs policy set /datasets --ec 8+3
   torchfs policy set /checkpoints --keep-deleted 7d
   torchfs policy set /scratch --keep-deleted 0
+  torchfs policy set /scratch --write-back
+  torchfs policy set /scratch/results --write-back=off
 
 A policy applies to files written or deleted from then on, in the directory and below it.")]
 pub struct ProfileArgs {
@@ -555,7 +557,21 @@ pub enum PolicyAction {
         /// directory above
         #[arg(long, value_name = "TIME", group = "policy")]
         keep_deleted: Option<KeepTime>,
+        /// Makes small writes on mounts much faster: close(2) returns before the cluster has the file. If that machine
+        /// crashes, its last second of changes is lost, unless fsync(2) came after them
+        #[arg(long, value_name = "SWITCH", group = "policy", num_args = 0..=1, default_missing_value = "on", require_equals = true)]
+        write_back: Option<PolicySwitch>,
     },
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum PolicySwitch {
+    #[value(aliases = ["true", "yes"])]
+    On,
+    #[value(aliases = ["false", "no"])]
+    Off,
+    /// As in the directory above
+    Inherit,
 }
 
 #[derive(Debug, Args)]

@@ -158,7 +158,7 @@ pub mod traffic;
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, EpochOrder, ExistingFile, File,
     FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
-    RecordRange, Upload, UploadOptions, WarmOrder, Warming,
+    RecordRange, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
 };
 #[cfg(feature = "client")]
 pub use progress::Progress;

@@ -525,10 +525,11 @@ impl Filesystem for Adapter {
         reply.ok();
     }
 
-    /// Does nothing: names are durable when the call that creates them returns.
+    /// Waits for the write-back queue. Other names are durable when the call that creates them returns.
     fn fsyncdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.note(call(TracedOp::Fsyncdir, request, ino).through(handle));
-        reply.ok();
+        self.answer(call(TracedOp::Fsyncdir, request, ino).through(handle), reply, |volume, ino| async move {
+            volume.client.vfs().sync_inode(ino).await
+        });
     }
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {

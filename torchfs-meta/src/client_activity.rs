@@ -1,4 +1,4 @@
-//! [`ClientActivity`]: tracks when the leader last heard from clients that may hold locks.
+//! [`ClientActivity`]: tracks when the leader last heard from clients that may hold locks or delegations.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,6 +25,16 @@ impl ClientActivity {
     pub fn listen(&mut self, now: Instant, gap_max: Duration) {
         let gap = self.since.replace(now).map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
         self.listened += gap.min(gap_max);
+    }
+
+    /// How long this leader has received requests.
+    pub fn listened(&self) -> Duration {
+        self.listened
+    }
+
+    /// That time at the last request of a client, unless it is forgotten.
+    pub fn heard(&self, client: ClientId) -> Option<Duration> {
+        self.heard.get(&client).copied()
     }
 
     /// Returns the clients that were silent for longer than `expiry`.

@@ -4,7 +4,7 @@
 //! - keep stripe ids in reserve;
 //! - collect garbage, and give up stripes that were never committed;
 //! - drop earlier versions of files when the cluster is full;
-//! - expire locks of silent clients;
+//! - expire locks and delegations of silent clients;
 //! - let new metadata nodes vote;
 //! - assign shards to storage nodes for repair.
 
@@ -109,6 +109,7 @@ impl LeaderTasks {
             let recently = self.server.proposer.cluster_time().minus(DROPPED_AGE + DROPPED_RECENTLY);
             self.dropped_upto = state::orphans_key(recently);
             *self.server.client_activity.lock() = ClientActivity::default();
+            *self.server.recalls.lock() = Default::default();
             self.last_run = Instant::now();
         }
         // Every run must read the cluster clock, because it counts from reading to reading.
@@ -128,6 +129,7 @@ impl LeaderTasks {
         self.promote_member().await?;
         self.reserve_stripe_ids(term).await?;
         self.advance_horizon(term).await?;
+        self.server.expire_delegations().await?;
         self.expire_locks().await?;
         self.server.plan_repairs(term).await?;
         self.server.reclaim_versions(term, self.knows_open_files()).await?;

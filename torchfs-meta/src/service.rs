@@ -5,6 +5,7 @@
 
 mod health;
 mod numbers;
+mod recalls;
 
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
@@ -23,6 +24,7 @@ use async_trait::async_trait;
 use health::SurveyCache;
 use numbers::TermNumbers;
 use parking_lot::Mutex;
+use recalls::RecallTracker;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -76,6 +78,7 @@ pub struct MetadataServer {
     pub(crate) backup: OpenBackup,
     pub(crate) leases: Leases,
     numbers: TermNumbers,
+    pub(crate) recalls: Mutex<RecallTracker>,
     pub(crate) reclaim: Mutex<ReclaimProgress>,
 }
 
@@ -113,6 +116,7 @@ impl MetadataServer {
             backup: OpenBackup::default(),
             leases,
             numbers: TermNumbers::default(),
+            recalls: Mutex::default(),
             reclaim: Mutex::default(),
         }
     }
@@ -323,9 +327,11 @@ impl MetaService for MetadataServer {
     async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
+        self.check_delegations(&command).await?;
+        let delegates = recalls::delegated_directory(&command.op).is_some();
         let (client, changes_namespace) = (command.request.client, !command.op.touches().is_empty());
         let is_lock = command.op.ops().iter().any(|op| matches!(op, MetaOp::SetLock { .. }));
-        if is_lock && self.consensus.leading().is_some() {
+        if (is_lock || delegates) && self.consensus.leading().is_some() {
             self.client_activity.lock().note(client);
         }
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
@@ -338,6 +344,11 @@ impl MetaService for MetadataServer {
             // A retry changes nothing itself. It stands for the earlier change of the same client.
             let number = self.state.feed().last_change_by(client, position.index);
             self.leases.seen_by_others(client, number).await;
+        }
+        if delegates {
+            // The holder relies on its cache, so it must have seen what others have changed before.
+            let number = self.state.feed().last_change_by_others(client, position.index);
+            self.leases.seen_by_all(number).await;
         }
         Ok(if is_lock { reply.for_client(client) } else { reply })
     }
@@ -366,9 +377,9 @@ impl MetaService for MetadataServer {
                     ..state
                 }))
             }
+            _ if query.reads_names() => self.read_names(query).await,
             // These read many records; the others one or a few.
-            MetaQuery::List { .. }
-            | MetaQuery::Abandoned(_)
+            MetaQuery::Abandoned(_)
             | MetaQuery::StripeConditions(_)
             | MetaQuery::NodeShards { .. }
             | MetaQuery::BadShards
@@ -376,7 +387,6 @@ impl MetaService for MetadataServer {
             | MetaQuery::StripeRecords(_)
             | MetaQuery::StripeUsage(_)
             | MetaQuery::Open(_)
-            | MetaQuery::Resolve { .. }
             | MetaQuery::Versions { .. }
             | MetaQuery::Retention(_)
             | MetaQuery::Profile(_) => Ok(self.read(move |view| state::query(view, &query)).await?),

@@ -106,7 +106,7 @@ impl MetadataServer {
     }
 
     /// Bytes that the storage nodes use above the limit. Garbage does not count, because it is deleted soon.
-    fn excess_bytes(&self, term: u64) -> Result<u64> {
+    pub(crate) fn excess_bytes(&self, term: u64) -> Result<u64> {
         let view = self.state.view()?;
         let nodes = self.node_tracker.lock().for_term(term).candidates(&state::nodes(&*view)?, &[], usize::MAX);
         let (mut used, mut capacity) = (0, 0);

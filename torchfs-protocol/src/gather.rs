@@ -103,8 +103,6 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     }
 }
 
-impl<I, O> BatcherState<I, O> {}
-
 /// Serves batches until the queue is empty.
 async fn work<I: Send + 'static, O: Send + 'static>(shared: Arc<BatcherState<I, O>>) {
     let working = WorkerGuard(&shared);

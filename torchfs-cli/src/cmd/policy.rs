@@ -1,7 +1,7 @@
-//! `torchfs policy`: the erasure coding of new files in a directory, and how long deleted ones are kept.
+//! `torchfs policy`: the erasure coding of new files in a directory, how long deleted ones are kept, and write-back.
 
 use super::paths::find_path;
-use crate::args::{GlobalArgs, KeepTime, PolicyAction, ProfileArgs, RemotePath};
+use crate::args::{GlobalArgs, KeepTime, PolicyAction, PolicySwitch, ProfileArgs, RemotePath};
 use crate::exit::CommandResult;
 use crate::output::{self, duration_text};
 use std::io::Write;
@@ -18,9 +18,9 @@ pub async fn run(global: &GlobalArgs, args: ProfileArgs) -> CommandResult {
             let (client, path) = find_path(global, &path).await?;
             get(&client, &path).await.map_err(|failure| failure.context(&path))
         }
-        PolicyAction::Set { path, ec, keep_deleted } => {
+        PolicyAction::Set { path, ec, keep_deleted, write_back } => {
             let (client, path) = find_path(global, &path).await?;
-            set(&client, &path, ec, keep_deleted).await.map_err(|failure| failure.context(&path))?;
+            set(&client, &path, ec, keep_deleted, write_back).await.map_err(|failure| failure.context(&path))?;
             match ec {
                 Some(ec) => warn_if_too_few_nodes(global, &client, ec).await,
                 None => Ok(()),
@@ -39,6 +39,10 @@ async fn get(client: &Client, path: &RemotePath) -> CommandResult {
         let (retention, own) = client.namespace().retention(attr.ino).await?;
         writeln!(out, "deleted files are kept for {} ({})", retention_text(retention), source(own))?;
     }
+    let write_back = client.write_back(path.bytes()).await?;
+    if write_back.is_on || write_back.is_own {
+        writeln!(out, "write-back is {} ({})", if write_back.is_on { "on" } else { "off" }, source(write_back.is_own))?;
+    }
     Ok(out.flush()?)
 }
 
@@ -51,12 +55,26 @@ fn retention_text(retention: Duration) -> String {
     }
 }
 
-async fn set(client: &Client, path: &RemotePath, ec: Option<Profile>, keep: Option<KeepTime>) -> CommandResult {
+async fn set(
+    client: &Client,
+    path: &RemotePath,
+    ec: Option<Profile>,
+    keep: Option<KeepTime>,
+    write_back: Option<PolicySwitch>,
+) -> CommandResult {
     if let Some(profile) = ec {
         client.set_profile(path.bytes(), profile).await?;
     }
     if let Some(KeepTime(retention)) = keep {
         client.set_retention(path.bytes(), retention).await?;
+    }
+    if let Some(switch) = write_back {
+        let own = match switch {
+            PolicySwitch::On => Some(true),
+            PolicySwitch::Off => Some(false),
+            PolicySwitch::Inherit => None,
+        };
+        client.set_write_back(path.bytes(), own).await?;
     }
     Ok(())
 }

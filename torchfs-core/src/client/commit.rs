@@ -46,8 +46,8 @@ struct CommitSnapshot {
 }
 
 /// Restores the state before the commit on drop, unless the commit succeeded. This covers cancelled futures.
-struct CommitRollback<'a> {
-    open: Option<&'a SharedFile>,
+pub(super) struct CommitRollback<'a> {
+    pub open: Option<&'a SharedFile>,
 }
 
 impl Drop for CommitRollback<'_> {
@@ -93,6 +93,7 @@ impl File {
             }
         }
         if !self.open.state().is_dirty() {
+            self.client.vfs().sync_inode(self.ino()).await?;
             return Ok(self.merge_periodic_commits().await);
         }
         let is_all_new = self.open.state().change.keep == Some(0);
@@ -102,6 +103,9 @@ impl File {
             Err(error) => {
                 self.open.state().last_commit = LastCommit::Failed;
                 self.save_for_recovery(error).await;
+                if !error.kind().is_transient() {
+                    Box::pin(self.open.send_deferred(self.client.namespace())).await;
+                }
             }
         }
         committed.map(Some)
@@ -247,7 +251,7 @@ impl File {
             Some(version) => MetaOp::CommitIfVersion { ino, version, change },
             None => MetaOp::Commit { ino, change },
         };
-        let attr = self.client.namespace().apply_for_attr(commit).await?;
+        let attr = Box::pin(self.apply_commit(commit)).await?;
         Ok((made, attr))
     }
 

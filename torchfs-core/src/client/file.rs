@@ -188,12 +188,14 @@ impl File {
     }
 
     /// Commits all writes unless the file was opened for reading only, releases its [lock](File::lock), and closes it.
+    /// With [write-back](Client::allow_write_back), the commit may only be queued.
     ///
     /// # Errors
     /// See [`File::commit`], which leaves the file open for another attempt. After a failed `close`, the writes are lost
     /// unless there is another clone or open.
     pub async fn close(self) -> Result<Attr> {
-        let committed = if self.mode == OpenMode::Read { Ok(self.attr()) } else { self.commit().await };
+        let committed = if self.mode == OpenMode::Read { Ok(None) } else { self.commit_or_queue().await };
+        let committed = committed.map(|attr| attr.unwrap_or_else(|| self.attr()));
         let released = Box::pin(self.release_lock()).await;
         committed.and_then(|attr| released.map(|()| attr))
     }

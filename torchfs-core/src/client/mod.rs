@@ -11,6 +11,7 @@ mod catalog;
 mod cluster_source;
 mod commit;
 mod copy;
+mod deferred_attrs;
 mod file;
 mod file_lock;
 mod fill;
@@ -24,6 +25,7 @@ mod overlay;
 mod path;
 mod periodic;
 mod pins;
+mod queue;
 mod read;
 mod records;
 mod recover;
@@ -56,6 +58,7 @@ pub use fill::FillReport;
 pub use open_options::OpenOptions;
 pub use periodic::PeriodicCommits;
 pub use pins::Pin;
+pub use queue::WriteBackStats;
 pub use records::{RecordOrder, RecordRange};
 pub use recover::Recovered;
 pub use recovery_store::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
@@ -85,6 +88,7 @@ use cluster_source::ClusterSource;
 use filler::Filler;
 use parking_lot::Mutex;
 use pins::PinManager;
+use queue::ChangeQueue;
 use records::RecordOrders;
 use recovery_store::RecoveryStore;
 use reporter::OpenFileReporter;
@@ -93,8 +97,9 @@ use small::SmallWrites;
 use staging::Staging;
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
+use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_objects::Access;
 use upload_limit::UploadLimit;
@@ -158,6 +163,8 @@ struct Inner {
     /// Each [`StripeRetention`] holds a clone.
     retentions: Arc<()>,
     reporter: OpenFileReporter,
+    /// The write-back queue, once it is allowed. Dropping the guard commits it.
+    queue: OnceLock<(Arc<ChangeQueue>, DropGuard)>,
     /// The settings of connections to nodes. `None` for a client without a network.
     endpoint: Option<Endpoint>,
     /// Renews the client's certificate, follows the metadata nodes, and reports its unfinished writes.
@@ -449,6 +456,7 @@ impl ClientBuilder {
             requests,
             patience: self.patience,
             retentions: Arc::default(),
+            queue: OnceLock::new(),
             reporter: OpenFileReporter::start(client.clone(), interval),
             endpoint: connection.as_ref().map(|connection| connection.meta.endpoint().introducing(None)),
             _connection_tasks: connection.map_or_else(Vec::new, |ClusterConnection { renewal, members, meta }| {
@@ -566,6 +574,9 @@ impl Client {
     /// after a day. A commit that still refers to such a stripe fails with `Stale`.
     pub async fn release_uncommitted(&self, deadline: Duration) {
         let began = tokio::time::Instant::now();
+        if tokio::time::timeout(deadline, self.drain_queue()).await.is_err() {
+            return;
+        }
         // The stripes of the filler are about to be committed.
         if let Ok(_idle) = tokio::time::timeout(deadline, self.inner.filler.hold()).await {
             self.inner.stripes.release_uncommitted(deadline.saturating_sub(began.elapsed())).await;

@@ -91,6 +91,9 @@ impl File {
 
     /// Whether metadata knows a newer version than `base`, or other stripes of it. This file then reads from there.
     async fn is_outdated(&self, base: &FileContent) -> bool {
+        if base.is_queued() && self.client.drain_queue().await.is_err() {
+            return false;
+        }
         self.client.namespace().session().forget(self.ino());
         // Without an answer, another reader may still have learned the new version.
         timeout(META_DEADLINE, self.client.refresh(self.ino())).await.ok();

@@ -119,6 +119,9 @@ impl Client {
     ///
     /// With a path, bytes that no longer exist become holes, which [`Recovered`] lists.
     ///
+    /// The changes of a [queue](UnsavedWrite::is_queue) are repeated in their directories, or below the directory `path`.
+    /// If some would overwrite later changes, the others are stored and the error is `Conflict`.
+    ///
     /// # Errors
     /// `WrongCluster` if the write belongs to another cluster. Without a path: `Conflict` if the file has another
     /// version now, `NotFound` if it was deleted, `Corrupt` if the saved bytes are damaged, `DataLoss` if storage nodes
@@ -126,6 +129,10 @@ impl Client {
     pub async fn recover(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
         let record = &unsaved.record;
         self.check_cluster(unsaved).await?;
+        if unsaved.is_queue() {
+            let attr = Box::pin(self.recover_queue(unsaved, path)).await?;
+            return Ok(Recovered { attr, replaced: Vec::new(), lost: Vec::new() });
+        }
         let Some(path) = path else {
             let file = self.version_of(record).await?;
             file.truncate(record.visible.min(file.attr().size)).await?;

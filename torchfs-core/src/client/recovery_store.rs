@@ -12,7 +12,7 @@ use super::staging::Staging;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, InodeId, Version};
 use crate::layout::Stripe;
-use crate::meta::{Name, Timestamp};
+use crate::meta::{Name, Timestamp, WRITE_BACK_INODE};
 use crate::{cache, private_dir};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -189,6 +189,12 @@ impl UnsavedWrite {
         self.record.ino
     }
 
+    /// Whether these are the changes of a write-back queue, and not writes to one file. Its name then counts them.
+    #[must_use]
+    pub fn is_queue(&self) -> bool {
+        self.record.ino == WRITE_BACK_INODE
+    }
+
     /// A name of the file with the inode of its directory, if known.
     #[must_use]
     pub fn name(&self) -> Option<&(InodeId, Name)> {
@@ -247,6 +253,15 @@ impl UnsavedWrite {
         remove(&self.directory, &self.id)
     }
 
+    /// Reads what [`RecoveryStore::save_bytes`] has saved. Blocks on the disk.
+    pub(super) fn read_all(&self) -> Result<Vec<u8>> {
+        let read = |part: &SavedRange| match part.location {
+            RangeLocation::DataFile { crc32c } => self.read_saved(part.start..part.end, crc32c),
+            _ => Err(Error::new(ErrorKind::Corrupt, format!("a part of {} is not in its data file", self.id))),
+        };
+        Ok(self.record.parts.iter().map(read).collect::<Result<Vec<_>>>()?.concat())
+    }
+
     /// Reads a range that is in the data file. Blocks on the disk.
     ///
     /// # Errors
@@ -264,12 +279,15 @@ impl UnsavedWrite {
     }
 }
 
+/// Writes a data file, and returns its parts.
+type FillDataFile<'a> = dyn Fn(&File, &Path) -> Result<Vec<SavedRange>> + 'a;
+
 /// Stores writes that a client could not commit.
 #[derive(Debug)]
 pub(super) struct RecoveryStore {
     cache_dir: PathBuf,
     directory: PathBuf,
-    limit_bytes: u64,
+    pub limit_bytes: u64,
     pub cluster: ClusterId,
     turn: Mutex<()>,
     /// Files that may have saved writes. Most clients have none, and skip the disk when a file is deleted.
@@ -303,16 +321,45 @@ impl RecoveryStore {
     ///
     /// # Errors
     /// `TooLarge` if the pieces alone exceed the limit; otherwise errors of the operating system.
-    pub fn save(&self, staging: &Staging, mut record: RecoveryRecord, pieces: &[FilePiece]) -> Result<String> {
+    pub fn save(&self, staging: &Staging, record: RecoveryRecord, pieces: &[FilePiece]) -> Result<String> {
+        let bytes = pieces.iter().filter(|piece| is_staged(piece)).map(FilePiece::len).sum();
+        self.save_with(staging, record, bytes, &|file, path| {
+            pieces.iter().flat_map(split_piece).map(|piece| save_piece(file, path, piece)).collect()
+        })
+    }
+
+    /// As [`RecoveryStore::save`], for bytes that are in memory.
+    pub fn save_bytes(&self, staging: &Staging, record: RecoveryRecord, bytes: &[u8]) -> Result<String> {
+        self.save_with(staging, record, bytes.len() as u64, &|file, path| {
+            file.write_all_at(bytes, 0).io(|| format!("write {}", path.display()))?;
+            let starts = (0..).step_by(SAVED_PART_BYTES_MAX as usize);
+            let range = |(start, part): (u64, &[u8])| SavedRange {
+                start,
+                end: start + part.len() as u64,
+                location: RangeLocation::DataFile { crc32c: crc32c::crc32c(part) },
+            };
+            Ok(starts.zip(bytes.chunks(SAVED_PART_BYTES_MAX as usize)).map(range).collect())
+        })
+    }
+
+    /// Whether a saved write still exists. Blocks on the disk.
+    pub fn contains(&self, id: &str) -> bool {
+        path(&self.directory, id, "record").exists()
+    }
+
+    fn save_with(
+        &self,
+        staging: &Staging,
+        mut record: RecoveryRecord,
+        bytes: u64,
+        fill: &FillDataFile<'_>,
+    ) -> Result<String> {
         let _turn = self.turn.lock();
         private_dir::make_private(&self.directory)?;
-        self.make_room(pieces.iter().filter(|piece| is_staged(piece)).map(FilePiece::len).sum())?;
+        self.make_room(bytes)?;
         self.files.lock().insert(record.ino);
         let id = format!("{:08x}", rand::random::<u32>());
-        let saved = staging.with_room(0, || {
-            record.parts.clear();
-            self.write(&id, &mut record, pieces)
-        });
+        let saved = staging.with_room(0, || self.write(&id, &mut record, fill));
         if saved.is_err() {
             // If this fails, the next start removes the incomplete files.
             drop(remove(&self.directory, &id));
@@ -366,12 +413,10 @@ impl RecoveryStore {
         Ok(())
     }
 
-    fn write(&self, id: &str, record: &mut RecoveryRecord, pieces: &[FilePiece]) -> Result<()> {
+    fn write(&self, id: &str, record: &mut RecoveryRecord, fill: &FillDataFile<'_>) -> Result<()> {
         let path = path(&self.directory, id, "data");
         let file = File::create(&path).io(|| format!("make {}", path.display()))?;
-        for piece in pieces.iter().flat_map(split_piece) {
-            record.parts.push(save_piece(&file, &path, piece)?);
-        }
+        record.parts = fill(&file, &path)?;
         file.sync_all().io(|| format!("sync {}", path.display()))?;
         self.write_record(id, &encode(record)?)
     }

@@ -20,6 +20,7 @@ use std::time::SystemTime;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Stripes of one file that are encoded and sent in the background at a time, until writes meet more nodes.
 const FILE_UPLOADS_MIN: usize = 2;
@@ -34,6 +35,8 @@ pub(super) struct SharedFile {
     pub path: OnceLock<String>,
     /// Serialises commits.
     pub commit_turn: Semaphore,
+    /// Serialises the requests that change attributes.
+    pub attr_turn: tokio::sync::Mutex<()>,
     pub uploads: UploadLimit,
     state: Mutex<OpenFileState>,
     /// Set when an open requests a lock. After a lost lock, commits fail for as long as this file exists.
@@ -63,6 +66,28 @@ impl Drop for OpenLock {
     }
 }
 
+/// A change of attributes that waits for the first commit of a file.
+#[derive(Debug)]
+pub(super) struct DeferredAttrs {
+    /// Its times are all [`SetTime::At`].
+    pub change: AttrChange,
+    pub ctime: Timestamp,
+    /// Sends it if the commit is late.
+    pub _timer: AbortOnDropHandle<()>,
+}
+
+impl DeferredAttrs {
+    /// The mtime is also part of the [`SizeChange`].
+    fn show(&self, attr: &mut Attr) {
+        let AttrChange { mode, uid, gid, atime, mtime: _ } = self.change;
+        (attr.mode, attr.uid, attr.gid) = (mode.unwrap_or(attr.mode), uid.unwrap_or(attr.uid), gid.unwrap_or(attr.gid));
+        if let Some(SetTime::At(time)) = atime {
+            attr.atime = time;
+        }
+        attr.ctime = attr.ctime.max(self.ctime);
+    }
+}
+
 /// The saved copy of an open file's uncommitted writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RecoveryCopy {
@@ -79,6 +104,8 @@ pub(super) struct OpenFileState {
     pub change: SizeChange,
     /// Changes of size and times in the running commit.
     pub committing: Option<SizeChange>,
+    /// Attributes that metadata gets with the first commit.
+    pub deferred: Option<DeferredAttrs>,
     /// The newest version that this client knows. All opens of the inode read it.
     pub latest: Arc<FileContent>,
     /// Background uploads.
@@ -137,8 +164,7 @@ struct SharedBlock {
     used: usize,
 }
 
-/// Changes of size and times: first truncated, then extended. Mode and owner are not included: metadata stores them at
-/// once.
+/// Changes of size and times: first truncated, then extended. Mode and owner are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SizeChange {
     /// The smallest size that the file was truncated to.
@@ -191,11 +217,13 @@ impl SharedFile {
             path: OnceLock::new(),
             locks: OnceLock::new(),
             commit_turn: Semaphore::new(1),
+            attr_turn: tokio::sync::Mutex::default(),
             uploads: UploadLimit::new(FILE_UPLOADS_MIN),
             state: Mutex::new(OpenFileState {
                 overlay: Overlay::default(),
                 change: SizeChange::default(),
                 committing: None,
+                deferred: None,
                 latest: base,
                 tasks: JoinSet::new(),
                 background_uploads: BackgroundUploads::Enabled,
@@ -271,6 +299,7 @@ impl OpenFileState {
             // Opens move to that version once this client knows its content.
             Ordering::Greater => Attr { version, size, allocated, mtime, ..attr },
         };
+        self.deferred.iter().for_each(|deferred| deferred.show(&mut attr));
         if !self.is_dirty() {
             return attr;
         }

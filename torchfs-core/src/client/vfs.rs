@@ -19,7 +19,7 @@ const NAME_DEADLINE: Duration = Duration::from_secs(1);
 /// call them.
 #[derive(Clone, Copy, Debug)]
 pub struct Vfs<'a> {
-    client: &'a Client,
+    pub(super) client: &'a Client,
 }
 
 impl Vfs<'_> {
@@ -64,7 +64,12 @@ impl Vfs<'_> {
     /// # Errors
     /// Errors of metadata.
     pub async fn set_attr_inode(self, ino: InodeId, change: AttrChange) -> Result<Attr> {
+        let open = self.client.open_files().get(ino);
+        if let Some(open) = open {
+            return open.set_attr(self.client.namespace(), change).await;
+        }
         let attr = self.client.namespace().set_attr(ino, change.clone()).await?;
+        // It may have been opened meanwhile.
         if let Some(open) = self.client.open_files().get(ino) {
             open.state().apply_attr_change(&change, &attr);
         }

@@ -68,6 +68,12 @@ impl Client {
             Some(attr) => inode = inode.with_permissions_of(attr),
             None => {}
         }
+        if resolved.attr.is_none()
+            && let Some(attr) =
+                self.queue_file((resolved.parent, name.clone()), inode.clone(), std::slice::from_ref(&data)).await
+        {
+            return Ok(attr);
+        }
         let (profile, _) = self.namespace().profile(resolved.parent).await?;
         let stripes = if data.is_empty() { Vec::new() } else { self.stripes().write_all(profile, data).await? };
         let content = ContentChange { extents: in_order(&stripes), stripes, ..ContentChange::nothing() };

@@ -75,6 +75,17 @@ impl FileContent {
         FileContent { attr, provenance: Provenance::Cluster, extents, stripes, lazy, is_complete }
     }
 
+    /// A version whose bytes are still in the write-back queue. They have no location, so reading them fails.
+    pub(crate) fn queued(attr: Attr) -> Self {
+        let provenance = if attr.size == 0 { Provenance::Cluster } else { Provenance::Guess };
+        FileContent { provenance, ..FileContent::new(attr, Content::default()) }
+    }
+
+    /// Whether the version has bytes of a [queued](FileContent::queued) one.
+    pub(crate) fn is_queued(&self) -> bool {
+        self.provenance == Provenance::Guess && !self.is_complete
+    }
+
     /// A listing whose only entry is this version, for [`FileContent::of_entry`].
     #[must_use]
     pub fn into_listing(self, name: Name) -> Listing {

@@ -99,8 +99,8 @@ impl Namespace {
         self.watcher.subscribe()
     }
 
-    /// Ends the lease for good, and no longer keeps locks from expiring. A dropped client returns its lease in the
-    /// background. A process that ends without either delays the changes of others once, for at most a second.
+    /// Commits [queued](crate::Client::allow_write_back) changes, ends the lease for good, and no longer keeps locks from
+    /// expiring. A dropped client returns its lease in the background. A process that ends without either delays the changes of others once, for at most a second.
     pub async fn leave(&self) {
         self.watcher.leave().await;
     }

@@ -331,7 +331,7 @@ impl Volume {
         if change == AttrChange::default() {
             return self.attr(ino).await;
         }
-        let attr = self.client.vfs().set_attr_inode(ino, change).await?;
+        let attr = self.client.vfs().set_attr_or_defer(ino, change).await?;
         Ok(self.send(attr).await)
     }
 

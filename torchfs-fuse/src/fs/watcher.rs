@@ -19,8 +19,19 @@ pub async fn run(volume: &Volume) {
     tokio::join!(
         watch(volume, &inodes, &names),
         invalidate_inodes(volume, changed_inodes),
-        invalidate_names(volume, changed_names)
+        invalidate_names(volume, changed_names),
+        volume.client.vfs().on_refusals(|refused| forget_refused(volume, refused)),
+        volume.client.allow_write_back(),
     );
+}
+
+/// Makes the kernel forget changes that the write-back queue has given up. Older kernels keep names until they expire.
+fn forget_refused(volume: &Volume, inodes: &[InodeId]) {
+    for &ino in inodes.iter().filter(|ino| volume.kernel.has(**ino)) {
+        volume.kernel.mark_unknown(ino);
+        volume.kernel.invalidate_attributes(ino);
+    }
+    volume.kernel.expire_all_names();
 }
 
 async fn watch(volume: &Volume, inodes: &mpsc::Sender<Vec<InodeId>>, names: &mpsc::Sender<Vec<(InodeId, Name)>>) {

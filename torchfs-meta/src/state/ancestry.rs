@@ -23,7 +23,7 @@ const STEPS_MAX: usize = 32 * 1024;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ancestry {
     /// Number of directories above it.
-    depth: usize,
+    pub depth: usize,
     /// The profile of new files in it: its own, or that of the nearest directory above that has one.
     pub profile: Profile,
 }

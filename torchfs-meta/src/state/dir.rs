@@ -78,7 +78,7 @@ fn create_new(
 ) -> TxResult<Attr> {
     let above = ancestry::ancestry(tx, location.0, parent)?;
     ancestry::check_depth(tx, above, new.kind.kind())?;
-    let (ino, kind) = (inode::new_id(tx)?, new.kind.kind());
+    let (ino, kind) = (tx.given_inode.take().map_or_else(|| inode::new_id(tx), Ok)?, new.kind.kind());
     let directory = kind == FileKind::Directory;
     let inherited = if directory { parent.mode & SGID } else { 0 };
     let mut inode = InodeRecord {

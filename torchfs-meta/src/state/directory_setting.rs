@@ -33,14 +33,25 @@ pub(super) const RETENTION: DirectorySetting<u32> = DirectorySetting {
     cached: |cache| &cache.retentions,
 };
 
+/// Whether clients may queue changes.
+pub(super) const WRITE_BACK: DirectorySetting<bool> = DirectorySetting {
+    name: "write-back setting",
+    storage: SettingStorage::Table(keys::write_backs),
+    default: false,
+    reach: 1100,
+    cached: |cache| &cache.write_backs,
+};
+
 /// Forgets the settings of a directory that is deleted for good.
 pub(super) fn forget(tx: &mut Tx<'_>, directory: InodeId) -> TxResult<()> {
-    RETENTION.forget(tx, directory)
+    RETENTION.forget(tx, directory)?;
+    WRITE_BACK.forget(tx, directory)
 }
 
 /// The directories that the tables name, each with the name of the setting.
 pub(super) fn directories(tx: &Tx<'_>) -> TxResult<Vec<(InodeId, &'static str)>> {
-    Ok(RETENTION.table(tx)?.into_keys().map(|directory| (directory, RETENTION.name)).collect())
+    let retentions = RETENTION.table(tx)?.into_keys().map(|directory| (directory, RETENTION.name));
+    Ok(retentions.chain(WRITE_BACK.table(tx)?.into_keys().map(|directory| (directory, WRITE_BACK.name))).collect())
 }
 
 /// Maximum number of directories in a table. Most changes of names read all of them.

@@ -12,7 +12,7 @@ use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{directory_setting, origin, version};
+use super::{delegation, directory_setting, origin, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +41,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.locks(&tx)?;
     check.access(&tx)?;
     check.totals();
+    check.wrong.extend(delegation::faults(&tx)?);
     Ok(check.wrong)
 }
 

@@ -1,7 +1,7 @@
 //! The keys of all records: one prefix byte per table, then big-endian numbers. `docs/metadata-state.md` lists them.
 
 use super::tx::{TxResult, broken};
-use torchfs_protocol::meta::{ChangedObject, Name, OriginId, OriginObjectId, Timestamp, XattrName};
+use torchfs_protocol::meta::{ChangedObject, Name, OriginId, OriginObjectId, Timestamp, WRITE_BACK_INODE, XattrName};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, InodeId, NodeId, NodeUuid, ShardId, StripeId};
 
@@ -39,6 +39,7 @@ pub(super) const XATTR_TOTALS: u8 = 0x1b;
 pub(super) const ORIGINS: u8 = 0x1c;
 pub(super) const OBJECTS: u8 = 0x1d;
 pub(super) const ORIGIN_BYTES: u8 = 0x1e;
+pub(super) const RECALLS: u8 = 0x1f;
 
 pub(super) fn cluster() -> Vec<u8> {
     vec![META, 0]
@@ -90,6 +91,18 @@ pub(super) fn last_backup() -> Vec<u8> {
 
 pub(super) fn origin_totals() -> Vec<u8> {
     vec![META, 12]
+}
+
+pub(super) fn write_backs() -> Vec<u8> {
+    vec![META, 13]
+}
+
+pub(super) fn delegations() -> Vec<u8> {
+    vec![META, 14]
+}
+
+pub(super) fn recall(notice: InodeId) -> Vec<u8> {
+    number(RECALLS, notice.0)
 }
 
 pub(super) fn plain_access() -> Vec<u8> {
@@ -270,11 +283,15 @@ pub(super) fn answer(client: ClientId, sequence: u64) -> Vec<u8> {
 /// The inode or name that a record belongs to, if clients cache this kind of record.
 pub(super) fn subject(key: &[u8]) -> Option<ChangedObject> {
     let (table, rest) = key.split_first()?;
+    if *table == META {
+        return (key == write_backs()).then_some(ChangedObject::Inode(WRITE_BACK_INODE));
+    }
     let (number, name) = rest.split_first_chunk()?;
     let ino = InodeId(u64::from_be_bytes(*number));
     match *table {
         // A client that waits for a lock asks again when the queue has changed.
         INODES | EXTENTS | XATTRS | LOCK_QUEUES => Some(ChangedObject::Inode(ino)),
+        RECALLS => Some(ChangedObject::Inode(ino)),
         ENTRIES => Some(ChangedObject::Name(ino, Name::new(name).ok()?)),
         _ => None,
     }

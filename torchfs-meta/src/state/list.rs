@@ -2,7 +2,7 @@
 
 use super::record::{EntryRecord, InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, decode, fail, successor};
-use super::{extent, inode, keys, stripe, xattr};
+use super::{delegation, extent, inode, keys, stripe, xattr};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{DirEntry, Listing, Name, OriginObjectId};
@@ -44,6 +44,7 @@ pub(super) fn list(
             format!("a page of {limit} entries; 1 to {LIST_ENTRIES_MAX} are possible"),
         );
     }
+    delegation::check_names(tx, ino)?;
     inode::directory(tx, ino)?;
     let prefix = keys::entries(ino);
     let from = after.map_or_else(|| prefix.clone(), |after| successor(&keys::entry(ino, after)));

@@ -2,7 +2,7 @@
 
 use super::inode::edit_counters;
 use super::tx::{Tx, TxResult};
-use super::{format, keys};
+use super::{delegation, format, keys};
 use crate::kv::{KvRead, WriteBatch};
 use crate::settings::FORMAT_LEVEL_LISTED_ACCESS;
 use torchfs_protocol::meta::{BACKUP_HOLD, FORMAT_LEVEL, RestoredBackup, Timestamp};
@@ -69,6 +69,8 @@ pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Re
     use_meta_id(&mut tx, MetaId(last_id.0.saturating_add(SKIPPED_META_IDS)))?;
     edit_counters(&mut tx, |counters| counters.next_node = NodeId(counters.next_node.0.saturating_add(SKIPPED_NODES)))?;
     tx.put(keys::restored_backup(), &backup)?;
+    // Their holders may have used reserved numbers since the backup.
+    delegation::end(&mut tx, |_, _| true)?;
     // Storage nodes that were added since the backup must be able to register again.
     tx.delete(keys::listed_access());
     Ok(tx.into_batch())

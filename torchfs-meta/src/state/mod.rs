@@ -4,7 +4,8 @@
 //! map. Replicas that apply the same commands with the same times are equal byte for byte.
 //!
 //! - An entry has two times ([`EntryTimes`]). Ages are differences of cluster times. Files get the wall time.
-//! - A failed operation changes nothing but leaves its answer. Operations of a batch succeed or fail independently.
+//! - A failed operation changes nothing but leaves its answer. Operations of a batch succeed or fail independently,
+//!   unless it is a sequence.
 //! - Stored answers contain the texts of errors. A changed text makes replicas of different releases differ.
 //! - Every part of a [`Command`] is checked before use. No input causes a panic.
 //! - Permissions are not checked here, because the caller is unknown. Therefore chown does not clear the suid and sgid
@@ -15,6 +16,7 @@ mod balance;
 mod cluster;
 mod content;
 mod dedup;
+mod delegation;
 mod dir;
 mod directory_setting;
 mod extent;
@@ -41,6 +43,7 @@ mod repair_survey;
 mod resolve;
 mod retention;
 mod security;
+mod sequence;
 mod standalone;
 #[cfg(test)]
 mod state_test;
@@ -60,6 +63,7 @@ pub use balance::{BalancePlan, balance_plan, is_rebalancing};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
+pub(crate) use delegation::{blocking_delegation, delegations};
 pub use format::format_level;
 pub use fsck::fsck;
 pub(crate) use health::{StripeCounts, stripe_counts};
@@ -68,6 +72,7 @@ pub use lock::lock_holders;
 pub use members::{last_meta_id, restore, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
+pub(crate) use query::query_names;
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub(crate) use security::is_unlisted;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
@@ -76,6 +81,7 @@ pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
     horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
 };
+pub(crate) use tx::BlockingDelegation;
 pub use version::next_versions;
 
 use crate::kv::{KvRead, WriteBatch};
@@ -83,7 +89,7 @@ use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp,
 };
 use torchfs_protocol::settings::BATCH_OPS_MAX;
-use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::{Error, ErrorKind, InodeId, Result, StripeId};
 use tx::{Tx, TxError, TxResult, broken, fail};
 
 /// Maximum length of an error text in a stored answer.
@@ -144,6 +150,10 @@ fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult
         return Ok(answer);
     }
     tx.client = Some(command.request.client);
+    if let Some(blocking) = delegation::blocking(tx, &command.op)? {
+        // No answer is stored, so the client can repeat the request.
+        return Err(blocking.error().into());
+    }
     let answer = match &command.op {
         MetaRequest::Single(op) => attempt(tx, times, op)?.map(MetaResponse::Single),
         MetaRequest::Batch(ops) => batch(tx, times, ops)?,
@@ -157,14 +167,21 @@ fn batch(tx: &mut Tx<'_>, times: EntryTimes, ops: &[MetaOp]) -> TxResult<Result<
         let message = format!("batch of {} operations; at most {BATCH_OPS_MAX} are possible", ops.len());
         return Ok(Err(Error::new(ErrorKind::InvalidInput, message)));
     }
+    if let Some(response) = or_rollback(tx, |tx| sequence::apply(tx, times, ops))?.transpose() {
+        return Ok(response);
+    }
     let answers = ops.iter().map(|op| attempt(tx, times, op)).collect::<TxResult<Vec<_>>>()?;
     Ok(Ok(MetaResponse::Batch(answers)))
 }
 
-/// Runs one operation. If it fails, its writes are rolled back.
 fn attempt(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<Result<OpReply>> {
+    or_rollback(tx, |tx| run(tx, times, op))
+}
+
+/// Runs `work`. If it fails, its writes are rolled back.
+fn or_rollback<T>(tx: &mut Tx<'_>, work: impl FnOnce(&mut Tx<'_>) -> TxResult<T>) -> TxResult<Result<T>> {
     let savepoint = tx.savepoint();
-    match run(tx, times, op) {
+    match work(tx) {
         Ok(reply) => Ok(Ok(reply)),
         Err(TxError::Refused(error)) => {
             tx.rollback(savepoint);
@@ -215,7 +232,10 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         }
         MetaOp::SetXattr { ino, name, value, mode } => xattr::set(tx, times, *ino, name, value, *mode).map(done),
         MetaOp::RemoveXattr { ino, name } => xattr::remove(tx, times, *ino, name).map(done),
-        MetaOp::SetProfile { ino, profile } => inode::set_profile(tx, times, *ino, *profile).map(done),
+        MetaOp::SetProfile { ino, profile } => {
+            delegation::recall_all(tx)?;
+            inode::set_profile(tx, times, *ino, *profile).map(done)
+        }
         MetaOp::NestedBatch(_) => match op.added() {
             Some(op) => run_added(tx, times, op),
             None => fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves"),
@@ -248,6 +268,16 @@ fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<OpRep
             let attr = lazy_file::create(tx, times, (*parent, name), inode, *if_exists, object, xattr.as_ref())?;
             named(tx, *parent, attr)
         }
+        AddedOp::SetWriteBack { ino, write_back } => delegation::set_write_back(tx, *ino, *write_back).map(done),
+        AddedOp::Delegate { delegation, is_new, directory, time } => {
+            delegation::delegate(tx, times, (*delegation, *is_new), *directory, *time).map(OpReply::Attr)
+        }
+        AddedOp::ReserveInodes(id) => {
+            delegation::reserve_inodes(tx, *id).map(|first| OpReply::Stripes(StripeId(first)))
+        }
+        AddedOp::ReturnDelegation(id) => delegation::give_back(tx, *id).map(done),
+        AddedOp::RecallDelegation { delegation, revokes } => delegation::recall(tx, *delegation, *revokes).map(done),
+        AddedOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must be the first operation of a batch"),
         _ => broken(format!("the state machine cannot apply {op:?}")),
     }
 }

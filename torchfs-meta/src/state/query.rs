@@ -3,17 +3,17 @@
 use super::directory_setting::RETENTION;
 use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
-use super::tx::{Tx, TxResult, fail};
+use super::tx::{BlockingDelegation, Tx, TxResult, fail};
 use super::{
-    ancestry, dir, extent, health, list, lock, moved, origin, resolve, security, stripe, totals, undelete, version,
-    xattr,
+    ancestry, delegation, dir, extent, health, list, lock, moved, origin, resolve, security, stripe, totals, undelete,
+    version, xattr,
 };
 use crate::kv::KvRead;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{AddedQuery, Content, MetaQuery, Name, OriginObjectId, QueryReply};
-use torchfs_protocol::{ErrorKind, InodeId, Result, StripeId};
+use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result, StripeId};
 
 /// Answers a query. [`MetaQuery::FsStat`], [`MetaQuery::Status`] and [`MetaQuery::Health`] also need data from
 /// heartbeats and are `Unsupported` here: see [`totals`](super::totals()), [`fs_stat`](super::fs_stat()) and
@@ -25,6 +25,9 @@ pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
     let tx = Tx::new(view);
     if let Some(query) = AddedQuery::of(query) {
         return Ok(answer_added(&tx, &query)?);
+    }
+    if let Some((client, query)) = query.holder() {
+        return query_names(view, Some(client), &query)?.map_err(BlockingDelegation::error);
     }
     match query {
         MetaQuery::Map => return totals::map(view).map(QueryReply::Map),
@@ -45,6 +48,18 @@ pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
         _ => {}
     }
     Ok(answer(&tx, query)?)
+}
+
+/// Answers a query for names, or returns the delegation that it must wait for. Those of `client` do not count.
+pub(crate) fn query_names(
+    view: &dyn KvRead,
+    client: Option<ClientId>,
+    query: &MetaQuery,
+) -> Result<Result<QueryReply, BlockingDelegation>> {
+    let mut tx = Tx::new(view);
+    tx.client = client;
+    let answer = answer(&tx, query);
+    tx.blocking.get().map_or_else(|| Ok(Ok(answer?)), |blocking| Ok(Err(blocking)))
 }
 
 fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
@@ -101,6 +116,7 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
 fn answer_added(tx: &Tx<'_>, query: &AddedQuery) -> TxResult<QueryReply> {
     Ok(match query {
         AddedQuery::Origin(id) => AddedQuery::reply(&origin::get(tx, *id)?)?,
+        AddedQuery::WriteBack(ino) => AddedQuery::reply(&delegation::setting(tx, *ino)?)?,
         AddedQuery::OriginObjects(ids) => AddedQuery::reply(&origin::objects(tx, ids)?)?,
         AddedQuery::OriginTotals => AddedQuery::reply(&origin::totals(tx)?)?,
         _ => return fail(ErrorKind::Unsupported, format!("the state cannot answer {query:?}")),
@@ -108,6 +124,7 @@ fn answer_added(tx: &Tx<'_>, query: &AddedQuery) -> TxResult<QueryReply> {
 }
 
 fn lookup(tx: &Tx<'_>, parent: InodeId, name: &Name) -> TxResult<QueryReply> {
+    delegation::check_names(tx, parent)?;
     inode::directory(tx, parent)?;
     let entry = dir::existing(tx, (parent, name))?;
     Ok(QueryReply::Attr(inode::get_named(tx, entry.ino)?.attr(entry.ino)))

@@ -3,7 +3,7 @@
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, broken, decode, fail};
 use super::xattr::name_in;
-use super::{inode, keys};
+use super::{delegation, inode, keys};
 use torchfs_protocol::meta::{Name, Resolved};
 use torchfs_protocol::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use torchfs_protocol::{ErrorKind, InodeId};
@@ -67,6 +67,7 @@ impl PathWalk {
 
     /// Resolves one component. Returns the result if it was the last one and is not a directory.
     fn step(&mut self, tx: &Tx<'_>, name: Name, last: LastLink) -> TxResult<Option<Resolved>> {
+        delegation::check_names(tx, self.at)?;
         let is_last = self.todo.is_empty();
         let Some(entry) = inode::entry(tx, (self.at, &name))? else {
             if is_last {

@@ -7,9 +7,10 @@ use super::walk_cache::WalkCache;
 use crate::kv::{KeyValue, KvRead, WriteBatch};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use torchfs_protocol::meta::DelegationId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 
 /// The first byte of every record: its format version.
@@ -94,6 +95,26 @@ pub(super) struct Tx<'a> {
     pub(super) extent_chunks_read: usize,
     /// The first inode that the command has created.
     pub(super) first_new_inode: Option<InodeId>,
+    /// The reserved number that the next new name gets, in a sequence.
+    pub(super) given_inode: Option<InodeId>,
+    /// The delegation because of which a query was refused.
+    pub(super) blocking: Cell<Option<BlockingDelegation>>,
+}
+
+/// A delegation that a request of another client must wait for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BlockingDelegation {
+    pub id: DelegationId,
+    /// What the request needs of it.
+    pub ino: InodeId,
+}
+
+impl BlockingDelegation {
+    /// Clients repeat a request after this error.
+    pub fn error(self) -> Error {
+        let message = format!("another machine has not yet stored its changes of directory {} (write-back)", self.ino);
+        Error::new(ErrorKind::Unavailable, message)
+    }
 }
 
 /// A position in the undo list to roll back to.
@@ -112,6 +133,8 @@ impl<'a> Tx<'a> {
             client: None,
             extent_chunks_read: 0,
             first_new_inode: None,
+            given_inode: None,
+            blocking: Cell::new(None),
         }
     }
 

@@ -14,6 +14,7 @@ pub(super) struct WalkCache {
     pub steps: Cell<usize>,
     pub profiles: InheritedValues<Profile>,
     pub retentions: InheritedValues<u32>,
+    pub write_backs: InheritedValues<bool>,
 }
 
 impl WalkCache {

@@ -3,9 +3,10 @@
 //! Their encoding depends on the order of the variants, so append new ones, and give them their rules in `op.rs`. A
 //! variant may contain other operations only if its decoder limits the depth.
 
+use super::delegation::{DelegationId, SequenceStep};
 use super::name::{Name, XattrName};
 use super::origin::{OriginObject, OriginRecord};
-use super::types::{IfExists, NewInode};
+use super::types::{IfExists, NewInode, Timestamp};
 use crate::ids::InodeId;
 use serde::{Deserialize, Serialize};
 
@@ -34,5 +35,46 @@ pub enum AddedOp {
         object: OriginObject,
         /// An extended attribute to set with the content. Unlike the object's record, it stays when the file is filled.
         xattr: Option<(XattrName, Vec<u8>)>,
+    },
+    /// Sets whether clients may queue changes in a directory and below it. `None` inherits the parent's setting.
+    /// Recalls all delegations. Answers `Done`.
+    SetWriteBack {
+        /// The directory.
+        ino: InodeId,
+        /// The setting.
+        write_back: Option<bool>,
+    },
+    /// Adds a directory to the sender's delegation. Answers `Attr`, when the sender's lease covers all earlier changes.
+    /// Fails with `Conflict` if the directory cannot be delegated now, and with `Stale` if the delegation has ended.
+    Delegate {
+        /// The delegation.
+        delegation: DelegationId,
+        /// Whether this begins the delegation. It replaces an earlier one of the sender.
+        is_new: bool,
+        /// The directory.
+        directory: InodeId,
+        /// The sender's time, which must be within a minute of the leader's.
+        time: Timestamp,
+    },
+    /// Adds 4,096 unused inode numbers to the sender's delegation. Answers `Stripes` with the first number.
+    ReserveInodes(DelegationId),
+    /// Ends the sender's delegation, unless it is a later one. Answers `Done`.
+    ReturnDelegation(DelegationId),
+    /// Asks a holder to return its delegation. Answers `Done`. The leader proposes it.
+    RecallDelegation {
+        /// The delegation.
+        delegation: DelegationId,
+        /// Whether it ends now, because the holder is silent.
+        revokes: bool,
+    },
+    /// As the first operation of a batch, makes the batch a *sequence*: all its operations are applied, or none. They
+    /// may change only what is delegated. Answers `Done`.
+    Sequence {
+        /// The sender's delegation. The sequence fails with `Stale` if it has ended.
+        delegation: DelegationId,
+        /// One step for each further operation of the batch.
+        steps: Vec<SequenceStep>,
+        /// Whether the delegation ends with the sequence.
+        is_last: bool,
     },
 }

@@ -25,6 +25,9 @@ pub enum AddedQuery {
     OriginObjects(Vec<OriginObjectId>),
     /// What exists only at origins. Answers [`OriginTotals`](super::OriginTotals).
     OriginTotals,
+    /// The write-back setting of a directory, or of the directory of a file. Answers
+    /// [`WriteBackSetting`](super::WriteBackSetting).
+    WriteBack(InodeId),
 }
 
 impl AddedQuery {

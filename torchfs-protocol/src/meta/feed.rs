@@ -144,10 +144,20 @@ impl ChangeFeed {
     /// feed no longer has that change.
     #[must_use]
     pub fn last_change_by(&self, client: ClientId, number: u64) -> u64 {
+        self.last_change_of(|by| by == client, number)
+    }
+
+    /// As [`ChangeFeed::last_change_by`], for all other clients.
+    #[must_use]
+    pub fn last_change_by_others(&self, client: ClientId, number: u64) -> u64 {
+        self.last_change_of(|by| by != client, number)
+    }
+
+    fn last_change_of(&self, counts: impl Fn(ClientId) -> bool, number: u64) -> u64 {
         let recent = self.recent.lock();
         let mut before = recent.entries.iter().rev().skip_while(|(other, _)| *other > number);
         let last =
-            before.find(|(_, changed)| changed.by.client == client).map_or(recent.complete_after, |(other, _)| *other);
+            before.find(|(_, changed)| counts(changed.by.client)).map_or(recent.complete_after, |(other, _)| *other);
         last.min(number)
     }
 
@@ -171,11 +181,15 @@ impl ChangeFeed {
         self.since(watch.seen)
     }
 
-    /// Whether another client has changed something.
+    /// Whether another client has changed something, or the client itself so much that it must keep up.
     fn has_news(&self, watch: Watch) -> bool {
         let recent = self.recent.lock();
         let Some(seen) = recent.known(watch.seen) else { return true };
-        recent.after(seen).any(|(_, changed)| changed.by.client != watch.client)
+        let mut own = 0;
+        recent.after(seen).any(|(_, changed)| {
+            own += changed.what.len();
+            changed.by.client != watch.client || own >= WATCH_CHANGES_MAX / 2
+        })
     }
 
     /// Returns the changes after `seen`, or the first of them if there are many.

@@ -199,6 +199,15 @@ impl Leases {
     /// Waits until all other clients with a lease have seen change `number` by `client`, or their leases have ended.
     /// Takes at most one lease if clients follow the rules, and at most two in any case.
     pub async fn seen_by_others(&self, client: ClientId, number: u64) {
+        self.seen_except_by(Some(client), number).await;
+    }
+
+    /// As [`Leases::seen_by_others`], for all clients.
+    pub async fn seen_by_all(&self, number: u64) {
+        self.seen_except_by(None, number).await;
+    }
+
+    async fn seen_except_by(&self, client: Option<ClientId>, number: u64) {
         let mut moved = self.moved.subscribe();
         while let Some(end) = self.waits_for(client, number) {
             // After a change or a timeout, the loop checks again.
@@ -207,11 +216,11 @@ impl Leases {
     }
 
     /// Returns when the last lease ends that change `number` has to wait for.
-    fn waits_for(&self, client: ClientId, number: u64) -> Option<Instant> {
+    fn waits_for(&self, client: Option<ClientId>, number: u64) -> Option<Instant> {
         let now = Instant::now();
         let mut state = self.state.lock();
         let others_until = state.others_until;
-        let behind = state.holders.iter_mut().filter(|(other, holder)| **other != client && holder.seen < number);
+        let behind = state.holders.iter_mut().filter(|(other, holder)| Some(**other) != client && holder.seen < number);
         let ends = behind.map(|(_, holder)| {
             holder.awaited.get_or_insert(now);
             holder.until

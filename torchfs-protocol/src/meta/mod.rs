@@ -8,6 +8,7 @@ mod added_query;
 mod cache;
 #[cfg(any(test, feature = "test-util"))]
 pub mod conformance;
+mod delegation;
 mod feed;
 mod health;
 mod internal_op;
@@ -26,7 +27,8 @@ mod query;
 mod repair;
 mod request;
 mod session;
-mod session_origins;
+mod session_added;
+mod session_layer;
 mod session_storage;
 mod subdirectory;
 mod types;
@@ -35,6 +37,9 @@ mod versions;
 
 pub use added_op::AddedOp;
 pub use added_query::AddedQuery;
+#[doc(hidden)]
+pub use delegation::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, RESERVED_INODES, WRITE_BACK_INODE};
+pub use delegation::{DelegationId, FORMAT_LEVEL_WRITE_BACK, SequenceStep, WriteBackSetting};
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
@@ -55,6 +60,8 @@ pub use query::{MetaQuery, QueryReply};
 pub use repair::{RepairStatus, ShardMove};
 pub use request::{Command, MetaRequest, MetaResponse};
 pub use session::MetaSession;
+#[doc(hidden)]
+pub use session_layer::SessionLayer;
 pub use subdirectory::Subdirectory;
 pub use types::{
     Allocate, Allocation, Attr, AttrChange, ClusterMap, Content, ContentChange, DirEntry, FileKind, FsStat, Heartbeat,

@@ -5,6 +5,7 @@
 //! without a wildcard, so new operations belong to [`AddedOp`]. CONTRIBUTING.md lists the steps.
 
 use super::added_op::AddedOp;
+use super::delegation::FORMAT_LEVEL_WRITE_BACK;
 use super::feed::ChangedObject;
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
@@ -514,7 +515,12 @@ impl From<AddedOp> for MetaOp {
 impl AddedOp {
     /// The rows of [`MetaOp::rules`]. `file` and `cluster` are the usual rules for changes of files and of the cluster.
     fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
+        let write_back = OpRules { format_level: FORMAT_LEVEL_WRITE_BACK, is_batched: false, ..file };
         match self {
+            AddedOp::SetWriteBack { .. } | AddedOp::Sequence { .. } | AddedOp::ReturnDelegation(_) => write_back,
+            // While the disks are full, programs must get their errors at once.
+            AddedOp::Delegate { .. } | AddedOp::ReserveInodes(_) => OpRules { adds_records: true, ..write_back },
+            AddedOp::RecallDelegation { .. } => OpRules { format_level: FORMAT_LEVEL_WRITE_BACK, ..cluster },
             AddedOp::CreateOrigin(_) => OpRules { format_level: FORMAT_LEVEL_ORIGINS, adds_records: true, ..cluster },
             AddedOp::CreateLazy { object, xattr, .. } => {
                 let is_batched = object.extent_count() <= SHORT_CHANGE_MAX as u64
@@ -527,7 +533,11 @@ impl AddedOp {
     /// See [`MetaOp::touches`].
     fn touches(&self) -> Vec<ChangedObject> {
         match self {
-            AddedOp::CreateOrigin(_) => Vec::new(),
+            AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. } => {
+                vec![ChangedObject::Inode(*ino)]
+            }
+            AddedOp::CreateOrigin(_) | AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) => Vec::new(),
+            AddedOp::RecallDelegation { .. } | AddedOp::Sequence { .. } => Vec::new(),
             AddedOp::CreateLazy { parent, name, .. } => {
                 vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
             }
@@ -537,7 +547,9 @@ impl AddedOp {
     /// The inode numbers in the operation.
     fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
         match self {
-            AddedOp::CreateOrigin(_) => Vec::new(),
+            AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. } => vec![ino],
+            AddedOp::CreateOrigin(_) | AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) => Vec::new(),
+            AddedOp::RecallDelegation { .. } | AddedOp::Sequence { .. } => Vec::new(),
             AddedOp::CreateLazy { parent, .. } => vec![parent],
         }
     }

@@ -2,6 +2,7 @@
 //! batches concurrent requests, and has a typed method for each operation.
 
 use super::cache::MetaCache;
+use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
     Attr, AttrChange, ChangedObject, Command, Content, ContentChange, FileLock, IfExists, LeaseRequest, Listing,
@@ -17,7 +18,7 @@ use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -36,6 +37,7 @@ struct RequestSender {
     client: ClientId,
     numbers: Mutex<RequestNumbers>,
     program_watched: Mutex<Option<Instant>>,
+    layer: OnceLock<Weak<dyn SessionLayer>>,
 }
 
 #[derive(Debug, Default)]
@@ -71,7 +73,18 @@ macro_rules! expect_variant {
 pub(super) use expect_variant;
 
 impl RequestSender {
+    fn layer(&self) -> Option<Arc<dyn SessionLayer>> {
+        self.layer.get()?.upgrade()
+    }
+
     async fn send(&self, op: MetaRequest) -> Result<MetaResponse> {
+        match self.layer() {
+            Some(layer) => layer.send(op).await,
+            None => self.send_now(op).await,
+        }
+    }
+
+    async fn send_now(&self, op: MetaRequest) -> Result<MetaResponse> {
         let (sequence, answered_below) = {
             let mut numbers = self.numbers.lock();
             numbers.last += 1;
@@ -125,8 +138,8 @@ impl MetaSession {
     #[must_use]
     pub fn with_deadline(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
         let cache = Arc::new(MetaCache::new(store));
-        let (numbers, program_watched) = Default::default();
-        let sender = Arc::new(RequestSender { cache, client: ClientId::random(), numbers, program_watched });
+        let (numbers, program_watched, layer) = Default::default();
+        let sender = Arc::new(RequestSender { cache, client: ClientId::random(), numbers, program_watched, layer });
         let sends = sender.clone();
         let gather = Batcher::new(deadline, move |ops| {
             let sender = sends.clone();
@@ -153,6 +166,11 @@ impl MetaSession {
     /// # Errors
     /// The error of the operation.
     pub async fn apply(&self, op: MetaOp) -> Result<OpReply> {
+        if let Some(layer) = self.sender.layer()
+            && let Some(reply) = layer.accept(&op).await
+        {
+            return Ok(reply);
+        }
         let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
         let answer = waiting_for(WaitCause::Metadata, async {
             if op.rules().is_batched { self.gather.ask(op).await } else { self.sender.send_single(op).await }
@@ -250,7 +268,10 @@ impl MetaSession {
 
     /// Answers a query, from memory if possible.
     pub(super) async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.sender.cache.query(query).await
+        match self.sender.layer().filter(|layer| !layer.is_empty()) {
+            Some(layer) => layer.query(query).await,
+            None => self.sender.cache.query(query).await,
+        }
     }
 
     /// [`MetaOp::Commit`].
@@ -314,7 +335,9 @@ impl MetaSession {
     /// [`MetaSession::watch`] for the client's own task. It asks for a lease only if that is the `wish`.
     #[doc(hidden)]
     pub async fn watch_in_background(&self, seen: Option<u64>, wish: LeaseRequest) -> Result<WatchAnswer> {
-        self.sender.cache.watch(Watch { client: self.sender.client, seen, wish }).await
+        let changes = self.sender.cache.watch(Watch { client: self.sender.client, seen, wish }).await?;
+        self.sender.layer().inspect(|layer| layer.watched(&changes));
+        Ok(changes)
     }
 
     /// Whether the program calls [`MetaSession::watch`]. It may have to pass changes on before they are confirmed.
@@ -365,7 +388,10 @@ impl MetaSession {
     /// Returns the result of [`MetaSession::lookup`] if it is cached. Sends no request.
     #[must_use]
     pub fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr> {
-        self.sender.cache.remembered(parent, name)
+        match self.sender.layer().filter(|layer| !layer.is_empty()) {
+            Some(layer) => layer.remembered_entry(parent, name),
+            None => self.sender.cache.remembered(parent, name),
+        }
     }
 
     /// [`MetaQuery::Lookup`].
@@ -505,7 +531,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn conflicting_lock(&self, ino: InodeId, lock: FileLock) -> Result<Option<FileLock>> {
-        let answer = self.store().query(MetaQuery::Lock { ino, lock }).await?;
+        let answer = self.query(MetaQuery::Lock { ino, lock }).await?;
         expect_variant!(answer, QueryReply::Lock(conflict) => conflict)
     }
 
@@ -524,5 +550,46 @@ impl MetaSession {
     pub async fn security(&self) -> Result<SecurityState> {
         let answer = self.store().query(MetaQuery::Security).await?;
         expect_variant!(answer, QueryReply::Security(state) => state)
+    }
+}
+
+/// What a [`SessionLayer`] needs. These requests do not pass the layer.
+#[doc(hidden)]
+impl MetaSession {
+    /// Installs the layer. Does nothing if the session has one.
+    pub fn set_layer(&self, layer: Weak<dyn SessionLayer>) {
+        self.sender.layer.get_or_init(|| layer);
+    }
+
+    /// Commits what the layer has accepted, if there is one.
+    pub async fn close_layer(&self) {
+        if let Some(layer) = self.sender.layer() {
+            layer.close().await;
+        }
+    }
+
+    pub async fn send_below_layer(&self, request: MetaRequest) -> Result<MetaResponse> {
+        self.sender.send_now(request).await
+    }
+
+    pub async fn query_below_layer(&self, query: MetaQuery) -> Result<QueryReply> {
+        self.sender.cache.query(query).await
+    }
+
+    /// The cached answer to a query, if a lease guarantees it.
+    #[must_use]
+    pub fn leased_answer(&self, query: &MetaQuery) -> Option<Result<QueryReply>> {
+        self.sender.cache.leased_answer(query)
+    }
+
+    /// Whether the client has a lease now. Asking counts as a query, so the lease is renewed.
+    #[must_use]
+    pub fn has_lease(&self) -> bool {
+        self.sender.cache.has_lease()
+    }
+
+    /// Names this client in its queries from now on, so that they do not wait for its own delegations.
+    pub fn query_as_holder(&self) {
+        self.sender.cache.query_as_holder(self.sender.client);
     }
 }

@@ -4,12 +4,12 @@
 //! translated, so clients cannot leave the directory. `..` and absolute links end at its root.
 
 use super::{
-    Allocate, Allocation, Attr, ChangedObject, Command, FileKind, Heartbeat, HeartbeatReply, MembersReply,
+    AddedQuery, Allocate, Allocation, Attr, ChangedObject, Command, FileKind, Heartbeat, HeartbeatReply, MembersReply,
     MembersRequest, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, OpenFilesReport, QueryReply, Resolved,
     Watch, WatchAnswer,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::InodeId;
+use crate::ids::{ClientId, InodeId};
 use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use async_trait::async_trait;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ pub struct Subdirectory {
     inner: Arc<dyn MetaStore>,
     /// The directory's number in `inner`.
     ino: InodeId,
+    /// The client to name in queries: see [`MetaQuery::holder`].
+    holder: Option<ClientId>,
 }
 
 impl Subdirectory {
@@ -32,7 +34,7 @@ impl Subdirectory {
         let found = resolved(inner.query(query).await?)?;
         let attr = found.attr.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such directory in the cluster"))?;
         match attr.kind {
-            FileKind::Directory => Ok(Subdirectory { inner, ino: attr.ino }),
+            FileKind::Directory => Ok(Subdirectory { inner, ino: attr.ino, holder: None }),
             _ => Err(Error::new(ErrorKind::NotDirectory, "this is not a directory")),
         }
     }
@@ -63,7 +65,10 @@ impl Subdirectory {
         if let Some(ino) = query.inode_mut() {
             self.to_inner(ino);
         }
-        let mut answer = self.inner.query(query).await?;
+        if AddedQuery::of(&query) == Some(AddedQuery::WriteBack(InodeId::ROOT)) {
+            query = AddedQuery::WriteBack(self.ino).to_query()?;
+        }
+        let mut answer = self.inner.query(query.of_holder(self.holder)?).await?;
         match &mut answer {
             QueryReply::Attr(attr) => self.to_outer(&mut attr.ino),
             QueryReply::Resolved(Resolved { parent, attr, .. }) => {
@@ -172,6 +177,9 @@ impl MetaStore for Subdirectory {
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
+        if let Some((client, query)) = query.holder() {
+            return Subdirectory { inner: self.inner.clone(), ino: self.ino, holder: Some(client) }.query(query).await;
+        }
         match query {
             MetaQuery::Resolve { from, path, follow } => {
                 self.resolve(from, path, follow).await.map(QueryReply::Resolved)

@@ -70,6 +70,12 @@ impl Timestamp {
 }
 
 impl Timestamp {
+    /// Whether a client whose clock shows this time at `now` may date changes.
+    #[must_use]
+    pub fn is_near(self, now: Timestamp) -> bool {
+        self.since(now).max(now.since(self)) <= CLOCK_DIFFERENCE_MAX
+    }
+
     /// Returns the ctime after a commit at `now`. `self` is the ctime before, `mtime` the time of the last write, and
     /// `mtime_before` the mtime before the commit.
     ///
@@ -79,7 +85,7 @@ impl Timestamp {
     /// rely on the ctime.
     #[must_use]
     pub fn after_commit(self, mtime_before: Timestamp, mtime: SetTime, now: Timestamp) -> Timestamp {
-        let is_near = |time: Timestamp| time.since(now).max(now.since(time)) <= CLOCK_DIFFERENCE_MAX;
+        let is_near = |time: Timestamp| time.is_near(now);
         match mtime {
             SetTime::At(changed) if changed == mtime_before && is_near(self) => self,
             SetTime::At(changed) if is_near(changed) && is_near(self) => changed.max(self),

@@ -55,7 +55,8 @@ impl HashSupport {
 
 /// Whether the answer to a query contains stripes.
 pub(super) fn asks_for_stripes(query: &MetaQuery) -> bool {
-    matches!(query, MetaQuery::Open(_) | MetaQuery::List { extents: true, .. })
+    let of_holder = query.holder().map(|(_, query)| query);
+    matches!(of_holder.as_ref().unwrap_or(query), MetaQuery::Open(_) | MetaQuery::List { extents: true, .. })
 }
 
 pub(super) fn remove_from_request(request: &mut MetaRequest) {

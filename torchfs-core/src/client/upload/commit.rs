@@ -87,6 +87,14 @@ impl Client {
     }
 
     async fn commit_in_groups(&self, uploads: Vec<Result<StoredUpload>>) -> Vec<Result<Attr>> {
+        // Many files share their stripes and requests anyway.
+        if let [Ok((upload, parent, name))] = &uploads[..]
+            && upload.is_small()
+            && upload.check().is_ok()
+            && let Some(attr) = self.queue_file((*parent, name.clone()), upload.new_inode(), &upload.buffered).await
+        {
+            return vec![Ok(attr)];
+        }
         let mut results = Vec::with_capacity(uploads.len());
         let storing: Vec<_> = group(uploads).into_iter().map(|group| self.store_group(group).boxed()).collect();
         let (sender, mut stored) = tokio::sync::mpsc::channel(1);
@@ -222,10 +230,13 @@ impl Upload {
         Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
     }
 
+    fn new_inode(&self) -> NewInode {
+        NewInode { mode: self.options.mode & !self.client.umask() & 0o7777, ..self.client.new_inode(NewKind::File) }
+    }
+
     /// The operation that creates the file, or replaces an existing one.
     fn create(&self, parent: InodeId, name: Name, existing: Option<&Attr>) -> MetaOp {
-        let mode = self.options.mode & !self.client.umask() & 0o7777;
-        let inode = NewInode { mode, ..self.client.new_inode(NewKind::File) };
+        let inode = self.new_inode();
         let (inode, if_exists) = match existing {
             Some(attr) => (inode.with_permissions_of(attr), IfExists::Replace),
             None => (inode, IfExists::Fail),

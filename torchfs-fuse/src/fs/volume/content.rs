@@ -18,6 +18,14 @@ const SMALL_FILE_BYTES: u64 = 256 * 1024;
 /// Maximum number of files that [`Volume::commit_all`] commits at a time.
 const COMMITS_MAX: usize = 16;
 
+/// When a commit must be durable.
+#[derive(Clone, Copy, Debug)]
+enum CommitUrgency {
+    Now,
+    /// Within a second in a directory with write-back, otherwise now.
+    Later,
+}
+
 impl Volume {
     pub async fn read(&self, handle: u64, offset: u64, len: usize) -> Result<Bytes> {
         let open = match self.handles.get(handle)? {
@@ -103,7 +111,7 @@ impl Volume {
         match self.handles.get(handle)? {
             Handle::File(open) if open.writers.close(caller) => {
                 let _turn = open.commit_turn.lock().await;
-                if open.take_uncommitted() { self.commit_changed(&open).await } else { Ok(()) }
+                if open.take_uncommitted() { self.commit_changed(&open, CommitUrgency::Later).await } else { Ok(()) }
             }
             Handle::Schedule(open) if open.writers.close(caller) => self.announce(&open).await,
             _ => Ok(()),
@@ -120,17 +128,18 @@ impl Volume {
         };
         let _turn = open.commit_turn.lock().await;
         open.take_uncommitted();
-        self.commit_changed(&open).await
+        self.commit_changed(&open, CommitUrgency::Now).await
     }
 
-    /// Commits the changes of all handles, and waits for commits in progress. Returns the first failure.
+    /// Commits the changes of all handles, and waits for commits in progress and the queue. Returns the first failure.
     pub async fn commit_all(&self) -> Result<()> {
         let commit = |open: Arc<OpenFile>| async move {
             let _turn = open.commit_turn.lock().await;
-            if open.take_changed() { self.commit_changed(&open).await } else { Ok(()) }
+            if open.take_changed() { self.commit_changed(&open, CommitUrgency::Now).await } else { Ok(()) }
         };
         let commits = stream::iter(self.handles.writable_files()).map(commit).buffer_unordered(COMMITS_MAX);
-        commits.collect::<Vec<_>>().await.into_iter().collect()
+        let committed: Result<()> = commits.collect::<Vec<_>>().await.into_iter().collect();
+        committed.and(self.client.sync().await)
     }
 
     async fn announce(&self, open: &OpenSchedule) -> Result<()> {
@@ -139,9 +148,9 @@ impl Volume {
     }
 
     /// Commits for a close(2) or fsync(2), which reports a failure.
-    async fn commit_changed(&self, open: &OpenFile) -> Result<()> {
+    async fn commit_changed(&self, open: &OpenFile, durability: CommitUrgency) -> Result<()> {
         let began = Instant::now();
-        let committed = self.commit(&open.file).await;
+        let committed = self.commit(&open.file, durability).await;
         if open.file.attr().size < SMALL_FILE_BYTES {
             self.small_files_written.add(began.elapsed(), committed.is_err());
         }
@@ -174,7 +183,7 @@ impl Volume {
         }
         // The handle stays open until the commit is done, so that attributes include the data being committed.
         let turn = open.commit_turn.lock().await;
-        let committed = if open.take_changed() { self.commit(&open.file).await } else { Ok(()) };
+        let committed = if open.take_changed() { self.commit(&open.file, CommitUrgency::Later).await } else { Ok(()) };
         drop(turn);
         self.kernel.close(open);
         let ino = open.file.ino();
@@ -239,7 +248,7 @@ impl Volume {
             opened => opened?,
         };
         file.truncate(size).await?;
-        self.commit(&file).await
+        self.commit(&file, CommitUrgency::Now).await
     }
 
     /// Periodically commits data that is appended to files that stay open, until the result is dropped.
@@ -251,8 +260,12 @@ impl Volume {
         })
     }
 
-    async fn commit(&self, file: &File) -> Result<()> {
-        if let Some(attr) = self.client.namespace().locks().note_loss(file.ino(), file.commit_changes().await)? {
+    async fn commit(&self, file: &File, durability: CommitUrgency) -> Result<()> {
+        let committed = match durability {
+            CommitUrgency::Now => file.commit_changes().await,
+            CommitUrgency::Later => Box::pin(file.commit_or_queue()).await,
+        };
+        if let Some(attr) = self.client.namespace().locks().note_loss(file.ino(), committed)? {
             self.kernel.committed(attr.ino, attr.version);
             self.client.namespace().locks().committed(attr.ino, attr.version);
         }

@@ -54,14 +54,6 @@ pub struct AnswerCache {
 }
 
 impl AnswerKey {
-    /// The object that the part depends on.
-    pub fn subject(&self) -> ChangedObject {
-        match self {
-            AnswerKey::Entry(parent, name) => ChangedObject::Name(*parent, name.clone()),
-            key => ChangedObject::Inode(key.ino()),
-        }
-    }
-
     fn ino(&self) -> InodeId {
         match self {
             AnswerKey::Attr(ino)
@@ -122,7 +114,7 @@ impl AnswerCache {
         let told = CacheUpdates::by(request, response);
         let pieces: Vec<_> = told.pieces.into_iter().filter(|(key, _)| self.counts(key.slot(), sent)).collect();
         let made: Vec<_> = told.made.into_iter().filter(|ino| self.counts(slot(*ino, None), sent)).collect();
-        let directories: Vec<InodeId> = inodes(&touched).filter(|ino| self.knows_names(*ino)).collect();
+        let directories: BTreeSet<InodeId> = inodes(&touched).filter(|ino| self.knows_names(*ino)).collect();
         self.forget(&touched);
         let now = self.now;
         touched.iter().for_each(|change| self.changed_here[slot_of(change)] = now);

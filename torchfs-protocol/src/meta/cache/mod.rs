@@ -28,7 +28,7 @@ use directory_readahead::DirectoryReadahead;
 use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +43,8 @@ pub(super) struct MetaCache {
     store: Arc<dyn MetaStore>,
     state: Mutex<CacheState>,
     hits: InstanceCounter,
+    /// This client, once it has asked for a delegation.
+    holder: OnceLock<ClientId>,
 }
 
 #[derive(Debug, Default)]
@@ -76,9 +78,13 @@ impl CacheState {
         }
     }
 
+    fn has_lease(&self) -> bool {
+        self.silent_since.is_none() && self.lease.as_ref().is_some_and(Lease::holds)
+    }
+
     /// Whether the cache may answer.
     fn may_recall(&self) -> bool {
-        self.silent_since.is_some() || self.lease.as_ref().is_some_and(Lease::holds)
+        self.silent_since.is_some() || self.has_lease()
     }
 
     /// Returns the cached answer if the cache may answer.
@@ -166,7 +172,32 @@ impl Drop for SentRequest<'_> {
 
 impl MetaCache {
     pub fn new(store: Arc<dyn MetaStore>) -> Self {
-        MetaCache { store, state: Mutex::default(), hits: InstanceCounter::new(&CLIENT_METADATA_HITS) }
+        let hits = InstanceCounter::new(&CLIENT_METADATA_HITS);
+        MetaCache { store, state: Mutex::default(), hits, holder: OnceLock::new() }
+    }
+
+    /// Names the client in later queries.
+    pub fn query_as_holder(&self, client: ClientId) {
+        self.holder.get_or_init(|| client);
+    }
+
+    /// Sends a query to the store.
+    fn ask(&self, query: MetaQuery) -> impl Future<Output = Result<QueryReply>> + use<> {
+        let (store, holder) = (self.store.clone(), self.holder.get().copied());
+        async move { store.query(query.of_holder(holder)?).await }
+    }
+
+    /// Whether the lease holds. Asking keeps it from becoming idle.
+    pub fn has_lease(&self) -> bool {
+        let mut state = self.state.lock();
+        state.asked = Some(Instant::now());
+        state.has_lease()
+    }
+
+    /// Returns the cached answer if the lease holds.
+    pub fn leased_answer(&self, query: &MetaQuery) -> Option<Result<QueryReply>> {
+        let mut state = self.state.lock();
+        if state.has_lease() { state.answers.answer(query) } else { None }
     }
 
     /// The underlying store.
@@ -209,11 +240,11 @@ impl MetaCache {
             }
             state.seen.map(|_| state.answers.now())
         };
-        let Some(asked) = asked else { return waiting_for(WaitCause::Metadata, self.store.query(query)).await };
+        let Some(asked) = asked else { return waiting_for(WaitCause::Metadata, self.ask(query)).await };
         let answer = waiting_for(WaitCause::Metadata, async {
             tokio::select! {
                 biased;
-                answer = self.store.query(query.clone()) => Ok(answer),
+                answer = self.ask(query.clone()) => Ok(answer),
                 answer = self.recall_in_silence(&query) => Err(answer),
             }
         });
@@ -259,10 +290,10 @@ impl MetaCache {
 
     /// Lists a part of a directory whose names will probably be looked up next.
     fn list_ahead(self: &Arc<Self>, state: &mut CacheState, directory: InodeId, page: MetaQuery) {
-        let (asked, store, cache) = (state.answers.now(), self.store.clone(), Arc::downgrade(self));
+        let (asked, answer, cache) = (state.answers.now(), self.ask(page.clone()), Arc::downgrade(self));
         while state.listing.try_join_next().is_some() {}
         state.listing.spawn(async move {
-            let answer = store.query(page.clone()).await;
+            let answer = answer.await;
             let Some(cache) = cache.upgrade() else { return };
             let entries = match (&page, &answer) {
                 (MetaQuery::List { extents: true, .. }, Ok(QueryReply::Listing(listing))) => listing.entries.len(),

@@ -3,11 +3,12 @@
 use super::answer_part::{AnswerKey, AnswerPart};
 use crate::ids::InodeId;
 use crate::meta::{Attr, ChangedObject, FileKind, MetaOp, MetaRequest, MetaResponse, Name, OpReply};
+use rustc_hash::FxHashMap;
 
 /// The state after the operation, unless another change came between.
 #[derive(Debug, Default)]
 pub struct CacheUpdates {
-    pub pieces: Vec<(AnswerKey, AnswerPart)>,
+    pub pieces: FxHashMap<AnswerKey, AnswerPart>,
     /// Names that exist now. The directories may have further names.
     pub names: Vec<(InodeId, Name)>,
     /// New and empty directories.
@@ -28,8 +29,12 @@ impl CacheUpdates {
     fn add(&mut self, op: &MetaOp, reply: &OpReply) {
         // An operation may change what an earlier one of the same batch reported.
         if !self.pieces.is_empty() {
-            let touched: Vec<ChangedObject> = op.touches().into_iter().chain(reply.touches()).collect();
-            self.pieces.retain(|(key, _)| !touched.contains(&key.subject()));
+            for touched in op.touches().into_iter().chain(reply.touches()) {
+                self.pieces.remove(&match touched {
+                    ChangedObject::Inode(ino) => AnswerKey::Attr(ino),
+                    ChangedObject::Name(parent, name) => AnswerKey::Entry(parent, name),
+                });
+            }
         }
         match (op, reply) {
             (
@@ -59,6 +64,7 @@ impl CacheUpdates {
                 self.entry(*parent, name, moved);
                 self.removed.extend(other);
             }
+            (_, OpReply::Attr(attr)) => self.attr(attr),
             // An added operation may have created each name that it mentions.
             (MetaOp::NestedBatch(_), _) => {
                 for touched in op.touches() {
@@ -67,13 +73,12 @@ impl CacheUpdates {
                     }
                 }
             }
-            (_, OpReply::Attr(attr)) => self.attr(attr),
             _ => {}
         }
     }
 
     fn entry(&mut self, directory: InodeId, name: &Name, attr: &Attr) {
-        self.pieces.push((AnswerKey::Entry(directory, name.clone()), AnswerPart::Ino(attr.ino)));
+        self.pieces.insert(AnswerKey::Entry(directory, name.clone()), AnswerPart::Ino(attr.ino));
         self.names.push((directory, name.clone()));
         self.attr(attr);
     }
@@ -81,7 +86,7 @@ impl CacheUpdates {
     fn attr(&mut self, attr: &Attr) {
         // An inode without a name is deleted later, without notice to this client.
         if attr.nlink > 0 {
-            self.pieces.push((AnswerKey::Attr(attr.ino), AnswerPart::Attr(Box::new(attr.clone()))));
+            self.pieces.insert(AnswerKey::Attr(attr.ino), AnswerPart::Attr(Box::new(attr.clone())));
         }
     }
 }

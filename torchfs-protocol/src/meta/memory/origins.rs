@@ -10,6 +10,12 @@ use crate::meta::{
 impl NamespaceModel {
     pub(super) fn run_added(&mut self, op: &AddedOp) -> Result<OpReply> {
         match op {
+            AddedOp::SetWriteBack { .. }
+            | AddedOp::Delegate { .. }
+            | AddedOp::ReserveInodes(_)
+            | AddedOp::ReturnDelegation(_)
+            | AddedOp::RecallDelegation { .. }
+            | AddedOp::Sequence { .. } => fail(ErrorKind::Unsupported, "metadata in memory has no write-back"),
             AddedOp::CreateOrigin(origin) => self.create_origin(origin).map(done),
             AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
                 object.check()?;
@@ -55,6 +61,7 @@ impl NamespaceModel {
 
     pub(super) fn query_added(&self, query: &AddedQuery) -> Result<QueryReply> {
         match query {
+            AddedQuery::WriteBack(_) => AddedQuery::reply(&crate::meta::WriteBackSetting::default()),
             AddedQuery::Origin(id) => AddedQuery::reply(self.origin(*id)?),
             AddedQuery::OriginObjects(ids) => {
                 let extents = || self.inodes.values().flat_map(|inode| inode.extents.extents());

@@ -156,7 +156,7 @@ impl RequestHandler for MetaHandler {
 
     fn response_bytes(request: &MetaRpcRequest) -> usize {
         let (MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query }) = request else { return 0 };
-        match query {
+        match query.holder().as_ref().map_or(query, |(_, query)| query) {
             MetaQuery::List { .. } => LIST_BYTES_MAX,
             // A file of 1 TiB has about this many extents.
             MetaQuery::Open(_) => LIST_BYTES_MAX / 4,

@@ -1,7 +1,11 @@
-//! The methods of [`MetaSession`] for origins and their objects.
+//! The methods of [`MetaSession`] for added operations and queries.
 
-use super::{AddedOp, AddedQuery, MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+use super::{
+    AddedOp, AddedQuery, MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals,
+    WriteBackSetting,
+};
 use crate::error::{ErrorKind, Result};
+use crate::ids::InodeId;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +66,18 @@ impl MetaSession {
             // A leader of a release without origins has no such files.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(OriginTotals::default()),
             totals => totals,
+        }
+    }
+
+    /// [`AddedQuery::WriteBack`]. It does not wait for queued changes.
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn write_back_setting(&self, ino: InodeId) -> Result<WriteBackSetting> {
+        match self.query_added(AddedQuery::WriteBack(ino)).await {
+            // A leader of a release without write-back.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(WriteBackSetting::default()),
+            setting => setting,
         }
     }
 

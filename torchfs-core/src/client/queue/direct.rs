@@ -1,0 +1,116 @@
+//! Sends the changes that are not queued. Each waits for the queue before it, and keeps the queue from contradicting it.
+
+use super::ChangeQueue;
+use super::state::DirectRequest;
+use crate::error::{ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{AddedOp, ChangedObject, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
+use std::collections::BTreeSet;
+
+/// Whether a request may overtake the queue: it changes no files, or belongs to the queue.
+fn overtakes(request: &MetaRequest) -> bool {
+    let is_of_queue = |op: &MetaOp| matches!(op.added(), Some(AddedOp::Sequence { .. } | AddedOp::Delegate { .. }));
+    let changes_files =
+        |op: &MetaOp| matches!(op, MetaOp::SetLock { .. } | MetaOp::DropVersions(_)) || !op.touches().is_empty();
+    request.ops().first().is_some_and(is_of_queue) || !request.ops().iter().any(changes_files)
+}
+
+fn inodes<'a>(ops: impl Iterator<Item = &'a MetaOp>) -> BTreeSet<InodeId> {
+    ops.flat_map(MetaOp::touches).map(|(ChangedObject::Inode(ino) | ChangedObject::Name(ino, _))| ino).collect()
+}
+
+/// Keeps a request in [`QueueState::direct`](super::state::QueueState::direct) until it is dropped.
+struct DirectGuard<'a> {
+    queue: &'a ChangeQueue,
+    number: u64,
+    /// Whether the request may still take effect, or has outdated what the grant knows of directories.
+    ends_grant: bool,
+}
+
+impl Drop for DirectGuard<'_> {
+    fn drop(&mut self) {
+        let mut state = self.queue.state.lock();
+        let request = state.direct.remove(&self.number);
+        if let (Some(request), Some(grant)) = (request, &mut state.grant)
+            && self.ends_grant
+            && request.meets(grant)
+        {
+            grant.is_ending = true;
+            self.queue.return_needed.notify_one();
+        }
+        self.queue.direct_ended.send_replace(());
+    }
+}
+
+impl ChangeQueue {
+    pub(super) async fn send_in_order(&self, request: MetaRequest) -> Result<MetaResponse> {
+        if overtakes(&request) {
+            return self.namespace.send_below_layer(request).await;
+        }
+        let ops = || request.ops().iter();
+        let changes_settings = ops().any(|op| {
+            matches!(op, MetaOp::SetProfile { .. }) || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }))
+        });
+        let moves =
+            ops().any(|op| matches!(op, MetaOp::Rmdir { .. } | MetaOp::Rename { .. } | MetaOp::RestoreVersion { .. }));
+        let mut guard = self.begin_direct(DirectRequest {
+            inodes: inodes(ops()).into_iter().collect(),
+            is_broad: changes_settings || moves,
+        });
+        self.drain().await?;
+        if !changes_settings {
+            // Removals make the room that the refused changes may have lacked.
+            self.check_refusal(|| {
+                inodes(ops().filter(|op| !matches!(op, MetaOp::Unlink { .. } | MetaOp::Rmdir { .. })))
+            })
+            .await?;
+        }
+        let mut exposed: Vec<InodeId> =
+            ops().filter_map(|op| if let MetaOp::Link { ino, .. } = op { Some(*ino) } else { None }).collect();
+        guard.ends_grant = true;
+        let response = self.namespace.send_below_layer(request).await;
+        let is_unknown =
+            response.as_ref().is_err_and(|error| error.kind().is_transient() || error.kind() == ErrorKind::Io);
+        guard.ends_grant = changes_settings || is_unknown;
+        for reply in response.iter().flat_map(MetaResponse::outcomes).flatten() {
+            if let OpReply::Renamed { moved, other } = reply {
+                exposed.extend([moved.ino].into_iter().chain(*other));
+                // After an exchange, the other inode may be a directory too.
+                guard.ends_grant |=
+                    moved.kind == FileKind::Directory || other.is_some_and(|other| self.holds_directory(other));
+            }
+        }
+        let mut state = self.state.lock();
+        if let Some(grant) = &mut state.grant {
+            exposed.retain(|ino| grant.has_reserved(*ino));
+            grant.exposed.extend(exposed);
+        }
+        if changes_settings {
+            state.denials.forget();
+        }
+        drop(state);
+        response
+    }
+
+    fn begin_direct(&self, request: DirectRequest) -> DirectGuard<'_> {
+        let direct = &mut self.state.lock().direct;
+        let number = direct.last_key_value().map_or(0, |(last, _)| last + 1);
+        direct.insert(number, request);
+        DirectGuard { queue: self, number, ends_grant: false }
+    }
+
+    fn holds_directory(&self, ino: InodeId) -> bool {
+        self.state.lock().grant.as_ref().is_some_and(|grant| grant.directories.contains_key(&ino))
+    }
+
+    /// Fails if a refused queue is not settled, and one of the inodes was in it or has write-back.
+    pub(super) async fn check_refusal(&self, inodes: impl FnOnce() -> BTreeSet<InodeId>) -> Result<()> {
+        let Some(refusal) = self.unsettled_refusal().await else { return Ok(()) };
+        for ino in inodes() {
+            if refusal.inodes.contains(&ino) || self.namespace.write_back_setting(ino).await?.is_on {
+                return Err(refusal.error);
+            }
+        }
+        Ok(())
+    }
+}

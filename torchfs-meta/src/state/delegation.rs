@@ -1,0 +1,253 @@
+//! Delegations: which client alone may use the names in a directory, and which inode numbers it may give.
+//!
+//! One record has all delegations, so a request that meets none costs one read. A directory with a reserved number is
+//! delegated without an entry.
+
+use super::directory_setting::WRITE_BACK;
+use super::inode::{self, edit_counters};
+use super::record::InodeBody;
+use super::tx::{BlockingDelegation, Tx, TxResult, fail};
+use super::{EntryTimes, ancestry, keys};
+use crate::kv::KvRead;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use torchfs_protocol::meta::{
+    Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, MetaRequest, RESERVED_INODES,
+    Timestamp, WriteBackSetting,
+};
+use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
+
+/// Maximum number of holders. Their reservations stay below the rate of numbers that a new leader skips.
+const HOLDERS_MAX: usize = 128;
+/// Maximum number of directories and reservations of all holders. Each request for names reads all of them.
+const PARTS_MAX: usize = 2048;
+
+/// What one client holds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct DelegationRecord {
+    id: DelegationId,
+    directories: BTreeSet<InodeId>,
+    /// The first number of each reservation.
+    reservations: Vec<u64>,
+}
+
+type DelegationTable = BTreeMap<ClientId, DelegationRecord>;
+
+impl DelegationRecord {
+    pub fn has_reserved(&self, ino: InodeId) -> bool {
+        self.reservations.iter().any(|&first| (first..first + RESERVED_INODES).contains(&ino.0))
+    }
+
+    pub fn holds(&self, ino: InodeId) -> bool {
+        self.directories.contains(&ino) || self.has_reserved(ino)
+    }
+
+    fn parts(&self) -> usize {
+        self.directories.len() + self.reservations.len()
+    }
+}
+
+fn table(tx: &Tx<'_>) -> TxResult<DelegationTable> {
+    Ok(tx.get(&keys::delegations())?.unwrap_or_default())
+}
+
+fn put_table(tx: &mut Tx<'_>, table: &DelegationTable) -> TxResult<()> {
+    if table.is_empty() {
+        tx.delete(keys::delegations());
+        return Ok(());
+    }
+    tx.put(keys::delegations(), table)
+}
+
+fn of_others(tx: &Tx<'_>) -> TxResult<DelegationTable> {
+    let mut table = table(tx)?;
+    table.retain(|client, _| Some(*client) != tx.client);
+    Ok(table)
+}
+
+fn holder_of(table: &DelegationTable, ino: InodeId) -> Option<BlockingDelegation> {
+    table.values().find(|record| record.holds(ino)).map(|record| BlockingDelegation { id: record.id, ino })
+}
+
+/// Refuses a query for the names in a directory that another client holds, and notes the delegation.
+pub(super) fn check_names(tx: &Tx<'_>, directory: InodeId) -> TxResult<()> {
+    let Some(blocking) = holder_of(&of_others(tx)?, directory) else { return Ok(()) };
+    tx.blocking.set(Some(blocking));
+    Err(blocking.error().into())
+}
+
+/// The delegation of another client that has an inode which the request names, or to which one of its names leads.
+pub(super) fn blocking(tx: &Tx<'_>, request: &MetaRequest) -> TxResult<Option<BlockingDelegation>> {
+    let others = of_others(tx)?;
+    if others.is_empty() {
+        return Ok(None);
+    }
+    for touched in request.touches() {
+        let ino = match touched {
+            ChangedObject::Inode(ino) => Some(ino),
+            ChangedObject::Name(parent, name) => inode::entry(tx, (parent, &name))?.map(|entry| entry.ino),
+        };
+        if let Some(blocking) = ino.and_then(|ino| holder_of(&others, ino)) {
+            return Ok(Some(blocking));
+        }
+    }
+    Ok(None)
+}
+
+/// The delegation that a request of `client` must wait for.
+pub(crate) fn blocking_delegation(
+    view: &dyn KvRead,
+    client: ClientId,
+    request: &MetaRequest,
+) -> Result<Option<BlockingDelegation>> {
+    let mut tx = Tx::new(view);
+    tx.client = Some(client);
+    Ok(blocking(&tx, request)?)
+}
+
+/// All delegations with their holders, and whether they are recalled.
+pub(crate) fn delegations(view: &dyn KvRead) -> Result<Vec<(ClientId, DelegationId, bool)>> {
+    let tx = Tx::new(view);
+    table(&tx)?.into_iter().map(|(client, record)| Ok((client, record.id, is_recalled(&tx, record.id)?))).collect()
+}
+
+fn is_recalled(tx: &Tx<'_>, id: DelegationId) -> TxResult<bool> {
+    Ok(tx.get::<()>(&keys::recall(id.notice))?.is_some())
+}
+
+/// The delegation of the command's client.
+pub(super) fn own(tx: &Tx<'_>, id: DelegationId) -> TxResult<DelegationRecord> {
+    let own = table(tx)?.into_iter().find(|(client, record)| Some(*client) == tx.client && record.id == id);
+    let message = "the cluster has revoked the delegation, because it did not hear from this machine";
+    own.map_or_else(|| fail(ErrorKind::Stale, message), |(_, record)| Ok(record))
+}
+
+/// Stores the delegation of the command's client, which has grown.
+fn put_own(tx: &mut Tx<'_>, record: DelegationRecord) -> TxResult<()> {
+    if is_recalled(tx, record.id)? {
+        return fail(ErrorKind::Conflict, "the delegation is recalled");
+    }
+    let (mut table, own_parts) = (table(tx)?, record.parts());
+    table.extend(tx.client.map(|client| (client, record)));
+    let parts: usize = table.values().map(DelegationRecord::parts).sum();
+    if own_parts > DELEGATION_PARTS_MAX || parts > PARTS_MAX || table.len() > HOLDERS_MAX {
+        return fail(ErrorKind::Conflict, "too many directories are delegated");
+    }
+    put_table(tx, &table)
+}
+
+/// See [`AddedOp::Delegate`](torchfs_protocol::meta::AddedOp::Delegate).
+pub(super) fn delegate(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    (id, is_new): (DelegationId, bool),
+    directory: InodeId,
+    time: Timestamp,
+) -> TxResult<Attr> {
+    let setting = setting(tx, directory)?;
+    if !setting.is_on || setting.depth as usize > DELEGATED_DEPTH_MAX {
+        return fail(ErrorKind::Conflict, format!("directory {directory} has no write-back, or is too deep for it"));
+    }
+    if !time.is_near(times.wall) {
+        return fail(
+            ErrorKind::Conflict,
+            "the clock of this machine differs from that of the cluster by over a minute",
+        );
+    }
+    if is_new {
+        give_back(tx, id)?;
+        if table(tx)?.iter().any(|(client, record)| Some(*client) == tx.client || record.id.notice == id.notice) {
+            return fail(ErrorKind::Stale, "a later delegation exists");
+        }
+    }
+    let new = DelegationRecord { id, directories: BTreeSet::new(), reservations: Vec::new() };
+    let mut record = if is_new { new } else { own(tx, id)? };
+    record.directories.insert(directory);
+    put_own(tx, record)?;
+    // As after any change of the directory, clients with a lease forget its listings and the names that it lacks.
+    let inode = inode::directory(tx, directory)?;
+    inode::put(tx, directory, &inode)?;
+    Ok(inode.attr(directory))
+}
+
+/// See [`AddedOp::ReserveInodes`](torchfs_protocol::meta::AddedOp::ReserveInodes). Returns the first number.
+pub(super) fn reserve_inodes(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<u64> {
+    let mut record = own(tx, id)?;
+    let first = edit_counters(tx, |counters| {
+        counters.next_inode += RESERVED_INODES;
+        counters.next_inode - RESERVED_INODES
+    })?;
+    record.reservations.push(first);
+    put_own(tx, record).map(|()| first)
+}
+
+/// Ends the delegation of the command's client, unless it is later than `id`.
+pub(super) fn give_back(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
+    let sender = tx.client;
+    end(tx, |client, own| Some(client) == sender && own.number <= id.number)
+}
+
+/// See [`AddedOp::RecallDelegation`](torchfs_protocol::meta::AddedOp::RecallDelegation).
+pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId, revokes: bool) -> TxResult<()> {
+    if revokes {
+        return end(tx, |_, other| other == id);
+    }
+    if table(tx)?.values().any(|record| record.id == id) { tx.put(keys::recall(id.notice), &()) } else { Ok(()) }
+}
+
+/// Recalls all delegations, because their holders rely on the settings of directories above theirs.
+pub(super) fn recall_all(tx: &mut Tx<'_>) -> TxResult<()> {
+    table(tx)?.into_values().try_for_each(|record| tx.put(keys::recall(record.id.notice), &()))
+}
+
+/// Ends the chosen delegations.
+pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) -> bool) -> TxResult<()> {
+    let (ended, kept): (DelegationTable, _) =
+        table(tx)?.into_iter().partition(|(client, record)| is_chosen(*client, record.id));
+    // Watching clients see the deletion also if there was no recall.
+    ended.values().for_each(|record| tx.delete(keys::recall(record.id.notice)));
+    if ended.is_empty() { Ok(()) } else { put_table(tx, &kept) }
+}
+
+/// See [`AddedOp::SetWriteBack`](torchfs_protocol::meta::AddedOp::SetWriteBack).
+pub(super) fn set_write_back(tx: &mut Tx<'_>, ino: InodeId, write_back: Option<bool>) -> TxResult<()> {
+    inode::directory(tx, ino)?;
+    recall_all(tx)?;
+    WRITE_BACK.set(tx, ino, write_back)
+}
+
+/// See [`AddedQuery::WriteBack`](torchfs_protocol::meta::AddedQuery::WriteBack). It is off for an unknown inode:
+/// `NotFound` is the answer of releases without write-back.
+pub(super) fn setting(tx: &Tx<'_>, ino: InodeId) -> TxResult<WriteBackSetting> {
+    let mut setting = WriteBackSetting::default();
+    setting.is_used = WRITE_BACK.table(tx)?.into_values().any(|is_on| is_on);
+    let directory = match inode::find(tx, ino)?.map(|inode| inode.body) {
+        Some(InodeBody::File { directory: Some(directory), .. }) => directory,
+        _ => ino,
+    };
+    let Some(inode) = inode::find(tx, directory)?.filter(|inode| inode.nlink > 0) else { return Ok(setting) };
+    let InodeBody::Directory { profile, .. } = inode.body else { return Ok(setting) };
+    let found = WRITE_BACK.effective(tx, directory)?;
+    (setting.is_on, setting.is_own) = (found.value, found.distance == 0 && directory == ino);
+    if setting.is_on {
+        let above = ancestry::ancestry(tx, directory, &inode)?;
+        (setting.depth, setting.profile) = (above.depth as u32, (above.profile, profile.is_some()));
+    }
+    Ok(setting)
+}
+
+/// The violated rules of delegations, for [`fsck`](super::fsck()).
+pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
+    let (table, mut faults) = (table(tx)?, Vec::new());
+    for ino in table.values().flat_map(|record| &record.directories) {
+        if table.values().filter(|record| record.holds(*ino)).count() > 1 {
+            faults.push(format!("directory {ino} has several holders"));
+        }
+    }
+    for (key, _) in tx.scan(&[keys::RECALLS], &[keys::RECALLS + 1], usize::MAX)? {
+        if !table.values().any(|record| keys::recall(record.id.notice) == key) {
+            faults.push(format!("recall {key:02x?} has no delegation"));
+        }
+    }
+    Ok(faults)
+}

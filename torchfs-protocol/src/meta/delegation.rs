@@ -1,0 +1,96 @@
+//! Write-back in the metadata: the setting of a directory, delegations, and the sequences that their holders commit.
+//!
+//! A delegation gives one client the exclusive use of the names in some directories, and of some new inode numbers.
+//! Requests of other clients for these names wait until the holder has returned it.
+
+use super::query::MetaQuery;
+use super::types::{Attr, Timestamp};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{ClientId, InodeId};
+use crate::layout::Profile;
+use serde::{Deserialize, Serialize};
+
+/// From this format level on, directories can have write-back.
+pub const FORMAT_LEVEL_WRITE_BACK: u32 = 8;
+
+/// Number of inode numbers in one [reservation](super::AddedOp::ReserveInodes).
+pub const RESERVED_INODES: u64 = 4096;
+
+/// Maximum number of directories and reservations in one delegation. Directories with a reserved number do not count.
+pub const DELEGATION_PARTS_MAX: usize = 128;
+
+/// Maximum depth of a delegated directory. Each change in a sequence may walk to the root, and a command has a limited
+/// number of such steps.
+pub const DELEGATED_DEPTH_MAX: usize = 30;
+
+/// No file has this number. Watching clients see it change when the write-back setting of any directory changes.
+pub const WRITE_BACK_INODE: InodeId = InodeId(0);
+
+/// Names a delegation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelegationId {
+    /// A number that the holder has chosen for all its delegations, and that no file has. Watching clients see it change
+    /// when the delegation is recalled or ends. Unlike the holder's client id, it gives others no rights.
+    pub notice: InodeId,
+    /// Rises with each delegation of the holder, so that a late request cannot affect the next one.
+    pub number: u64,
+}
+
+/// What the holder has shown of one operation in a [sequence](super::AddedOp::Sequence).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SequenceStep {
+    /// When the holder accepted the operation. It takes the place of the leader's time.
+    pub time: Timestamp,
+    /// The inode after the operation, if its number is reserved. A new inode gets this number. Mode, owner, times and
+    /// version replace those that the operation gives it, so later changes of attributes need no operation.
+    pub shown: Option<Attr>,
+}
+
+/// The write-back setting in effect for a file or directory, and what a holder must know of that directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WriteBackSetting {
+    /// Whether clients may queue changes there.
+    pub is_on: bool,
+    /// Whether the directory itself sets it.
+    pub is_own: bool,
+    /// Whether any directory of the cluster has write-back.
+    pub is_used: bool,
+    /// Number of directories above the directory. Only if write-back is on, as the following field.
+    pub depth: u32,
+    /// The profile of new files, and whether the directory itself sets it.
+    pub profile: (Profile, bool),
+}
+
+impl Default for WriteBackSetting {
+    /// The setting in a cluster that does not use write-back.
+    fn default() -> Self {
+        WriteBackSetting { is_on: false, is_own: false, is_used: false, depth: 0, profile: (Profile::DEFAULT, false) }
+    }
+}
+
+impl MetaQuery {
+    /// Whether the query reads names, so that it waits for delegations.
+    #[must_use]
+    pub fn reads_names(&self) -> bool {
+        matches!(self, MetaQuery::Lookup { .. } | MetaQuery::List { .. } | MetaQuery::Resolve { .. })
+    }
+
+    /// The same query from a client that may hold a delegation, which it does not wait for. It travels as a path below
+    /// inode 0, which does not exist.
+    pub(super) fn of_holder(self, holder: Option<ClientId>) -> Result<MetaQuery> {
+        let Some(client) = holder.filter(|_| self.reads_names()) else { return Ok(self) };
+        let path = postcard::to_allocvec(&(client, self));
+        let path = path.map_err(|error| Error::caused(ErrorKind::Protocol, "encode a query", error))?;
+        Ok(MetaQuery::Resolve { from: WRITE_BACK_INODE, path, follow: false })
+    }
+
+    /// The client and its query, if a holder of delegations has sent this one.
+    #[must_use]
+    pub fn holder(&self) -> Option<(ClientId, MetaQuery)> {
+        let MetaQuery::Resolve { from: WRITE_BACK_INODE, path, .. } = self else { return None };
+        postcard::from_bytes(path).ok().filter(|(_, query): &(ClientId, MetaQuery)| {
+            query.reads_names() && !matches!(query, MetaQuery::Resolve { from: WRITE_BACK_INODE, .. })
+        })
+    }
+}
