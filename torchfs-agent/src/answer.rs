@@ -44,6 +44,13 @@ pub fn done() -> String {
     "{}".to_owned()
 }
 
+/// Adds `"queued": true` to a header.
+pub fn with_queued(header: &str) -> String {
+    let fields = header.strip_prefix('{').unwrap_or(header);
+    let separator = if fields == "}" { "" } else { "," };
+    format!(r#"{{"queued":true{separator}{fields}"#)
+}
+
 /// The errors of the entries of a request.
 #[derive(Debug, Default, Serialize)]
 pub struct EntryErrors {

@@ -62,6 +62,7 @@ pub fn stats(agent: &AgentState) -> String {
     report.stats.uptime_seconds = agent.began.elapsed().as_secs();
     (report.stats.opens, report.stats.operations_in_flight) =
         (counters.opens.load(Relaxed), counters.in_flight.load(Relaxed));
+    report.stats.small_files_written = counters.small_files_written.stats();
     let mut fields = json!(report);
     fields["agent"] = json!({
         "pid": agent.info.pid,

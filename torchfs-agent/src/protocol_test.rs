@@ -163,6 +163,18 @@ async fn a_handle_keeps_its_version_on_every_connection_and_ends_with_its_own() 
 }
 
 #[tokio::test]
+async fn without_write_back_no_answer_is_queued_and_small_files_are_counted() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    assert_eq!(peer.ok(json!({"op": "put", "files": [["a", 1]]}), b"a").await, json!({"errors": []}));
+    peer.ok(json!({"op": "put", "files": [["b", 1], ["c", 1]]}), b"bc").await;
+    assert_eq!(peer.ok(json!({"op": "sync"}), b"").await, json!({}));
+    let stats = peer.ok(json!({"op": "stats"}), b"").await;
+    assert_eq!(stats["small_files_written"]["requests"], 1);
+    assert_eq!(stats["write_back"]["committed_changes"], 0);
+}
+
+#[tokio::test]
 async fn an_upload_changes_nothing_before_its_commit() {
     let rig = AgentRig::start().await;
     let mut peer = rig.peer().await;

@@ -32,6 +32,7 @@ pub enum AgentOp {
     Seal,
     Commit,
     Put,
+    Sync,
     Announce,
     AnnounceRecords,
     Orders,
@@ -41,6 +42,14 @@ pub enum AgentOp {
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+impl AgentOp {
+    /// Whether it changes files or names, so that write-back may queue it.
+    pub fn changes_files(self) -> bool {
+        use AgentOp::{Commit, Copy, Mkdir, Put, Remove, Rename, Rmdir, Touch};
+        matches!(self, Mkdir | Rename | Copy | Remove | Rmdir | Touch | Commit | Put)
+    }
 }
 
 /// The fields of all requests. serde's tagged enums would refuse the surrogates in paths.

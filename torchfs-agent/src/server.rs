@@ -45,17 +45,18 @@ impl Default for AgentSettings {
 }
 
 /// Serves a client on the socket of `files`, until the agent is idle, a peer stops it, or `stop` is ready. `_running` is
-/// the result of [`AgentFiles::lock_running`], so a socket that exists is stale.
+/// the result of [`AgentFiles::lock_running`], so a socket that exists is stale. The client gets
+/// [write-back](Client::allow_write_back), and its queue is committed before this returns.
 ///
 /// # Errors
-/// If the socket cannot be created.
+/// If the socket cannot be created, or if queued changes could not be committed: see [`Client::sync`].
 pub async fn serve(
     client: Client,
     (files, _running): (&AgentFiles, &AgentLock),
     settings: AgentSettings,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
-    client.namespace().cache_metadata().await;
+    client.allow_write_back().await;
     let info = AgentInfo {
         protocol: PROTOCOL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -77,7 +78,7 @@ pub async fn serve(
     connections.shutdown().await;
     agent.handles.clear();
     tokio::join!(agent.release_discarded(), agent.client.namespace().leave());
-    Ok(())
+    agent.client.sync().await
 }
 
 /// Returns why no more connections are expected.

@@ -1,6 +1,6 @@
 //! Serves one connection: checks the peer, then answers one request after the other.
 
-use crate::answer::{RequestError, RequestResult, done};
+use crate::answer::{RequestError, RequestResult, done, with_queued};
 use crate::frame::FrameStream;
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState, reserve};
@@ -99,6 +99,7 @@ impl AgentSession {
             },
             AgentOp::List => Box::pin(names::list(&peer.client, request, stream)).await?,
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
+            _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
             _ => Box::pin(execute(peer, request, payload)).await,
         };
         let is_stopped = op == AgentOp::Stop && header.is_ok();
@@ -157,6 +158,16 @@ async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResu
     reserve(&agent.request_pool, payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
 }
 
+/// Executes a request that changes files. Its answer has `queued` if the change may not be durable.
+async fn execute_change(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
+    let queue = || peer.client.write_back_stats().unwrap_or_default();
+    let refused_before = queue().refused_changes;
+    let header = execute(peer, request, payload).await?;
+    let after = queue();
+    let is_durable = after.queued_changes == 0 && after.refused_changes == refused_before;
+    Ok(if is_durable { header } else { with_queued(&header) })
+}
+
 /// Executes a request that has one answer without a payload.
 async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
     let (agent, client) = (&*peer.agent, &peer.client);
@@ -175,6 +186,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Seal => writes::seal(agent, request).await,
         AgentOp::Commit => Box::pin(writes::commit(peer, request)).await,
         AgentOp::Put => Box::pin(writes::put(peer, request, payload)).await,
+        AgentOp::Sync => Box::pin(writes::sync(agent)).await,
         AgentOp::Announce => Box::pin(orders::announce(peer, payload)).await,
         AgentOp::AnnounceRecords => Box::pin(orders::announce_records(peer, request, payload)).await,
         AgentOp::Orders => Ok(orders::orders(agent)),

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use torchfs_core::Client;
 use torchfs_core::control::{self, ControlFile, OrderInput, ScheduleFile};
+use torchfs_core::latency::Latency;
 
 /// Memory that a connection may use for a request, and again for its answer, without a share of a pool.
 pub const OWN_BYTES: usize = 256 << 10;
@@ -65,6 +66,7 @@ pub struct AgentCounters {
     pub entries_read: AtomicU64,
     pub bytes_read: AtomicU64,
     pub bytes_written: AtomicU64,
+    pub small_files_written: Latency,
 }
 
 /// The process at the other end of one connection.

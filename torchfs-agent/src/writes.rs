@@ -1,4 +1,4 @@
-//! The requests that write content: `create`, `write`, `seal`, `commit`, `close`, `put` and `copy`.
+//! The requests that write content: `create`, `write`, `seal`, `commit`, `close`, `put`, `copy` and `sync`.
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, done, with_attributes};
 use crate::handles::{AgentHandle, OpenUpload, bad_handle};
@@ -8,10 +8,15 @@ use crate::state::{AgentPeer, AgentState};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::{ExistingFile, UploadOptions};
+use std::time::Instant;
+use torchfs_core::meta::Attr;
+use torchfs_core::{ExistingFile, Result, UploadOptions};
 
 /// Memory that `copy` needs: the stripe that it fills.
 pub const COPY_BYTES: usize = 16 << 20;
+
+/// Files below this size count as small in the statistics, as on a mount.
+const SMALL_FILE_BYTES: u64 = 256 << 10;
 
 fn options(request: &AgentRequest) -> RequestResult<UploadOptions> {
     let mut options = UploadOptions::default();
@@ -84,7 +89,9 @@ pub async fn commit(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
             None => errors.add(index, bad_handle(handle, "upload")),
         }
     }
+    let began = Instant::now();
     let results = peer.client.commit_uploads(uploads).await;
+    count_small_file(agent, began, &results);
     let has_failed = results.iter().any(Result::is_err);
     for ((index, ..), result) in held.into_iter().zip(results) {
         result.err().into_iter().for_each(|error| errors.add(index, error));
@@ -115,7 +122,24 @@ pub async fn put(peer: &AgentPeer, request: AgentRequest, mut payload: Bytes) ->
     peer.agent.counters.bytes_written.fetch_add(payload.len() as u64, Relaxed);
     let files = files.into_iter().map(|(path, len)| (path.0, payload.split_to(len))).collect();
     let _writing = peer.agent.writing.read().await;
-    Ok(peer.client.write_files(files, options).await.into_iter().collect::<EntryErrors>().header())
+    let began = Instant::now();
+    let results = peer.client.write_files(files, options).await;
+    count_small_file(&peer.agent, began, &results);
+    Ok(results.into_iter().collect::<EntryErrors>().header())
+}
+
+/// Counts a request that has waited for the commit of a single small file.
+fn count_small_file(agent: &AgentState, began: Instant, results: &[Result<Attr>]) {
+    if matches!(results, [Ok(attr)] if attr.size < SMALL_FILE_BYTES)
+        && agent.client.write_back_stats().is_none_or(|queue| queue.queued_changes == 0)
+    {
+        agent.counters.small_files_written.add(began.elapsed(), false);
+    }
+}
+
+pub async fn sync(agent: &AgentState) -> RequestResult {
+    agent.client.sync().await?;
+    Ok(done())
 }
 
 pub async fn copy(peer: &AgentPeer, request: AgentRequest) -> RequestResult {

@@ -133,7 +133,7 @@ pub enum CliCommand {
     Umount(UmountArgs),
     /// Start, list and stop the agents that serve Python without a mount
     Agent(AgentArgs),
-    /// List, store or delete writes that a mount could not store
+    /// List, store or delete writes that a mount or agent could not store
     Recover(RecoverArgs),
     /// Show statistics of a mount or agent: opens, cache hits and misses, requests and latencies
     #[command(arg(without_cluster()))]
@@ -438,9 +438,9 @@ pub struct UmountArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  torchfs recover                            list unsaved writes of all mounts
-  torchfs recover put 3f9a0c12               store into the original file
-  torchfs recover put 3f9a0c12 /rescued.ckpt store as a new file
+  torchfs recover                            list unsaved writes of all mounts and agents
+  torchfs recover put 3f9a0c12               store into the original file, or repeat queued changes
+  torchfs recover put 3f9a0c12 /rescued.ckpt store as a new file; queued changes go below a new directory
   torchfs recover put --append 3f9a0c12      append to the current file
   torchfs recover drop 3f9a0c12              delete
   torchfs recover --cache-dir /nvme/cache    for a mount with this --cache-dir
@@ -452,10 +452,15 @@ oldest are deleted. Full stripes of large files that were already sent stay on t
 Existing files are listed by inode number: `find /mnt/torchfs -inum N` finds the path.
 
 If the file has changed since, its unsaved writes can only be appended (--append) or stored as a new file. A new file \
-has zeros where the previous content is missing.")]
+has zeros where the previous content is missing.
+
+In a directory with write-back, a mount or agent queues changes. If the cluster refuses them, the whole queue is one \
+entry here. `put ID` repeats its changes in place, except those that would replace a file that was stored later. `put ID \
+/DIR` stores its files below /DIR, in subdirectories directory-INODE. Until `put` or `drop` has removed the entry, that \
+mount or agent refuses all changes but removals in directories with write-back.")]
 pub struct RecoverArgs {
-    /// Cache directory of the mount [default: those of all running mounts, and all below /var/cache/torchfs or
-    /// ~/.cache/torchfs]
+    /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
+    /// or ~/.cache/torchfs]
     #[arg(long, value_name = "DIR", global = true)]
     pub cache_dir: Option<PathBuf>,
     #[command(subcommand)]
@@ -477,7 +482,7 @@ pub enum RecoverAction {
         append: bool,
         #[arg(value_name = "ID")]
         id: String,
-        /// Target path [default: the original file]
+        /// Target path; a directory for queued changes [default: the original place]
         path: Option<OsString>,
     },
     /// Delete unsaved writes

@@ -153,9 +153,9 @@ fn commit_through(paths: Vec<PathBuf>, pid: u32) -> Result<bool> {
     });
     match answered.recv_timeout(END_DEADLINE) {
         Ok(Some(Ok(_))) => Ok(true),
-        Ok(Some(Err(error @ (Errno::IO | Errno::NOSPC | Errno::STALE)))) => {
-            Err(error).io(|| "unmounted, but files that are open elsewhere were not stored: see `torchfs recover`")
-        }
+        Ok(Some(Err(error @ (Errno::IO | Errno::NOSPC | Errno::STALE)))) => Err(error).io(
+            || "unmounted, but queued changes or files that are open elsewhere were not stored: see `torchfs recover`",
+        ),
         Ok(None | Some(Err(_))) => Ok(false),
         Err(_) => {
             let seconds = END_DEADLINE.as_secs();

@@ -37,7 +37,8 @@ pub enum AgentAction {
         #[arg(long)]
         json: bool,
     },
-    /// End the agent of the cluster. Its uncommitted writes are discarded, and its cache stays
+    /// End the agent of the cluster. Its write-back queue is committed, open uploads are discarded, and its cache
+    /// stays
     Stop {
         /// End the agents of all clusters
         #[arg(long)]

@@ -2,9 +2,10 @@
 
 mod launch;
 
+use super::unsaved::check_unsaved_writes;
 use super::{cannot_connect, disk_bytes, make_files_private, metas};
 use crate::args::{AgentAction, AgentArgs, AgentOptions, GlobalArgs};
-use crate::exit::{CommandError, CommandResult, Exit};
+use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, counted, json, size_text};
 use crate::signal::StopSignals;
 use serde::Serialize;
@@ -99,6 +100,12 @@ impl RunningAgent {
         Ok(agents.into_iter().filter(|agent| agent.info().cluster == cluster).collect())
     }
 
+    /// The cache directories of all agents of this user.
+    pub async fn cache_dirs() -> CommandResult<Vec<PathBuf>> {
+        let agents = RunningAgent::all().await?;
+        Ok(agents.iter().filter_map(|agent| agent.info().cache_dir.as_deref()).map(PathBuf::from).collect())
+    }
+
     /// The agent that Python would use, started with the settings of the environment if necessary.
     pub async fn ensure(global: &GlobalArgs) -> CommandResult<RunningAgent> {
         launch::ensure_running(global, &locate(global).await?.1, None).await
@@ -153,15 +160,17 @@ async fn stop_agents(global: &GlobalArgs, all: bool) -> CommandResult {
     if agents.is_empty() && !global.quiet {
         note!("no agent runs");
     }
+    let mut results = BatchResult::new("agent");
     for RunningAgent { files, connection } in agents {
-        let pid = connection.info().pid;
+        let (pid, cache_dir) = (connection.info().pid, connection.info().cache_dir.clone());
         // Programs that still use the agent start the next one only after this one has ended.
         let _starting = files.lock_starting(launch::START_DEADLINE).await?;
         connection.stop().await?;
         files.lock_running(END_DEADLINE).await.context(|| format!("process {pid} does not end"))?;
         remark!(global, "stopped the agent in process {pid}");
+        results.note(cache_dir.map_or(Ok(()), |dir| check_unsaved_writes(Path::new(&dir), pid)))?;
     }
-    Ok(())
+    results.finish()
 }
 
 async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSignals) -> CommandResult {
@@ -187,6 +196,8 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
     stop.before(super::finish_filling(&client, super::FILL_DEADLINE)).await;
     // The next agent must not begin before this process has left the cache directory.
     std::mem::forget(running);
+    // For a saved queue, this names the place.
+    client.cache_dir().map_or(Ok(()), |dir| check_unsaved_writes(dir, std::process::id()))?;
     Ok(served?)
 }
 

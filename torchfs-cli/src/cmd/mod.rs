@@ -48,6 +48,7 @@ mod trace;
 mod umount;
 mod undelete;
 mod unpack;
+mod unsaved;
 mod up;
 mod versions;
 mod warm;

@@ -6,7 +6,7 @@ mod log_file;
 pub use log_file::LogFile;
 
 use super::compact::run_daily;
-use super::recover::check_unsaved_writes;
+use super::unsaved::check_unsaved_writes;
 use super::{CLEANUP_DEADLINE, blocking, cannot_connect, disk_bytes, endpoint, make_files_private, metas, metrics};
 use crate::args::{GlobalArgs, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -88,7 +88,10 @@ impl RunningMount {
         stop.before(super::finish_filling(client, super::FILL_DEADLINE)).await;
         client.release_uncommitted(CLEANUP_DEADLINE).await;
         let cache_dir = client.cache_dir().unwrap_or(&self.cache_dir);
-        ended.and_then(|()| check_unsaved_writes(cache_dir, std::process::id()))
+        ended?;
+        check_unsaved_writes(cache_dir, std::process::id())?;
+        // This reports a refused queue that could not be saved.
+        stop.or_interrupted(async { Ok(client.sync().await?) }).await
     }
 
     async fn unmount(&self) -> CommandResult {

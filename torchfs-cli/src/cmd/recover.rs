@@ -1,17 +1,18 @@
-//! `torchfs recover`: writes to a mount that could not be stored in the cluster.
+//! `torchfs recover`: writes to a mount, and write-back queues, that could not be stored in the cluster.
 
+use super::agent::RunningAgent;
 use super::connect;
 use super::paths::{check_parent, find_path};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, counted, json, printable, short_time_text, size_text, table, time_text};
+use crate::output::{self, json, printable, short_time_text, size_text, table, time_text};
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::io::Write;
 use std::ops::Range;
-use std::path::Path;
+use std::path::PathBuf;
 use torchfs_core::blocking::blocking;
-use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite, unsaved_writes};
+use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite};
 use torchfs_core::config::UnsavedWrites;
 use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind};
@@ -20,10 +21,14 @@ use torchfs_fuse::cache_dirs;
 /// Maximum number of ranges in a message.
 const RANGES_SHOWN_MAX: usize = 3;
 
+const QUEUE_HINT: &str = "`torchfs recover put ID` repeats queued changes, and `drop ID` gives them up. Until then, \
+                          their mount or agent refuses changes in directories with write-back";
+
 pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
+    let of_agents = if args.cache_dir.is_some() { Vec::new() } else { agent_cache_dirs(global).await };
     let search = move || match args.cache_dir {
         Some(dir) => UnsavedWrites::in_directory(dir),
-        None => UnsavedWrites::of_user(cache_dirs()?),
+        None => UnsavedWrites::of_user([cache_dirs()?, of_agents].concat()),
     };
     let found = blocking(search).await?;
     match args.action.unwrap_or(RecoverAction::List { json: false }) {
@@ -32,6 +37,15 @@ pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
         RecoverAction::Put { id, path, .. } => put(global, one(&found, &id)?, path.as_deref()).await,
         RecoverAction::Drop { ids } => drop_all(&found, &ids),
     }
+}
+
+/// An agent that hangs must not keep a user from the writes of mounts.
+async fn agent_cache_dirs(global: &GlobalArgs) -> Vec<PathBuf> {
+    let found = Box::pin(RunningAgent::cache_dirs()).await;
+    if found.is_err() && !global.quiet {
+        note!("  hint: the agents could not be asked for their cache directories: see `torchfs agent status`");
+    }
+    found.unwrap_or_default()
 }
 
 /// The unsaved write with this id.
@@ -60,13 +74,17 @@ fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandRes
     } else {
         let mut rows = table(&["id", "when", "size", "written", "file", "why it was not stored"], "<<>><<");
         for aside in &found.whole {
-            let (size, written) = (size_text(aside.size()), size_text(aside.written_bytes()));
+            let size = if aside.is_queue() { "-".to_owned() } else { size_text(aside.size()) };
+            let written = size_text(aside.written_bytes());
             let why = printable(aside.why().as_bytes());
             rows.add_row([aside.id().to_owned(), short_time_text(aside.at()), size, written, file(aside), why]);
         }
         output::write_table(&mut out, &rows)?;
     }
     out.flush()?;
+    if !as_json && !global.quiet && found.whole.iter().any(UnsavedWrite::is_queue) {
+        note!("  hint: {QUEUE_HINT}");
+    }
     for dir in found.private.iter().filter(|_| !global.quiet) {
         note!("  hint: {} is private: use sudo torchfs recover --cache-dir {}", dir.display(), shell_quoted(dir));
     }
@@ -83,9 +101,10 @@ fn unreadable(record: &DamagedRecord) -> CommandError {
     CommandError::from(record.error().clone()).hint(hint)
 }
 
-/// The original file, for messages.
+/// The original file, or the number of queued changes, for messages.
 fn file(aside: &UnsavedWrite) -> String {
     match aside.name() {
+        Some((_, count)) if aside.is_queue() => format!("{} (write-back)", printable(count.as_bytes())),
         Some((_, name)) => format!("{} (inode {})", printable(name.as_bytes()), aside.ino()),
         None => format!("inode {}", aside.ino()),
     }
@@ -105,6 +124,8 @@ fn write_json(aside: &UnsavedWrite) -> impl Serialize {
         size: aside.size(),
         written_bytes: aside.written_bytes(),
         why: aside.why(),
+        /// Whether these are the changes of a write-back queue. `name` then counts them, and `ino` is 0.
+        is_queue: aside.is_queue(),
     }
 }
 
@@ -132,6 +153,10 @@ async fn put(global: &GlobalArgs, aside: &UnsavedWrite, path: Option<&OsStr>) ->
 }
 
 async fn append(global: &GlobalArgs, aside: &UnsavedWrite) -> CommandResult {
+    if aside.is_queue() {
+        let failure = CommandError::new(Exit::Usage, "these are changes of several files, and cannot be appended");
+        return Err(failure.context(aside.id()).hint(format!("`torchfs recover put {}` repeats them", aside.id())));
+    }
     let client = connect(global).await?;
     let stored = client.recover_append(aside).await;
     stored.map_err(|error| not_stored(error, aside, None).context(file(aside)))?;
@@ -154,7 +179,11 @@ fn not_stored(error: Error, aside: &UnsavedWrite, path: Option<&RemotePath>) -> 
     let failure = CommandError::from(error);
     let own = format!("`torchfs recover put {id} /PATH` stores the writes as a new file");
     match kind {
-        _ if path.is_some() => failure,
+        ErrorKind::Conflict if aside.is_queue() => failure.hint(format!(
+            "`torchfs recover put {id} /DIR` stores all saved files below a new directory; \
+             `torchfs recover drop {id}` gives up the rest"
+        )),
+        _ if path.is_some() || aside.is_queue() => failure,
         ErrorKind::Conflict if aside.is_append() => {
             failure.hint(format!("`torchfs recover put --append {id}` appends to the file; {own}"))
         }
@@ -177,21 +206,6 @@ fn drop_all(found: &UnsavedWrites, ids: &[String]) -> CommandResult {
         results.note(dropped)?;
     }
     results.finish()
-}
-
-/// Checks at the end of a mount whether it left unsaved writes.
-///
-/// # Errors
-/// If there are unsaved writes of the process `pid`.
-pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
-    let left = unsaved_writes(cache_dir)?.iter().filter(|aside| aside.pid() == pid).count();
-    if left == 0 {
-        return Ok(());
-    }
-    let files = counted(left as u64, "file", "files");
-    let message = format!("{files} could not be stored; the written data is kept in {}", cache_dir.display());
-    let hint = format!("`torchfs recover --cache-dir {}` lists and stores it", shell_quoted(cache_dir));
-    Err(CommandError::new(Exit::Failed, message).hint(hint))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::cache_owner::{CacheOwner, connect_agent};
 use super::paths::{MountPath, mount_error};
 use crate::args::{GlobalArgs, StatsArgs};
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{self, count_text, counted, json, micros_text, size_text};
+use crate::output::{self, count_text, counted, json, micros_text, printable, size_text};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use torchfs_core::config::url_path;
 use torchfs_core::content::OriginStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
-use torchfs_core::{Error, ErrorKind};
+use torchfs_core::{Error, ErrorKind, WriteBackStats};
 use torchfs_fuse::control::{MountReport, MountStats};
 
 /// Lines between repeated table headers.
@@ -94,6 +94,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     } else {
         write_text(out, owner, &report.stats, report.traffic)?;
         write_origin(out, report.origin.unwrap_or_default())?;
+        write_queue(out, &report.write_back.clone().unwrap_or_default())?;
     }
     Ok(out.flush()?)
 }
@@ -149,7 +150,7 @@ fn write_text(
         ("storage writes", asked.storage_writes),
     ];
     output::write_latencies(out, "requests", &latencies)?;
-    write_advice(out, &stats.small_files_written)
+    write_advice(out, owner, &stats.small_files_written)
 }
 
 fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()> {
@@ -183,18 +184,55 @@ fn write_origin(out: &mut impl Write, origin: OriginStats) -> io::Result<()> {
     }
 }
 
+/// Shows the write-back queue, if it was ever used.
+fn write_queue(out: &mut impl Write, queue: &WriteBackStats) -> io::Result<()> {
+    if *queue == WriteBackStats::default() {
+        return Ok(());
+    }
+    write!(out, "\nwrite-back: {} queued", counted(queue.queued_changes, "change", "changes"))?;
+    if queue.queued_changes > 0 {
+        write!(out, " with {}, the oldest for {} ms", size_text(queue.queued_bytes), count_text(queue.oldest_ms))?;
+    }
+    writeln!(out, "; {} delegated", counted(queue.directories, "directory", "directories"))?;
+    write!(
+        out,
+        "{} committed in {}; {}",
+        counted(queue.committed_changes, "change", "changes"),
+        counted(queue.commits, "request", "requests"),
+        counted(queue.recalls, "recall", "recalls"),
+    )?;
+    match queue.refused_changes {
+        0 => writeln!(out)?,
+        refused => writeln!(out, "; {} refused", counted(refused, "change", "changes"))?,
+    }
+    match &queue.refusal {
+        Some(refusal) => writeln!(out, "REFUSED: {}", printable(refusal.as_bytes())),
+        None => Ok(()),
+    }
+}
+
 /// Names a faster way if many small files were written one by one, as `cp -r`, `tar` and `rsync` do.
-fn write_advice(out: &mut impl Write, small: &LatencyStats) -> io::Result<()> {
+fn write_advice(out: &mut impl Write, owner: &CacheOwner, small: &LatencyStats) -> io::Result<()> {
     if small.requests < SMALL_FILES_MIN {
         return Ok(());
     }
+    let batches = match owner {
+        CacheOwner::Mount(_) => {
+            "To copy a directory, `torchfs sync` and `torchfs put -r` are many times as fast: see docs/mounting.md"
+        }
+        CacheOwner::Agent(_) => "`pipe` and `put` of fsspec store many files at once: see docs/fsspec.md",
+    };
     writeln!(out)?;
     writeln!(
         out,
-        "{} small files were written one by one, and each waited {} for the cluster (median). To copy a directory, \
-         `torchfs sync` and `torchfs put -r` are many times as fast: see docs/mounting.md",
+        "{} small files were written one by one, and each waited {} for the cluster (median). {batches}",
         count_text(small.requests),
         micros_text(small.p50_us)
+    )?;
+    writeln!(
+        out,
+        "After `torchfs policy set DIR --write-back`, new small files wait only if a program syncs them. A crash then \
+         loses the last second of changes there: see docs/semantics.md"
     )
 }
 
@@ -348,5 +386,23 @@ mod tests {
             shown(&MountStats { small_files_written, ..stats() }).contains("each waited 4.1 ms")
         };
         assert!(advice(5000) && !advice(20));
+        let small_files_written = LatencyStats { requests: 5000, ..LatencyStats::default() };
+        assert!(shown(&MountStats { small_files_written, ..stats() }).contains("policy set DIR --write-back"));
+    }
+
+    #[test]
+    fn a_queue_is_shown_once_it_was_used() {
+        let shown = |queue: &WriteBackStats| {
+            let mut out = Vec::new();
+            write_queue(&mut out, queue).expect("writes to memory");
+            String::from_utf8(out).expect("text")
+        };
+        let mut queue = WriteBackStats::default();
+        assert_eq!(shown(&queue), "");
+        (queue.directories, queue.committed_changes, queue.commits) = (1, 2000, 3);
+        let counts = "2,000 changes committed in 3 requests; 0 recalls";
+        assert_eq!(shown(&queue), format!("\nwrite-back: 0 changes queued; 1 directory delegated\n{counts}\n"));
+        (queue.refused_changes, queue.refusal) = (7, Some("no space".to_owned()));
+        assert!(shown(&queue).ends_with("; 7 changes refused\nREFUSED: no space\n"));
     }
 }

@@ -1,6 +1,6 @@
 //! `torchfs umount`: unmounts and waits for uncommitted writes.
 
-use super::recover::check_unsaved_writes;
+use super::unsaved::check_unsaved_writes;
 use crate::args::UmountArgs;
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::printable;

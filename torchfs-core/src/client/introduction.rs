@@ -1,7 +1,7 @@
 //! Tells metadata nodes what this client is and how many of its writes are unfinished, for `torchfs status`.
 
-use super::Inner;
 use super::reporter::repeat;
+use super::{Client, Inner};
 use crate::blocking::blocking;
 use crate::rpc::{Introduction, MetaClient, PeerInfo, PeerKind};
 use std::sync::{Arc, Weak};
@@ -21,7 +21,7 @@ pub(super) fn introduction(kind: Option<PeerKind>) -> Introduction {
     Introduction::new(PeerInfo::new(kind.unwrap_or_else(program)))
 }
 
-/// Reports the number of files with uncommitted changes until the result is dropped.
+/// Reports the number of files with uncommitted changes, and of queued changes, until the result is dropped.
 pub(super) fn report_unfinished_writes(client: Weak<Inner>, meta: Arc<MetaClient>) -> AbortOnDropHandle<()> {
     repeat(client, COUNT_INTERVAL, move |client| {
         let meta = meta.clone();
@@ -29,7 +29,8 @@ pub(super) fn report_unfinished_writes(client: Weak<Inner>, meta: Arc<MetaClient
             // There may be thousands of open files.
             let count = blocking(move || {
                 let files = client.open.lock().all();
-                Ok(files.iter().filter(|file| file.state().is_dirty()).count() as u64)
+                let queued = Client::of(client).write_back_stats().map_or(0, |queue| queue.queued_changes);
+                Ok(files.iter().filter(|file| file.state().is_dirty()).count() as u64 + queued)
             });
             if let Ok(files) = count.await {
                 meta.note_unfinished_writes(files).await;

@@ -2,7 +2,7 @@
 
 use super::json;
 use crate::cache::{CacheStats, EpochRow, EpochStats};
-use crate::client::{Client, Outage};
+use crate::client::{Client, Outage, WriteBackStats};
 use crate::content::OriginStats;
 use crate::latency::LatencyStats;
 use crate::observe::RequestStats;
@@ -35,7 +35,8 @@ pub struct MountStats {
     pub metadata_remembered: u64,
     /// Requests to the cluster.
     pub requests: RequestStats,
-    /// Small files that programs wrote and closed, and how long close(2) or fsync(2) took.
+    /// Small files that programs wrote and closed, and how long close(2) or fsync(2) took. Queued files do not
+    /// count.
     #[serde(default)]
     pub small_files_written: LatencyStats,
     /// The outage that operations wait for, if there is one.
@@ -63,6 +64,8 @@ pub struct MountReport {
     pub traffic: Option<TrafficStats>,
     /// What was fetched from the origins of lazy imports. `None` from a mount of an earlier release.
     pub origin: Option<OriginStats>,
+    /// The write-back queue. `None` from a read-only mount, or one of an earlier release.
+    pub write_back: Option<WriteBackStats>,
 }
 
 impl MountReport {
@@ -84,7 +87,8 @@ impl MountReport {
             small_files_written: LatencyStats::default(),
             waits: client.outage().map(OutageStats::from),
         };
-        MountReport { stats, epochs, traffic: Some(client.traffic()), origin: Some(client.origin_stats()) }
+        let (traffic, origin) = (Some(client.traffic()), Some(client.origin_stats()));
+        MountReport { stats, epochs, traffic, origin, write_back: client.write_back_stats() }
     }
 
     /// Returns the report as text.
@@ -100,6 +104,7 @@ impl Serialize for MountReport {
         fields["epochs"] = serde_json::to_value(&self.epochs).map_err(ser::Error::custom)?;
         fields["traffic"] = serde_json::to_value(self.traffic).map_err(ser::Error::custom)?;
         fields["origin"] = serde_json::to_value(self.origin).map_err(ser::Error::custom)?;
+        fields["write_back"] = serde_json::to_value(&self.write_back).map_err(ser::Error::custom)?;
         fields.serialize(out)
     }
 }
@@ -111,7 +116,8 @@ impl<'de> Deserialize<'de> for MountReport {
         let epochs: Option<_> = Deserialize::deserialize(&fields["epochs"]).map_err(de::Error::custom)?;
         let traffic = Deserialize::deserialize(&fields["traffic"]).map_err(de::Error::custom)?;
         let origin = Deserialize::deserialize(&fields["origin"]).map_err(de::Error::custom)?;
-        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic, origin })
+        let write_back = Deserialize::deserialize(&fields["write_back"]).map_err(de::Error::custom)?;
+        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic, origin, write_back })
     }
 }
 

@@ -16,6 +16,7 @@ from torchfs.files import FileDataset, file_dataset, listing
 from torchfs.mount import Mount, find_mount, stats
 from torchfs.records import Record, RecordDataset, RecordIndex, record_dataset
 from torchfs.tar_index import tar_records, webdataset_records
+from torchfs.write_back import sync
 
 if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
@@ -31,7 +32,7 @@ _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announ
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [
     "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "file_dataset", "find_mount", "listing", "npy_records",
-    "read_many", "record_dataset", "stats", "tar_records", "token_records", "webdataset_records",
+    "read_many", "record_dataset", "stats", "sync", "tar_records", "token_records", "webdataset_records",
 ]
 if find_spec("torch"):
     __all__.extend(_LAZY)

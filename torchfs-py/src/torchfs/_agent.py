@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import atexit
 import errno
 import os
 import struct
+import warnings
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count as counter
 from typing import Any, NamedTuple, TypeVar, Union
 
 from torchfs._connection import AgentLostError, Connection, Header, os_error, timeout_seconds
@@ -25,8 +29,11 @@ _HEADER_CHARACTERS_MAX = 300_000
 _IDLE_CONNECTIONS_MAX = 32
 
 # The agent is silent until these are done, which takes longer for larger files and trees.
-_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "remove", "seal"})
+_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "remove", "seal", "sync"})
 _LONG_FACTOR = 12
+
+# Orders the queued changes and syncs of all threads.
+_ticks = counter(1)
 
 
 class Entry(NamedTuple):
@@ -52,6 +59,11 @@ class Agent:
         self._idle: list[Connection] = []
         # Handles end with the connection that made them. These carry only the short requests that make handles.
         self._idle_owners: list[Connection] = []
+        # For each process of an agent: the tick of its latest answer with `queued`, and of the start of its latest sync.
+        self._queued: dict[int, int] = {}
+        self._synced: dict[int, int] = {}
+        # `sync` has reported the losses before this tick.
+        self._reported = 0
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _shared, (self.meta,)
@@ -116,6 +128,43 @@ class Agent:
             results += errors_of(self.request({"op": "remove", "paths": some, "recursive": recursive}, path=some[0]), some)
         return results
 
+    def sync(self) -> None:
+        """Makes all changes durable that the agent has queued, also those of other programs."""
+        began = next(_ticks)
+        has_lost = self._sync(self._reported)
+        self._reported = began
+        if has_lost:
+            raise _loss()
+
+    @contextmanager
+    def durable(self) -> Iterator[None]:
+        """The changes of the block are durable at its end. That takes no request unless one of them was queued."""
+        began = next(_ticks)
+        yield
+        if self._has_unsynced(began) and self._sync(began):
+            raise _loss()
+
+    def _sync(self, since: int) -> bool:
+        """Returns whether an agent has ended with changes that this process made after the tick `since`."""
+        began = next(_ticks)
+        answer, connection = self._exchange({"op": "sync"}, (), Connection.receive, None, repeatable=True)
+        # An agent without this request queues nothing.
+        if answer.get("error", {}).get("errno") != errno.EOPNOTSUPP:
+            _check(answer, None)
+        self._synced[connection.agent_pid] = max(began, self._synced.get(connection.agent_pid, 0))
+        return self._has_unsynced(since, besides=connection.agent_pid)
+
+    def _has_unsynced(self, since: int, *, besides: int | None = None) -> bool:
+        return any(tick > max(since, self._synced.get(pid, 0)) for pid, tick in self._queued.copy().items() if pid != besides)
+
+    def _sync_at_exit(self) -> None:
+        """The end of a job or container kills the agent. This starts none."""
+        if self._socket is not None and self._has_unsynced(self._reported):
+            with suppress(AgentLostError):
+                connection = Connection(self._socket)
+                connection.send({"op": "sync"}, (), timeout_seconds())
+                _check(connection.receive(), None)
+
     def stats(self) -> Header:
         return self.request({"op": "stats"}, repeatable=True)
 
@@ -123,7 +172,9 @@ class Agent:
         self, header: Header, payload: Sequence[Any] = (), *, path: str | None = None, repeatable: bool = False
     ) -> Header:
         """The answer to any request. Errors name `path`. A `repeatable` request is sent again if the agent ends meanwhile."""
-        answer, _ = self._exchange(header, payload, Connection.receive, path, repeatable=repeatable)
+        answer, connection = self._exchange(header, payload, Connection.receive, path, repeatable=repeatable)
+        if answer.get("queued") is True:
+            self._queued[connection.agent_pid] = next(_ticks)
         return _check(answer, path)
 
     def request_handle(self, header: Header, path: str) -> tuple[Header, Connection]:
@@ -251,6 +302,10 @@ def _check(answer: Header, path: str | None) -> Header:
     return answer
 
 
+def _loss() -> OSError:
+    return OSError(errno.EIO, "the agent ended before a sync: if it was killed, its last second of changes (write-back) is lost")
+
+
 def _pop(idle: list[Connection]) -> Connection | None:
     try:
         return idle.pop()
@@ -264,6 +319,15 @@ _agents: dict[tuple[str | None, ...], Agent] = {}
 def _shared(meta: str | None) -> Agent:
     key = meta, os.environ.get("TORCHFS_AGENT_DIR"), os.environ.get("TORCHFS_CREDENTIALS")
     return _agents.get(key) or _agents.setdefault(key, Agent(meta))
+
+
+@atexit.register
+def _sync_agents() -> None:
+    for agent in list(_agents.values()):
+        try:
+            agent._sync_at_exit()
+        except OSError as error:
+            warnings.warn(f"torchfs: {error.strerror}", RuntimeWarning, stacklevel=1)
 
 
 def _forget_connections() -> None:

@@ -124,6 +124,7 @@ class Connection:
             raise _lost(delivered=False) from None
         if "error" in answer:
             raise OSError(answer["error"]["errno"], answer["error"]["message"])
+        self.agent_pid: int = answer.get("pid", 0)
 
     def _set_timeout(self, seconds: float) -> None:
         if seconds != self._seconds:

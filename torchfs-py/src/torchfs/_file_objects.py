@@ -288,7 +288,8 @@ class BatchTransaction(Transaction):
                 for file in files:
                     if not file.closed:
                         raise ValueError(f"{url_of(file.path)} is still open, so the transaction has stored no file")
-                raise_first(_handles.commit([file.upload for file in files if file.pending]))
+                with self.fs._agent.durable():
+                    raise_first(_handles.commit([file.upload for file in files if file.pending]))
         finally:
             for file in files:
                 file.discard()

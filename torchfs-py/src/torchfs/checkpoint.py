@@ -12,6 +12,7 @@ import re
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from torch.futures import Future
 
 from torchfs._file_objects import ReadableFile
+from torchfs.filesystem import TorchFileSystem
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
 
@@ -37,20 +39,22 @@ class CheckpointWriter(FsspecWriter):
     """
 
     def __init__(self, path: str, **options: Any) -> None:
-        # Closing a file makes it durable. With `sync_files`, PyTorch would sync all local disks.
+        # The agent makes the files durable. With `sync_files`, PyTorch would sync all local disks.
         super().__init__(path, **{**options, "sync_files": False})
         self.fs: Any = _AtomicFiles(self.fs.fs)
 
     def write_data(self, plan: Any, planner: Any) -> Future:
         names = dataclasses.replace(plan.storage_data, prefix=f"{plan.storage_data.prefix}{uuid.uuid4().hex[:12]}_")
-        future = super().write_data(dataclasses.replace(plan, storage_data=names), planner)
+        with self._durable():
+            future = super().write_data(dataclasses.replace(plan, storage_data=names), planner)
         # PyTorch only prints the errors of its further threads.
         if len(future.value()) != len(plan.items):
             raise OSError(f"{self.path}: only {len(future.value())} of {len(plan.items)} items were written")
         return future
 
     def finish(self, metadata: Any, results: Any) -> None:
-        super().finish(metadata, results)
+        with self._durable():
+            super().finish(metadata, results)
         # Without collectives, each rank has metadata of its own.
         ranks = r"\d+" if getattr(self, "use_collectives", True) else str(self.rank)
         data_file = re.compile(rf"__{ranks}_[0-9a-f_]+\.distcp")
@@ -59,6 +63,10 @@ class CheckpointWriter(FsspecWriter):
             name = posixpath.basename(path)
             if data_file.fullmatch(name) and name not in used:
                 self.fs.fs.rm_file(path)
+
+    def _durable(self) -> AbstractContextManager[None]:
+        """Waits for the queue of a directory with write-back, as fsync(2) would."""
+        return self.fs.fs._agent.durable() if isinstance(self.fs.fs, TorchFileSystem) else nullcontext()
 
 
 class CheckpointReader(FsspecReader):

@@ -312,6 +312,10 @@ class TorchFileSystem(AbstractFileSystem):
         ignore_missing = recursive if on_error is None else on_error != "raise"
         _transfers.copy(self, path1, path2, ignore_missing=ignore_missing, recursive=recursive, maxdepth=maxdepth)
 
+    def sync(self) -> None:
+        """Makes all earlier changes durable. Only directories with write-back need it. Raises OSError if some are not stored."""
+        self._agent.sync()
+
     # Changing names
 
     def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:

@@ -151,7 +151,9 @@ impl Volume {
     async fn commit_changed(&self, open: &OpenFile, durability: CommitUrgency) -> Result<()> {
         let began = Instant::now();
         let committed = self.commit(&open.file, durability).await;
-        if open.file.attr().size < SMALL_FILE_BYTES {
+        // A commit that is not queued has waited for the queue, and leaves it empty.
+        let is_queued = self.client.write_back_stats().is_some_and(|queue| queue.queued_changes > 0);
+        if !is_queued && open.file.attr().size < SMALL_FILE_BYTES {
             self.small_files_written.add(began.elapsed(), committed.is_err());
         }
         if committed.is_err() {

@@ -1,0 +1,25 @@
+"""`sync`: makes the changes in directories with write-back durable."""
+
+from __future__ import annotations
+
+import os
+
+from torchfs._agent import agent_for
+from torchfs._urls import PREFIX, is_url
+from torchfs.mount import PathLike
+
+
+def sync(path: PathLike = PREFIX, *, meta: str | None = None) -> None:
+    """Returns when all earlier changes by URL are durable, or with a path on a mount, all that this mount has queued.
+
+    Only directories with write-back need it (`torchfs policy set DIR --write-back`). `meta` names the metadata nodes for a URL.
+    Raises OSError if the cluster has refused queued changes, or if the agent that had them has ended since.
+    """
+    if is_url(path):
+        agent_for(meta).sync()
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
