@@ -148,9 +148,7 @@ class Agent:
         """Returns whether an agent has ended with changes that this process made after the tick `since`."""
         began = next(_ticks)
         answer, connection = self._exchange({"op": "sync"}, (), Connection.receive, None, repeatable=True)
-        # An agent without this request queues nothing.
-        if answer.get("error", {}).get("errno") != errno.EOPNOTSUPP:
-            _check(answer, None)
+        _check_sync(answer)
         self._synced[connection.agent_pid] = max(began, self._synced.get(connection.agent_pid, 0))
         return self._has_unsynced(since, besides=connection.agent_pid)
 
@@ -163,7 +161,7 @@ class Agent:
             with suppress(AgentLostError):
                 connection = Connection(self._socket)
                 connection.send({"op": "sync"}, (), timeout_seconds())
-                _check(connection.receive(), None)
+                _check_sync(connection.receive())
 
     def stats(self) -> Header:
         return self.request({"op": "stats"}, repeatable=True)
@@ -300,6 +298,12 @@ def _check(answer: Header, path: str | None) -> Header:
     if isinstance(answer.get("error"), dict):
         raise os_error(answer["error"], path)
     return answer
+
+
+def _check_sync(answer: Header) -> None:
+    # An agent without this request queues nothing.
+    if answer.get("error", {}).get("errno") != errno.EOPNOTSUPP:
+        _check(answer, None)
 
 
 def _loss() -> OSError:
