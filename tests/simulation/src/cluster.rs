@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::layout::{Profile, Stripe};
+use torchfs_core::patience::Patience;
 use torchfs_core::rpc::{Endpoint, MetaClient, StoreClient, StorePool};
 use torchfs_core::security::{Encryption, Keyring};
 use torchfs_core::shard::ScrubRequest;
-use torchfs_core::{Client, IoContext, MetaId, Result, ShardId};
+use torchfs_core::{Client, ClientBuilder, IoContext, MetaId, Result, ShardId};
 use torchfs_meta::raft::Compaction;
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 use torchfs_store::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
@@ -239,14 +240,15 @@ pub async fn run_store(machines: Arc<Machines>, number: usize) -> Result<()> {
         background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
     };
     let listener = SimulatedListener::bind(port, machines.connections.clone()).await.io(|| "listen")?;
-    let node = StoreNode::start_on(machines.disks[disk].clone(), connect_meta().await, config, listener).await?;
+    let meta = Arc::new(connect_meta().await);
+    let node = StoreNode::start_on(machines.disks[disk].clone(), meta, config, listener).await?;
     node.wait().await
 }
 
-async fn connect_meta() -> Arc<MetaClient> {
+async fn connect_meta() -> MetaClient {
     loop {
         match MetaClient::connect(meta_addrs(), Endpoint::default()).await {
-            Ok(meta) => return Arc::new(meta),
+            Ok(meta) => return meta,
             Err(_) => sleep(RETRY_PAUSE).await,
         }
     }
@@ -254,9 +256,18 @@ async fn connect_meta() -> Arc<MetaClient> {
 
 /// Connects a client to the cluster.
 pub async fn connect() -> Client {
-    let meta = connect_meta().await;
+    build_client(connect_meta().await, Client::builder()).await
+}
+
+/// Connects a client that waits for a cluster that does not answer, as a mount does.
+pub async fn connect_with_patience(limit: Duration) -> Client {
+    build_client(connect_meta().await.with_patience(Patience::new(limit)), Client::builder().patience(limit)).await
+}
+
+async fn build_client(meta: MetaClient, builder: ClientBuilder) -> Client {
+    let meta = Arc::new(meta);
     let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
-    let builder = Client::builder().owner(0, 0).report_interval(Duration::from_secs(4));
+    let builder = builder.owner(0, 0).report_interval(Duration::from_secs(4));
     builder.build_with(meta, stores).await.expect("a client without a cache needs no disk")
 }
 

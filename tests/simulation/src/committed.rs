@@ -31,7 +31,9 @@ impl CommittedState {
         *self.saved.lock() = newest;
     }
 
-    fn newest(&self) -> Option<(u64, Arc<dyn KvRead>)> {
+    /// The newest state, with the index of its last entry.
+    #[must_use]
+    pub fn newest(&self) -> Option<(u64, Arc<dyn KvRead>)> {
         self.running().into_iter().chain(self.saved.lock().clone()).max_by_key(|(applied, _)| *applied)
     }
 

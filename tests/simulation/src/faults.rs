@@ -2,7 +2,7 @@
 //!
 //! It never damages more shards of a stripe than its parity restores.
 
-use crate::cluster::{METAS, Machines, STORES, all_ips, meta_ip, store_ip};
+use crate::cluster::{METAS, Machines, STORES, all_ips, client_ip, meta_ip, store_ip};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -26,9 +26,11 @@ const STOPPED_STORES_MAX: usize = 2;
 
 /// A fault that lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastingFault {
+pub enum LastingFault {
     StoppedMeta(usize),
     StoppedStore(usize),
+    /// Only for a client that is a host of the simulation.
+    StoppedClient(usize),
     /// Messages between two machines are delayed until the end of the fault.
     Disconnected(IpAddr, IpAddr),
     /// The same between one machine and all others.
@@ -40,6 +42,8 @@ enum LastingFault {
 #[derive(Debug)]
 pub struct FaultSchedule {
     machines: Arc<Machines>,
+    /// The machines that run.
+    ips: Vec<IpAddr>,
     rng: StdRng,
     next: Duration,
     active: Vec<(LastingFault, Duration, Duration)>,
@@ -49,7 +53,20 @@ impl FaultSchedule {
     /// Creates the schedule. `seed` decides all faults.
     #[must_use]
     pub fn new(machines: Arc<Machines>, seed: u64) -> Self {
-        FaultSchedule { machines, rng: StdRng::seed_from_u64(seed), next: Duration::from_secs(1), active: Vec::new() }
+        let rng = StdRng::seed_from_u64(seed);
+        FaultSchedule { machines, ips: all_ips(), rng, next: Duration::from_secs(1), active: Vec::new() }
+    }
+
+    /// Creates a schedule for a cluster of these machines. It has only the faults of [`FaultSchedule::inject`].
+    #[must_use]
+    pub fn on_request(machines: Arc<Machines>, seed: u64, ips: Vec<IpAddr>) -> Self {
+        FaultSchedule { ips, next: Duration::MAX, ..FaultSchedule::new(machines, seed) }
+    }
+
+    /// Whether no fault lasts.
+    #[must_use]
+    pub fn is_calm(&self) -> bool {
+        self.active.is_empty()
     }
 
     /// Ends the faults that are due, and begins the next one.
@@ -88,6 +105,14 @@ impl FaultSchedule {
             }
             _ => return self.damage_shard(sim.elapsed()),
         };
+        if self.allows(fault) {
+            let range = if self.rng.random_ratio(1, 5) { LONG_MS } else { SHORT_MS };
+            let duration = Duration::from_millis(self.rng.random_range(range));
+            self.inject(sim, fault, duration);
+        }
+    }
+
+    fn allows(&self, fault: LastingFault) -> bool {
         let stopped = |of: fn(&LastingFault) -> bool| self.active.iter().filter(|(fault, ..)| of(fault)).count();
         let is_allowed = match fault {
             LastingFault::StoppedMeta(_) => stopped(|fault| matches!(fault, LastingFault::StoppedMeta(_))) == 0,
@@ -96,11 +121,15 @@ impl FaultSchedule {
             }
             _ => true,
         };
-        if !is_allowed || self.active.iter().any(|(other, ..)| *other == fault) {
+        is_allowed && self.active.iter().all(|(other, ..)| *other != fault)
+    }
+
+    /// Begins a fault, unless it lasts already or would stop too many nodes.
+    pub fn inject(&mut self, sim: &mut Sim<'_>, fault: LastingFault, duration: Duration) {
+        if !self.allows(fault) {
             return;
         }
-        let range = if self.rng.random_ratio(1, 5) { LONG_MS } else { SHORT_MS };
-        let end = sim.elapsed() + Duration::from_millis(self.rng.random_range(range));
+        let end = sim.elapsed() + duration;
         self.machines.log(sim.elapsed(), &format!("{fault:?} until {end:?}"));
         self.active.push((fault, sim.elapsed(), end));
         match fault {
@@ -113,8 +142,9 @@ impl FaultSchedule {
                 sim.crash(store_ip(node));
                 self.machines.disks[node].cut_power(&mut self.rng);
             }
+            LastingFault::StoppedClient(client) => sim.crash(client_ip(client)),
             LastingFault::Disconnected(one, other) => sim.hold(one, other),
-            LastingFault::Isolated(one) => others(one).for_each(|other| sim.hold(one, other)),
+            LastingFault::Isolated(one) => self.others(one).for_each(|other| sim.hold(one, other)),
             LastingFault::FullDisk(node) => self.machines.disks[node].set_full(true),
         }
     }
@@ -124,8 +154,9 @@ impl FaultSchedule {
         match fault {
             LastingFault::StoppedMeta(node) => sim.bounce(meta_ip(node)),
             LastingFault::StoppedStore(node) => sim.bounce(store_ip(node)),
+            LastingFault::StoppedClient(client) => sim.bounce(client_ip(client)),
             LastingFault::Disconnected(one, other) => self.reconnect(sim, one, other, lasted),
-            LastingFault::Isolated(one) => others(one).for_each(|other| self.reconnect(sim, one, other, lasted)),
+            LastingFault::Isolated(one) => self.others(one).for_each(|other| self.reconnect(sim, one, other, lasted)),
             LastingFault::FullDisk(node) => self.machines.disks[node].set_full(false),
         }
     }
@@ -139,7 +170,7 @@ impl FaultSchedule {
     }
 
     /// Drops all messages between two machines and ends their connections.
-    fn lose_messages(&self, sim: &Sim<'_>, one: IpAddr, other: IpAddr) {
+    pub fn lose_messages(&self, sim: &Sim<'_>, one: IpAddr, other: IpAddr) {
         self.machines.log(sim.elapsed(), &format!("lost messages between {one} and {other}"));
         sim.partition(one, other);
         sim.repair(one, other);
@@ -147,7 +178,7 @@ impl FaultSchedule {
     }
 
     fn two_machines(&mut self) -> [IpAddr; 2] {
-        let ips = all_ips();
+        let ips = &self.ips;
         let [one, step] = [self.rng.random_range(0..ips.len()), self.rng.random_range(1..ips.len())];
         [ips[one], ips[(one + step) % ips.len()]]
     }
@@ -164,8 +195,8 @@ impl FaultSchedule {
         self.machines.log(now, &format!("damaged shard {shard}"));
         self.machines.disks[*disk].damage(*shard);
     }
-}
 
-fn others(one: IpAddr) -> impl Iterator<Item = IpAddr> {
-    all_ips().into_iter().filter(move |other| *other != one)
+    fn others(&self, one: IpAddr) -> impl Iterator<Item = IpAddr> {
+        self.ips.iter().copied().filter(move |other| *other != one)
+    }
 }

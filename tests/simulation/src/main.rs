@@ -6,11 +6,12 @@
 //! ```text
 //! torchfs-simulation --seed N [--operations N] [--bug]
 //! torchfs-simulation --seed N --bandwidth
+//! torchfs-simulation --seed N --write-back [--operations N] [--bug]
 //! ```
 //!
 //! It prints violated invariants and a hash of all events. `--bug` plants a bug that a simulation must find. With
 //! `RUST_LOG=torchfs_simulation=info`, it prints all faults. `--bandwidth` transfers a large file over limited links
-//! instead, without faults.
+//! instead, without faults. `--write-back` runs clients with write-back on a smaller cluster.
 
 mod bandwidth;
 mod cluster;
@@ -25,6 +26,7 @@ mod model;
 mod network;
 mod trace;
 mod workload;
+mod write_back;
 
 use cluster::{CLIENTS, METAS, Machines, STORES, client_ip, connect, meta_ip, run_meta, run_store, store_ip};
 use faults::FaultSchedule;
@@ -62,7 +64,8 @@ fn flag(name: &str) -> bool {
 
 fn main() -> ExitCode {
     let seed = option("--seed").expect("--seed N is missing");
-    let operations = if flag("--bandwidth") { 0 } else { option("--operations").unwrap_or(500) };
+    let usual_operations = if flag("--write-back") { write_back::OPERATIONS } else { 500 };
+    let operations = if flag("--bandwidth") { 0 } else { option("--operations").unwrap_or(usual_operations) };
     // Before anything uses a random number, such as the hash function of a map.
     mad_turmoil::rand::set_rng(rand_0_10::rngs::StdRng::seed_from_u64(seed));
     let filter = tracing_subscriber::EnvFilter::from_default_env();
@@ -76,7 +79,7 @@ fn main() -> ExitCode {
     torchfs_core::blocking::use_tasks();
     torchfs_core::rpc::set_dialer(SimulatedDialer(machines.connections.clone()));
     let clocks = mad_turmoil::time::SimClocksGuard::init();
-    let time = simulate(&machines, seed);
+    let time = simulate(&machines, seed, operations);
     drop(clocks);
     std::fs::remove_dir_all(&directory).ok();
 
@@ -94,16 +97,23 @@ fn main() -> ExitCode {
 }
 
 /// Runs the work with faults, then checks the cluster without faults. Returns the simulated time.
-fn simulate(machines: &Arc<Machines>, seed: u64) -> Duration {
+fn simulate(machines: &Arc<Machines>, seed: u64, operations: u64) -> Duration {
+    let (step, stores) = if flag("--write-back") { (write_back::STEP, write_back::STORES) } else { (STEP, STORES) };
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
-        .tick_duration(STEP)
+        .tick_duration(step)
         .simulation_duration(TIME_MAX)
         .epoch(SystemTime::UNIX_EPOCH)
         .max_message_latency(LATENCY_MAX)
         .tcp_capacity(1 << 16)
         .build();
-    start_nodes(&mut sim, machines);
+    start_nodes(&mut sim, machines, stores);
+    if flag("--write-back") {
+        let mut scenario = write_back::WriteBackScenario::start(&mut sim, machines, seed, operations);
+        run(&mut sim, machines, |sim| scenario.step(sim));
+        println!("seed {seed} totals: {}", scenario.totals());
+        return sim.elapsed();
+    }
     if flag("--bandwidth") {
         bandwidth::check(&mut sim, machines, seed, |sim| run(sim, machines, |_| {}));
         return sim.elapsed();
@@ -132,7 +142,7 @@ fn simulate(machines: &Arc<Machines>, seed: u64) -> Duration {
     sim.elapsed()
 }
 
-fn start_nodes(sim: &mut Sim<'_>, machines: &Arc<Machines>) {
+fn start_nodes(sim: &mut Sim<'_>, machines: &Arc<Machines>, stores: usize) {
     for node in 0..METAS {
         let machines = machines.clone();
         sim.host(meta_ip(node), move || {
@@ -140,7 +150,7 @@ fn start_nodes(sim: &mut Sim<'_>, machines: &Arc<Machines>) {
             async move { Ok(run_meta(machines, node).await?) }
         });
     }
-    for node in 0..STORES {
+    for node in 0..stores {
         let machines = machines.clone();
         sim.host(store_ip(node), move || {
             let machines = machines.clone();

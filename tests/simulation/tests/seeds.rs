@@ -1,4 +1,5 @@
-//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number.
+//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number, and
+//! `TORCHFS_WRITE_BACK_SEEDS` the number or the range of those with write-back.
 
 use std::ops::RangeInclusive;
 use std::process::{Command, Output};
@@ -7,6 +8,21 @@ use std::sync::Mutex;
 /// Number of seeds in the quick tier, and in both tiers together.
 const QUICK_SEEDS: u64 = 2;
 const ALL_SEEDS: u64 = 10;
+
+/// The same with write-back.
+const ALL_WRITE_BACK_SEEDS: u64 = 24;
+
+/// What the seeds with write-back must exercise. Two seeds suffice for the first two.
+const WRITE_BACK_TOTALS: [&str; 8] = [
+    "queued_changes",
+    "recalls",
+    "revocations",
+    "refusals_for_space",
+    "lossy_crashes",
+    "checked_reads",
+    "taken_names",
+    "checked_prefixes",
+];
 
 /// Seeds within which the planted bug must be found.
 const BUG_SEEDS: u64 = 5;
@@ -20,13 +36,15 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Runs the seeds on all cores.
-fn assert_invariants_hold(seeds: RangeInclusive<u64>) {
+/// Runs the seeds on all cores. Returns what they have printed.
+fn assert_invariants_hold(seeds: RangeInclusive<u64>, arguments: &[&str]) -> String {
+    let printed = Mutex::new(String::new());
     let (seeds, failures) = (Mutex::new(seeds), Mutex::new(Vec::new()));
     let next_seed = || seeds.lock().expect("no thread panics").next();
     let work = || {
         while let Some(seed) = next_seed() {
-            let output = simulate(seed, &[]);
+            let output = simulate(seed, arguments);
+            printed.lock().expect("no thread panics").push_str(&String::from_utf8_lossy(&output.stdout));
             if !output.status.success() {
                 println!("{}", text(&output));
                 failures.lock().expect("no thread panics").push(seed);
@@ -36,19 +54,54 @@ fn assert_invariants_hold(seeds: RangeInclusive<u64>) {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
     let failures = failures.into_inner().expect("no thread panics");
-    assert!(failures.is_empty(), "run again: cargo run -p torchfs-simulation -- --seed N, with N of {failures:?}");
+    let command = format!("cargo run -p torchfs-simulation -- --seed N {}", arguments.join(" "));
+    assert!(failures.is_empty(), "run again: {}, with N of {failures:?}", command.trim_end());
+    printed.into_inner().expect("no thread panics")
+}
+
+/// Runs the seeds with write-back, and prints their totals. The first `exercised` of these must not be zero.
+fn assert_write_back_holds(seeds: RangeInclusive<u64>, exercised: usize) {
+    let printed = assert_invariants_hold(seeds, &["--write-back"]);
+    for (position, name) in WRITE_BACK_TOTALS.into_iter().enumerate() {
+        let counts = printed.split_whitespace().filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        let total: u64 = counts.map(|count| count.parse::<u64>().expect("a number")).sum();
+        println!("{name}: {total}");
+        assert!(total > 0 || position >= exercised, "no seed has {name}:\n{printed}");
+    }
 }
 
 #[test]
 fn no_seed_violates_an_invariant() {
     let count = std::env::var("TORCHFS_SIMULATION_SEEDS").map_or(QUICK_SEEDS, |count| count.parse().expect("a number"));
-    assert_invariants_hold(1..=count);
+    assert_invariants_hold(1..=count, &[]);
 }
 
 #[test]
 #[ignore = "long tier"]
 fn no_further_seed_violates_an_invariant() {
-    assert_invariants_hold(QUICK_SEEDS + 1..=ALL_SEEDS);
+    assert_invariants_hold(QUICK_SEEDS + 1..=ALL_SEEDS, &[]);
+}
+
+#[test]
+fn no_seed_violates_an_invariant_of_write_back() {
+    let seeds = std::env::var("TORCHFS_WRITE_BACK_SEEDS").unwrap_or_else(|_| QUICK_SEEDS.to_string());
+    let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
+    let [first, last] = [first, last].map(|seed| seed.parse::<u64>().expect("COUNT or FIRST-LAST"));
+    let are_many = last >= first + ALL_WRITE_BACK_SEEDS;
+    assert_write_back_holds(first..=last, if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
+}
+
+#[test]
+#[ignore = "long tier"]
+fn no_further_seed_violates_an_invariant_of_write_back() {
+    assert_write_back_holds(QUICK_SEEDS + 1..=ALL_WRITE_BACK_SEEDS, WRITE_BACK_TOTALS.len());
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_planted_bug_is_found_with_write_back() {
+    let is_found = |seed| text(&simulate(seed, &["--write-back", "--bug"])).contains("no prefix");
+    assert!((1..=BUG_SEEDS).any(is_found), "a state that lacks a synchronised change is not noticed");
 }
 
 #[test]
