@@ -8,6 +8,7 @@ mod cluster;
 mod content;
 mod mount;
 mod network;
+mod numbered_files;
 mod signals;
 mod small_disk;
 
@@ -17,4 +18,5 @@ pub use cluster::{
 pub use content::{Noise, assert_same_tree, write_file, write_small_files};
 pub use mount::{Mount, fuse_or_skip, mounted_or_skip, mounts_below, small_mounted_or_skip, soft_mounted_or_skip};
 pub use network::{ClusterNode, NodeNetwork, PacketLoss};
+pub use numbered_files::{NumberedWriter, numbered_prefix};
 pub use small_disk::{HangingDisk, SmallDisk};

@@ -197,6 +197,14 @@ impl Mount {
         self.signal(rustix::process::Signal::INT);
     }
 
+    /// Sends SIGTERM to the process, like a service manager.
+    ///
+    /// # Panics
+    /// If it does not run.
+    pub fn terminate(&self) {
+        self.signal(rustix::process::Signal::TERM);
+    }
+
     fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(self.process.as_ref().expect("it runs"));
         rustix::process::kill_process(pid, signal).expect("it can be signalled");

@@ -137,6 +137,14 @@ class Cluster:
     def wait_until_whole(self):
         wait_until("every node is up", self.is_whole)
 
+    def try_write_back(self):
+        """Turns write-back on for the whole file system. Returns whether the cluster has accepted that."""
+        try:
+            self.torchfs("policy", "set", "/", "--write-back")
+        except Failed:
+            return False
+        return True
+
     def leader(self):
         """Returns the current leader."""
         found = []

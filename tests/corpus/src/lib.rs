@@ -49,6 +49,13 @@ impl Corpus {
         Corpus { name: name.to_owned(), files: paths.into_iter().map(read).collect() }
     }
 
+    /// Takes inputs that a test has encoded, for a format that no release has written yet.
+    #[must_use]
+    pub fn of(name: &str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Corpus {
+        let files = inputs.into_iter().enumerate().map(|(number, bytes)| (format!("input {number}").into(), bytes));
+        Corpus { name: name.to_owned(), files: files.collect() }
+    }
+
     /// Returns the content of each file.
     pub fn contents(&self) -> impl Iterator<Item = &[u8]> {
         self.files.iter().map(|(_, bytes)| &bytes[..])

@@ -1,6 +1,6 @@
 //! Chaos runs: clients share files while processes, networks and disks of a real cluster fail. Afterwards the history of
 //! each file must be linearizable, because each open sees everything that was closed before (docs/semantics.md). Before
-//! the last reads, three disks are lost for good.
+//! the last reads, three disks are lost for good. Mounts with write-back have faults of their own (`write_back.rs`).
 //!
 //! A new kind of fault belongs in `plan.rs` and `faults.rs`.
 
@@ -11,19 +11,22 @@ mod linearizability;
 mod plan;
 mod register_content;
 mod report;
+mod write_back;
 
 pub use report::{ChaosReport, ClientOutage};
 
 use crate::cluster::binary;
-use crate::network::NodeNetwork;
+use crate::mount::fuse_or_skip;
+use crate::network::{ClusterNode, NodeNetwork};
 use client::RegisterClient;
 use faults::{FaultInjector, nodes};
 use history::RegisterOperation;
-use plan::{PlannedFault, plan_faults};
+use plan::{PlannedFault, STORES, plan_faults};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use torchfs_core::{Client, ClientBuilder};
+use write_back::{ChaosMount, mount_machines};
 
 /// Number of clients during the faults.
 const CLIENTS: u32 = 4;
@@ -43,7 +46,8 @@ const FAULT_INTERVAL_SHORT: Duration = Duration::from_millis(2_500);
 pub fn run(seed: u64, duration: Duration) -> Option<ChaosReport> {
     // If it must be built first, cargo needs the network of the machine.
     binary();
-    let network = Arc::new(NodeNetwork::create(&nodes())?);
+    let machines = if fuse_or_skip() { mount_machines(STORES, duration) } else { Vec::new() };
+    let network = Arc::new(NodeNetwork::create(&[nodes(), machines.clone()].concat())?);
     // RUST_LOG also applies to the nodes, whose logs are files. A second run keeps the first subscriber.
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init().ok();
@@ -51,14 +55,19 @@ pub fn run(seed: u64, duration: Duration) -> Option<ChaosReport> {
     let ran = std::thread::scope(|scope| {
         let run = || {
             network.enter();
-            run_in_network(&network, seed, duration)
+            run_in_network(&network, &machines, seed, duration)
         };
         scope.spawn(run).join()
     });
     ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn run_in_network(network: &Arc<NodeNetwork>, seed: u64, duration: Duration) -> Option<ChaosReport> {
+fn run_in_network(
+    network: &Arc<NodeNetwork>,
+    machines: &[ClusterNode],
+    seed: u64,
+    duration: Duration,
+) -> Option<ChaosReport> {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut injector = FaultInjector::start(root.path(), network)?;
     let entered = network.clone();
@@ -68,6 +77,7 @@ fn run_in_network(network: &Arc<NodeNetwork>, seed: u64, duration: Duration) -> 
         .enable_all()
         .build()
         .expect("a runtime");
+    let mut mounts = ChaosMount::start_all(injector.cluster(), network, machines, seed);
     let builder = || injector.cluster().client_builder();
     let began = Instant::now();
     let creator = runtime.block_on(connect(builder(), 0, seed, began));
@@ -83,18 +93,24 @@ fn run_in_network(network: &Arc<NodeNetwork>, seed: u64, duration: Duration) -> 
     let interval = if duration < Duration::from_secs(60) { FAULT_INTERVAL_SHORT } else { FAULT_INTERVAL };
     let mut plan = plan_faults(seed, duration, interval);
     plan.iter_mut().for_each(|fault| shift(fault, setup));
-    let faults = injector.run(&plan, began);
-    stop.store(true, Ordering::Relaxed);
+    let (faults, writers) = std::thread::scope(|scope| {
+        let runs: Vec<_> = mounts.iter_mut().map(|mount| scope.spawn(move || mount.run(network, duration))).collect();
+        let faults = injector.run(&plan, began);
+        stop.store(true, Ordering::Relaxed);
+        (faults, runs.into_iter().map(|run| run.join().expect("a mount's run does not panic")).collect::<Vec<_>>())
+    });
     let mut operations: Vec<RegisterOperation> = Vec::new();
     for client in clients {
         operations.extend(runtime.block_on(client).expect("a client does not panic"));
     }
+    let checks = mounts.into_iter().zip(&writers).map(|(mount, writer)| mount.check(injector.cluster(), writer));
+    let of_mounts: Vec<String> = checks.filter_map(Result::err).collect();
     let observer = runtime.block_on(injector.cluster().client_builder().connect()).expect("all nodes run");
     injector.lose_disks(seed, |deadline| runtime.block_on(wait_until_redundant(&observer, deadline)));
     // A new client, which knows only what the cluster tells it.
     let reader = runtime.block_on(connect(injector.cluster().client_builder(), CLIENTS + 1, seed, began));
     let after = runtime.block_on(reader.read_files());
-    Some(ChaosReport::new(seed, faults, &before, operations, &after))
+    Some(ChaosReport::new(seed, faults, &before, operations, &after).with_violations(of_mounts))
 }
 
 fn shift(fault: &mut PlannedFault, by: Duration) {

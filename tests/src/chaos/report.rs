@@ -62,6 +62,12 @@ impl ChaosReport {
         ChaosReport { seed, faults, operations, violations: found }
     }
 
+    /// Adds the violations that other checks have found.
+    pub(super) fn with_violations(mut self, violations: Vec<String>) -> Self {
+        self.violations.extend(violations);
+        self
+    }
+
     /// What contradicts the promises of the cluster.
     #[must_use]
     pub fn violations(&self) -> &[String] {

@@ -56,3 +56,5 @@ mod unnamed_files;
 mod upgrade;
 mod versions;
 mod warm;
+mod write_back;
+mod write_back_model;

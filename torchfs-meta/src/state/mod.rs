@@ -17,6 +17,8 @@ mod cluster;
 mod content;
 mod dedup;
 mod delegation;
+#[cfg(test)]
+mod delegation_test;
 mod dir;
 mod directory_setting;
 mod extent;
