@@ -401,7 +401,8 @@ impl RecoveryStore {
         // Unreadable records do not prevent saving.
         let found: Vec<UnsavedWrite> = records(&self.directory)?.into_iter().flatten().collect();
         let mut total: u64 = found.iter().map(|unsaved| unsaved.bytes).sum();
-        for unsaved in found {
+        // A queue stays until a user settles it: removing it would end the errors of programs.
+        for unsaved in found.into_iter().filter(|unsaved| !unsaved.is_queue()) {
             if total + bytes <= self.limit_bytes {
                 break;
             }

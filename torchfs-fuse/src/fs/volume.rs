@@ -352,7 +352,8 @@ impl Volume {
         ControlInode::refuse_name_change(parent, &name)?;
         let file = self.client.vfs().create_inode(parent, name.clone(), inode, IfExists::Fail).await?;
         let attr = self.send_entry(parent, &name, file.attr()).await;
-        Ok((attr, self.opened(file, request).await?))
+        // The new file is empty, and truncating it would change the times that the kernel gets.
+        Ok((attr, self.opened(file, OpenRequest { truncate: false, ..request }).await?))
     }
 
     /// open(2) with `O_TMPFILE`.

@@ -12,8 +12,8 @@ use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::meta::{
-    Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, MetaRequest, RESERVED_INODES,
-    Timestamp, WriteBackSetting,
+    AddedOp, Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, MetaOp, MetaRequest,
+    RESERVED_INODES, Timestamp, WriteBackSetting,
 };
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
 
@@ -79,7 +79,9 @@ pub(super) fn check_names(tx: &Tx<'_>, directory: InodeId) -> TxResult<()> {
 /// The delegation of another client that has an inode which the request names, or to which one of its names leads.
 pub(super) fn blocking(tx: &Tx<'_>, request: &MetaRequest) -> TxResult<Option<BlockingDelegation>> {
     let others = of_others(tx)?;
-    if others.is_empty() {
+    // A sequence changes only its sender's names. If it waited, two holders could wait for each other.
+    let is_sequence = matches!(request.ops().first().and_then(MetaOp::added), Some(AddedOp::Sequence { .. }));
+    if others.is_empty() || is_sequence {
         return Ok(None);
     }
     for touched in request.touches() {
@@ -136,7 +138,7 @@ fn put_own(tx: &mut Tx<'_>, record: DelegationRecord) -> TxResult<()> {
     put_table(tx, &table)
 }
 
-/// See [`AddedOp::Delegate`](torchfs_protocol::meta::AddedOp::Delegate).
+/// See [`AddedOp::Delegate`].
 pub(super) fn delegate(
     tx: &mut Tx<'_>,
     times: EntryTimes,
@@ -170,7 +172,7 @@ pub(super) fn delegate(
     Ok(inode.attr(directory))
 }
 
-/// See [`AddedOp::ReserveInodes`](torchfs_protocol::meta::AddedOp::ReserveInodes). Returns the first number.
+/// See [`AddedOp::ReserveInodes`]. Returns the first number.
 pub(super) fn reserve_inodes(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<u64> {
     let mut record = own(tx, id)?;
     let first = edit_counters(tx, |counters| {
@@ -187,7 +189,7 @@ pub(super) fn give_back(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
     end(tx, |client, own| Some(client) == sender && own.number <= id.number)
 }
 
-/// See [`AddedOp::RecallDelegation`](torchfs_protocol::meta::AddedOp::RecallDelegation).
+/// See [`AddedOp::RecallDelegation`].
 pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId, revokes: bool) -> TxResult<()> {
     if revokes {
         return end(tx, |_, other| other == id);
@@ -209,7 +211,7 @@ pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) ->
     if ended.is_empty() { Ok(()) } else { put_table(tx, &kept) }
 }
 
-/// See [`AddedOp::SetWriteBack`](torchfs_protocol::meta::AddedOp::SetWriteBack).
+/// See [`AddedOp::SetWriteBack`].
 pub(super) fn set_write_back(tx: &mut Tx<'_>, ino: InodeId, write_back: Option<bool>) -> TxResult<()> {
     inode::directory(tx, ino)?;
     recall_all(tx)?;

@@ -72,8 +72,10 @@ impl ChangeQueue {
         // A lookup that waits for the recall may keep its mount from confirming this sequence. So the end of the
         // delegation must not wait for that.
         let (delegation, is_last) = {
-            let state = self.state.lock();
-            (state.delegation, state.open_grant().is_none() && state.sequences.len() == 1)
+            let mut state = self.state.lock();
+            let is_last = state.open_grant().is_none() && state.sequences.len() == 1;
+            state.sequences[0].is_last = is_last;
+            (state.delegation, is_last)
         };
         ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
         self.namespace.batch(ops).await?.into_iter().try_for_each(|reply| reply.map(drop))?;

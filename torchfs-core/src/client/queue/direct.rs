@@ -57,6 +57,7 @@ impl ChangeQueue {
             inodes: inodes(ops()).into_iter().collect(),
             is_broad: changes_settings || moves,
         });
+        tracing::debug!(op = ?ops().next(), "a change is not queued");
         self.drain().await?;
         if !changes_settings {
             // Removals make the room that the refused changes may have lacked.

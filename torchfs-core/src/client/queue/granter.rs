@@ -124,8 +124,10 @@ impl ChangeQueue {
         let mut state = self.state.lock();
         if let Err(error) = granted {
             state.denials.add(directory);
-            if is_new && error.kind() == ErrorKind::Conflict {
-                state.grant = None;
+            // A recall meanwhile was for an earlier delegation, whose return had no answer.
+            if is_new && error.kind() == ErrorKind::Conflict && state.grant.take().is_some_and(|grant| grant.is_ending)
+            {
+                state.owed_return = Some(Instant::now());
             }
             return Err(error);
         }

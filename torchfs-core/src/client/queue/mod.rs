@@ -249,7 +249,7 @@ impl Client {
         let Some(queue) = self.queue() else { return Ok(()) };
         let drained = queue.drain().await;
         let Some(refusal) = queue.unsettled_refusal().await else { return drained };
-        queue.state.lock().refusal.take_if(|refusal| refusal.record.is_none());
+        queue.note_reported();
         Err(refusal.error)
     }
 
@@ -299,7 +299,8 @@ impl Vfs<'_> {
     pub async fn sync_inode(self, ino: InodeId) -> Result<()> {
         let Some(queue) = self.client.queue() else { return Ok(()) };
         queue.drain().await?;
-        Box::pin(queue.check_refusal(|| BTreeSet::from([ino]))).await
+        let checked = Box::pin(queue.check_refusal(|| BTreeSet::from([ino]))).await;
+        checked.inspect_err(|_| queue.note_reported())
     }
 
     /// Calls `forget` with the inodes of each refused queue, whose changes the caller may have cached. Runs until it is

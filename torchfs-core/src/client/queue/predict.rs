@@ -55,7 +55,7 @@ pub(super) struct Prediction<'a> {
     grant: &'a Grant,
     now: Timestamp,
     effects: ChangeEffects,
-    replaced: Option<InodeId>,
+    replaced: Option<(InodeId, Version)>,
 }
 
 /// Returns the change to queue, its effects and its answer.
@@ -75,7 +75,7 @@ pub(super) fn predict(
             let folder = effects.inodes[parent].clone();
             (OpReply::Named { attr: attr.clone(), folder }, matches!(op, MetaOp::Create { .. }))
         }
-        MetaOp::Rename { .. } => (OpReply::Renamed { moved: attr.clone(), other: replaced }, false),
+        MetaOp::Rename { .. } => (OpReply::Renamed { moved: attr.clone(), other: replaced.map(|(ino, _)| ino) }, false),
         _ => (OpReply::Attr(attr.clone()), attr.kind != FileKind::Directory),
     };
     let (content, name) = (content.bytes.clone(), content.name.clone());
@@ -247,7 +247,8 @@ impl Prediction<'_> {
         match (self.entry(to)?, mode) {
             (None, RenameMode::Replace | RenameMode::NoReplace) => {}
             (Some(target), RenameMode::Replace) if is_private_file(&target) && target.ino != moved.ino => {
-                self.replaced = Some(self.remove(to, false)?.ino);
+                self.remove(to, false)?;
+                self.replaced = Some((target.ino, target.version));
             }
             _ => return Err(Obstacle::NotQueued),
         }

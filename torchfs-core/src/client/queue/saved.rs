@@ -8,11 +8,12 @@ use crate::blocking::blocking;
 use crate::client::recovery_store::{self, RecoveryRecord};
 use crate::client::{Client, UnsavedWrite};
 use crate::error::{Error, ErrorKind, IfFound, Result};
-use crate::ids::{InodeId, Version};
+use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::{
     Attr, AttrChange, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, RenameMode, SetTime,
     WRITE_BACK_INODE,
 };
+use crate::settings::PACK_BYTES_MAX;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +45,12 @@ impl ChangeQueue {
         .await
     }
 
-    /// The refusal, until its record is gone. One without a record lasts until [`Client::sync`] has reported it.
+    /// Ends a refusal that has no record to settle, because a program has asked for it.
+    pub(super) fn note_reported(&self) {
+        self.state.lock().refusal.take_if(|refusal| refusal.record.is_none());
+    }
+
+    /// The refusal, until its record is gone.
     pub(super) async fn unsettled_refusal(&self) -> Option<QueueRefusal> {
         let refusal = self.state.lock().refusal.clone()?;
         let (Some(id), Some(recovery)) = (refusal.record.clone(), self.recovery.clone()) else { return Some(refusal) };
@@ -119,16 +125,29 @@ impl QueueReplay<'_> {
         Ok(made)
     }
 
-    /// The directory of a name that still leads to the saved inode.
-    async fn find(&self, (parent, name): (InodeId, &Name), saved: Option<InodeId>) -> Result<Option<InodeId>> {
-        let Some(parent) = self.number(parent) else { return Ok(None) };
+    /// The directory of a name that still leads to the saved inode, with the content that it had.
+    async fn find(&self, (parent, name): (InodeId, &Name), saved: Option<FileKey>) -> Result<Option<InodeId>> {
+        let (Some(parent), Some(saved)) = (self.number(parent), saved) else { return Ok(None) };
         let found = self.client.namespace().lookup(parent, name.clone()).await.if_found()?;
-        Ok(found.filter(|found| Some(found.ino) == saved.and_then(|saved| self.number(saved))).map(|_| parent))
+        match found.filter(|found| Some(found.ino) == self.number(saved.ino)) {
+            Some(found) if found.version != saved.version && !self.numbers.contains_key(&saved.ino) => {
+                Err(Error::new(ErrorKind::Stale, format!("'{name}' has other content")))
+            }
+            found => Ok(found.map(|_| parent)),
+        }
+    }
+
+    /// The inode of a name, if an earlier run has stored the file there. Times have nanoseconds.
+    async fn stored_before(&self, (parent, name): (InodeId, &Name), file: &Attr) -> Result<Option<InodeId>> {
+        let found = self.client.namespace().lookup(parent, name.clone()).await.if_found()?;
+        let is_same = |found: &Attr| (found.kind, found.size, found.mtime) == (file.kind, file.size, file.mtime);
+        Ok(found.filter(is_same).map(|found| found.ino))
     }
 
     async fn repeat(&mut self, change: &QueuedChange) -> Result<()> {
-        let (namespace, ino) = (self.client.namespace(), change.attr.ino);
-        match (&change.op, self.number(ino), &change.name) {
+        let (namespace, attr) = (self.client.namespace(), &change.attr);
+        let key = Some(FileKey { ino: attr.ino, version: attr.version });
+        match (&change.op, self.number(attr.ino), &change.name) {
             (MetaOp::Create { parent, name, inode, .. }, ..) => {
                 self.create((*parent, name), inode.kind.clone(), change).await
             }
@@ -136,26 +155,25 @@ impl QueueReplay<'_> {
                 self.create((*parent, name), NewKind::File, change).await
             }
             (MetaOp::Commit { .. }, Some(file), _) => self.fill(file, change).await,
-            (MetaOp::SetAttr { change: own, .. }, Some(ino), _) => namespace
-                .set_attr(ino, if change.is_shown { attributes(&change.attr) } else { own.clone() })
-                .await
-                .map(drop),
-            (MetaOp::Unlink { parent, name } | MetaOp::Rmdir { parent, name }, ..) => match self
-                .find((*parent, name), Some(ino))
-                .await?
-            {
-                Some(parent) if change.attr.kind == FileKind::Directory => namespace.rmdir(parent, name.clone()).await,
-                Some(parent) => namespace.unlink(parent, name.clone()).await.map(drop),
-                None => Ok(()),
-            },
+            (MetaOp::SetAttr { change: own, .. }, Some(ino), _) => {
+                let is_later = |now: Attr| now.kind == FileKind::File && now.ctime > attr.ctime;
+                if !self.numbers.contains_key(&attr.ino) && is_later(namespace.attr(ino).await?) {
+                    return Ok(());
+                }
+                namespace.set_attr(ino, if change.is_shown { attributes(attr) } else { own.clone() }).await.map(drop)
+            }
+            (MetaOp::Unlink { parent, name } | MetaOp::Rmdir { parent, name }, ..) => {
+                match self.find((*parent, name), key).await? {
+                    Some(parent) if attr.kind == FileKind::Directory => namespace.rmdir(parent, name.clone()).await,
+                    Some(parent) => namespace.unlink(parent, name.clone()).await.map(drop),
+                    None => Ok(()),
+                }
+            }
             (MetaOp::Rename { parent, name, new_parent, new_name, .. }, ..) => {
-                let Some(parent) = self.find((*parent, name), Some(ino)).await? else { return Ok(()) };
-                let replaces = self.find((*new_parent, new_name), change.replaced).await?.is_some();
-                let (to, mode) = (
-                    self.directory(*new_parent).await?,
-                    if replaces { RenameMode::Replace } else { RenameMode::NoReplace },
-                );
-                namespace.rename((parent, name.clone()), (to, new_name.clone()), mode).await.map(drop)
+                match self.find((*parent, name), key).await? {
+                    Some(parent) => self.rename((parent, name), (*new_parent, new_name), change).await,
+                    None => Ok(()),
+                }
             }
             _ => Ok(()),
         }
@@ -167,32 +185,54 @@ impl QueueReplay<'_> {
         if self.below.is_none() && namespace.attr(attr.ino).await.if_found()?.is_some() {
             return Ok(());
         }
-        let if_exists = if attr.kind == FileKind::Directory { IfExists::Keep } else { IfExists::Fail };
-        let inode = NewInode { kind, mode: attr.mode, uid: attr.uid, gid: attr.gid, mtime: Some(attr.mtime) };
-        let (parent, name, content) = (self.directory(parent).await?, name.clone(), self.store(change).await?);
-        let made = namespace.apply_for_attr(MetaOp::Create { parent, name, inode, if_exists, content }).await?;
-        self.numbers.insert(attr.ino, made.ino);
+        let parent = self.directory(parent).await?;
+        let made = match self.stored_before((parent, name), attr).await? {
+            Some(made) => made,
+            None => {
+                let if_exists = if attr.kind == FileKind::Directory { IfExists::Keep } else { IfExists::Fail };
+                let inode = NewInode { kind, mode: attr.mode, uid: attr.uid, gid: attr.gid, mtime: Some(attr.mtime) };
+                let (name, content) = (name.clone(), self.store(change).await?);
+                namespace.apply_for_attr(MetaOp::Create { parent, name, inode, if_exists, content }).await?.ino
+            }
+        };
+        self.numbers.insert(attr.ino, made);
         Ok(())
     }
 
+    /// Moves a name that was [found](QueueReplay::find).
+    async fn rename(&mut self, from: (InodeId, &Name), to: (InodeId, &Name), change: &QueuedChange) -> Result<()> {
+        let (namespace, parent) = (self.client.namespace(), self.directory(to.0).await?);
+        if self.numbers.contains_key(&change.attr.ino)
+            && let Some(earlier) = self.stored_before((parent, to.1), &change.attr).await?
+        {
+            self.numbers.insert(change.attr.ino, earlier);
+            return namespace.unlink(from.0, from.1.clone()).await.map(drop);
+        }
+        let replaced = change.replaced.map(|(ino, version)| FileKey { ino, version });
+        let mode = if self.find(to, replaced).await?.is_some() { RenameMode::Replace } else { RenameMode::NoReplace };
+        namespace.rename((from.0, from.1.clone()), (parent, to.1.clone()), mode).await.map(drop)
+    }
+
     /// Gives an empty file its content.
-    async fn fill(&self, ino: InodeId, change: &QueuedChange) -> Result<()> {
+    async fn fill(&mut self, ino: InodeId, change: &QueuedChange) -> Result<()> {
         let namespace = self.client.namespace();
         let now = namespace.attr(ino).await?;
-        if (now.version, now.size, now.mtime) == (change.attr.version, change.attr.size, change.attr.mtime) {
+        if (now.size, now.mtime) == (change.attr.size, change.attr.mtime) {
+            self.numbers.insert(change.attr.ino, ino);
             return Ok(());
-        } else if now.size > 0 {
+        } else if now.size > 0 || now.nlink == 0 {
             let name = change.name.as_ref().map_or_else(|| format!("file {ino}"), |(_, name)| format!("'{name}'"));
-            return Err(Error::new(ErrorKind::Exists, format!("{name} has other content")));
+            return Err(Error::new(ErrorKind::Exists, format!("{name} was replaced or removed")));
         }
         let content = self.store(change).await?.unwrap_or_else(ContentChange::nothing);
         namespace.apply(MetaOp::CommitIfVersion { ino, version: now.version, change: content }).await?;
+        self.numbers.insert(change.attr.ino, ino);
         namespace.set_attr(ino, attributes(&change.attr)).await.map(drop)
     }
 
     async fn store(&self, change: &QueuedChange) -> Result<Option<ContentChange>> {
         let Some(profile) = change.attr.profile.filter(|_| !change.content.is_empty()) else { return Ok(None) };
-        if change.content.len() as u64 > crate::settings::PACK_BYTES_MAX || profile.checked().is_err() {
+        if change.content.len() as u64 > PACK_BYTES_MAX || profile.checked().is_err() {
             return Err(Error::new(ErrorKind::Corrupt, "a queued change has impossible content"));
         }
         Ok(Some(content_at(
@@ -206,4 +246,50 @@ impl QueueReplay<'_> {
 fn attributes(attr: &Attr) -> AttrChange {
     let (atime, mtime) = (Some(SetTime::At(attr.atime)), Some(SetTime::At(attr.mtime)));
     AttrChange { mode: Some(attr.mode), uid: Some(attr.uid), gid: Some(attr.gid), atime, mtime }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Profile;
+    use crate::meta::Timestamp;
+    use torchfs_corpus::Corpus;
+
+    #[test]
+    fn no_bytes_of_a_saved_queue_crash_a_process() {
+        let (time, name) = (Timestamp::default(), Name::new("file").expect("a name"));
+        let attr = Attr {
+            ino: InodeId(7),
+            kind: FileKind::File,
+            mode: 0o644,
+            nlink: 1,
+            uid: 1,
+            gid: 2,
+            size: 7,
+            allocated: 7,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            version: Version::NEW,
+            rdev: 0,
+            xattr_bytes: 0,
+            profile: Some(Profile::DEFAULT),
+        };
+        let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 1, gid: 2, mtime: None };
+        let parent = InodeId::ROOT;
+        let ops = [
+            MetaOp::Create { parent, name: name.clone(), inode, if_exists: IfExists::Fail, content: None },
+            MetaOp::Commit { ino: attr.ino, change: ContentChange::nothing() },
+            MetaOp::SetAttr { ino: attr.ino, change: attributes(&attr) },
+            MetaOp::Unlink { parent, name: name.clone() },
+        ];
+        let changes = ops.map(|op| {
+            let (attr, content, name) = (attr.clone(), "content".into(), Some((parent, name.clone())));
+            QueuedChange { op, time, attr, is_shown: true, content, replaced: None, name }
+        });
+        let bytes =
+            postcard::to_allocvec(&SavedQueue::First { root: parent, changes: changes.into() }).expect("encodes");
+        assert!(postcard::from_bytes::<SavedQueue>(&bytes).is_ok());
+        Corpus::of("saved_queue", [bytes]).fuzz(|bytes| drop(postcard::from_bytes::<SavedQueue>(bytes)));
+    }
 }

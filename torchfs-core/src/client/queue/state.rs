@@ -1,7 +1,7 @@
 //! [`QueueState`]: the queued changes and the delegation that protects them. Bookkeeping only.
 
 use crate::error::{Error, Result};
-use crate::ids::InodeId;
+use crate::ids::{InodeId, Version};
 use crate::layout::Profile;
 use crate::meta::{Attr, DelegationId, FileKind, MetaOp, Name};
 use crate::settings::BATCH_OPS_MAX;
@@ -47,8 +47,8 @@ pub(super) struct QueuedChange {
     pub is_shown: bool,
     /// The first content of the file; empty for none.
     pub content: Bytes,
-    /// The inode that a rename replaces.
-    pub replaced: Option<InodeId>,
+    /// The inode that a rename replaces, with its version.
+    pub replaced: Option<(InodeId, Version)>,
     /// For content: the directory and name with which the file was created.
     pub name: Option<(InodeId, Name)>,
 }
@@ -87,6 +87,8 @@ pub(super) struct QueuedSequence {
     pub is_awaited: bool,
     /// It takes no more changes.
     pub is_sealed: bool,
+    /// Its request ends the delegation. Others may then change its inodes before this client has the answer.
+    pub is_last: bool,
     pub view: Arc<SequenceView>,
     names: FxHashMap<(InodeId, Name), QueuedName>,
     new_directories: FxHashSet<InodeId>,
@@ -104,6 +106,7 @@ impl QueuedSequence {
             began,
             is_awaited: false,
             is_sealed: false,
+            is_last: false,
             view,
             names,
             new_directories,
@@ -132,7 +135,7 @@ impl QueuedSequence {
                 } else {
                     self.foldable.remove(&ino);
                 }
-                change.replaced.inspect(|replaced| _ = self.foldable.remove(replaced));
+                change.replaced.inspect(|(replaced, _)| _ = self.foldable.remove(replaced));
                 self.changes.push(change);
             }
         }
@@ -315,6 +318,11 @@ impl QueueState {
 
     pub fn end_grant(&mut self) {
         self.grant.iter_mut().for_each(|grant| grant.is_ending = true);
+    }
+
+    /// Whether the delegation may have ended while a sequence is still here.
+    pub fn is_returning(&self) -> bool {
+        self.sequences.front().is_some_and(|oldest| oldest.is_last)
     }
 
     /// The attributes of an inode that the queue changes.

@@ -20,6 +20,7 @@ fn source(state: &QueueState, query: &MetaQuery) -> AnswerSource {
     let known = |reply| AnswerSource::Queue(Ok(reply));
     let missing = |kind, message: String| AnswerSource::Queue(Err(Error::new(kind, message)));
     let ino = match query {
+        _ if state.is_returning() => return AnswerSource::AfterCommit,
         MetaQuery::Lookup { parent, name } => {
             return match state.name(*parent, name).map(|queued| queued.ino.and_then(|ino| state.attr(ino))) {
                 Some(Some(attr)) => known(QueryReply::Attr(attr)),
@@ -68,6 +69,7 @@ impl ChangeQueue {
                 reply => return Ok(reply),
             },
         }
+        tracing::debug!(?query, "a query waits for the queue");
         // After a refusal too, metadata has the answer.
         drop(self.drain().await);
         self.namespace.query_below_layer(query).await
@@ -75,7 +77,9 @@ impl ChangeQueue {
 
     pub(super) fn known_entry(&self, parent: InodeId, name: &Name) -> Option<Attr> {
         let state = self.state.lock();
-        if let Some(queued) = state.name(parent, name) {
+        if state.is_returning() {
+            return None;
+        } else if let Some(queued) = state.name(parent, name) {
             return state.attr(queued.ino?);
         }
         match self.namespace.leased_answer(&MetaQuery::Lookup { parent, name: name.clone() })? {
