@@ -19,7 +19,7 @@ from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-f
 
 HERE = Path(__file__).resolve().parent
 # The rows of the section `mounts` that the project's README repeats.
-HEADLINE_ROWS = ("import images", "cold epoch, 4 readers, announced", "warm epoch, read-only", "write a checkpoint", "unpack")
+HEADLINE_ROWS = ("import images", "cold epoch, 4 readers, announced", "warm epoch, read-only")
 LINKS = ["--seconds", "8", "--files", "10000"]
 TINY_LINKS = ["--seconds", "0.3", "--files", "200", "client:6:20", "crowd:6:2:2", "delay:6:20:20", "small:1000"]
 # The only network is loopback. When the shell ends, the kernel ends all processes and removes all mounts of a section.
@@ -39,6 +39,7 @@ class Section:
 
 SECTIONS = {
     "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 420),
+    "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),
     "python": Section("the Python package without a mount against a mount", 300),
@@ -55,10 +56,11 @@ def arguments() -> argparse.Namespace:
         epilog=f"sections:\n{sections}\n"
         "environment:\n"
         "  TORCHFS the program to measure; default: cargo builds it\n"
+        "  BASELINE another torchfs, which the section `writes` measures too\n"
         "  WEED    the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON  the Python of the section `python`; default: that of torchfs-py/environment\n"
         "  TMPDIR  a directory on the disk to measure, with 15 GB free\n\n"
-        "Requires root, /dev/fuse, /dev/net/tun, iproute2 and 3 GB of memory for /dev/shm.",
+        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs and 3 GB of memory for /dev/shm.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("sections", nargs="*", metavar="SECTION", help="default: all")
@@ -107,7 +109,7 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     if name == "python":
         python = subprocess.check_output([REPOSITORY / "torchfs-py/environment"], text=True).strip()
         return ["env", f"PYTHON={python}", str(HERE.parent / "python/run.sh"), *tiny]
-    weed = ["--weed", weed_program()] if name == "mounts" else []
+    weed = ["--weed", weed_program()] if name in ("mounts", "writes") else []
     return [sys.executable, str(HERE / f"{name}.py"), *weed, *tiny]
 
 
@@ -169,6 +171,8 @@ def main() -> None:
             write_part(results, name, text)
             if name == "mounts" and not failure:
                 write_part(REPOSITORY / "README.md", "headline", headline(text))
+            if name == "writes" and not failure:
+                write_part(REPOSITORY / "README.md", "writes", text.split("\n\n")[0])
     sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
 
 

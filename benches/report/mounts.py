@@ -27,7 +27,6 @@ from work import (
     shuffled,
 )
 
-SOURCES, SOURCE_BYTES = scaled(1000), 12_000
 IMAGES, IMAGE_BYTES = scaled(4000), 110_000
 CHECKPOINT_BYTES = scaled(512 * MB)
 WARM_EPOCHS = 3
@@ -42,13 +41,7 @@ class Column:
 
 def writing(system: LocalDisk) -> Iterator[tuple[str, float]]:
     with system.mounted(is_read_only=False) as root:
-        # The first write of a new cluster may wait for its start.
-        seconds("dd", f"if={MEMORY}/sources.tar", f"of={root}/first", "conv=fsync", "status=none", "bs=4M")
-        yield "unpack small files with `tar x`, files/s", SOURCES / seconds("tar", "-C", root, "-xf", MEMORY / "sources.tar")
-        expect_same(MEMORY / "sources", root / "sources")
-        yield "delete them with `rm -r`, files/s", SOURCES / seconds("rm", "-r", root / "sources")
-        copy = ["dd", f"if={MEMORY}/checkpoint", f"of={root}/checkpoint", "bs=4M", "conv=fsync", "status=none"]
-        yield "write a checkpoint with fsync, MB/s", CHECKPOINT_BYTES / MB / seconds(*copy)
+        seconds("dd", f"if={MEMORY}/checkpoint", f"of={root}/checkpoint", "bs=4M", "conv=fsync", "status=none")
         yield "import images, files/s", IMAGES / system.import_seconds(MEMORY / "images", root)
 
 
@@ -92,12 +85,9 @@ def measure(title: str, start: Callable[[], LocalDisk], images: list[str]) -> Co
 
 def main() -> None:
     weed = sys.argv[sys.argv.index("--weed") + 1]
-    make_files(MEMORY / "sources", SOURCES, SOURCE_BYTES)
-    seconds("tar", "-C", MEMORY, "-cf", MEMORY / "sources.tar", "sources")
     (MEMORY / "checkpoint").write_bytes(os.urandom(CHECKPOINT_BYTES))
     images = make_files(MEMORY / "images", IMAGES, IMAGE_BYTES)
     keep_cores_awake()
-    # TorchFS is last, because it deletes its files: ext4 can create files slowly after many were deleted.
     local = measure("local disk", LocalDisk, images)
     peer = measure("SeaweedFS", lambda: SeaweedFS(weed), images)
     ours = measure("TorchFS", TorchFS, images)

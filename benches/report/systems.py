@@ -1,4 +1,4 @@
-"""The file systems that the section `mounts` compares."""
+"""The file systems that the sections `mounts` and `writes` compare."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import os
 import re
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -43,11 +44,31 @@ class LocalDisk:
         """Ends the servers, so that they take nothing from the next system."""
 
 
+class Bindfs(LocalDisk):
+    """FUSE over the local disk: what a mount costs without a network."""
+
+    def __init__(self) -> None:
+        expect(shutil.which("bindfs"), "bindfs is missing: install the package of that name")
+        super().__init__()
+        self.name = "bindfs"
+
+    @contextlib.contextmanager
+    def mounted(self, *, is_read_only: bool) -> Iterator[Path]:
+        point = tempfile.mkdtemp()
+        process = subprocess.Popen(["bindfs", "-f", *(["-r"] if is_read_only else []), self.directory, point])
+        wait_until("bindfs is mounted", lambda: os.path.ismount(point))
+        yield Path(point)
+        seconds("umount", point)
+        process.wait(60)
+
+
 class TorchFS(LocalDisk):
     takes_orders = True
 
-    def __init__(self) -> None:
-        self.name, self.cluster = "TorchFS", start_cluster()
+    def __init__(self, baseline: str | None = None, *, has_write_back: bool = False) -> None:
+        self.name, self.cluster = "baseline" if baseline else "TorchFS", start_cluster(baseline)
+        if has_write_back:
+            wait_until("the cluster has write-back", self.cluster.try_write_back)
 
     @contextlib.contextmanager
     def mounted(self, *, is_read_only: bool) -> Iterator[Path]:
