@@ -200,7 +200,7 @@ pub enum CliCommand {
     Connect(ConnectArgs),
     /// Show or change whether connections without TLS are accepted, or replace the certificate authority
     Tls(TlsArgs),
-    /// Show or set the erasure coding of new files in a directory, and how long deleted ones are kept
+    /// Show or set the erasure coding of new files in a directory, how long deleted ones are kept, and write-back
     Policy(ProfileArgs),
     /// Simulate cache policies without a cluster: hit rates and bytes read from storage
     #[command(arg(without_cluster()))]
@@ -455,7 +455,7 @@ If the file has changed since, its unsaved writes can only be appended (--append
 has zeros where the previous content is missing.
 
 In a directory with write-back, a mount or agent queues changes. If the cluster refuses them, the whole queue is one \
-entry here. `put ID` repeats its changes in place, except those that would replace a file that was stored later. `put ID \
+entry here. `put ID` repeats its changes in place, up to one that would replace a file that was stored later. `put ID \
 /DIR` stores its files below /DIR, in subdirectories directory-INODE. Until `put` or `drop` has removed the entry, that \
 mount or agent refuses all changes but removals in directories with write-back.")]
 pub struct RecoverArgs {

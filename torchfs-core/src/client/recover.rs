@@ -120,7 +120,7 @@ impl Client {
     /// With a path, bytes that no longer exist become holes, which [`Recovered`] lists.
     ///
     /// The changes of a [queue](UnsavedWrite::is_queue) are repeated in their directories, or below the directory `path`.
-    /// If some would overwrite later changes, the others are stored and the error is `Conflict`.
+    /// The first that would replace a later change ends this with `Conflict`.
     ///
     /// # Errors
     /// `WrongCluster` if the write belongs to another cluster. Without a path: `Conflict` if the file has another

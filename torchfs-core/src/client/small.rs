@@ -3,7 +3,8 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
-use crate::layout::{Profile, Stripe, StripeShape};
+use crate::layout::{Extent, Profile, Stripe, StripeShape};
+use crate::meta::ContentChange;
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{PackedStripe, StripeIo, StripePacker};
 use bytes::Bytes;
@@ -27,6 +28,14 @@ pub(super) struct SmallWriteLocation {
     pub stripe: Stripe,
     /// Offset of its first byte in the stripe.
     pub offset: u32,
+}
+
+impl SmallWriteLocation {
+    /// The content of a file that has these `len` bytes.
+    pub fn content(self, len: usize) -> ContentChange {
+        let extent = Extent { offset: 0, len: len as u32, stripe: self.stripe.id, stripe_offset: self.offset };
+        ContentChange { extents: vec![extent], stripes: vec![self.stripe], ..ContentChange::nothing() }
+    }
 }
 
 impl SmallWrites {

@@ -1,12 +1,14 @@
 //! Commits the sequences of the queue, one after the other: first their content as packed stripes, then one request.
 
 use super::ChangeQueue;
+use super::saved::counted_changes;
 use super::state::{QueueRefusal, QueuedChange};
 use crate::client::small::{SmallWriteLocation, write_group};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
-use crate::layout::{Extent, Profile, Stripe};
-use crate::meta::{AddedOp, Content, ContentChange, MetaOp, SequenceStep};
+use crate::layout::{Profile, Stripe};
+use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
+use crate::text::shell_quoted;
 use crate::waits::WaitCause;
 use bytes::Bytes;
 use rustc_hash::FxHashSet;
@@ -14,12 +16,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
-
-/// The content of a file that is one piece of a stripe.
-pub(super) fn content_at(location: SmallWriteLocation, len: usize) -> ContentChange {
-    let extent = Extent { offset: 0, len: len as u32, stripe: location.stripe.id, stripe_offset: location.offset };
-    ContentChange { extents: vec![extent], stripes: vec![location.stripe], ..ContentChange::nothing() }
-}
 
 impl ChangeQueue {
     pub(super) async fn commit_continually(&self) -> Infallible {
@@ -59,7 +55,7 @@ impl ChangeQueue {
         for change in changes {
             let mut op = change.op.clone();
             if let Some(location) = (!change.content.is_empty()).then(|| locations.next()).flatten() {
-                let new = content_at(location, change.content.len());
+                let new = location.content(change.content.len());
                 stored.push((&change.attr, Content { extents: new.extents.clone(), stripes: new.stripes.clone() }));
                 match &mut op {
                     MetaOp::Create { content, .. } => *content = Some(new),
@@ -115,14 +111,12 @@ impl ChangeQueue {
         };
         let count = changes.len();
         let record = self.save(changes, &cause).await;
-        let message = match &record {
-            Ok(id) => {
-                format!("{count} queued changes (write-back) were not stored ({cause}): see {id} in `torchfs recover`")
-            }
-            Err(error) => {
-                format!("{count} queued changes (write-back) were not stored ({cause}) and are lost: {error}")
-            }
+        let directory = self.recovery.as_ref().map(|recovery| shell_quoted(recovery.cache_dir())).unwrap_or_default();
+        let outcome = match &record {
+            Ok(id) => format!("see {id} in `torchfs recover --cache-dir {directory}`"),
+            Err(error) => format!("lost, because saving failed too: {error}"),
         };
+        let message = format!("write-back could not store {} ({cause}): {outcome}", counted_changes(count));
         tracing::error!("{message}");
         let error =
             Error::new(if cause.kind() == ErrorKind::NoSpace { ErrorKind::NoSpace } else { ErrorKind::Io }, message);

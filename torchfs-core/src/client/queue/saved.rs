@@ -2,13 +2,13 @@
 //! removes what another client has stored since.
 
 use super::ChangeQueue;
-use super::committer::content_at;
 use super::state::{QueueRefusal, QueuedChange};
 use crate::blocking::blocking;
 use crate::client::recovery_store::{self, RecoveryRecord};
 use crate::client::{Client, UnsavedWrite};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId, Version};
+use crate::messages::counted;
 use crate::meta::{
     Attr, AttrChange, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, RenameMode, SetTime,
     WRITE_BACK_INODE,
@@ -34,7 +34,7 @@ impl ChangeQueue {
         let (recovery, staging, root) = (self.recovery.clone().ok_or_else(unsaved)?, self.staging.clone(), self.root);
         let (why, (at, pid)) = (why.to_string(), recovery_store::time_and_pid());
         blocking(move || {
-            let name = Some((root, Name::new(format!("{} queued changes", changes.len()))?));
+            let name = Some((root, Name::new(counted_changes(changes.len()))?));
             let bytes = postcard::to_allocvec(&SavedQueue::First { root, changes });
             let bytes = bytes.map_err(|error| Error::caused(ErrorKind::Io, "encode queued changes", error))?;
             let (cluster, ino, size, parts) = (recovery.cluster, WRITE_BACK_INODE, bytes.len() as u64, Vec::new());
@@ -76,22 +76,23 @@ impl Client {
         let target = self.mkdir_all(path.unwrap_or(b"/")).await?;
         let mut replay =
             QueueReplay { client: self, root, below: path.map(|_| target.ino), numbers: FxHashMap::default() };
-        let mut conflicts = Vec::new();
-        for change in &changes {
+        for (done, change) in changes.iter().enumerate() {
             match Box::pin(replay.repeat(change)).await {
-                Err(error) if is_conflict(&error) => conflicts.push(error),
+                // A later change may be the marker of this one.
+                Err(error) if is_conflict(&error) => {
+                    let message =
+                        format!("stopped at a conflict, after {done} of {}: {error}", counted_changes(changes.len()));
+                    return self.sync().await.and(Err(Error::new(ErrorKind::Conflict, message)));
+                }
                 repeated => repeated?,
             }
         }
-        self.sync().await?;
-        let Some(first) = conflicts.first() else { return Ok(target) };
-        let message = format!(
-            "{} of {} changes conflict with later ones, and the others are stored; the first: {first}",
-            conflicts.len(),
-            changes.len()
-        );
-        Err(Error::new(ErrorKind::Conflict, message))
+        self.sync().await.map(|()| target)
     }
+}
+
+pub(super) fn counted_changes(count: usize) -> String {
+    counted(count as u64, "queued change", "queued changes")
 }
 
 fn is_conflict(error: &Error) -> bool {
@@ -235,10 +236,7 @@ impl QueueReplay<'_> {
         if change.content.len() as u64 > PACK_BYTES_MAX || profile.checked().is_err() {
             return Err(Error::new(ErrorKind::Corrupt, "a queued change has impossible content"));
         }
-        Ok(Some(content_at(
-            self.client.inner.small.write(profile, change.content.clone()).await?,
-            change.content.len(),
-        )))
+        Ok(Some(self.client.inner.small.write(profile, change.content.clone()).await?.content(change.content.len())))
     }
 }
 
