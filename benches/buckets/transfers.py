@@ -71,7 +71,9 @@ def round_trip(garage: Garage, options: argparse.Namespace) -> None:
 def import_rate(garage: Garage, options: argparse.Namespace) -> None:
     """torchfs sync against rclone copy to the local disk, with the same number of requests in flight"""
     dataset = dataset_of(garage, options)
-    print_head(f"import, {options.delay_ms} ms per request", "`torchfs sync`", "`rclone copy`", "ratio", "with `sync` after it", "ratio")
+    print_head(
+        f"import, {options.delay_ms} ms per request", "`torchfs sync`", "`rclone copy`", "ratio", "rclone and sync(2)", "ratio"
+    )
     parts = [
         ("images", "PNG files, files/s", options.images),
         ("large", "large files, MB/s", options.large_files * options.large_mb),
