@@ -8,6 +8,7 @@ import shutil
 import statistics
 import sys
 import sysconfig
+import traceback
 from collections.abc import Callable
 
 from systems import Bindfs, LocalDisk, SeaweedFS, TorchFS
@@ -94,16 +95,24 @@ def main() -> None:
         columns["TorchFS with write-back"] = rates(system, ROUNDS)
         notes = against_put(system)
     # The systems that need seconds for each command run once.
-    others: list[tuple[Callable[[], LocalDisk], int]] = [(TorchFS, 1), (lambda: SeaweedFS(weed), 1), (Bindfs, ROUNDS)]
-    if baseline:
-        others.insert(1, (lambda: TorchFS(baseline), 1))
-    for start, rounds in others:
-        with contextlib.closing(start()) as other:
-            columns[other.name] = rates(other, rounds)
+    others: dict[str, tuple[Callable[[], LocalDisk], int]] = {
+        "TorchFS": (TorchFS, 1),
+        **({"baseline": (lambda: TorchFS(baseline), 1)} if baseline else {}),
+        "SeaweedFS": (lambda: SeaweedFS(weed), 1),
+        "bindfs": (Bindfs, ROUNDS),
+    }
+    for title, (start, rounds) in others.items():
+        try:
+            with contextlib.closing(start()) as other:
+                columns[other.name] = rates(other, rounds)
+        except Exception:
+            traceback.print_exc()
+            columns[title] = {}
     print_head(f"{len(tree_sizes()):,} files", *columns)
-    for work in columns["TorchFS"]:
-        print_row(work, *(f"{column[work]:,.0f}" for column in columns.values()))
+    for work in max(columns.values(), key=len):
+        print_row(work, *(f"{column[work]:,.0f}" if column else "failed" for column in columns.values()))
     print("", *notes, sep="\n")
+    sys.exit(0 if all(columns.values()) else 1)
 
 
 if __name__ == "__main__":

@@ -438,9 +438,9 @@ pub struct UmountArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  torchfs recover                            list unsaved writes of all mounts and agents
-  torchfs recover put 3f9a0c12               store into the original file, or repeat queued changes
-  torchfs recover put 3f9a0c12 /rescued.ckpt store as a new file; queued changes go below a new directory
+  torchfs recover                            list all unsaved writes
+  torchfs recover put 3f9a0c12               store them in their original place
+  torchfs recover put 3f9a0c12 /rescued.ckpt store them at another path
   torchfs recover put --append 3f9a0c12      append to the current file
   torchfs recover drop 3f9a0c12              delete
   torchfs recover --cache-dir /nvme/cache    for a mount with this --cache-dir

@@ -27,12 +27,14 @@ fn wrong_flags_are_usage_errors() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_unreachable_cluster_is_named() {
     let text = torchfs(&["--meta", "127.0.0.1:1", "ls", "/"]).failed_with(exit::UNAVAILABLE);
     assert!(text.contains("127.0.0.1:1"), "{text}");
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_port_that_is_not_torchfs_is_told_apart() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
     let addr = listener.local_addr().expect("bound").to_string();

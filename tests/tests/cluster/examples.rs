@@ -81,6 +81,7 @@ async fn a_program_without_a_mount_has_a_lease_and_a_lock_that_outlasts_the_expi
 }
 
 #[test]
+#[ignore = "long tier"]
 fn the_other_examples_run() {
     run(&mut Command::new(example("embed"))).ok();
     run(&mut Command::new(example("erasure_only"))).ok();

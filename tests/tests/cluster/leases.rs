@@ -32,6 +32,7 @@ fn walk(dir: &Path) -> usize {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a thread of the test's own, no runtime's")]
+#[ignore = "long tier"]
 fn a_second_walk_over_everything_asks_metadata_nothing() {
     let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");

@@ -158,6 +158,7 @@ fn a_chmod_of_an_open_file_is_seen_elsewhere_before_it_is_closed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_log_that_stays_open_is_followed_on_another_machine() {
     if !fuse_or_skip() {
         return;

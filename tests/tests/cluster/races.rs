@@ -98,6 +98,7 @@ async fn run(mut command: Command) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_file_can_be_mapped_while_another_process_of_this_machine_commits_it() {
     let Some((meta, mount, directory)) = mounted().await else { return };
     let path = directory.path().join("map");
@@ -131,6 +132,7 @@ async fn a_file_can_be_mapped_while_another_process_of_this_machine_commits_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn o_creat_does_not_open_a_private_file_that_root_has_just_created_elsewhere() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: not root");

@@ -131,6 +131,7 @@ async fn without_a_spare_node_the_status_says_so_until_the_node_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_drained_node_loses_all_its_shards_and_gets_no_new_ones() {
     let (cluster, client) = cluster(8).await;
     let files = write_files(&client).await;

@@ -204,6 +204,7 @@ fn progress(mount: &Mount) -> Value {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn named_orders_advance_independently_and_have_their_own_statistics() {
     let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     make(&cluster);

@@ -57,6 +57,7 @@ fn the_first_line_of_status_follows_the_nodes_that_fail() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn lost_shards_are_told_as_data_loss_and_not_as_a_deletion() {
     let cluster = Cluster::start_small();
     put(&cluster, "/file");

@@ -56,6 +56,7 @@ fn a_mounted_directory_is_a_root_like_any_other() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_directory_that_is_removed_while_it_is_mounted_is_gone() {
     let Some((cluster, whole)) = small_mounted_or_skip() else { return };
     write_file(&whole.join("data/f"), b"content");

@@ -238,6 +238,7 @@ async fn compare(seeds: std::ops::Range<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn write_back_changes_no_result() {
     Box::pin(compare(0..1)).await;
 }

@@ -55,6 +55,7 @@ fn json_is_complete_and_true() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn text_output_has_the_same_values() {
     let fixture = CliFixture::start();
     assert_eq!(run_with_input(&mut fixture.command(["put", "-", "/f"]), &vec![1; 2048]).code, Some(0));
@@ -267,6 +268,7 @@ impl Drop for UpProcess {
 
 /// Regression: the dead mount made the next start fail, and the whole cluster stayed down.
 #[test]
+#[ignore = "long tier"]
 fn a_killed_up_starts_again_on_its_mountpoint() {
     if !fuse_or_skip() {
         return;
@@ -337,6 +339,7 @@ fn up_restarts_with_all_files() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn up_warns_of_too_few_nodes_for_the_policy() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let mut command = torchfs(["up", "--metas", "1", "--stores", "2", "--ec", "2+1", "--port", &ports(), "--data"]);
@@ -350,6 +353,7 @@ fn up_warns_of_too_few_nodes_for_the_policy() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn another_machine_joins_what_up_has_started() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let (data, port) = (directory.path().join("data"), ports());

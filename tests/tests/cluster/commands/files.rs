@@ -226,6 +226,7 @@ fn a_closed_pipe_is_no_error() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn one_missing_node_is_tolerated_and_two_are_not() {
     let fixture = CliFixture::start();
     let bytes = vec![9u8; 500_000];

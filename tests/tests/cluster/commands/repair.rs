@@ -182,6 +182,7 @@ fn fsck_names_files_with_missing_and_damaged_shards_and_what_repairs_them() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn fsck_finds_altered_content_only_if_it_reads_it() {
     let fixture = start(3, NEVER);
     for index in 0..2 {
@@ -229,6 +230,7 @@ fn fsck_names_files_with_shards_on_a_lost_node() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn storage_nodes_verify_all_shards_on_request() {
     let fixture = start(3, NEVER);
     assert_eq!(fixture.ok(["scrub"]).matches("idle").count(), 3);

@@ -122,6 +122,7 @@ async fn a_copy_of_any_node_does_not_run_beside_its_original() {
 
 /// The same with an empty directory: a second node with the same id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_second_node_with_an_empty_directory_does_not_run_beside_the_first() {
     let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;

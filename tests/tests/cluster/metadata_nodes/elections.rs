@@ -567,6 +567,7 @@ async fn registrations_are_refused_in_batches_and_with_control_characters() {
 
 /// Regression: `torchfs node rm` was refused for up to 20 minutes because of files that were already deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_node_can_be_removed_that_only_deleted_files_need() {
     let settings = MetaSettings {
         node_down_after: Duration::from_secs(1),

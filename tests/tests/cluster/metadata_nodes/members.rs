@@ -135,6 +135,7 @@ async fn a_dead_node_is_replaced_while_clients_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn the_leader_can_be_removed_and_stops() {
     let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
@@ -150,6 +151,7 @@ async fn the_leader_can_be_removed_and_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_leader_that_stops_alone_hands_over_first() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
@@ -247,6 +249,7 @@ async fn a_new_cluster_starts_from_a_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn damage_of_a_backup_is_noticed_before_anything_is_restored() {
     let cluster = MetadataCluster::start(1, MetaSettings::default()).await;
     let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));

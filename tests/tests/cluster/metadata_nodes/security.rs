@@ -198,6 +198,7 @@ async fn a_storage_node_that_joined_without_a_token_is_revoked_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn the_first_node_admits_the_others_before_a_majority_exists() {
     let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
     let (mut cluster, _) = MetadataCluster::listen(3, MetaSettings::default()).await;

@@ -188,6 +188,7 @@ async fn nodes_wiped_before_the_cluster_is_formed_form_it() {
 
 /// The third node has everything, but only an operator can know that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn a_cluster_that_lost_two_of_three_disks_goes_on_when_the_operator_says_so() {
     let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
