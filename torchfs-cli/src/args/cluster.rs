@@ -47,7 +47,7 @@ Columns for clients that are connected now, at most 20 of them:
   mountpoint or program  directory of a mount, or name of another program
   since                  when it was started, in UTC
   version                release of its program
-  unfinished writes      files with written data that is not committed yet, and changes in the write-back queue
+  unfinished writes      files and queued changes that are not committed yet
 
 The last lines show the number and size of all files, the bytes that they use on storage nodes with redundancy, deleted \
 data that still uses space, and the number of stripes. A stripe is a part of a file, or many small files together.")]
