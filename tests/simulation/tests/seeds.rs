@@ -12,16 +12,19 @@ const ALL_SEEDS: u64 = 10;
 /// The same with write-back.
 const ALL_WRITE_BACK_SEEDS: u64 = 24;
 
-/// What the seeds with write-back must exercise. Two seeds suffice for the first two.
+const MANY_WRITE_BACK_SEEDS: u64 = 200;
+
+/// What the seeds with write-back must exercise. Two seeds suffice for the first two. One seed of thirty
+/// has the last, so it takes [`MANY_WRITE_BACK_SEEDS`].
 const WRITE_BACK_TOTALS: [&str; 8] = [
     "queued_changes",
     "recalls",
     "revocations",
-    "refusals_for_space",
     "lossy_crashes",
     "checked_reads",
     "taken_names",
     "checked_prefixes",
+    "refusals_for_space",
 ];
 
 /// Seeds within which the planted bug must be found.
@@ -87,14 +90,14 @@ fn no_seed_violates_an_invariant_of_write_back() {
     let seeds = std::env::var("TORCHFS_WRITE_BACK_SEEDS").unwrap_or_else(|_| QUICK_SEEDS.to_string());
     let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
     let [first, last] = [first, last].map(|seed| seed.parse::<u64>().expect("COUNT or FIRST-LAST"));
-    let are_many = last >= first + ALL_WRITE_BACK_SEEDS;
+    let are_many = last + 1 >= first + MANY_WRITE_BACK_SEEDS;
     assert_write_back_holds(first..=last, if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
 }
 
 #[test]
 #[ignore = "long tier"]
 fn no_further_seed_violates_an_invariant_of_write_back() {
-    assert_write_back_holds(QUICK_SEEDS + 1..=ALL_WRITE_BACK_SEEDS, WRITE_BACK_TOTALS.len());
+    assert_write_back_holds(QUICK_SEEDS + 1..=ALL_WRITE_BACK_SEEDS, WRITE_BACK_TOTALS.len() - 1);
 }
 
 #[test]
