@@ -31,7 +31,7 @@ pub(super) const BLOCK_BYTES: usize = 64 * 1024;
 pub(super) const FILE_MEMORY_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The sum of these bytes over all files. Sequential writes use what they leave, and more in large clusters.
-pub(super) const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Number of times that the cache is asked to free space before a write fails with `NoSpace`.
 const ROOM_ROUNDS_MAX: u32 = 8;

@@ -3,7 +3,7 @@
 use super::overlay::{FilePiece, PieceSource};
 use super::sequential::BlockPart;
 use super::shared_file::{BackgroundUploads, OpenFileState, SharedFile};
-use super::staging::{FILE_MEMORY_BYTES_MAX, MEMORY_BYTES_MAX};
+use super::staging::FILE_MEMORY_BYTES_MAX;
 use super::{File, UPLOAD_UNIT_BYTES, UPLOAD_UNITS_PER_STRIPE_MAX};
 use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
@@ -17,9 +17,6 @@ use std::sync::{Arc, Weak};
 
 /// Writes are staged in pieces of at most this size, so that the space of a long write is released gradually.
 const PIECE_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-/// Stripes of one file that are sent at a time, if they fit the staging memory. Large clusters get more.
-const FILE_UPLOADS: u64 = 4;
 
 impl File {
     pub(super) async fn stage(&self, mut offset: u64, mut data: Bytes) -> Result<()> {
@@ -112,8 +109,7 @@ impl File {
             }
             let window_bytes = self.client.stripes().upload_window_bytes(profile);
             let stripe_bytes = profile.stripe_bytes_max();
-            let upload_bytes = window_bytes.max(MEMORY_BYTES_MAX.min(FILE_UPLOADS * stripe_bytes));
-            self.open.uploads.grow_to((upload_bytes / stripe_bytes) as usize);
+            self.open.uploads.grow_to((window_bytes / stripe_bytes) as usize);
             // One more stripe is filled meanwhile.
             self.client.inner.staging.grow_sequential_memory(window_bytes + stripe_bytes);
             self.client.grow_upload_limit(profile);
