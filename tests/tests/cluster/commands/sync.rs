@@ -162,8 +162,11 @@ fn an_interrupted_put_or_get_names_the_command_that_continues() {
                 interrupted += 1;
                 break;
             }
-            fixture.run(["rm", "-r", "/images"]);
-            copy.map(|copy| fs::remove_dir_all(fixture.path(copy)));
+            // The next attempt needs its source, and no target.
+            match copy {
+                Some(copy) => drop(fs::remove_dir_all(fixture.path(copy))),
+                None => drop(fixture.run(["rm", "-r", "/images"])),
+            }
         }
         run_in_directory(&fixture, &["sync", "many images", "/images"]);
     }
