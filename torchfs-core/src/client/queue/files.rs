@@ -77,6 +77,9 @@ impl Client {
         content: &[Bytes],
     ) -> Option<Attr> {
         let queue = self.queue().filter(|_| content.iter().map(Bytes::len).sum::<usize>() as u64 <= PACK_BYTES_MAX)?;
+        if queue.state.lock().denials.covers(parent) {
+            return None;
+        }
         // A copy, because a small content must not keep a large buffer in memory.
         let content = FirstContent { bytes: content.concat().into(), ..FirstContent::default() };
         let create = MetaOp::Create { parent, name, inode, if_exists: IfExists::Fail, content: None };
