@@ -574,12 +574,13 @@ impl Client {
     /// after a day. A commit that still refers to such a stripe fails with `Stale`.
     pub async fn release_uncommitted(&self, deadline: Duration) {
         let began = tokio::time::Instant::now();
+        let left = || deadline.saturating_sub(began.elapsed());
         if tokio::time::timeout(deadline, self.drain_queue()).await.is_err() {
             return;
         }
         // The stripes of the filler are about to be committed.
-        if let Ok(_idle) = tokio::time::timeout(deadline, self.inner.filler.hold()).await {
-            self.inner.stripes.release_uncommitted(deadline.saturating_sub(began.elapsed())).await;
+        if let Ok(_idle) = tokio::time::timeout(left(), self.inner.filler.hold()).await {
+            self.inner.stripes.release_uncommitted(left()).await;
         }
     }
 
