@@ -235,6 +235,27 @@ fn a_recalled_holder_commits_and_a_revoked_one_does_not() {
     state.machine.run(create(state.held, "b", None)).expect("the name is free");
 }
 
+/// Otherwise two holders that remove each other's files would wait for each other.
+#[test]
+fn a_sequence_waits_for_no_other_delegation() {
+    let mut state = DelegatedState::new();
+    let (held, free, queued) = (state.held, state.free, state.new_file("a", 0));
+    state.send(sequence_of(FIRST, vec![queued], false)).expect("applies");
+    let mode = RenameMode::Replace;
+    let rename = MetaOp::Rename { parent: held, name: name("a"), new_parent: free, new_name: name("a"), mode };
+    state.send(rename.into()).expect("moves a file with a reserved number out of the delegation");
+
+    let other = DelegationId { notice: InodeId(FIRST.notice.0 + 1), number: 1 };
+    let send = |sequence, op: MetaRequest| {
+        state.machine.send(&Command { request: RequestId { client: ClientId(6), sequence }, answered_below: 0, op })
+    };
+    send(1, MetaOp::from(delegate(other, true, free)).into()).expect("delegates");
+    assert_eq!(send(2, unlink(free, "a").into()).expect_err("waits").kind(), ErrorKind::Unavailable);
+    send(3, sequence_of(other, vec![(unlink(free, "a"), None)], false)).expect("does not wait");
+    assert_eq!(state.attr(InodeId(state.reserved)).expect("is kept").nlink, 0);
+    state.machine.sound();
+}
+
 #[test]
 fn late_requests_do_not_affect_the_next_delegation() {
     let mut state = DelegatedState::new();
