@@ -48,12 +48,12 @@ fn describe(attr: &Attr, content: &[u8]) -> String {
 }
 
 /// A client, and the directory of its run.
-struct ModelDirectory<'a> {
+struct ComparedDirectory<'a> {
     client: &'a Client,
     root: InodeId,
 }
 
-impl ModelDirectory<'_> {
+impl ComparedDirectory<'_> {
     async fn entry(&self, path: &[&str]) -> Result<(InodeId, Name)> {
         let (last, above) = path.split_last().expect("a path has a name");
         let mut parent = self.root;
@@ -148,7 +148,7 @@ struct ExpectedStep {
     entries: Vec<EntryPath>,
 }
 
-async fn record(directory: &ModelDirectory<'_>, seed: u64) -> Vec<ExpectedStep> {
+async fn record(directory: &ComparedDirectory<'_>, seed: u64) -> Vec<ExpectedStep> {
     let (mut rng, mut steps) = (StdRng::seed_from_u64(seed), Vec::new());
     let mut entries: BTreeMap<EntryPath, FileKind> = BTreeMap::new();
     while steps.len() < STEPS {
@@ -175,7 +175,7 @@ async fn record(directory: &ModelDirectory<'_>, seed: u64) -> Vec<ExpectedStep> 
     steps
 }
 
-async fn replay(directory: &ModelDirectory<'_>, observer: &Client, steps: &[ExpectedStep], seed: u64) {
+async fn replay(directory: &ComparedDirectory<'_>, observer: &Client, steps: &[ExpectedStep], seed: u64) {
     for (number, ExpectedStep { path, action, outcome, entries }) in steps.iter().enumerate() {
         let found = directory.outcome(path, action).await;
         assert_eq!(&found, outcome, "seed {seed}, step {number}: {action:?} of {path:?}");
@@ -223,9 +223,9 @@ async fn compare(seeds: std::ops::Range<u64>) {
     for seed in seeds.start..seeds.end + 20 {
         let (plain_path, queued_path) = (format!("/{seed}"), format!("/queued/{seed}"));
         let root = plain.mkdir(&plain_path).await.expect("creates").ino;
-        let steps = Box::pin(record(&ModelDirectory { client: &plain, root }, seed)).await;
+        let steps = Box::pin(record(&ComparedDirectory { client: &plain, root }, seed)).await;
         let root = plain.mkdir(&queued_path).await.expect("creates").ino;
-        Box::pin(replay(&ModelDirectory { client: &holder, root }, &plain, &steps, seed)).await;
+        Box::pin(replay(&ComparedDirectory { client: &holder, root }, &plain, &steps, seed)).await;
         let expected = Box::pin(tree(&plain, &plain_path)).await;
         assert_eq!(Box::pin(tree(&plain, &queued_path)).await, expected, "seed {seed}");
         let stats = holder.write_back_stats().expect("it is allowed");

@@ -1,4 +1,4 @@
-//! [`History`]: the changes of one client in order, and its files after each. The cluster must have one of these trees.
+//! [`ChangeHistory`]: the changes of one client in order, and its files after each. The cluster must have one of these trees.
 //!
 //! Only that client changes these files. After a crash or a failed call, it begins another history with other names.
 
@@ -66,7 +66,7 @@ pub type StoredTree = BTreeMap<String, Attr>;
 
 /// Its counts of changes are also indexes of `trees`.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct ChangeHistory {
     /// The client that makes the changes.
     pub client: usize,
     pub changes: Vec<FileChange>,
@@ -88,11 +88,11 @@ pub struct History {
     pub missed: Vec<(usize, String)>,
 }
 
-impl History {
+impl ChangeHistory {
     /// Creates a history without changes.
     #[must_use]
     pub fn new(client: usize) -> Self {
-        History { client, trees: vec![ExpectedTree::new()], ..History::default() }
+        ChangeHistory { client, trees: vec![ExpectedTree::new()], ..ChangeHistory::default() }
     }
 
     /// The tree after all changes.

@@ -1,6 +1,6 @@
 //! [`Ledger`]: what all clients have done and seen. It outlives their crashes, and checks these invariants:
 //!
-//! - The cluster has a prefix of each [`History`], with the attributes and bytes that its client was shown. The prefix
+//! - The cluster has a prefix of each [`ChangeHistory`], with the attributes and bytes that its client was shown. The prefix
 //!   never shrinks, and includes everything before a successful `sync` or waiting call.
 //! - An open sees every earlier close, unless that close is lost. What a reader has missed is never committed later.
 //! - Of two exclusive creates of a name, one fails or is lost.
@@ -8,7 +8,7 @@
 //! - No two inodes get the same number.
 //! - Every call ends after the faults.
 
-use super::history::{FileChange, History, StoredTree};
+use super::history::{ChangeHistory, FileChange, StoredTree};
 use crate::cluster::Machines;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ pub type SharedLedger = Arc<Mutex<Ledger>>;
 
 /// What is known about the machine of a client.
 #[derive(Clone, Debug, Default)]
-pub struct ClientRecord {
+pub struct ClientLedger {
     pub operations_left: u64,
     /// What it does now, for the report of a hang.
     pub activity: String,
@@ -66,8 +66,8 @@ pub struct WriteBackTotals {
 #[derive(Debug)]
 pub struct Ledger {
     pub machines: Arc<Machines>,
-    pub clients: Vec<ClientRecord>,
-    pub histories: Vec<History>,
+    pub clients: Vec<ClientLedger>,
+    pub histories: Vec<ChangeHistory>,
     /// In the order of their creation.
     pub shared: Vec<SharedName>,
     pub counts: WriteBackTotals,
@@ -94,7 +94,7 @@ impl Ledger {
     pub fn new(machines: Arc<Machines>, clients: usize, operations: u64) -> Self {
         Ledger {
             machines,
-            clients: vec![ClientRecord { operations_left: operations, ..ClientRecord::default() }; clients],
+            clients: vec![ClientLedger { operations_left: operations, ..ClientLedger::default() }; clients],
             histories: Vec::new(),
             shared: Vec::new(),
             counts: WriteBackTotals::default(),
@@ -121,7 +121,7 @@ impl Ledger {
 
     /// Returns the number of a new history.
     pub fn begin_history(&mut self, client: usize) -> usize {
-        self.histories.push(History::new(client));
+        self.histories.push(ChangeHistory::new(client));
         self.histories.len() - 1
     }
 

@@ -1,4 +1,4 @@
-//! [`Prediction`]: decides whether an operation can be queued, and computes the answer that metadata will give.
+//! [`ChangePrediction`]: decides whether an operation can be queued, and computes the answer that metadata will give.
 //!
 //! It knows only operations that succeed. All others go to metadata, which has the errors.
 
@@ -49,7 +49,7 @@ fn require(holds: bool) -> Predicted<()> {
 }
 
 /// One operation on top of the queue and of the cached answers of metadata.
-pub(super) struct Prediction<'a> {
+pub(super) struct ChangePrediction<'a> {
     state: &'a QueueState,
     session: &'a MetaSession,
     grant: &'a Grant,
@@ -67,9 +67,10 @@ pub(super) fn predict(
 ) -> Predicted<(QueuedChange, ChangeEffects, OpReply)> {
     let grant = grant_for(state, session, op)?;
     let now = SystemTime::now().into();
-    let mut prediction = Prediction { state, session, grant, now, effects: ChangeEffects::default(), replaced: None };
+    let mut prediction =
+        ChangePrediction { state, session, grant, now, effects: ChangeEffects::default(), replaced: None };
     let (op, attr) = prediction.run(op, content)?;
-    let Prediction { effects, replaced, .. } = prediction;
+    let ChangePrediction { effects, replaced, .. } = prediction;
     let (reply, is_shown) = match &op {
         MetaOp::Create { parent, .. } | MetaOp::Unlink { parent, .. } | MetaOp::Rmdir { parent, .. } => {
             let folder = effects.inodes[parent].clone();
@@ -111,7 +112,7 @@ fn held_directory(state: &QueueState, ino: InodeId) -> Predicted<HeldDirectory> 
     }
 }
 
-impl Prediction<'_> {
+impl ChangePrediction<'_> {
     /// Returns the operation for the sequence, and its inode.
     fn run(&mut self, op: &MetaOp, content: &FirstContent) -> Predicted<(MetaOp, Attr)> {
         let attr = match op {
