@@ -263,12 +263,17 @@ impl Volume {
     }
 
     async fn commit(&self, file: &File, durability: CommitUrgency) -> Result<()> {
+        let shown_ctime = file.attr().ctime;
         let committed = match durability {
             CommitUrgency::Now => file.commit_changes().await,
             CommitUrgency::Later => Box::pin(file.commit_or_queue()).await,
         };
         if let Some(attr) = self.client.namespace().locks().note_loss(file.ino(), committed)? {
             self.kernel.committed(attr.ino, attr.version);
+            // Metadata dates deferred attributes when it gets them.
+            if attr.ctime != shown_ctime {
+                self.kernel.invalidate_attributes(attr.ino);
+            }
             self.client.namespace().locks().committed(attr.ino, attr.version);
         }
         Ok(())
