@@ -6,7 +6,7 @@
 use super::answer_part::Moment;
 use crate::ids::{InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
-use crate::meta::{Attr, Content, DirEntry, FileKind, Listing, Name};
+use crate::meta::{Attr, Content, DirEntry, FileKind, Listing, Name, OriginObjectId};
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 use std::mem::size_of;
@@ -38,6 +38,8 @@ struct ListedPage {
     names: Vec<u8>,
     files: Vec<ListedFile>,
     stripes: Vec<Stripe>,
+    /// The objects of lazily imported files.
+    objects: Vec<OriginObjectId>,
 }
 
 /// A file whose content is empty or one extent.
@@ -46,8 +48,15 @@ struct ListedFile {
     /// Where its name ends in `names` of the page.
     name_end: u32,
     attr: Attr,
-    /// The index of its stripe on the page, and its offset in the stripe.
-    content: Option<(u32, u32)>,
+    content: ListedContent,
+}
+
+/// The extent of a file: the index of its stripe or object on the page, and its offset in that.
+#[derive(Clone, Copy, Debug)]
+enum ListedContent {
+    Empty,
+    Stripe(u32, u32),
+    Object(u32, u32),
 }
 
 /// Whether a page stores the entry: a regular file in one piece, as small files are.
@@ -97,10 +106,18 @@ impl ListedFiles {
     /// Returns the content that belongs to [`ListedFiles::attr`].
     pub fn content(&self, ino: InodeId) -> Option<Content> {
         let (page, file) = self.file(ino)?;
-        let Some((stripe, stripe_offset)) = file.content else { return Some(Content::default()) };
-        let stripe = page.stripes.get(stripe as usize)?.clone();
-        let extent = Extent { offset: 0, len: file.attr.size as u32, stripe: stripe.id, stripe_offset };
-        Some(Content { extents: vec![extent], stripes: vec![stripe] })
+        let (stripe, stripe_offset, stripes) = match file.content {
+            ListedContent::Empty => return Some(Content::default()),
+            ListedContent::Stripe(index, offset) => {
+                let stripe = page.stripes.get(index as usize)?;
+                (stripe.id, offset, vec![stripe.clone()])
+            }
+            ListedContent::Object(index, offset) => (page.objects.get(index as usize)?.stripe(), offset, Vec::new()),
+        };
+        Some(Content {
+            extents: vec![Extent { offset: 0, len: file.attr.size as u32, stripe, stripe_offset }],
+            stripes,
+        })
     }
 
     fn file(&self, ino: InodeId) -> Option<(&ListedPage, &ListedFile)> {
@@ -140,20 +157,25 @@ impl ListedPage {
     fn new(asked: Moment, directory: InodeId, listing: &Listing) -> Option<ListedPage> {
         let numbers: FxHashMap<StripeId, u32> = listing.stripes.iter().map(|stripe| stripe.id).zip(0..).collect();
         let (mut names, mut files, mut last) = (Vec::new(), Vec::with_capacity(listing.entries.len()), None);
+        let mut objects = Vec::new();
         for entry in listing.entries.iter().filter(|entry| is_listed(entry)) {
             let content = match entry.extents.first() {
-                Some(extent) => match numbers.get(&extent.stripe) {
-                    Some(stripe) => Some((*stripe, extent.stripe_offset)),
-                    None => continue,
+                Some(extent) => match (numbers.get(&extent.stripe), OriginObjectId::of(extent.stripe)) {
+                    (Some(index), _) => ListedContent::Stripe(*index, extent.stripe_offset),
+                    (None, Some(object)) => {
+                        objects.push(object);
+                        ListedContent::Object(objects.len() as u32 - 1, extent.stripe_offset)
+                    }
+                    (None, None) => continue,
                 },
-                None => None,
+                None => ListedContent::Empty,
             };
             names.extend_from_slice(entry.name.as_bytes());
             files.push(ListedFile { name_end: names.len() as u32, attr: entry.attr.clone(), content });
             last = Some(&entry.name);
         }
         let last = last?.clone();
-        Some(ListedPage { asked, directory, last, names, files, stripes: listing.stripes.clone() })
+        Some(ListedPage { asked, directory, last, names, files, stripes: listing.stripes.clone(), objects })
     }
 
     fn name(&self, at: usize) -> &[u8] {
@@ -173,7 +195,8 @@ impl ListedPage {
     /// About what it takes in memory, its part of the maps included.
     fn bytes(&self) -> usize {
         let of_file = size_of::<ListedFile>() + 2 * size_of::<(InodeId, FilePosition)>();
-        self.names.len() + self.files.len() * of_file + self.stripes.iter().map(Stripe::memory_bytes).sum::<usize>()
+        let of_stripes: usize = self.stripes.iter().map(Stripe::memory_bytes).sum();
+        self.names.len() + self.files.len() * of_file + of_stripes + size_of_val(&self.objects[..])
     }
 }
 
@@ -218,6 +241,19 @@ mod tests {
         let content = files.content(InodeId(25)).expect("is listed");
         assert_eq!((content.extents[0].stripe, content.extents[0].stripe_offset), (StripeId(20), 25));
         assert_eq!(content.stripes[0].id, StripeId(20));
+    }
+
+    #[test]
+    fn a_lazily_imported_file_is_listed_without_a_stripe() {
+        let (mut files, mut listing) = (ListedFiles::default(), page(10..14));
+        listing.entries[1].extents[0].stripe = OriginObjectId(5).stripe();
+        listing.entries[3].extents[0].stripe = OriginObjectId(6).stripe();
+        files.add(Moment::default(), DIRECTORY, &listing);
+        for (entry, stripes) in listing.entries.iter().zip([1, 0, 1, 0]) {
+            assert_eq!(inode(&files, entry.attr.ino.0), Some(entry.attr.ino.0));
+            let content = files.content(entry.attr.ino).expect("is listed");
+            assert_eq!((&content.extents, content.stripes.len()), (&entry.extents, stripes));
+        }
     }
 
     #[test]
