@@ -175,7 +175,8 @@ impl ReaderThread {
     fn time_of(&mut self, request: &AnsweredRequest, processor_wait: fn(u32) -> Duration) -> ReaderTime {
         let between = request.began.saturating_duration_since(self.answered);
         let mut switch = SWITCH;
-        if between > SWITCH {
+        // The time of a thread that has never read is not counted, so it is not worth a look at /proc.
+        if between > SWITCH && (self.epoch.is_some() || request.waits.has_read) {
             let before = std::mem::replace(&mut self.processor_wait, processor_wait(request.thread));
             // The mount's thread also waits for a processor before it takes the request, for about as long.
             switch += 2 * self.processor_wait.saturating_sub(before);

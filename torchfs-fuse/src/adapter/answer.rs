@@ -41,7 +41,8 @@ impl Adapter {
         W: Future<Output = Result<T>> + Send + 'static,
     {
         let (call, pending) = (request.record, self.begin_record(request));
-        let (volume, work) = (self.volume.clone(), work(self.volume.clone(), self.ino(INodeNo(call.ino.0))));
+        // Boxed at once: the future has kilobytes, and each layer around it would copy them.
+        let (volume, work) = (self.volume.clone(), Box::pin(work(self.volume.clone(), self.ino(INodeNo(call.ino.0)))));
         let (caller, exits, interrupts) = (Caller(call.thread), self.exits.clone(), self.interrupts.clone());
         let began = Instant::now();
         let mut task = Box::pin(async move {

@@ -5,6 +5,13 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fs;
 use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+/// For this long, a thread's number is taken to mean the same thread. The kernel uses all other numbers first.
+const SAME_THREAD_TIME: Duration = Duration::from_millis(20);
+
+/// The latest thread that /proc has shown, when that was, and its process. Asking takes as long as a whole request.
+static LATEST_PROCESS: Mutex<Option<(Caller, Instant, u32)>> = Mutex::new(None);
 
 /// Whether /proc numbers threads as requests do. A process in a new pid namespace may still have the /proc of the outer
 /// one. It then has several numbers there.
@@ -27,7 +34,13 @@ impl Caller {
 
     /// The process of the thread. `None` if it is unknown. The thread still exists, because it waits for the reply.
     pub fn process(self) -> Option<u32> {
-        self.field("Tgid:")?.parse().ok()
+        let latest = LATEST_PROCESS.lock().filter(|(thread, at, _)| *thread == self && at.elapsed() < SAME_THREAD_TIME);
+        if let Some((.., process)) = latest {
+            return Some(process);
+        }
+        let process = self.field("Tgid:")?.parse().ok()?;
+        *LATEST_PROCESS.lock() = Some((self, Instant::now(), process));
+        Some(process)
     }
 
     /// The supplementary groups of the thread. `None` if /proc does not show it.
