@@ -566,6 +566,9 @@ pub enum PolicyAction {
         /// crashes, its last second of changes is lost, unless fsync(2) came after them
         #[arg(long, value_name = "SWITCH", group = "policy", num_args = 0..=1, default_missing_value = "on", require_equals = true)]
         write_back: Option<PolicySwitch>,
+        /// The value of --write-back after a space. The option cannot take it, because PATH may follow it too
+        #[arg(value_name = "SWITCH", hide = true, requires = "write_back")]
+        separate_switch: Option<PolicySwitch>,
     },
 }
 

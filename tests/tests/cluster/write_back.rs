@@ -129,6 +129,10 @@ fn the_setting_is_inherited_and_small_files_share_their_commits() {
 
     cluster.torchfs(["policy", "set", "/wb/off", "--write-back=inherit"]).ok();
     assert_eq!(setting("/wb/off"), Some(inherited));
+    cluster.torchfs(["policy", "set", "/wb/off", "--write-back", "off"]).ok();
+    assert!(policy("/wb/off").contains("write-back is off"));
+    cluster.torchfs(["policy", "set", "--write-back", "/wb/off"]).ok();
+    assert_eq!(setting("/wb/off"), Some(own));
 }
 
 #[test]
@@ -348,7 +352,9 @@ fn a_cluster_of_an_earlier_format_asks_for_the_upgrade() {
     let cluster = Cluster::start_with(ClusterOptions { meta_args, ..ClusterOptions::small() });
     let refused = cluster.torchfs(["policy", "set", "/", "--write-back"]);
     assert_ne!(refused.code, Some(0));
-    assert!(refused.stderr.contains("level 7") && refused.stderr.contains("every metadata node"), "{}", refused.stderr);
+    for part in ["level 7", "every metadata node", "--format-level"] {
+        assert!(refused.stderr.contains(part), "{}", refused.stderr);
+    }
     assert!(!cluster.torchfs(["policy", "get", "/"]).ok().contains("write-back is on"));
     if fuse_or_skip() {
         let mount = Mount::start(&cluster, "mnt");

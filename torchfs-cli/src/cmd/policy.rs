@@ -18,7 +18,8 @@ pub async fn run(global: &GlobalArgs, args: ProfileArgs) -> CommandResult {
             let (client, path) = find_path(global, &path).await?;
             get(&client, &path).await.map_err(|failure| failure.context(&path))
         }
-        PolicyAction::Set { path, ec, keep_deleted, write_back } => {
+        PolicyAction::Set { path, ec, keep_deleted, write_back, separate_switch } => {
+            let write_back = separate_switch.or(write_back);
             let (client, path) = find_path(global, &path).await?;
             set(&client, &path, ec, keep_deleted, write_back).await.map_err(|failure| failure.context(&path))?;
             match ec {

@@ -335,7 +335,7 @@ pub fn check_format_level(needed: u32, active: u32) -> Result<()> {
     }
     let message = format!(
         "this change needs format level {needed}, and the metadata cluster uses level {active}: install torchfs {} or \
-         later on every metadata node",
+         later on every metadata node, and start them without --format-level",
         env!("CARGO_PKG_VERSION")
     );
     Err(Error::new(ErrorKind::Unsupported, message))
