@@ -58,3 +58,4 @@ mod versions;
 mod warm;
 mod write_back;
 mod write_back_model;
+mod write_back_recalls;
