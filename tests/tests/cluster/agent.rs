@@ -175,3 +175,34 @@ fn a_start_that_fails_names_the_cause() {
     host.cluster.kill_all();
     assert!(host.torchfs(&["agent", "start"]).failed_with(exit::UNAVAILABLE).contains("connect to"));
 }
+
+#[test]
+#[ignore = "long tier"]
+fn recover_finds_the_refused_queue_of_an_agent_that_has_ended() {
+    let mut host = AgentHost::new();
+    host.torchfs(&["mkdir", "/queued"]).ok();
+    host.torchfs(&["policy", "set", "/queued", "--write-back"]).ok();
+    let agent = host.json(&["agent", "start", "--timeout", "1s"]);
+    let (mut socket, cache_dir) = (connect(&agent), agent["cache_dir"].as_str().expect("a path"));
+    (0..3).for_each(|number| host.cluster.kill_store(number));
+    let queues = |args: &[&str]| -> Vec<Value> {
+        let listed = host.json(args);
+        let listed = listed.as_array().expect("an array").iter();
+        listed.filter(|entry| entry["is_queue"] == true).map(|entry| entry["id"].clone()).collect()
+    };
+    let (mut saved, mut attempts) = (Vec::new(), 0);
+    wait_until("the agent has saved a queue", || {
+        attempts += 1;
+        call(&mut socket, json!({"op": "put", "files": [[format!("queued/{attempts}"), 3]]}), b"new");
+        saved = queues(&["recover", "list", "--cache-dir", cache_dir]);
+        !saved.is_empty()
+    });
+    // It fails, because the queue is not stored.
+    host.torchfs(&["agent", "stop"]);
+    wait_until("the agent has ended", || host.json(&["agent", "status"]) == json!([]));
+    let id = saved[0].as_str().expect("an id");
+    // Other tests may have records in the directories that this searches too.
+    assert!(String::from_utf8_lossy(&host.torchfs(&["recover"]).stdout).contains(id));
+    host.torchfs(&["recover", "drop", id]).ok();
+    assert!(!queues(&["recover", "list", "--cache-dir", cache_dir]).contains(&saved[0]));
+}

@@ -14,13 +14,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_agent::{AgentConnection, AgentDirectory, AgentFiles, AgentInfo, AgentSettings};
 use torchfs_core::cache::Cache;
-use torchfs_core::private_dir::make_private;
+use torchfs_core::private_dir::{self, make_private};
 use torchfs_core::rpc::{ClientCredentials, PeerKind};
 use torchfs_core::security::Keyring;
 use torchfs_core::{Client, ClusterId, Context, IoContext, config};
 
 /// How long an agent may take to end.
 const END_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The name of an agent's cache directory is this and the id of its cluster.
+const CACHE_DIR_PREFIX: &str = "agent-";
 
 /// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
 const NETWORK_FILE_SYSTEMS: [u32; 11] = [
@@ -203,7 +206,7 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
 
 /// Creates the directory of the cache. A home directory that machines share would make a slow cache, and fill a quota.
 fn cache_dir(options: &AgentOptions, cluster: ClusterId) -> CommandResult<PathBuf> {
-    let name = format!("agent-{cluster}");
+    let name = format!("{CACHE_DIR_PREFIX}{cluster}");
     let dir = match &options.cache_dir {
         Some(given) => std::path::absolute(given).io(|| given.display().to_string())?.join(name),
         None => match config::cache_root().ok().filter(|root| is_local(root)).map(|root| root.join(&name)) {
@@ -217,6 +220,16 @@ fn cache_dir(options: &AgentOptions, cluster: ClusterId) -> CommandResult<PathBu
     make_private(&dir).context(|| "cache directory")?;
     tracing::info!("the cache is in {}", dir.display());
     Ok(dir)
+}
+
+/// The directories that [`cache_dir`] has created outside of the usual place, also for agents that have ended.
+pub fn unusual_cache_dirs() -> CommandResult<Vec<PathBuf>> {
+    let mut dirs = private_dir::list(AgentDirectory::of_user()?.path())?;
+    if let Some(given) = std::env::var_os("TORCHFS_CACHE_DIR").filter(|given| !given.is_empty()) {
+        dirs.extend(private_dir::list(&std::path::absolute(given).io(|| "find TORCHFS_CACHE_DIR")?)?);
+    }
+    dirs.retain(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(CACHE_DIR_PREFIX)));
+    Ok(dirs)
 }
 
 fn is_local(path: &Path) -> bool {

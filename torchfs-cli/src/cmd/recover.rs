@@ -1,6 +1,6 @@
 //! `torchfs recover`: writes to a mount, and write-back queues, that could not be stored in the cluster.
 
-use super::agent::RunningAgent;
+use super::agent::{RunningAgent, unusual_cache_dirs};
 use super::connect;
 use super::paths::{check_parent, find_path};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
@@ -45,7 +45,15 @@ async fn agent_cache_dirs(global: &GlobalArgs) -> Vec<PathBuf> {
     if found.is_err() && !global.quiet {
         note!("  hint: the agents could not be asked for their cache directories: see `torchfs agent status`");
     }
-    found.unwrap_or_default()
+    let mut dirs = found.unwrap_or_default();
+    match unusual_cache_dirs() {
+        Ok(unusual) => dirs.extend(unusual),
+        Err(_) if global.quiet => {}
+        Err(_) => note!("  hint: the caches of ended agents could not be listed: check TORCHFS_CACHE_DIR"),
+    }
+    dirs.sort();
+    dirs.dedup();
+    dirs
 }
 
 /// The unsaved write with this id.
