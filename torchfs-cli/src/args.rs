@@ -459,8 +459,8 @@ entry here. `put ID` repeats its changes in place, up to one that would replace 
 /DIR` stores its files below /DIR, in subdirectories directory-INODE. Until `put` or `drop` has removed the entry, that \
 mount or agent refuses all changes but removals in directories with write-back.")]
 pub struct RecoverArgs {
-    /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
-    /// or ~/.cache/torchfs]
+    /// Cache directory of the mount [default: those of all running mounts and agents, all below /var/cache/torchfs
+    /// or ~/.cache/torchfs, and those of agents below $TORCHFS_CACHE_DIR]
     #[arg(long, value_name = "DIR", global = true)]
     pub cache_dir: Option<PathBuf>,
     #[command(subcommand)]

@@ -41,8 +41,8 @@ impl UnsavedWrites {
     pub fn of_user(others: Vec<PathBuf>) -> Result<UnsavedWrites> {
         let root = cache_root()?;
         let mut found = UnsavedWrites { places: vec![root.clone()], ..UnsavedWrites::default() };
-        for dir in private_dir::list(&root)?.into_iter().chain(others.into_iter().filter(|dir| !dir.starts_with(&root)))
-        {
+        let others = others.into_iter().filter(|dir| dir.parent() != Some(&root));
+        for dir in private_dir::list(&root)?.into_iter().chain(others) {
             if std::fs::read_dir(&dir).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
                 found.private.push(dir);
                 continue;
