@@ -313,7 +313,8 @@ fn open_directory(engine: &dyn KvEngine, config: &MetaConfig, uses_damaged: bool
     let mut closing = Vec::new();
     let knows_members = |(log, ..): &OpenedStores| !config.peers.is_empty() || log.end().get().is_some();
     let opened = open_stores(engine, directory, damage, &mut closing)
-        .and_then(|stores| if knows_members(&stores) { Ok(stores) } else { Err(identity::no_members(directory)) });
+        .and_then(|stores| if knows_members(&stores) { Ok(stores) } else { Err(identity::no_members(directory)) })
+        .and_then(|stores| if uses_damaged { Ok(stores) } else { stores.1.renew_space().map(|()| stores) });
     let error = match opened {
         Ok((log, state, files)) => {
             let damaged = incarnations.damaged_stores();

@@ -4,6 +4,7 @@
 //! atomic only within one key space: after a power cut, two key spaces of one store may be at different points.
 
 use super::{ClosedSignal, Durability, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch, fjall_journal};
+use fjall::config::PinningPolicy;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -106,7 +107,7 @@ impl KvStore for FjallStore {
         if let Some(OpenDatabase { spaces, database }) = &mut *files
             && !spaces.contains_key(name)
         {
-            let options = || KeyspaceCreateOptions::default().max_memtable_size(self.0.options.memtable_bytes);
+            let options = || space_options(self.0.options.memtable_bytes);
             let space = database.keyspace(name, options).map_err(|error| failed("open", &self.0.path, error))?;
             spaces.insert(name.to_owned(), space);
         }
@@ -115,6 +116,11 @@ impl KvStore for FjallStore {
 
     fn spaces(&self) -> Result<Vec<String>> {
         self.with(|files| Ok(files.spaces.keys().cloned().collect()))
+    }
+
+    fn is_outdated(&self, name: &str) -> Result<bool> {
+        let is_outdated = |space: &Keyspace| space.config.filter_block_pinning_policy.contains(&false);
+        self.with(|files| Ok(files.spaces.get(name).is_some_and(is_outdated)))
     }
 
     fn remove(&self, name: &str) -> Result<()> {
@@ -151,6 +157,22 @@ impl KvStore for FjallStore {
         *files = Some(open_files(&self.0.path, &self.0.options)?);
         Ok(true)
     }
+}
+
+/// The filters and indexes of all tables stay in memory. They have megabytes, which is more than a shard of fjall's
+/// cache keeps, so each lookup would read them again. fjall stores these options when it creates a key space.
+fn space_options(memtable_bytes: u64) -> KeyspaceCreateOptions {
+    KeyspaceCreateOptions::default()
+        .max_memtable_size(memtable_bytes)
+        .filter_block_pinning_policy(PinningPolicy::all(true))
+        .index_block_pinning_policy(PinningPolicy::all(true))
+}
+
+/// Creates a key space as release 0.1 does.
+#[cfg(test)]
+pub(crate) fn create_outdated_space(path: &Path, name: &str) {
+    let database = Database::builder(path).open().expect("opens");
+    database.keyspace(name, KeyspaceCreateOptions::default).expect("creates");
 }
 
 fn open_files(path: &Path, options: &StoreOptions) -> Result<OpenDatabase> {
@@ -364,6 +386,29 @@ mod tests {
 
     fn store(directory: &tempfile::TempDir) -> FjallStore {
         FjallStore::open(directory.path(), &OPTIONS).expect("opens")
+    }
+
+    #[test]
+    fn a_lookup_reads_no_filter_although_the_cache_is_too_small_for_it() {
+        let read_bytes = || -> u64 {
+            let io = std::fs::read_to_string("/proc/thread-self/io").expect("reads");
+            io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).expect("a number")
+        };
+        let directory = tempfile::tempdir().expect("directory");
+        let open =
+            || FjallStore::open(directory.path(), &StoreOptions { cache_bytes: 1024, ..OPTIONS }).expect("opens");
+        let key = |number: u32| number.to_be_bytes().to_vec();
+        let store = open();
+        let changes = (0..20_000).map(|number| (key(2 * number), Some(Vec::new()))).collect();
+        store.space("a").expect("space").write(WriteBatch { changes }, Durability::Process).expect("writes");
+        assert!(store.drop_journals().expect("flushes"));
+        store.compact().expect("compacts");
+        drop(store);
+        let kv = open().space("a").expect("space");
+        let before = read_bytes();
+        (0..100).for_each(|number| assert_eq!(kv.get(&key(2 * number + 1)).expect("reads"), None));
+        // The filter has 25 KB. A few absent keys pass it, and cost a block of 4 KB.
+        assert!(read_bytes() - before < 100_000, "{} bytes", read_bytes() - before);
     }
 
     #[test]

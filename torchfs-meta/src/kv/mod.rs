@@ -9,6 +9,8 @@ mod fjall;
 mod fjall_journal;
 pub mod memory;
 
+#[cfg(test)]
+pub(crate) use self::fjall::create_outdated_space;
 pub use self::fjall::{FjallEngine, FjallStore};
 
 use std::fmt::Debug;
@@ -107,6 +109,12 @@ pub trait KvStore: Debug + Send + Sync {
 
     /// The names of all key spaces.
     fn spaces(&self) -> Result<Vec<String>>;
+
+    /// Whether a key space has the options of an earlier release, with which large ones are slow. Only a copy into a new
+    /// key space changes them.
+    fn is_outdated(&self, _name: &str) -> Result<bool> {
+        Ok(false)
+    }
 
     /// Removes a key space and its content. Existing views of it stay readable.
     fn remove(&self, name: &str) -> Result<()>;

@@ -8,7 +8,8 @@
 
 use super::snapshot::{SnapshotFile, SnapshotMeta};
 use super::{LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
-use crate::kv::{Durability, Kv, KvRead, KvStore, WriteBatch};
+use crate::disk_reserve::DiskUsage;
+use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
 use crate::state::{self, AccessRules, EntryTimes};
 use futures::{Stream, StreamExt};
@@ -35,6 +36,12 @@ const GENERATION: &[u8] = b"generation";
 
 /// Maximum number of entries that one blocking task applies.
 const APPLY_MAX: usize = 256;
+
+/// Number of records in a batch of a copy of the state.
+const COPY_RECORDS: usize = 1024;
+
+/// Room for the journals of a copy of the state, and for the records that no table has yet.
+const COPY_MARGIN_BYTES: u64 = 512 << 20;
 
 type SnapshotOf = Snapshot<
     openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>,
@@ -366,11 +373,7 @@ impl StateStore {
             ));
         }
         let format_level = state::format_level(&*kv)?;
-        // The new state must be on disk before the pointer to it.
-        self.store.sync()?;
-        let pointer = vec![(GENERATION.to_vec(), Some(encode(&generation)?))];
-        self.store.space("current")?.write(WriteBatch { changes: pointer }, Durability::Disk)?;
-        let old = std::mem::replace(&mut *self.current.write(), StateGeneration { kv, generation });
+        let old = self.switch_to(StateGeneration { kv, generation })?;
         self.format_level.store(format_level, Ordering::Release);
         self.set_cluster_time(record.time);
         self.feed.reset(record.index());
@@ -379,6 +382,45 @@ impl StateStore {
         self.access_rules.send_replace(Arc::new(state::access_rules(&*self.current().kv)?));
         self.learn_cluster()?;
         Ok(record)
+    }
+
+    /// Makes a complete key space the state. Returns the previous one.
+    fn switch_to(&self, new: StateGeneration) -> Result<StateGeneration> {
+        // The new state must be on disk before the pointer to it.
+        self.store.sync()?;
+        let pointer = vec![(GENERATION.to_vec(), Some(encode(&new.generation)?))];
+        self.store.space("current")?.write(WriteBatch { changes: pointer }, Durability::Disk)?;
+        Ok(std::mem::replace(&mut *self.current.write(), new))
+    }
+
+    /// Copies the state into a new key space if its own is [outdated](KvStore::is_outdated). Nothing may change the
+    /// state meanwhile.
+    pub(crate) fn renew_space(&self) -> Result<()> {
+        let old = self.current();
+        if !self.store.is_outdated(&space_name(old.generation))? {
+            return Ok(());
+        }
+        // New tables are not compressed at first.
+        let needed_bytes = 4 * self.store.table_bytes()? + COPY_MARGIN_BYTES;
+        if DiskUsage::of(self.store.path())?.available_bytes < needed_bytes {
+            let megabytes = needed_bytes / 1_000_000;
+            tracing::warn!(
+                "metadata stays slow with many files until this node starts with {megabytes} MB of free disk space"
+            );
+            return Ok(());
+        }
+        tracing::info!("rewriting the metadata of an earlier release once, so that it is fast with many files");
+        let generation = old.generation + 1;
+        let (kv, mut from) = (self.store.space(&space_name(generation))?, Vec::new());
+        loop {
+            let records = old.kv.scan(&from, &END, COPY_RECORDS)?;
+            let Some((last, _)) = records.last() else { break };
+            from = [&last[..], &[0]].concat();
+            let changes = records.into_iter().map(|(key, value)| (key, Some(value))).collect();
+            kv.write(WriteBatch { changes }, Durability::Process)?;
+        }
+        self.switch_to(StateGeneration { kv, generation })?;
+        self.store.remove(&space_name(old.generation))
     }
 }
 

@@ -180,6 +180,36 @@ async fn a_snapshot_makes_an_equal_state_that_survives_opening_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_key_space_of_an_earlier_release_is_copied_once() {
+    let directory = tempfile::tempdir().expect("directory");
+    let path = directory.path().join("state");
+    crate::kv::create_outdated_space(&path, "state-0");
+    let before = {
+        let (_, mut machine, state) = open(&directory);
+        apply(&mut machine, 0..5).await;
+        dump(&state)
+    };
+    // More records than one batch of the copy has.
+    let added: Vec<_> = (0..2500u32).map(|number| ([&b"\xfe"[..], &number.to_be_bytes()].concat(), vec![7])).collect();
+    let changes = added.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+    let old = FjallEngine.open(&path, &STATE_OPTIONS).and_then(|store| store.space("state-0")).expect("opens");
+    old.write(WriteBatch { changes }, Durability::Disk).expect("writes");
+    drop(old);
+    let mut expected = [before, added].concat();
+    expected.sort();
+    for _ in 0..2 {
+        let (_, _, state) = open(&directory);
+        state.renew_space().expect("copies");
+        assert_eq!(dump(&state), expected);
+    }
+    let store = FjallEngine.open(&path, &STATE_OPTIONS).expect("opens");
+    let mut spaces = store.spaces().expect("lists");
+    spaces.sort();
+    assert_eq!(spaces, ["current", "state-1"]);
+    assert!(!store.is_outdated("state-1").expect("reads"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_is_cut_or_flipped_changes_nothing() {
     let (from, to) = (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
     let (_, mut source, _) = open(&from);
