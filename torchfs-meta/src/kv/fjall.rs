@@ -398,17 +398,24 @@ mod tests {
         let open =
             || FjallStore::open(directory.path(), &StoreOptions { cache_bytes: 1024, ..OPTIONS }).expect("opens");
         let key = |number: u32| number.to_be_bytes().to_vec();
+        create_outdated_space(directory.path(), "outdated");
         let store = open();
-        let changes = (0..20_000).map(|number| (key(2 * number), Some(Vec::new()))).collect();
-        store.space("a").expect("space").write(WriteBatch { changes }, Durability::Process).expect("writes");
+        for name in ["outdated", "new"] {
+            let changes = (0..20_000).map(|number| (key(2 * number), Some(Vec::new()))).collect();
+            store.space(name).expect("space").write(WriteBatch { changes }, Durability::Process).expect("writes");
+            let space = store.with(|files| Ok(files.spaces[name].clone())).expect("is open");
+            flush(&space).expect("flushes");
+            // The table leaves the first level, whose filters fjall always keeps.
+            space.tree.compact(Arc::new(fjall::compaction::Leveled::default()), 0).expect("compacts");
+        }
         assert!(store.drop_journals().expect("flushes"));
-        store.compact().expect("compacts");
-        drop(store);
-        let kv = open().space("a").expect("space");
-        let before = read_bytes();
-        (0..100).for_each(|number| assert_eq!(kv.get(&key(2 * number + 1)).expect("reads"), None));
-        // The filter has 25 KB. A few absent keys pass it, and cost a block of 4 KB.
-        assert!(read_bytes() - before < 100_000, "{} bytes", read_bytes() - before);
+        let [outdated, new] = ["outdated", "new"].map(|name| {
+            let (kv, before) = (store.space(name).expect("space"), read_bytes());
+            (0..100).for_each(|number| assert_eq!(kv.get(&key(2 * number + 1)).expect("reads"), None));
+            read_bytes() - before
+        });
+        // A filter has more than 20 KB. The few absent keys that pass it cost a block of 4 KB.
+        assert!(outdated > 2_000_000 && new < 100_000, "{outdated} and {new} bytes");
     }
 
     #[test]
