@@ -27,6 +27,7 @@
 
 mod access;
 mod credentials;
+mod digest;
 mod download;
 mod object_info;
 mod object_url;

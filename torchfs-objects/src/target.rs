@@ -1,6 +1,7 @@
 //! [`ObjectTarget`]: writes and deletes the objects below a prefix. An upload in parts is completed or aborted.
 
 use crate::access::Access;
+use crate::digest::md5_of;
 use crate::object_url::{ObjectUrl, UrlRoot};
 use crate::provider::bucket::{BucketProvider, CloudSigner};
 use crate::provider::{LABEL_NAME, ObjectProvider, bare_etag};
@@ -103,16 +104,14 @@ impl ObjectTarget {
             let (_memory, bytes) = self.read_part(&read, 0..size).await.map_err(describe)?;
             return self.put(key, bytes, label).await;
         }
-        let part_bytes = size.div_ceil(PARTS_MAX).next_multiple_of(1 << 20).max(PART_BYTES_MIN);
         let upload = async {
             let mut unfinished = self.begin(path, label).await?;
             let Some(upload) = &mut unfinished.upload else { unreachable!("it is taken only when it ends") };
-            let ranges =
-                (0..size.div_ceil(part_bytes)).map(|index| index * part_bytes..size.min((index + 1) * part_bytes));
             // The order of the calls of `put_part` is the order of the parts.
-            let parts = stream::iter(ranges).then(|range| self.read_part(&read, range)).map_ok(|(memory, bytes)| {
-                upload.put_part(bytes.into()).map_ok(|()| drop(memory)).map_err(protocol_error)
-            });
+            let parts =
+                stream::iter(part_ranges(size)).then(|range| self.read_part(&read, range)).map_ok(|(memory, bytes)| {
+                    upload.put_part(bytes.into()).map_ok(|()| drop(memory)).map_err(protocol_error)
+                });
             // Without the box, the compiler cannot prove that callers are `Send`.
             parts.try_buffer_unordered(PARTS_IN_FLIGHT).try_collect::<()>().boxed().await?;
             let etag = etag_of(upload.complete().await)?;
@@ -120,6 +119,30 @@ impl ObjectTarget {
             Ok(etag)
         };
         Box::pin(upload).await.map_err(describe)
+    }
+
+    /// Whether `etag` proves that [`upload`](Self::upload) has written the bytes that `read` supplies. That needs an ETag
+    /// of MD5 hashes, as S3 gives it. For other ETags the answer is no.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    #[doc(hidden)]
+    pub async fn is_etag_of<F, R>(&self, etag: &str, size: u64, read: F) -> Result<bool>
+    where
+        F: Fn(Range<u64>) -> R + Send + Sync,
+        R: Future<Output = Result<Bytes>> + Send,
+    {
+        let parts = part_ranges(size);
+        let suffix = if parts.len() > 1 { format!("-{}", parts.len()) } else { String::new() };
+        let digits = etag.strip_suffix(&suffix).filter(|digits| digits.len() == 32);
+        let Some(expected) = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok()) else { return Ok(false) };
+        let mut hashes = Vec::new();
+        for range in parts {
+            let (_memory, bytes) = self.read_part(&read, range).await?;
+            hashes.push(md5_of(bytes).await?);
+        }
+        let whole = if let [only] = hashes[..] { only } else { md5_of(hashes.concat().into()).await? };
+        Ok(whole == expected.to_be_bytes())
     }
 
     /// Waits up to ten seconds until failed and dropped uploads are aborted. Call it before the process exits.
@@ -202,6 +225,12 @@ impl Drop for UnfinishedUpload {
     }
 }
 
+/// The parts of an upload: at least one.
+fn part_ranges(size: u64) -> Vec<Range<u64>> {
+    let part_bytes = size.div_ceil(PARTS_MAX).next_multiple_of(1 << 20).max(PART_BYTES_MIN);
+    (0..size.div_ceil(part_bytes).max(1)).map(|index| index * part_bytes..size.min((index + 1) * part_bytes)).collect()
+}
+
 fn attributes(label: &str) -> Result<Attributes> {
     if !label.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(Error::new(
@@ -226,6 +255,7 @@ fn build_store(bucket: &BucketProvider, name: &str) -> object_store::Result<Arc<
     let connector = StoreConnector::Objects(bucket.transport.clone());
     Ok(match &bucket.signer {
         CloudSigner::S3(_) => {
+            let connector = StoreConnector::S3Objects(bucket.transport.clone());
             let empty = AwsCredential { key_id: String::new(), secret_key: String::new(), token: None };
             let builder = AmazonS3Builder::new().with_credentials(Arc::new(StaticCredentialProvider::new(empty)));
             let builder = builder.with_bucket_name(name).with_endpoint(&bucket.bucket_url);

@@ -32,7 +32,8 @@ The content of SRC is copied into DST, with or without a / at the end. DST is cr
 One of the two directories is in TorchFS, the other one on this machine or at a URL. A relative path is on this machine. If both \
 paths begin with /, write the one in TorchFS with //. A path below a mountpoint is in TorchFS.
 
-Files with the same size and modification time are skipped; copies of objects also need the same ETag. So after an interruption, the same command copies the rest. \
+Files with the same size and modification time are skipped, as with rsync. Use --checksum where other content may have both, as in archives with fixed times. \
+Copies from and to buckets compare ETags and versions too. So after an interruption, the same command copies the rest. \
 Files that only DST has stay there, unless --delete is given; the summary says how many.
 
 Permissions of copies follow the umask, as with put and get. Credentials for URLs come from the usual environment variables and profiles.")]

@@ -2,7 +2,9 @@
 
 use super::connections::read_body;
 use super::{Connections, DOCUMENT_BYTES_MAX, HttpTransport};
+use crate::digest::md5_of;
 use async_trait::async_trait;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use object_store::ClientOptions;
@@ -17,6 +19,8 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 pub(crate) enum StoreConnector {
     /// For objects: requests are limited, signed and repeated here.
     Objects(Arc<HttpTransport>),
+    /// The same with a checksum of each upload, without which S3 refuses it in buckets with Object Lock.
+    S3Objects(Arc<HttpTransport>),
     /// For tokens: requests are sent as they are.
     Tokens(Arc<Connections>),
 }
@@ -29,8 +33,13 @@ impl StoreConnector {
             None => flatten(body).await?,
         };
         head.headers.insert(CONTENT_LENGTH, body.len().into());
+        if matches!(self, StoreConnector::S3Objects(_)) && head.method == http::Method::PUT {
+            let checksum = BASE64_STANDARD.encode(md5_of(body.clone()).await?).try_into();
+            let checksum = checksum.map_err(|error| Error::caused(ErrorKind::Protocol, "encode a checksum", error))?;
+            head.headers.insert("content-md5", checksum);
+        }
         let (status, (headers, body)) = match self {
-            StoreConnector::Objects(transport) => {
+            StoreConnector::Objects(transport) | StoreConnector::S3Objects(transport) => {
                 head.headers.remove(AUTHORIZATION);
                 (http::StatusCode::OK, transport.document(&HttpRequest::from_parts(head, body.into())).await?)
             }

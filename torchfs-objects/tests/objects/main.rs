@@ -4,6 +4,7 @@ mod conformance;
 mod credentials;
 mod faults;
 mod hub;
+mod uploads;
 mod web;
 
 use futures::TryStreamExt;

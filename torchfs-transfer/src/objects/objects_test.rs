@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use torchfs_core::meta::FileKind;
+use torchfs_core::meta::{AttrChange, FileKind, SetTime, Timestamp};
 use torchfs_core::{Client, ErrorKind, Result};
 use torchfs_objects::testing::{MockHub, ProxyFault, TestProxy, TestServer};
 use torchfs_objects::{ObjectInfo, ObjectSource, ObjectTarget};
@@ -336,7 +336,60 @@ impl BucketRig {
         assert!(files["first\n"] == content && files["second\n"] == content);
     }
 
+    /// Writes other bytes into a file, and gives it a time.
+    async fn write_dated(&self, path: &str, content: &[u8], mtime: Timestamp) {
+        self.rig.write_file(path, content).await;
+        let change = AttrChange { mtime: Some(SetTime::At(mtime)), ..AttrChange::default() };
+        let ino = self.rig.client.stat(path).await.unwrap().ino;
+        self.rig.client.namespace().set_attr(ino, change).await.unwrap();
+    }
+
+    async fn other_content_of_equal_size_and_time_is_exported(&self) {
+        let (client, time) = (&self.rig.client, Timestamp { seconds: 1000, nanos: 0 });
+        for (seed, directory) in [(1, "/v1"), (2, "/v2")] {
+            self.write_dated(&format!("{directory}/file"), &bytes(seed, 50), time).await;
+        }
+        for (seed, directory) in [(1, "/v1"), (2, "/v2"), (3, "/v2")] {
+            if seed == 3 {
+                self.write_dated("/v2/file", &bytes(3, 50), time).await;
+            }
+            assert_eq!(counts(self.export(directory, "dated", deleting()).await), (1, 0, 0));
+            assert_eq!(counts(self.export(directory, "dated", deleting()).await), (0, 1, 0));
+            assert_eq!(self.objects_below("dated").await["file"], bytes(seed, 50));
+        }
+
+        // The second import replaces the content of the file, as the program after it does.
+        for seed in [4, 5] {
+            self.server.put_raw("bucket", "source/file", bytes(seed, 50).into()).await;
+            assert_eq!(counts(self.import("source", deleting()).await), (1, 0, 0));
+            assert_eq!(counts(self.export("/source", "source", deleting()).await), (0, 1, 0));
+        }
+        let imported = client.stat("/source/file").await.unwrap();
+        self.write_dated("/source/file", &bytes(6, 50), imported.mtime).await;
+        assert_eq!(counts(self.export("/source", "source", deleting()).await), (1, 0, 0));
+        assert_eq!(self.objects_below("source").await["file"], bytes(6, 50));
+    }
+
+    /// Their label is only the time of the file. The server must have ETags of MD5 hashes.
+    async fn objects_of_an_earlier_release_are_sent_again_only_if_they_differ(&self) {
+        let (target, time) = (self.target("earlier"), Timestamp { seconds: 1000, nanos: 0 });
+        for (key, size, seed) in [("same", 50, 1), ("other", 50, 2), ("parts", 8_500_000, 1), ("empty", 0, 1)] {
+            self.write_dated(&format!("/earlier/{key}"), &bytes(seed, size), time).await;
+            let stored = Bytes::from(bytes(1, size));
+            let read = |range: std::ops::Range<u64>| {
+                std::future::ready(Ok(stored.slice(range.start as usize..range.end as usize)))
+            };
+            target.upload(key, size as u64, "1000.000000000", read).await.unwrap();
+        }
+        self.transfers();
+        assert_eq!(counts(self.export("/earlier", "earlier", deleting()).await), (1, 3, 0));
+        assert_eq!(counts(self.export("/earlier", "earlier", deleting()).await), (0, 4, 0));
+        assert_eq!(self.transfers(), 1);
+        assert!(self.objects_below("earlier").await == self.rig.files_below("/earlier").await);
+    }
+
     async fn check_all(&self) {
+        Box::pin(self.other_content_of_equal_size_and_time_is_exported()).await;
         Box::pin(self.an_export_to_the_origin_loses_no_lazy_file()).await;
         Box::pin(self.round_trip_with_faults()).await;
         Box::pin(self.a_changed_object_is_copied_in_its_new_version()).await;
@@ -349,6 +402,7 @@ impl BucketRig {
 async fn copies_work_with_minio() {
     let bucket = BucketRig::new(TestServer::minio().await).await;
     bucket.check_all().await;
+    Box::pin(bucket.objects_of_an_earlier_release_are_sent_again_only_if_they_differ()).await;
     Box::pin(bucket.an_interrupted_run_or_listing_deletes_nothing()).await;
 }
 

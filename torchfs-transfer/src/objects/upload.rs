@@ -1,5 +1,5 @@
-//! [`ObjectUpload`]: writes the files of a tree in the cluster as objects. Each object has the modification time of its
-//! file as a label, which a later run compares.
+//! [`ObjectUpload`]: writes the files of a tree in the cluster as objects. Each object has a label that names the version
+//! of its file, which a later run compares.
 //!
 //! The rules: an object has the bytes of one version, and nothing is deleted before both sides are listed completely.
 //! The cluster is only read, except that lazy files of the source are filled before an object is replaced or deleted.
@@ -20,13 +20,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::{OnceCell, Semaphore};
 use torchfs_core::content::{FileContent, FileRange};
-use torchfs_core::meta::FileKind;
+use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::{Client, Error, ErrorKind, Result};
+use torchfs_core::{Client, Error, ErrorKind, Result, Version};
 use torchfs_objects::{ObjectInfo, ObjectTarget};
 
 /// Room in the window for small files that are read from the cluster together: up to 64 files.
 const GROUP_BYTES: u64 = 64 * FILE_BYTES_MIN;
+
+/// The version of a file whose content has not changed since its creation.
+const FIRST_VERSION: Version = Version(1);
+
+/// A file and an object are compared in pieces of this size.
+const COMPARED_BYTES_MAX: u64 = 8 << 20;
 
 /// Writes the files below the directory `source` as objects.
 ///
@@ -308,7 +314,7 @@ impl ObjectWriter {
 
     async fn write_small(&self, file: UploadedFile, bytes: Result<Bytes>) -> KeyOutcome {
         let attr = file.content.attr();
-        let written = async { self.target.put(&file.key, bytes?, &time_label(attr.mtime)).await };
+        let written = async { self.target.put(&file.key, bytes?, &self.label(attr)).await };
         match written.await {
             Ok(_) => {
                 self.progress.files.fetch_add(1, Relaxed);
@@ -334,7 +340,7 @@ impl ObjectWriter {
             read_part(self.client.clone(), content.range(range), Arc::clone(&self.progress)).boxed()
         };
         let attr = content.attr();
-        self.target.upload(key, attr.size, &time_label(attr.mtime), read).await?;
+        self.target.upload(key, attr.size, &self.label(attr), read).await?;
         self.progress.files.fetch_add(1, Relaxed);
         Ok(())
     }
@@ -366,14 +372,41 @@ impl ObjectWriter {
         let attr = file.content.attr();
         let Some(object) = file.object.as_ref().filter(|object| object.size == attr.size) else { return Ok(false) };
         let turn = self.queries.acquire().await;
-        if is_copy_of(self.client.namespace(), attr, object).await? {
-            return Ok(true);
-        }
+        let is_imported = is_copy_of(self.client.namespace(), attr, object).await?;
         drop(turn);
-        match self.target.source().label(&file.key).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            label => Ok(label? == Some(time_label(attr.mtime))),
+        if is_imported {
+            // A later version is from a later import, or from a program that has set the time back.
+            let is_as_imported = attr.version <= FIRST_VERSION || file.content.origin_bytes() == attr.size;
+            return Ok(is_as_imported || Box::pin(self.has_same_bytes(&file.content, object)).await?);
         }
+        let label = match self.target.source().label(&file.key).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            label => label?,
+        };
+        if label != Some(time_label(attr.mtime)) {
+            return Ok(label == Some(self.label(attr)));
+        }
+        // An earlier release wrote only the time. That names the content only if it is the time of the last change.
+        let read = |range| read_part(self.client.clone(), file.content.range(range), Arc::default()).boxed();
+        Ok(attr.mtime == attr.ctime || self.target.is_etag_of(&object.etag, attr.size, read).boxed().await?)
+    }
+
+    /// Names the content of a file. Its time would not do: `unpack` and `cp -p` give different files the same one.
+    fn label(&self, attr: &Attr) -> String {
+        let cluster = self.client.cluster_id().map(|cluster| cluster.to_string()).unwrap_or_default();
+        format!("{}/{cluster}/{}/{}", time_label(attr.mtime), attr.ino, attr.version)
+    }
+
+    /// Reads both a file and an object of its size.
+    async fn has_same_bytes(&self, content: &FileContent, object: &ObjectInfo) -> Result<bool> {
+        for start in (0..object.size).step_by(COMPARED_BYTES_MAX as usize) {
+            let range = start..object.size.min(start + COMPARED_BYTES_MAX);
+            let here = read_part(self.client.clone(), content.range(range.clone()), Arc::default()).await?;
+            if here != self.target.source().read(object, range).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn delete(self: Arc<Self>, key: String) -> Vec<KeyOutcome> {
