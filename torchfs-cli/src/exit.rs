@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
 use std::{fmt, io};
 use torchfs_core::admin::Verdict;
-use torchfs_core::messages::split_hint;
+use torchfs_core::messages::{is_blocked_by_holder, split_hint};
 use torchfs_core::{Error, ErrorKind};
 
 /// The exit codes. Scripts rely on them: a number never gets a new meaning.
@@ -216,6 +216,9 @@ fn next_step(error: &Error) -> Option<&'static str> {
         }
         ErrorKind::NoSpace => {
             Some("delete files; `torchfs df` shows full storage nodes, `torchfs status` full metadata disks")
+        }
+        ErrorKind::Unavailable | ErrorKind::Timeout if is_blocked_by_holder(error) => {
+            Some("try again: a client that stores nothing loses the directory within a minute, if storage nodes are up")
         }
         ErrorKind::Unavailable | ErrorKind::Timeout => {
             Some("`torchfs status` shows which nodes are down; it is safe to try again")

@@ -31,6 +31,13 @@ pub fn split_hint(error: &Error) -> (String, Option<&str>) {
     (text, hint)
 }
 
+/// Whether an operation has failed because another client did not store its write-back queue in time.
+#[doc(hidden)]
+#[must_use]
+pub fn is_blocked_by_holder(error: &Error) -> bool {
+    torchfs_protocol::holder_waits::blocking_holder(error).is_some()
+}
+
 /// `532 B`, `12.3 MiB`: three digits and a binary unit.
 pub fn size_text(bytes: u64) -> String {
     if bytes < 1024 {

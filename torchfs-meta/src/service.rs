@@ -4,6 +4,7 @@
 //! Reads are answered from a view of the state taken after a read barrier: see [`Consensus::read_barrier`].
 
 mod health;
+mod holders;
 mod numbers;
 mod recalls;
 
@@ -35,10 +36,10 @@ use torchfs_protocol::meta::{
     OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
-use torchfs_protocol::rpc::{MetaFault, MetaService, Peer};
+use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject};
 use torchfs_protocol::shard::space_is_being_freed;
-use torchfs_protocol::{Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
+use torchfs_protocol::{ClientId, Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
 
 /// Maximum number of shards that one heartbeat reply names for deletion.
 const DELETE_MAX: usize = 512;
@@ -336,7 +337,13 @@ impl MetaService for MetadataServer {
         }
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
+        let commits_queue = recalls::commits_queue(&command.op);
         let (reply, position) = self.proposer.propose(command).await?;
+        if delegates {
+            self.recalls.lock().holders.add(client);
+        } else if commits_queue {
+            self.recalls.lock().holders.note_progress(client);
+        }
         self.note_stored_shards(&moves);
         self.note_registered(&reply);
         if changes_namespace {
@@ -390,6 +397,7 @@ impl MetaService for MetadataServer {
             | MetaQuery::Versions { .. }
             | MetaQuery::Retention(_)
             | MetaQuery::Profile(_) => Ok(self.read(move |view| state::query(view, &query)).await?),
+            _ if AddedQuery::of(&query) == Some(AddedQuery::Holders) => Ok(AddedQuery::reply(&self.holders()?)?),
             _ if AddedQuery::of(&query).is_some() => Ok(self.read(move |view| state::query(view, &query)).await?),
             MetaQuery::Lock { lock, .. } => match state::query(&*self.state.view()?, &query)? {
                 QueryReply::Lock(conflict) => {
@@ -482,6 +490,10 @@ impl MetaService for MetadataServer {
     async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
         self.read_barrier().await?;
         Ok(self.read(|view| state::suspect_stripes(view, SUSPECTS_MAX)).await?)
+    }
+
+    fn identify_client(&self, client: ClientId, peer: &dyn Fn() -> Option<ConnectedClient>) {
+        self.recalls.lock().holders.identify(client, peer);
     }
 
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {

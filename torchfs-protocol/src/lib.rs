@@ -27,6 +27,9 @@ pub mod disk_monitor;
 pub mod error;
 #[cfg(feature = "network")]
 pub mod gather;
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub mod holder_waits;
 pub mod ids;
 pub mod integrity;
 #[cfg(feature = "runtime")]

@@ -5,6 +5,7 @@
 
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
+use crate::holder_waits::{HolderWaits, blocking_holder};
 use crate::waits::{WaitCause, waiting_for};
 use parking_lot::{Mutex, MutexGuard};
 use std::future::Future;
@@ -25,6 +26,7 @@ pub struct Patience {
     limit: Option<Duration>,
     ended: CancellationToken,
     storage: Arc<Mutex<StorageOutage>>,
+    holders: Arc<Mutex<HolderWaits>>,
 }
 
 /// The operations that wait for storage nodes.
@@ -62,6 +64,39 @@ impl Patience {
         lock(&self.storage).since.map(|since| since.elapsed())
     }
 
+    /// The holder of a delegation for which operations wait, and for how long they have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaited_holder(&self) -> Option<(String, Duration)> {
+        self.holders.lock().longest()
+    }
+
+    /// Records an error after which a request is repeated. Returns the holder of a delegation, if it waits for one.
+    pub(crate) fn note_refusal(&self, error: &Error) -> Option<String> {
+        let holder = blocking_holder(error)?;
+        // Without a limit, the caller gets the error soon.
+        if self.limit.is_some() && self.holders.lock().note(&holder) {
+            tracing::warn!("operations wait until {holder} has stored its changes (write-back)");
+        }
+        Some(holder)
+    }
+
+    /// Records that a request which waited for this holder has its answer.
+    pub(crate) fn end_wait_for(&self, holder: &str) {
+        let waited = self.holders.lock().end(holder);
+        waited.inspect(|time| tracing::warn!("operations no longer wait for {holder}, after {} s", time.as_secs()));
+    }
+
+    /// Why an operation has not succeeded within `limit`.
+    fn timeout_error(&self, cause: WaitCause, limit: Duration) -> Error {
+        let seconds = limit.as_secs();
+        let message = match self.awaited_holder().filter(|_| cause == WaitCause::Metadata) {
+            Some((holder, _)) => format!("waited {seconds} s for {holder} to store its changes (write-back)"),
+            None => format!("the cluster did not answer within {seconds} s"),
+        };
+        Error::new(ErrorKind::Timeout, message)
+    }
+
     /// Whether an attempt that failed with this error is repeated.
     #[must_use]
     pub fn repeats_after(&self, error: &Error) -> bool {
@@ -95,9 +130,7 @@ impl Patience {
             biased;
             done = repeated => done,
             () = self.ended.cancelled() => Err(Error::new(ErrorKind::Unavailable, "the cluster does not answer")),
-            () = sleep(limit) => {
-                Err(Error::new(ErrorKind::Timeout, format!("the cluster did not answer within {} s", limit.as_secs())))
-            }
+            () = sleep(limit) => Err(self.timeout_error(cause, limit)),
         }
     }
 }

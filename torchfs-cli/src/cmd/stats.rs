@@ -31,6 +31,9 @@ const WATCH_WIDTHS: [usize; 9] = [9, 14, 13, 13, 11, 11, 9, 11, 11];
 /// Number of small files written one by one from which on a faster way is named.
 const SMALL_FILES_MIN: u64 = 200;
 
+/// A cached file takes up to this much more than its length on the usual file systems.
+const DISK_BLOCK_BYTES: u64 = 4096;
+
 const READ_ONLY_NOTE: &str =
     "This read-only mount does not see reads of files in memory, so epochs that the kernel served have no row.";
 
@@ -62,7 +65,7 @@ async fn find(global: &GlobalArgs, path: Option<PathBuf>) -> CommandResult<(Cach
     Ok((owner, report))
 }
 
-async fn read(owner: &CacheOwner) -> CommandResult<MountReport> {
+pub(super) async fn read(owner: &CacheOwner) -> CommandResult<MountReport> {
     match owner {
         CacheOwner::Mount(mountpoint) => read_mount(mountpoint).await,
         CacheOwner::Agent(socket) => Ok(connect_agent(socket).await?.stats().await?),
@@ -92,7 +95,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     if as_json {
         json::write(out, report)?;
     } else {
-        write_text(out, owner, &report.stats, report.traffic)?;
+        write_text(out, owner, report)?;
         write_origin(out, report.origin.unwrap_or_default())?;
         write_queue(out, &report.write_back.clone().unwrap_or_default())?;
     }
@@ -112,12 +115,8 @@ fn show_epochs(out: &mut impl Write, owner: &CacheOwner, report: MountReport, as
     Ok(out.flush()?)
 }
 
-fn write_text(
-    out: &mut impl Write,
-    owner: &CacheOwner,
-    stats: &MountStats,
-    traffic: Option<TrafficStats>,
-) -> io::Result<()> {
+fn write_text(out: &mut impl Write, owner: &CacheOwner, report: &MountReport) -> io::Result<()> {
+    let (stats, traffic) = (&report.stats, report.traffic);
     let state = match owner {
         CacheOwner::Mount(_) => "mounted",
         CacheOwner::Agent(_) => "the agent has run",
@@ -133,6 +132,10 @@ fn write_text(
     )?;
     if let Some(waits) = &stats.waits {
         writeln!(out, "WAITING for {}, for {} s: see `torchfs status`", waits.part, count_text(waits.seconds))?;
+    }
+    if let Some(waits) = &report.awaited_holder {
+        let (holder, seconds) = (printable(waits.part.as_bytes()), count_text(waits.seconds));
+        writeln!(out, "WAITING for {holder} to store its changes (write-back), for {seconds} s")?;
     }
     match &stats.cache {
         Some(cache) => write_cache(out, owner, stats, cache)?,
@@ -246,6 +249,14 @@ fn write_cache(out: &mut impl Write, owner: &CacheOwner, stats: &MountStats, cac
         count_text(cache.evictions),
         stats.eviction,
     )?;
+    let disk_bytes = cache.used_bytes + cache.files * DISK_BLOCK_BYTES;
+    if disk_bytes > cache.used_bytes + cache.used_bytes / 10 {
+        writeln!(
+            out,
+            "  (these are lengths; in blocks of the disk, small files take up to {})",
+            size_text(disk_bytes)
+        )?;
+    }
     writeln!(
         out,
         "{} prefetched, {} of them left unread (prefetch {})",

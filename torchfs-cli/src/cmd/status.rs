@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 use torchfs_core::admin::{self, HealthReport, StorageNode};
-use torchfs_core::meta::{self, NodeState, RetainedTotals, Timestamp};
+use torchfs_core::meta::{self, DelegationHolder, NodeState, RetainedTotals, Timestamp};
 use torchfs_core::rpc::{ConnectedClient, PeerKind, PeerList};
 use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
 use torchfs_core::{Client, Error};
@@ -134,6 +134,10 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
         write_clients(out, list)?;
         writeln!(out)?;
     }
+    if let Some(holders) = findings.holders.as_ref().filter(|holders| !holders.is_empty()) {
+        write_holders(out, holders)?;
+        writeln!(out)?;
+    }
     write_totals(out, status, findings.retained.unwrap_or_default())?;
     let origins = findings.origins.unwrap_or_default();
     let at_origins = output::origin_text(origins.files, origins.bytes.try_into().unwrap_or(u64::MAX));
@@ -195,6 +199,17 @@ fn write_clients(out: &mut impl Write, list: &PeerList) -> io::Result<()> {
                 counted(list.unfinished_writes, "unfinished write", "unfinished writes")
             )
         }
+    }
+}
+
+/// Writes the clients that hold directories for write-back, the first ones and a count.
+fn write_holders(out: &mut impl Write, holders: &[DelegationHolder]) -> io::Result<()> {
+    for holder in holders.iter().take(CLIENTS_SHOWN_MAX) {
+        writeln!(out, "write-back: {holder} holds directories")?;
+    }
+    match holders.len().saturating_sub(CLIENTS_SHOWN_MAX) {
+        0 => Ok(()),
+        others => writeln!(out, "and {}", counted(others as u64, "more client", "more clients")),
     }
 }
 

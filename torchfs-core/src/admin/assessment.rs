@@ -5,7 +5,7 @@ use super::repair_status;
 use crate::ids::NodeId;
 use crate::layout::Profile;
 use crate::messages::{count_text, counted, short_time_text, size_text};
-use crate::meta::{Health, MetaHealth, NodeLoad, NodeState, RestoredBackup, Status, StoreStatus};
+use crate::meta::{DelegationHolder, Health, MetaHealth, NodeLoad, NodeState, RestoredBackup, Status, StoreStatus};
 use crate::security::SecurityState;
 use crate::settings::BLOCK_BYTES;
 use crate::text::printable;
@@ -45,7 +45,7 @@ pub struct HealthReport {
     pub headline: String,
     /// One sentence per problem.
     pub reasons: Vec<String>,
-    /// Future problems. They do not change the verdict.
+    /// Future problems, and those of single clients. They do not change the verdict.
     pub warnings: Vec<String>,
     /// One sentence for each thing that repair does or waits for.
     pub repairs: Vec<String>,
@@ -71,6 +71,7 @@ impl From<HealthFindings> for HealthReport {
         reasons.extend(other_reasons(&findings));
         let no_room = no_room_reason(status);
         reasons.extend(no_room.clone());
+        warnings.extend(findings.holders.iter().flatten().filter_map(holder_warning));
         warnings.extend(disk_warning(&findings));
         warnings.extend(findings.restored.map(restore_warning));
         warnings.extend(findings.security.iter().filter_map(plain_access_warning));
@@ -119,6 +120,15 @@ fn tolerance(health: Option<&Health>, more: &str) -> String {
     };
     let (storage, meta) = (health.storage.failures_tolerated, health.meta_failures_tolerated());
     format!("tolerates {} and {}", failures(storage, "storage"), failures(meta, "metadata"))
+}
+
+/// Names a holder that has not returned its delegation within a second of the recall.
+fn holder_warning(holder: &DelegationHolder) -> Option<String> {
+    let seconds = holder.recalled_ms.map(|millis| millis / 1000).filter(|seconds| *seconds > 0)?;
+    Some(format!(
+        "other clients have waited {seconds} s for {holder} to store its changes (write-back): check that it runs and \
+         reaches all nodes"
+    ))
 }
 
 fn restore_warning(backup: RestoredBackup) -> String {

@@ -5,7 +5,9 @@ use super::peers::PeerVersions;
 use super::repair_status::{self, StorageNode};
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
-use crate::meta::{Health, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup, RetainedTotals, Status};
+use crate::meta::{
+    DelegationHolder, Health, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup, RetainedTotals, Status,
+};
 use crate::rpc::PeerList;
 use crate::security::SecurityState;
 
@@ -22,6 +24,8 @@ pub struct HealthFindings {
     pub retained: Option<RetainedTotals>,
     /// What exists only at the origins of lazy imports.
     pub origins: Option<OriginTotals>,
+    /// The clients that hold a delegation for write-back.
+    pub holders: Option<Vec<DelegationHolder>>,
     /// The profile of the root directory.
     pub(super) profile: Profile,
     /// Reasons reported by storage nodes that are down but still run.
@@ -48,6 +52,7 @@ impl HealthFindings {
             repair,
             retained,
             origins: None,
+            holders: None,
             profile,
             reasons_down,
             bad_shards,

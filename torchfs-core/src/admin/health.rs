@@ -54,6 +54,7 @@ pub async fn health(client: &Client) -> Result<HealthReport> {
         },
         retained: retained_totals(client).await,
         origins: if_known(client.meta().origin_totals()).await,
+        holders: if_known(client.meta().delegation_holders()).await,
         status,
         health,
         peers,

@@ -3,6 +3,7 @@
 use super::reporter::repeat;
 use super::{Client, Inner};
 use crate::blocking::blocking;
+use crate::ids::ClusterId;
 use crate::rpc::{Introduction, MetaClient, PeerInfo, PeerKind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +20,20 @@ pub(super) fn introduction(kind: Option<PeerKind>) -> Introduction {
         PeerKind::Program(name.to_string_lossy().into_owned())
     };
     Introduction::new(PeerInfo::new(kind.unwrap_or_else(program)))
+}
+
+impl Client {
+    /// The cluster; `None` unless the client is connected over the network.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.endpoint().ok()?.cluster()
+    }
+
+    /// The name of the client whose write-back queue operations wait for, and for how long they have.
+    pub(crate) fn awaited_holder(&self) -> Option<(String, Duration)> {
+        self.inner.patience.awaited_holder()
+    }
 }
 
 /// Reports the number of files with uncommitted changes, and of queued changes, until the result is dropped.

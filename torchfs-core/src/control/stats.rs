@@ -66,6 +66,8 @@ pub struct MountReport {
     pub origin: Option<OriginStats>,
     /// The write-back queue. `None` from a read-only mount, or one of an earlier release.
     pub write_back: Option<WriteBackStats>,
+    /// The client whose write-back queue operations wait for, if there is one.
+    pub awaited_holder: Option<OutageStats>,
 }
 
 impl MountReport {
@@ -88,7 +90,8 @@ impl MountReport {
             waits: client.outage().map(OutageStats::from),
         };
         let (traffic, origin) = (Some(client.traffic()), Some(client.origin_stats()));
-        MountReport { stats, epochs, traffic, origin, write_back: client.write_back_stats() }
+        let awaited_holder = client.awaited_holder().map(|(part, time)| OutageStats { part, seconds: time.as_secs() });
+        MountReport { stats, epochs, traffic, origin, write_back: client.write_back_stats(), awaited_holder }
     }
 
     /// Returns the report as text.
@@ -105,6 +108,7 @@ impl Serialize for MountReport {
         fields["traffic"] = serde_json::to_value(self.traffic).map_err(ser::Error::custom)?;
         fields["origin"] = serde_json::to_value(self.origin).map_err(ser::Error::custom)?;
         fields["write_back"] = serde_json::to_value(&self.write_back).map_err(ser::Error::custom)?;
+        fields["awaited_holder"] = serde_json::to_value(&self.awaited_holder).map_err(ser::Error::custom)?;
         fields.serialize(out)
     }
 }
@@ -117,14 +121,15 @@ impl<'de> Deserialize<'de> for MountReport {
         let traffic = Deserialize::deserialize(&fields["traffic"]).map_err(de::Error::custom)?;
         let origin = Deserialize::deserialize(&fields["origin"]).map_err(de::Error::custom)?;
         let write_back = Deserialize::deserialize(&fields["write_back"]).map_err(de::Error::custom)?;
-        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic, origin, write_back })
+        let awaited_holder = Deserialize::deserialize(&fields["awaited_holder"]).map_err(de::Error::custom)?;
+        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic, origin, write_back, awaited_holder })
     }
 }
 
 /// The part of the cluster that does not answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutageStats {
-    /// `metadata` or `storage nodes`.
+    /// `metadata` or `storage nodes`. In [`MountReport::awaited_holder`], the name of a client.
     #[serde(rename = "for")]
     pub part: String,
     /// For how long.

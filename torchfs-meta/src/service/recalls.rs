@@ -1,19 +1,20 @@
-//! The leader's part of delegations: it recalls those that other clients need, and revokes those of silent holders.
+//! The leader's part of delegations: it recalls those that other clients need, and revokes those that have expired.
 
 use super::MetadataServer;
+use super::holders::{DelegationStatus, HolderTracker, is_writable};
+use crate::kv::KvRead;
 use crate::state::{self, BlockingDelegation};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use torchfs_protocol::meta::{AddedOp, Command, DelegationId, MetaOp, MetaQuery, MetaRequest, QueryReply};
+use torchfs_protocol::holder_waits::blocked_error;
+use torchfs_protocol::meta::{
+    AddedOp, Command, DelegationHolder, DelegationId, MetaOp, MetaQuery, MetaRequest, NodeState, QueryReply,
+};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 use tracing::info;
 
-/// A recalled delegation is revoked when its holder has been silent for this long: less than the deadline of a request.
-const RECALL_EXPIRY: Duration = Duration::from_secs(10);
-/// The same without a recall.
-const DELEGATION_EXPIRY: Duration = Duration::from_secs(600);
 /// For this long after a recall, the directory is not delegated. Machines that share it would take turns otherwise.
 const CONTESTED_TIME: Duration = Duration::from_secs(30);
 /// Maximum number of contested directories to remember.
@@ -28,8 +29,7 @@ const RETURN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct RecallTracker {
     /// When another client last needed a delegated inode.
     contested: BTreeMap<InodeId, Instant>,
-    /// When each holder was last heard, on the clock of [`ClientActivity`](crate::client_activity::ClientActivity).
-    heard: BTreeMap<ClientId, Duration>,
+    pub(super) holders: HolderTracker,
 }
 
 /// The directory whose delegation a request asks for.
@@ -39,6 +39,11 @@ pub(super) fn delegated_directory(request: &MetaRequest) -> Option<InodeId> {
         _ => None,
     };
     request.ops().iter().find_map(directory)
+}
+
+/// Whether a request is a sequence. With an empty one, a holder reports that it is still storing the next.
+pub(super) fn commits_queue(request: &MetaRequest) -> bool {
+    matches!(request.ops().first().and_then(MetaOp::added), Some(AddedOp::Sequence { .. }))
 }
 
 impl MetadataServer {
@@ -72,7 +77,10 @@ impl MetadataServer {
             Err(blocking) => blocking,
         };
         self.recall(blocking).await?;
-        Ok(self.try_read_names(&query).await?.map_err(BlockingDelegation::error)?)
+        match self.try_read_names(&query).await? {
+            Ok(reply) => Ok(reply),
+            Err(blocking) => Err(self.blocked(blocking)?.into()),
+        }
     }
 
     async fn try_read_names(&self, query: &MetaQuery) -> Result<Result<QueryReply, BlockingDelegation>> {
@@ -96,7 +104,7 @@ impl MetadataServer {
         }
         while let Some(is_recalled) = self.is_recalled(blocking.id)? {
             if began.elapsed() >= RETURN_WAIT {
-                return Err(blocking.error().into());
+                return Err(self.blocked(blocking)?.into());
             } else if is_recalled {
                 sleep(RETURN_CHECK_INTERVAL).await;
             } else {
@@ -114,28 +122,49 @@ impl MetadataServer {
         Ok(all.into_iter().find(|(_, other, _)| *other == id).map(|(.., is_recalled)| is_recalled))
     }
 
-    /// Revokes the delegations of silent holders.
+    /// The error of a request that a delegation blocks, with the name of its holder.
+    fn blocked(&self, blocking: BlockingDelegation) -> Result<Error> {
+        let all = state::delegations(&*self.state.view()?)?;
+        let client = all.into_iter().find(|(_, id, _)| *id == blocking.id).map(|(client, ..)| client);
+        let holder = client.map(|client| self.recalls.lock().holders.describe(client)).unwrap_or_default();
+        Ok(blocked_error(blocking.ino, &holder.to_string()))
+    }
+
+    /// The answer to [`AddedQuery::Holders`](torchfs_protocol::meta::AddedQuery::Holders).
+    pub(super) fn holders(&self) -> Result<Vec<DelegationHolder>> {
+        let (all, tracker) = (state::delegations(&*self.state.view()?)?, self.recalls.lock());
+        Ok(all.into_iter().map(|(client, ..)| tracker.holders.describe(client)).collect())
+    }
+
+    /// Revokes the delegations of holders that are silent, or that keep others waiting without progress.
     pub(crate) async fn expire_delegations(&self) -> Result<(), MetaFault> {
-        let (all, mut expired) = (state::delegations(&*self.state.view()?)?, Vec::new());
-        {
-            let (activity, mut tracker) = (self.client_activity.lock(), self.recalls.lock());
-            tracker.contested.retain(|_, at| at.elapsed() < CONTESTED_TIME);
-            let before = std::mem::take(&mut tracker.heard);
-            for (client, delegation, is_recalled) in all {
-                // The activity forgets clients sooner than a delegation expires.
-                let heard = activity.heard(client).or(before.get(&client).copied()).unwrap_or(activity.listened());
-                tracker.heard.insert(client, heard);
-                if activity.listened().saturating_sub(heard)
-                    > if is_recalled { RECALL_EXPIRY } else { DELEGATION_EXPIRY }
-                {
-                    expired.push((client, delegation));
-                }
-            }
-        }
-        for (client, delegation) in expired {
-            info!(%client, "a client is silent and loses its delegation");
-            self.proposer.propose_own(AddedOp::RecallDelegation { delegation, revokes: true }.into()).await?;
+        let all = self.delegation_statuses()?;
+        let now = self.client_activity.lock().listened();
+        self.recalls.lock().contested.retain(|_, at| at.elapsed() < CONTESTED_TIME);
+        let expired = self.recalls.lock().holders.check(now, &all);
+        for (DelegationStatus { client, id, .. }, fault) in expired {
+            let holder = self.recalls.lock().holders.describe(client);
+            info!(%client, "{holder} {fault}, and loses its delegation");
+            self.proposer.propose_own(AddedOp::RecallDelegation { delegation: id, revokes: true }.into()).await?;
         }
         Ok(())
     }
+
+    fn delegation_statuses(&self) -> Result<Vec<DelegationStatus>> {
+        let view = self.state.view()?;
+        let status = |(client, id, is_recalled): (ClientId, DelegationId, bool)| {
+            let lacks_storage = is_recalled && lacks_storage(&*view, client)?;
+            let heard = self.client_activity.lock().heard(client);
+            Ok(DelegationStatus { client, id, is_recalled, heard, lacks_storage })
+        };
+        state::delegations(&*view)?.into_iter().map(status).collect()
+    }
+}
+
+/// Whether so many storage nodes are down that no client could store the changes of this holder.
+fn lacks_storage(view: &dyn KvRead, client: ClientId) -> Result<bool> {
+    let nodes = state::nodes(view)?;
+    let up = nodes.iter().filter(|node| node.state != NodeState::Down).count();
+    Ok(up < nodes.len()
+        && state::delegated_profiles(view, client)?.into_iter().any(|profile| !is_writable(profile, up)))
 }

@@ -11,6 +11,7 @@ use super::{EntryTimes, ancestry, keys};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, MetaOp, MetaRequest,
     RESERVED_INODES, Timestamp, WriteBackSetting,
@@ -113,6 +114,21 @@ pub(crate) fn delegations(view: &dyn KvRead) -> Result<Vec<(ClientId, Delegation
     table(&tx)?.into_iter().map(|(client, record)| Ok((client, record.id, is_recalled(&tx, record.id)?))).collect()
 }
 
+/// The profiles of the directories that a client holds.
+pub(crate) fn delegated_profiles(view: &dyn KvRead, client: ClientId) -> Result<Vec<Profile>> {
+    let tx = Tx::new(view);
+    let directories = table(&tx)?.remove(&client).map(|record| record.directories).unwrap_or_default();
+    let profile = |ino| match inode::find(&tx, ino)?.filter(|inode| inode.nlink > 0) {
+        Some(inode) => Ok(Some(ancestry::ancestry(&tx, ino, &inode)?.profile)),
+        None => TxResult::Ok(None),
+    };
+    Ok(directories.into_iter().filter_map(|ino| profile(ino).transpose()).collect::<TxResult<_>>()?)
+}
+
+pub(super) fn exists(tx: &Tx<'_>, id: DelegationId) -> TxResult<bool> {
+    Ok(table(tx)?.values().any(|record| record.id == id))
+}
+
 fn is_recalled(tx: &Tx<'_>, id: DelegationId) -> TxResult<bool> {
     Ok(tx.get::<()>(&keys::recall(id.notice))?.is_some())
 }
@@ -194,7 +210,7 @@ pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId, revokes: bool) -> TxResu
     if revokes {
         return end(tx, |_, other| other == id);
     }
-    if table(tx)?.values().any(|record| record.id == id) { tx.put(keys::recall(id.notice), &()) } else { Ok(()) }
+    if exists(tx, id)? { tx.put(keys::recall(id.notice), &()) } else { Ok(()) }
 }
 
 /// Recalls all delegations, because their holders rely on the settings of directories above theirs.

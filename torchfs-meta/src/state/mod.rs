@@ -65,7 +65,7 @@ pub use balance::{BalancePlan, balance_plan, is_rebalancing};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
-pub(crate) use delegation::{blocking_delegation, delegations};
+pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations};
 pub use format::format_level;
 pub use fsck::fsck;
 pub(crate) use health::{StripeCounts, stripe_counts};

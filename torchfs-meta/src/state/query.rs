@@ -118,6 +118,7 @@ fn answer_added(tx: &Tx<'_>, query: &AddedQuery) -> TxResult<QueryReply> {
         AddedQuery::Origin(id) => AddedQuery::reply(&origin::get(tx, *id)?)?,
         AddedQuery::WriteBack(ino) => AddedQuery::reply(&delegation::setting(tx, *ino)?)?,
         AddedQuery::OriginObjects(ids) => AddedQuery::reply(&origin::objects(tx, ids)?)?,
+        AddedQuery::IsDelegated(id) => AddedQuery::reply(&delegation::exists(tx, *id)?)?,
         AddedQuery::OriginTotals => AddedQuery::reply(&origin::totals(tx)?)?,
         _ => return fail(ErrorKind::Unsupported, format!("the state cannot answer {query:?}")),
     })

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use torchfs_protocol::holder_waits::{UNKNOWN_HOLDER, blocked_error};
 use torchfs_protocol::meta::DelegationId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 
@@ -112,8 +113,7 @@ pub(crate) struct BlockingDelegation {
 impl BlockingDelegation {
     /// Clients repeat a request after this error.
     pub fn error(self) -> Error {
-        let message = format!("another machine has not yet stored its changes of directory {} (write-back)", self.ino);
-        Error::new(ErrorKind::Unavailable, message)
+        blocked_error(self.ino, UNKNOWN_HOLDER)
     }
 }
 

@@ -64,7 +64,7 @@ pub enum AddedOp {
     RecallDelegation {
         /// The delegation.
         delegation: DelegationId,
-        /// Whether it ends now, because the holder is silent.
+        /// Whether it ends now, because the holder is silent or commits nothing.
         revokes: bool,
     },
     /// As the first operation of a batch, makes the batch a *sequence*: all its operations are applied, or none. They

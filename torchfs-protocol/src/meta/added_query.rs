@@ -3,6 +3,7 @@
 //! Such a query reads an extended attribute of inode 0, which does not exist. So no file has the attribute, and a
 //! metadata node of an earlier release answers `NotFound`. The encoding depends on the order of the variants.
 
+use super::delegation::DelegationId;
 use super::name::XattrName;
 use super::origin::{OriginId, OriginObjectId};
 use super::query::{MetaQuery, QueryReply};
@@ -28,6 +29,10 @@ pub enum AddedQuery {
     /// The write-back setting of a directory, or of the directory of a file. Answers
     /// [`WriteBackSetting`](super::WriteBackSetting).
     WriteBack(InodeId),
+    /// The clients that hold a delegation. Answers a `Vec` of [`DelegationHolder`](super::DelegationHolder).
+    Holders,
+    /// Whether a delegation exists. Answers `bool`.
+    IsDelegated(DelegationId),
 }
 
 impl AddedQuery {

@@ -6,9 +6,13 @@
 use super::query::MetaQuery;
 use super::types::{Attr, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
+use crate::holder_waits::UNKNOWN_HOLDER;
 use crate::ids::{ClientId, InodeId};
 use crate::layout::Profile;
+use crate::text::printable;
 use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::IpAddr;
 
 /// From this format level on, directories can have write-back.
 pub const FORMAT_LEVEL_WRITE_BACK: u32 = 8;
@@ -66,6 +70,53 @@ impl Default for WriteBackSetting {
     /// The setting in a cluster that does not use write-back.
     fn default() -> Self {
         WriteBackSetting { is_on: false, is_own: false, is_used: false, depth: 0, profile: (Profile::DEFAULT, false) }
+    }
+}
+
+/// A client that holds a delegation. It is displayed as its name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DelegationHolder {
+    /// `None` if it has not introduced itself to this leader.
+    pub identity: Option<HolderIdentity>,
+    /// For how long the leader has wanted the delegation back; `None` if it is not recalled.
+    pub recalled_ms: Option<u64>,
+}
+
+/// What a holder has said about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HolderIdentity {
+    /// The name of its machine.
+    pub host: String,
+    /// Its address.
+    pub addr: IpAddr,
+    /// Its mountpoint, if it is a mount.
+    pub mountpoint: Option<String>,
+    /// Its program, if it is no mount.
+    pub program: Option<String>,
+}
+
+impl HolderIdentity {
+    /// A holder of which only the machine is known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_machine(host: String, addr: IpAddr) -> Self {
+        HolderIdentity { host, addr, mountpoint: None, program: None }
+    }
+}
+
+impl fmt::Display for DelegationHolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(HolderIdentity { host, addr, mountpoint, program }) = &self.identity else {
+            return f.write_str(UNKNOWN_HOLDER);
+        };
+        match (mountpoint, program) {
+            (Some(mountpoint), _) => write!(f, "the mount {}", printable(mountpoint.as_bytes()))?,
+            (None, Some(program)) => write!(f, "the program '{}'", printable(program.as_bytes()))?,
+            (None, None) => f.write_str("a client")?,
+        }
+        if host.is_empty() { write!(f, " on {addr}") } else { write!(f, " on {} ({addr})", printable(host.as_bytes())) }
     }
 }
 

@@ -39,7 +39,9 @@ pub use added_op::AddedOp;
 pub use added_query::AddedQuery;
 #[doc(hidden)]
 pub use delegation::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, RESERVED_INODES, WRITE_BACK_INODE};
-pub use delegation::{DelegationId, FORMAT_LEVEL_WRITE_BACK, SequenceStep, WriteBackSetting};
+pub use delegation::{
+    DelegationHolder, DelegationId, FORMAT_LEVEL_WRITE_BACK, HolderIdentity, SequenceStep, WriteBackSetting,
+};
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,

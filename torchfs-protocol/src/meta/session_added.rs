@@ -1,8 +1,8 @@
 //! The methods of [`MetaSession`] for added operations and queries.
 
 use super::{
-    AddedOp, AddedQuery, MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals,
-    WriteBackSetting,
+    AddedOp, AddedQuery, DelegationHolder, DelegationId, MetaSession, OriginId, OriginObject, OriginObjectId,
+    OriginRecord, OriginTotals, WriteBackSetting,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
@@ -79,6 +79,23 @@ impl MetaSession {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(WriteBackSetting::default()),
             setting => setting,
         }
+    }
+
+    /// [`AddedQuery::Holders`].
+    ///
+    /// # Errors
+    /// `NotFound` from a leader of an earlier release, or the error of the query.
+    pub async fn delegation_holders(&self) -> Result<Vec<DelegationHolder>> {
+        self.query_added(AddedQuery::Holders).await
+    }
+
+    /// [`AddedQuery::IsDelegated`].
+    ///
+    /// # Errors
+    /// `NotFound` from a leader of an earlier release, or the error of the query.
+    #[doc(hidden)]
+    pub async fn is_delegated(&self, delegation: DelegationId) -> Result<bool> {
+        self.query_added(AddedQuery::IsDelegated(delegation)).await
     }
 
     /// Bypasses the cache, because watching does not report when these answers change.

@@ -200,13 +200,16 @@ impl MetaClient {
         // Every node gets a turn, also when earlier nodes keep naming a leader that does not answer.
         let mut turn = self.target();
         let mut target = Arc::clone(&turn);
-        let mut redirects = 0;
+        let (mut redirects, mut holder) = (0, None::<String>);
         let failures = AttemptFailures::default();
         let (mut election, mut overload) =
             (Backoff::new(PAUSE_MIN, PAUSE_MAX), Backoff::new(PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
             let failure = match self.attempt_watched(&target, &ask, &failures).await {
-                AttemptOutcome::Answer(answer) => return answer,
+                AttemptOutcome::Answer(answer) => {
+                    holder.inspect(|holder| self.patience.end_wait_for(holder));
+                    return answer;
+                }
                 AttemptOutcome::Leader(hint) => {
                     let said = format!("{} says that {} leads", target.addr(), hint.addr);
                     failures.note(target.addr(), Error::new(ErrorKind::Unavailable, said));
@@ -222,6 +225,7 @@ impl MetaClient {
                 }
                 AttemptOutcome::Busy(error) if start.elapsed() >= ask.patience => return Err(error),
                 AttemptOutcome::Busy(error) => {
+                    holder = self.patience.note_refusal(&error).or(holder);
                     failures.note(target.addr(), error.clone());
                     error
                 }

@@ -189,6 +189,12 @@ impl PeerEntry {
         Ok(())
     }
 
+    /// What the peer has said about itself.
+    pub(super) fn client(&self) -> Option<ConnectedClient> {
+        let table = self.peers.0.lock();
+        table.peers.get(&self.number).map(|(addr, info, _)| ConnectedClient { addr: *addr, info: info.clone() })
+    }
+
     /// All connected peers.
     pub(super) fn list(&self) -> PeerList {
         self.peers.list()

@@ -3,7 +3,7 @@
 use super::affected_file;
 use serde::Serialize;
 use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, StorageNode, Verdict};
-use torchfs_core::meta::{Health, MetaStatus, RepairStatus};
+use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
 /// `status --json`.
@@ -56,9 +56,24 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         client_count: clients.map(|list| list.client_count),
         /// Files with written data that is not committed yet.
         unfinished_writes: clients.map(|list| list.unfinished_writes),
+        /// The clients that hold directories for write-back. Null if the leader runs an earlier release.
+        holders: findings.holders.as_ref().map(|holders| holders.iter().map(holder).collect::<Vec<_>>()),
         /// With `--files` only.
         #[serde(flatten)]
         affected: affected.map(|files| object! { affected_files: files.collect::<Vec<_>>() }),
+    }
+}
+
+fn holder(holder: &DelegationHolder) -> impl Serialize {
+    let identity = holder.identity.as_ref();
+    object! {
+        /// Null if the holder has not introduced itself to the leader, like the next three fields.
+        host: identity.map(|identity| &identity.host),
+        addr: identity.map(|identity| identity.addr.to_string()),
+        mountpoint: identity.and_then(|identity| identity.mountpoint.as_ref()),
+        program: identity.and_then(|identity| identity.program.as_ref()),
+        /// For how long other clients have waited for it. Null if none does.
+        recalled_seconds: holder.recalled_ms.map(|millis| millis / 1000),
     }
 }
 

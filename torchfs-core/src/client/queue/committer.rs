@@ -1,5 +1,7 @@
 //! Commits the sequences of the queue, one after the other: first their content as packed stripes, then one request.
 
+mod slow_upload;
+
 use super::ChangeQueue;
 use super::saved::counted_changes;
 use super::state::{QueueRefusal, QueuedChange};
@@ -50,7 +52,11 @@ impl ChangeQueue {
     }
 
     async fn commit(&self, changes: &[QueuedChange]) -> Result<()> {
-        let mut locations = self.store_contents(changes).await?.into_iter();
+        let mut locations = tokio::select! {
+            biased;
+            locations = Box::pin(self.store_contents(changes)) => locations?.into_iter(),
+            error = Box::pin(self.keep_delegation()) => return Err(error),
+        };
         let (mut ops, mut steps, mut stored) = (Vec::new(), Vec::new(), Vec::new());
         for change in changes {
             let mut op = change.op.clone();

@@ -62,6 +62,8 @@ impl NamespaceModel {
     pub(super) fn query_added(&self, query: &AddedQuery) -> Result<QueryReply> {
         match query {
             AddedQuery::WriteBack(_) => AddedQuery::reply(&crate::meta::WriteBackSetting::default()),
+            AddedQuery::Holders => AddedQuery::reply(&Vec::<crate::meta::DelegationHolder>::new()),
+            AddedQuery::IsDelegated(_) => AddedQuery::reply(&false),
             AddedQuery::Origin(id) => AddedQuery::reply(self.origin(*id)?),
             AddedQuery::OriginObjects(ids) => {
                 let extents = || self.inodes.values().flat_map(|inode| inode.extents.extents());

@@ -1,6 +1,7 @@
 //! [`AttemptFailures`]: why each metadata node did not execute a request, for the error at the deadline.
 
 use crate::error::Error;
+use crate::holder_waits::blocking_holder;
 use crate::settings::META_DEADLINE;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -17,6 +18,9 @@ impl AttemptFailures {
 
     /// The error at the deadline, after this last one.
     pub(super) fn no_answer(&self, last: &Error) -> Error {
+        if blocking_holder(last).is_some() {
+            return last.clone().context(format!("gave up after {} s", META_DEADLINE.as_secs()));
+        }
         let failures = self.0.lock();
         let said = |(addr, error): (&String, &Error)| {
             let text = error.to_string();

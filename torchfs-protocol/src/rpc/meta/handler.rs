@@ -1,7 +1,7 @@
 //! The server's side of metadata: `MetaHandler` passes the requests of one connection to a [`MetaService`].
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{NodeId, NodeUuid, StripeId};
+use crate::ids::{ClientId, NodeId, NodeUuid, StripeId};
 #[cfg(doc)]
 use crate::meta::MetaStore;
 use crate::meta::{
@@ -10,7 +10,7 @@ use crate::meta::{
 };
 use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::rpc::authorization::{self, Authorizer, Peer};
-use crate::rpc::peers::PeerEntry;
+use crate::rpc::peers::{ConnectedClient, PeerEntry};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
 use crate::security::{JoinReply, JoinRequest, Subject};
@@ -51,6 +51,9 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
         Ok(Vec::new())
     }
+    /// Tells which peer a client is, after a change or watch of it. `peer` is costly, so only holders are asked for it.
+    #[doc(hidden)]
+    fn identify_client(&self, _client: ClientId, _peer: &dyn Fn() -> Option<ConnectedClient>) {}
     /// The id of a storage node by its number.
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
         let _ = node;
@@ -170,7 +173,10 @@ impl RequestHandler for MetaHandler {
         let answer = |query| requests.watch(&requests.metadata_reads, meta.query(query), is_failure);
         match request {
             MetaRpcRequest::Apply { command } => {
-                MetaRpcResponse::Apply(requests.watch(&requests.metadata_writes, meta.apply(command), is_failure).await)
+                let client = command.request.client;
+                let answer = requests.watch(&requests.metadata_writes, meta.apply(command), is_failure).await;
+                meta.identify_client(client, &|| self.entry.client());
+                MetaRpcResponse::Apply(answer)
             }
             MetaRpcRequest::Query { query } => {
                 MetaRpcResponse::Query(answer(query).await.map(hash_support::remove_from_answer))
@@ -181,7 +187,10 @@ impl RequestHandler for MetaHandler {
                 requests.watch(&requests.metadata_writes, meta.allocate(request), is_failure).await,
             ),
             MetaRpcRequest::Heartbeat { beat } => MetaRpcResponse::Heartbeat(meta.heartbeat(beat).await),
-            MetaRpcRequest::Watch { watch } => MetaRpcResponse::Watch(meta.watch(watch).await),
+            MetaRpcRequest::Watch { watch } => {
+                meta.identify_client(watch.client, &|| self.entry.client());
+                MetaRpcResponse::Watch(meta.watch(watch).await)
+            }
             MetaRpcRequest::ReportOpenFiles { report } => {
                 MetaRpcResponse::ReportOpenFiles(meta.report_open_files(report).await)
             }
