@@ -385,13 +385,13 @@ pub struct MountArgs {
     /// Mount this directory of the file system instead of its root
     #[arg(long, value_name = "PATH", value_parser = values::remote_path())]
     pub subdir: Option<RemotePath>,
-    /// Directory for cached files [default: below /var/cache/torchfs for root, else below ~/.cache/torchfs]. Mounts that
-    /// share it copy files from each other; each has its own size limit
+    /// Directory for cached files [default: below $TORCHFS_CACHE_DIR, else below /var/cache/torchfs for root and
+    /// ~/.cache/torchfs for others]. Mounts that share it copy files from each other; each has its own size limit
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
     /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk. On the disk, each file takes up to
     /// 4 KiB more. 5 % of the disk, but at most 1 GiB, always stays free
-    #[arg(long, value_name = "SIZE", default_value = "10GiB")]
+    #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
     /// Which files leave a full cache first; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = EvictionKind::Schedule)]
@@ -459,8 +459,8 @@ entry here. `put ID` repeats its changes in place, up to one that would replace 
 /DIR` stores its files below /DIR, in subdirectories directory-INODE. Until `put` or `drop` has removed the entry, that \
 mount or agent refuses all changes but removals in directories with write-back.")]
 pub struct RecoverArgs {
-    /// Cache directory of the mount [default: those of all running mounts and agents, all below /var/cache/torchfs
-    /// or ~/.cache/torchfs, and those of agents below $TORCHFS_CACHE_DIR]
+    /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
+    /// or ~/.cache/torchfs, and below $TORCHFS_CACHE_DIR]
     #[arg(long, value_name = "DIR", global = true)]
     pub cache_dir: Option<PathBuf>,
     #[command(subcommand)]

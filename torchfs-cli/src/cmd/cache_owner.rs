@@ -55,6 +55,17 @@ impl CacheOwner {
         }
     }
 
+    /// The next step if the disk of the cache is full.
+    pub fn full_disk_hint(&self) -> String {
+        let setting = match self {
+            CacheOwner::Mount(_) => "`torchfs mount --cache-dir DIR` or -o cache_dir=DIR",
+            CacheOwner::Agent(_) => "TORCHFS_CACHE_DIR=DIR, after `torchfs agent stop`",
+        };
+        format!(
+            "the disk of the cache is full, or its quota is: free space there, or choose another disk with {setting}"
+        )
+    }
+
     /// How the size of the cache is set.
     pub fn size_setting(&self) -> &'static str {
         match self {

@@ -3,7 +3,7 @@
 use super::cache_owner::{CacheOwner, CachePath};
 use super::control::send_request;
 use super::paths::MountPath;
-use super::warm::{check_complete, fetch_into_cache, write_text};
+use super::warm::{cache_stats, check_complete, fetch_into_cache, write_text};
 use crate::args::{GlobalArgs, PinArgs, UnpinArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, count_text, json, printable, size_text, table};
@@ -24,7 +24,7 @@ pub async fn run(global: &GlobalArgs, args: PinArgs) -> CommandResult {
         if !args.json {
             write_text(&mut out, &shown, &warmth, Some(began.elapsed().as_secs_f64()))?;
         }
-        results.note(check_complete(&shown, &place.owner, &warmth))?;
+        results.note(check_complete(&shown, &place.owner, &warmth).await)?;
         pinned.push(warmth);
     }
     if args.json {
@@ -49,6 +49,11 @@ async fn too_much(place: CachePath, refused: CommandError) -> CommandError {
     match asked {
         Ok(ControlAnswer::Done(warmth)) if warmth.bytes > warmth.room_bytes => {
             let (bytes, room) = (size_text(warmth.bytes), size_text(warmth.room_bytes));
+            let cache = cache_stats(&place.owner).await;
+            if cache.is_some_and(|cache| warmth.bytes + cache.pinned_bytes <= cache.limit_bytes) {
+                let message = format!("the files have {bytes}, but the disk of the cache has room for {room}");
+                return CommandError::new(Exit::NoSpace, message).hint(place.owner.full_disk_hint());
+            }
             let hint = format!(
                 "`torchfs pin --list` shows all pins; the size of the cache is set by {}",
                 place.owner.size_setting()

@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{self, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OnceCell;
+use torchfs_core::config::url_path;
 use torchfs_core::meta::Name;
 use torchfs_core::{Client, IoContext};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
@@ -77,6 +78,12 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
     let (sources, target) = sources_and_target(&args.paths)?;
     if ObjectUrl::is_url(&target) {
         return Err(not_in_torchfs("`torchfs get PATH URL` copies files of TorchFS into a bucket"));
+    }
+    if let Some(source) = sources.iter().find(|source| url_path(source).is_some() && !Path::new(source).exists()) {
+        let failure = CommandError::usage("is in TorchFS, but `put` copies from this machine or from a bucket");
+        let hint =
+            "copy within TorchFS with `cp -r` on a mount, which shares the stored data, or with `fs.copy` of fsspec";
+        return Err(failure.hint(hint).context(printable(source.as_bytes())));
     }
     let urls = sources.iter().map(|source| parse_url(source)).collect::<CommandResult<Vec<_>>>()?;
     check_flags(urls.iter().any(Option::is_some), &args.bucket, &[("-p", args.preserve_permissions)])?;

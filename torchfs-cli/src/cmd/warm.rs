@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::cache::CacheCoverage;
+use torchfs_core::cache::{CacheCoverage, CacheStats};
 use torchfs_fuse::control::{ControlAnswer, ControlRequest};
 use torchfs_transfer::Progress;
 
@@ -81,7 +81,7 @@ async fn warm(
         let entries = counted(warmth.unknown, "entry of the order leads", "entries of the order lead");
         note!("{entries} to no file; the first is {first}");
     }
-    if args.check { check_result(&warmth) } else { check_complete(shown, &owner, &warmth) }
+    if args.check { check_result(&warmth) } else { check_complete(shown, &owner, &warmth).await }
 }
 
 /// Sends a request that loads files into the cache, and shows its progress.
@@ -137,7 +137,18 @@ fn check_result(warmth: &CacheCoverage) -> CommandResult {
 }
 
 /// The failure if not all files are cached.
-pub fn check_complete(path: &str, owner: &CacheOwner, warmth: &CacheCoverage) -> CommandResult {
+pub async fn check_complete(path: &str, owner: &CacheOwner, warmth: &CacheCoverage) -> CommandResult {
+    let cache = if warmth.left_out_files > 0 { cache_stats(owner).await } else { None };
+    coverage_result(path, owner, warmth, cache.map(|cache| cache.used_bytes))
+}
+
+/// The state of a cache, for a hint. `None` if its owner does not tell.
+pub async fn cache_stats(owner: &CacheOwner) -> Option<CacheStats> {
+    Box::pin(super::stats::read(owner)).await.ok()?.stats.cache
+}
+
+/// `used_bytes` is all that the cache holds afterwards.
+fn coverage_result(path: &str, owner: &CacheOwner, warmth: &CacheCoverage, used_bytes: Option<u64>) -> CommandResult {
     if warmth.failed_files > 0 {
         let why = warmth.first_failure.as_deref().unwrap_or("they were changed or evicted in the meantime");
         let message = format!("{} could not be fetched: {why}", counted(warmth.failed_files, "file", "files"));
@@ -145,7 +156,7 @@ pub fn check_complete(path: &str, owner: &CacheOwner, warmth: &CacheCoverage) ->
         return Err(CommandError::new(Exit::Unavailable, message).hint(hint).context(path));
     }
     if warmth.left_out_files > 0 {
-        return Err(no_room(owner, warmth).context(path));
+        return Err(no_room(owner, warmth, used_bytes).context(path));
     }
     if warmth.is_complete() {
         return Ok(());
@@ -156,7 +167,7 @@ pub fn check_complete(path: &str, owner: &CacheOwner, warmth: &CacheCoverage) ->
 }
 
 /// The failure for a cache that is too small: what uses the space, and the next step.
-fn no_room(owner: &CacheOwner, warmth: &CacheCoverage) -> CommandError {
+fn no_room(owner: &CacheOwner, warmth: &CacheCoverage, used_bytes: Option<u64>) -> CommandError {
     let message = format!(
         "{} of {} were left out: the cache has no room for {}",
         size_text(warmth.left_out_bytes),
@@ -166,8 +177,13 @@ fn no_room(owner: &CacheOwner, warmth: &CacheCoverage) -> CommandError {
     let limit = size_text(warmth.limit_bytes);
     // Each file that was left out is larger than the free space, unless other files use space, too.
     let others_bytes = warmth.room_bytes.saturating_sub(warmth.cached_bytes);
-    let has_others = others_bytes >= warmth.left_out_bytes / warmth.left_out_files.max(1);
-    let hint = if has_others {
+    let file_bytes = warmth.left_out_bytes / warmth.left_out_files.max(1);
+    let has_others = others_bytes >= file_bytes;
+    // The limit of the cache would have allowed another file.
+    let is_disk_full = used_bytes.is_some_and(|used| warmth.limit_bytes.saturating_sub(used) > file_bytes);
+    let hint = if is_disk_full {
+        owner.full_disk_hint()
+    } else if has_others {
         let remedy = match owner {
             CacheOwner::Mount(mountpoint) => {
                 format!("`: > {}/.torchfs/schedule` forgets the order", shell_quoted(mountpoint.as_os_str().as_bytes()))
@@ -208,10 +224,22 @@ mod tests {
     };
 
     fn said(warmth: &CacheCoverage) -> String {
-        let failure =
-            check_complete("/mnt/data", &CacheOwner::Mount("/mnt".into()), warmth).expect_err("not all is there");
+        said_with(warmth, warmth.limit_bytes)
+    }
+
+    fn said_with(warmth: &CacheCoverage, used_bytes: u64) -> String {
+        let owner = CacheOwner::Mount("/mnt".into());
+        let failure = coverage_result("/mnt/data", &owner, warmth, Some(used_bytes)).expect_err("not all is there");
         assert_eq!(failure.exit, Exit::NoSpace);
         failure.lines("warm").join("\n")
+    }
+
+    #[test]
+    fn a_cache_below_its_limit_has_a_full_disk() {
+        for room_bytes in [8 * MIB, 6 * MIB, 3277] {
+            let text = said_with(&CacheCoverage { room_bytes, ..WARMTH }, 3277);
+            assert!(text.contains("the disk of the cache is full") && !text.contains("announced"), "{text}");
+        }
     }
 
     #[test]

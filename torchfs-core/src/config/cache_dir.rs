@@ -1,15 +1,29 @@
 //! Default locations of the caches of mounts.
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::private_dir;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The default cache directory of a mountpoint.
+/// The default cache directory of a mountpoint: below `$TORCHFS_CACHE_DIR`, or else below [`cache_root`].
 ///
 /// # Errors
 /// As [`cache_root`].
 pub fn cache_dir(mountpoint: &Path) -> Result<PathBuf> {
-    Ok(cache_root()?.join(directory_name(mountpoint)))
+    Ok(chosen_root().map_or_else(cache_root, Ok)?.join(directory_name(mountpoint)))
+}
+
+/// The directories that [`cache_dir`] has named below `$TORCHFS_CACHE_DIR`. Other programs may use that directory too.
+pub(super) fn chosen_cache_dirs() -> Result<Vec<PathBuf>> {
+    let mut dirs = chosen_root().map_or(Ok(Vec::new()), |root| private_dir::list(&root))?;
+    let has_escaped_slash = |dir: &PathBuf| dir.file_name().is_some_and(|name| name.to_string_lossy().contains("-2f"));
+    dirs.retain(|dir| has_escaped_slash(dir) && dir.is_dir());
+    Ok(dirs)
+}
+
+fn chosen_root() -> Option<PathBuf> {
+    // An empty path is an error.
+    std::path::absolute(std::env::var_os("TORCHFS_CACHE_DIR")?).ok()
 }
 
 /// The parent of the default cache directories of this user: `/var/cache/torchfs` for root, else

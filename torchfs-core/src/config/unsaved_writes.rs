@@ -1,9 +1,10 @@
 //! [`UnsavedWrites`]: searches the cache directories of this machine for writes that could not be stored.
 
-use super::cache_root;
+use super::cache_dir::{cache_root, chosen_cache_dirs};
 use crate::client::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 use crate::error::{IoContext, Result};
 use crate::private_dir;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -41,6 +42,7 @@ impl UnsavedWrites {
     pub fn of_user(others: Vec<PathBuf>) -> Result<UnsavedWrites> {
         let root = cache_root()?;
         let mut found = UnsavedWrites { places: vec![root.clone()], ..UnsavedWrites::default() };
+        let others = BTreeSet::from_iter(others.into_iter().chain(chosen_cache_dirs()?));
         let others = others.into_iter().filter(|dir| dir.parent() != Some(&root));
         for dir in private_dir::list(&root)?.into_iter().chain(others) {
             if std::fs::read_dir(&dir).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {

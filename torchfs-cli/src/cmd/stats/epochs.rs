@@ -11,6 +11,9 @@ const IDLE_PART: f64 = 0.01;
 /// Waits of this length mean that a node or the network was down.
 const LONG_US: u64 = 500_000;
 
+/// An epoch in which all readers together spent less time than this allows no conclusion.
+const CONCLUSIVE_US_MIN: u64 = 250_000;
+
 /// Most orders that get a conclusion: those that began an epoch last.
 const VERDICTS_MAX: usize = 4;
 
@@ -87,7 +90,12 @@ pub fn without_leftovers(mut rows: Vec<EpochRow>) -> Vec<EpochRow> {
 fn would_gain_from_order(epoch: &EpochStats) -> bool {
     let time = &epoch.reader_time;
     let has_waited = time.storage_us as f64 > time.total_us() as f64 * IDLE_PART;
-    epoch.epoch.is_none() && epoch.opens > 1 && has_waited && !is_from_memory(epoch)
+    epoch.epoch.is_none() && epoch.opens > 1 && has_waited && !is_from_memory(epoch) && !is_too_short(epoch)
+}
+
+/// Whether the first requests of an epoch, which nothing can prefetch, may be all that it waited for.
+fn is_too_short(epoch: &EpochStats) -> bool {
+    epoch.reader_time.total_us() < CONCLUSIVE_US_MIN
 }
 
 fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
@@ -185,6 +193,7 @@ fn verdict(epoch: &EpochStats) -> String {
     let (waited, total) = (micros_text(time.waited_us()), micros_text(time.total_us()));
     let all = format!("in {name}, all readers together waited {waited} of {total}");
     match bottleneck {
+        _ if is_too_short(epoch) => format!("{all}: too short to tell what limits it"),
         Bottleneck::Compute if (time.waited_us() as f64) < time.total_us() as f64 * IDLE_PART => {
             format!("{all}: compute-bound, faster storage would not help")
         }
@@ -276,6 +285,16 @@ mod tests {
         assert!(shown(&[EpochStats { epoch: None, ..waiting }]).contains(ANNOUNCE_HINT));
         assert!(!shown(&[waiting]).contains(ANNOUNCE_HINT));
         assert!(!shown(&[EpochStats { epoch: None, ..EPOCH }]).contains(ANNOUNCE_HINT), "they hardly waited");
+    }
+
+    #[test]
+    fn a_tiny_run_gets_no_advice() {
+        let reader_time = ReaderTime { compute_us: 1_000, storage_us: 15_000, ..COMPUTING };
+        for epoch in [Some(0), None] {
+            let text = shown(&[EpochStats { epoch, reader_time, duration_ms: 16, ..EPOCH }]);
+            assert!(text.contains("waited 15.0 ms of 16.0 ms: too short to tell"), "{text}");
+            assert!(!text.contains("larger cache") && !text.contains(ANNOUNCE_HINT), "{text}");
+        }
     }
 
     #[test]
