@@ -4,8 +4,22 @@
 macro_rules! note {
     ($($arg:tt)*) => {{
         let line = $crate::output::printable_lines(&format!($($arg)*));
-        let _ = std::io::Write::write_all(&mut std::io::stderr(), (line + "\n").as_bytes());
+        $crate::log::write_stderr((line + "\n").as_bytes());
     }};
+}
+
+/// Prints a line on stdout that only tells what happens. Ignores errors, unlike `println!`, which panics.
+macro_rules! announce {
+    ($($arg:tt)*) => {
+        $crate::log::write_stdout((format!($($arg)*) + "\n").as_bytes())
+    };
+}
+
+/// Prints a line on stdout that is the result of a command. Returns an `io::Result`.
+macro_rules! print_result {
+    ($($arg:tt)*) => {
+        std::io::Write::write_all(&mut std::io::stdout(), (format!($($arg)*) + "\n").as_bytes())
+    };
 }
 
 /// As [`note!`], but prints nothing with `--quiet`.
@@ -20,6 +34,7 @@ macro_rules! remark {
 mod args;
 mod cmd;
 mod exit;
+mod log;
 mod memory;
 mod output;
 mod progress;

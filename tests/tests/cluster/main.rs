@@ -2,6 +2,7 @@
 
 mod agent;
 mod bad_input;
+mod cache_disk;
 mod chaos;
 mod client_crash;
 mod coherence;
@@ -47,12 +48,14 @@ mod restore;
 mod revocation;
 mod round_trip;
 mod schedule;
+mod stalled_holder;
 mod stats;
 mod status;
 mod storage_failures;
 mod subdirectory;
 mod trace;
 mod unnamed_files;
+mod unwritable_logs;
 mod upgrade;
 mod versions;
 mod warm;

@@ -124,6 +124,16 @@ fn rust_files() -> BTreeMap<String, String> {
     found.iter().map(|path| (relative(path), std::fs::read_to_string(path).expect("readable"))).collect()
 }
 
+/// These macros panic on a full disk or a closed pipe. The program has `note!`, `announce!` and `print_result!` instead.
+#[test]
+fn no_output_can_panic() {
+    let can_panic = |text: &str| ["print!(", "println!("].iter().any(|name| without_tests(text).contains(name));
+    let is_shipped = |path: &str| path.starts_with("torchfs-") && path.contains("/src/") && !is_test(path);
+    let mut files = rust_files();
+    files.retain(|path, text| is_shipped(path) && can_panic(text));
+    assert_eq!(files.into_keys().collect::<Vec<_>>(), Vec::<String>::new());
+}
+
 /// `.ci/run` runs all ignored tests as the long tier, so the attribute cannot switch a test off.
 #[test]
 fn only_tests_of_the_long_tier_are_ignored() {

@@ -41,7 +41,7 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
     drop(display);
     let (files, freed) = (counted(total.moved, "file", "files"), total.stored_before_bytes - total.stored_bytes);
     let (before, after) = (size_text(total.stored_before_bytes), size_text(total.stored_bytes));
-    println!(
+    let printed = print_result!(
         "{files} of {} {}: {before} on storage nodes {} {after}, {} {} freed",
         total.examined,
         if args.dry_run { "could be compacted" } else { "compacted" },
@@ -50,9 +50,10 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
         if args.dry_run { "would be" } else { "are being" },
     );
     if total.changed > 0 {
-        println!("{} changed meanwhile and left as they are", counted(total.changed, "file was", "files were"));
+        announce!("{} changed meanwhile and left as they are", counted(total.changed, "file was", "files were"));
     }
-    results.finish()
+    results.finish()?;
+    Ok(printed?)
 }
 
 /// Compacts all files once a day, unless another process of the cluster has done so. `client` returns `None` while there is

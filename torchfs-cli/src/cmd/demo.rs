@@ -85,7 +85,7 @@ async fn in_directory(
     stop: &CancellationToken,
 ) -> CommandResult {
     let dataset = DemoDataset::find_or_make(args.dir.as_deref(), directory, stop).await?;
-    println!("dataset   {}", dataset.description());
+    announce!("dataset   {}", dataset.description());
     check_space(directory, dataset.bytes)?;
     let dataset = dataset.with_hashes(stop).await?;
     let started = Instant::now();
@@ -93,7 +93,7 @@ async fn in_directory(
     // removed.
     let cluster = LocalCluster::builder().metas(METAS).stores(STORES).data_dir(directory.join(CLUSTER_DIRECTORY));
     let cluster = Box::pin(cluster.start()).await?;
-    println!(
+    announce!(
         "cluster   {METAS} metadata and {STORES} storage nodes on 127.0.0.1, started in {:.1} s",
         started.elapsed().as_secs_f64()
     );
@@ -127,7 +127,7 @@ async fn on_cluster(
     let local_from_memory = run(3, &source, EpochKind::Unannounced).await?;
 
     let access = cold_access(1).await?;
-    println!("reading   {}", access.description());
+    announce!("reading   {}", access.description());
     let unannounced = closing(&access, run(1, &access, EpochKind::Unannounced).await).await?;
 
     let access = cold_access(2).await?;
@@ -159,7 +159,7 @@ async fn ingest(global: &GlobalArgs, cluster: &LocalCluster, dataset: &DemoDatas
     let copied = put_tree(&client, &dataset.root, DATASET_PATH.as_bytes(), options).await?;
     drop(bar);
     let seconds = started.elapsed().as_secs_f64();
-    println!("ingest    {}", report::rates(copied.files, copied.bytes, seconds));
+    announce!("ingest    {}", report::rates(copied.files, copied.bytes, seconds));
     super::put::report_tree("demo", copied, Path::to_path_buf)
 }
 

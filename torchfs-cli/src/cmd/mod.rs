@@ -55,6 +55,7 @@ mod warm;
 
 use crate::args::{Cli, CliCommand, GlobalArgs, RemotePath};
 use crate::exit::{CommandError, CommandResult, Exit};
+use crate::log::{self, StderrLog};
 use crate::signal::StopSignals;
 use clusters::{metas, program, unreachable_hint};
 use mount::LogFile;
@@ -63,6 +64,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::{Endpoint, PeerKind};
 use torchfs_core::security::Keyring;
@@ -86,6 +88,9 @@ const NULL_DEVICE: (u32, u32) = (1, 3);
 /// # Errors
 /// The failure of the command.
 pub fn run(cli: Cli) -> CommandResult {
+    if cli.command.is_server() || matches!(cli.command, CliCommand::Mount(_)) {
+        log::never_wait_for_readers();
+    }
     start_logging(&cli)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().io(|| "start the runtime")?;
     let outcome = runtime.block_on(Box::pin(run_to_end(cli)));
@@ -94,6 +99,8 @@ pub fn run(cli: Cli) -> CommandResult {
 }
 
 async fn run_to_end(cli: Cli) -> CommandResult {
+    // With a handler, a write beyond `ulimit -f` fails instead of ending the process. The handler outlives its stream.
+    drop(signal(SignalKind::from_raw(libc::SIGXFSZ)).io(|| "install a handler for SIGXFSZ")?);
     let (mut stop, connected) = (StopSignals::listen()?, cli.global.connected.clone());
     let outcome = Box::pin(dispatch(cli, &mut stop)).await;
     let client = connected.lock().take();
@@ -176,6 +183,8 @@ fn start_logging(cli: &Cli) -> CommandResult {
         None => EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level)),
     };
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
+    // It reports its own errors with `eprintln!`, which panics if stderr fails too.
+    let log = log.log_internal_errors(false);
     match &cli.command {
         CliCommand::Mount(args)
             if args.serve_background
@@ -186,7 +195,7 @@ fn start_logging(cli: &Cli) -> CommandResult {
         CliCommand::Agent(args) if let Some(path) = args.background_log() => {
             log.with_writer(Mutex::new(LogFile::at(path.clone()))).init();
         }
-        _ => log.with_writer(std::io::stderr).init(),
+        _ => log.with_writer(|| StderrLog).init(),
     }
     Ok(())
 }

@@ -54,11 +54,11 @@ async fn drain(global: &GlobalArgs, client: &Client, node: NodeId, waits: bool) 
         return Ok(());
     }
     if waits {
-        println!("files need no shard of storage node {node}: stop it, then run `torchfs node rm {node}`");
+        announce!("files need no shard of storage node {node}: stop it, then run `torchfs node rm {node}`");
         return Ok(());
     }
     warn_if_too_few_nodes(global, client, client.profile("/").await?).await?;
-    println!("the shards of storage node {node} move to other nodes, and it gets no new ones");
-    println!("`torchfs node ls` shows how many are left, `torchfs node drain {node} --wait` waits for the end");
+    announce!("the shards of storage node {node} move to other nodes, and it gets no new ones");
+    announce!("`torchfs node ls` shows how many are left, `torchfs node drain {node} --wait` waits for the end");
     Ok(())
 }

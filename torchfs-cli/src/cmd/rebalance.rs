@@ -16,7 +16,7 @@ pub async fn run(global: &GlobalArgs, args: RebalanceArgs) -> CommandResult {
         admin::wait_until_balanced(&client, &progress).await?;
     }
     if !global.quiet {
-        println!(
+        announce!(
             "{}",
             match (args.cancel, args.wait) {
                 (true, _) => "no more shards are moved",

@@ -3,9 +3,8 @@
 use super::paths::RemotePaths;
 use crate::args::{GlobalArgs, RepairArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, counted, printable, size_text};
+use crate::output::{counted, printable, size_text};
 use crate::progress::ProgressDisplay;
-use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::admin::FileRepair;
@@ -23,13 +22,11 @@ pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
     }
     drop(display);
     let (files, bytes) = (progress.files.load(Relaxed), size_text(progress.bytes.load(Relaxed)));
-    let mut out = output::stdout();
-    writeln!(out, "{} checked, {bytes} read", counted(files, "file", "files"))?;
+    announce!("{} checked, {bytes} read", counted(files, "file", "files"));
     let nodes: Vec<NodeRecord> = client.status().await?.stores.into_iter().map(|store| store.record).collect();
     for (&(node, fault), &shards) in &repair.report().faults {
-        writeln!(out, "{}: {} {fault}", node_name(&nodes, node), counted(shards, "shard", "shards"))?;
+        announce!("{}: {} {fault}", node_name(&nodes, node), counted(shards, "shard", "shards"));
     }
-    out.flush()?;
     let progress = Arc::<Progress>::default();
     let display = ProgressDisplay::of("stripes", "repairing", progress.clone(), global);
     let report = repair.finish(&progress).await?;
@@ -41,9 +38,8 @@ pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
         results.note(Err(CommandError::new(Exit::Unavailable, message).hint(hint)))?;
     }
     if report.affected_stripes > 0 && report.failed.is_empty() && report.unchecked.is_empty() {
-        writeln!(out, "{} repaired", counted(report.affected_stripes, "stripe", "stripes"))?;
+        announce!("{} repaired", counted(report.affected_stripes, "stripe", "stripes"));
     }
-    out.flush()?;
     for (path, error) in report.failed {
         results.note(Err(CommandError::from(error).without_hint().context(path)))?;
     }

@@ -20,14 +20,14 @@ pub async fn run(global: &GlobalArgs, args: TlsArgs) -> CommandResult {
     }
     let status = admin::tls_status(&client).await?;
     if status.is_rotating {
-        println!("the certificate authority is being replaced");
+        print_result!("the certificate authority is being replaced")?;
     }
     if !status.allows_plain {
-        println!("TLS is required");
+        print_result!("TLS is required")?;
         return Ok(());
     }
-    println!("connections without TLS are accepted");
-    status.plain_peers.iter().for_each(|peer| println!("  {peer} connects without TLS"));
+    print_result!("connections without TLS are accepted")?;
+    status.plain_peers.iter().try_for_each(|peer| print_result!("  {peer} connects without TLS"))?;
     Ok(())
 }
 

@@ -33,7 +33,7 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
         TokenRole::Admin => TokenGrant::Admin,
     };
     let token = admin::create_token(&connect(global).await?, grant, DAY * args.days).await?;
-    println!("{token}");
+    print_result!("{token}")?;
     if !global.quiet {
         note!("{}", next_step(args.role));
         if token.metadata_addrs.iter().all(|addr| is_loopback(addr)) {

@@ -179,26 +179,26 @@ fn say(global: &GlobalArgs, cluster: &LocalCluster, mountpoint: Option<&Path>, j
     if global.quiet {
         return;
     }
-    println!("metadata nodes  {}", cluster.meta_addrs().join(" "));
-    println!("storage nodes   {}", cluster.store_addrs().join(" "));
-    println!("data            {}", cluster.data_dir().display());
+    announce!("metadata nodes  {}", cluster.meta_addrs().join(" "));
+    announce!("storage nodes   {}", cluster.store_addrs().join(" "));
+    announce!("data            {}", cluster.data_dir().display());
     if let Some(mountpoint) = mountpoint {
-        println!("mounted on      {}", mountpoint.display());
+        announce!("mounted on      {}", mountpoint.display());
     }
-    println!();
-    println!("In another terminal:");
+    announce!("");
+    announce!("In another terminal:");
     if std::env::var_os("TORCHFS_META").is_some_and(|addrs| !addrs.is_empty()) {
-        println!("  unset TORCHFS_META");
+        announce!("  unset TORCHFS_META");
     }
-    println!("  torchfs put -r DIRECTORY /data");
-    println!("  torchfs ls -l /data");
-    println!("  torchfs status");
+    announce!("  torchfs put -r DIRECTORY /data");
+    announce!("  torchfs ls -l /data");
+    announce!("  torchfs status");
     if mountpoint.is_none() {
-        println!("  torchfs mount MOUNTPOINT");
+        announce!("  torchfs mount MOUNTPOINT");
     }
-    println!("{join_lines}");
+    announce!("{join_lines}");
     if let Some(other) = other_default() {
-        println!("Commands use this cluster while it runs, and then again that at {other}.");
+        announce!("Commands use this cluster while it runs, and then again that at {other}.");
     }
-    println!("Ctrl-C stops the cluster. The same command starts it again with all files.");
+    announce!("Ctrl-C stops the cluster. The same command starts it again with all files.");
 }

@@ -75,7 +75,7 @@ fn join_lines(obtained: &ObtainedAuthority, peers: &Peers) -> String {
 /// Prints the lines on a terminal. The output of a service ends in a log, so they go to a private file instead.
 fn show_join_lines(authority: &CertificateAuthority, lines: &str) -> Result<()> {
     if std::io::stdout().is_terminal() {
-        println!("The other metadata nodes join with these lines. Each works once.\n{lines}");
+        announce!("The other metadata nodes join with these lines. Each works once.\n{lines}");
         return Ok(());
     }
     let directory = Keyring::of_user()?.directory().to_owned();

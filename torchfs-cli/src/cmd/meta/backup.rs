@@ -16,7 +16,7 @@ pub async fn save(global: &GlobalArgs, file: &Path) -> CommandResult {
     let client = connect(global).await?;
     let saved = backup::save(admin::backup_source(&client), file).await?;
     if !global.quiet {
-        println!(
+        announce!(
             "{} has all metadata up to entry {} ({})",
             file.display(),
             saved.entry,
@@ -34,7 +34,7 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
     remark!(global, "restored the metadata of {} (entry {})", short_time_text(backup.created), backup.entry);
     remark!(global, "start the node, with its present address:");
     let (listen, peers, data) = (shell_quoted(&addr), shell_quoted(format!("{id}={addr}")), shell_quoted(&data));
-    println!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}");
+    print_result!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}")?;
     others.iter().for_each(|addr| remark!(global, "then add a node: torchfs meta add {}", shell_quoted(addr)));
     remark!(global, "storage nodes delete nothing until `torchfs meta confirm-restore`");
     remark!(global, "before that, {REVIEW}");

@@ -70,6 +70,5 @@ pub async fn add(global: &GlobalArgs, addr: &str) -> CommandResult {
         global,
         "run this on the new machine, with an empty directory for DIR; `torchfs meta ls` shows when it votes:"
     );
-    println!("torchfs meta --id {id} --listen {} --data DIR {access}", shell_quoted(addr));
-    Ok(())
+    Ok(print_result!("torchfs meta --id {id} --listen {} --data DIR {access}", shell_quoted(addr))?)
 }

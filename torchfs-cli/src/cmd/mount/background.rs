@@ -35,7 +35,9 @@ pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     let mountpoint = super::mountpoint(global, args).await?;
     let dir = cache_dir(args, &mountpoint)?;
     let log = LogFile::path(&dir);
-    let mut child = spawn(global, args, &metas, &dir, open_log(&log)?)?;
+    let opened = open_log(&log).inspect_err(|error| note!("torchfs: warning: the mount runs without a log: {error}"));
+    let logged = if opened.is_ok() { format!("; errors are logged to {}", log.display()) } else { String::new() };
+    let mut child = spawn(global, args, &metas, &dir, opened.map_or_else(|_| Stdio::null(), Stdio::from))?;
     let said = match tokio::time::timeout(START_DEADLINE, first_words(&mut child)).await {
         Ok(said) => said.io(|| "read from the mount in the background")?,
         Err(_) => {
@@ -45,7 +47,7 @@ pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
         }
     };
     if said == USABLE || said == UNCONNECTED {
-        remark!(global, "mounted on {}; errors are logged to {}", mountpoint.display(), log.display());
+        remark!(global, "mounted on {}{logged}", mountpoint.display());
         if said == UNCONNECTED {
             remark!(global, "{WAITING}");
         }
@@ -57,7 +59,7 @@ pub async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult {
     }))
 }
 
-fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, log: File) -> CommandResult<Child> {
+fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, log: Stdio) -> CommandResult<Child> {
     let program = std::env::current_exe().io(|| "find this program")?;
     let mut command = Command::new(program);
     command.arg("mount").arg("--serve-background").arg("--cache-size").arg(args.cache_size().to_string());
@@ -99,10 +101,10 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
     Ok(command.spawn().io(|| "start the mount in the background")?)
 }
 
-fn open_log(path: &Path) -> CommandResult<File> {
+fn open_log(path: &Path) -> torchfs_core::Result<File> {
     let no_link = OFlags::NOFOLLOW.bits() as i32;
     let log = OpenOptions::new().create(true).append(true).custom_flags(no_link).open(path);
-    Ok(log.io(|| format!("open {}", path.display()))?)
+    log.io(|| format!("open {}", path.display()))
 }
 
 /// The output of the child, up to the report that the file system is mounted.

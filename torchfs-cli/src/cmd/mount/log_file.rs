@@ -1,5 +1,6 @@
 //! [`LogFile`]: the log of a mount or agent in the background, which is its stderr. It consists of two files of limited size.
 
+use crate::log::StderrLog;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -42,11 +43,11 @@ impl LogFile {
 impl Write for LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.make_room(io::stderr())?;
-        io::stderr().write(line)
+        StderrLog.write(line)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
 }
 
