@@ -15,6 +15,7 @@ use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::CacheStats;
 use torchfs_core::config::url_path;
 use torchfs_core::content::OriginStats;
+use torchfs_core::control::OutageStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{Error, ErrorKind, WriteBackStats};
@@ -95,7 +96,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     if as_json {
         json::write(out, report)?;
     } else {
-        write_text(out, owner, report)?;
+        write_text(out, owner, &report.stats, report.traffic, report.awaited_holder.as_ref())?;
         write_origin(out, report.origin.unwrap_or_default())?;
         write_queue(out, &report.write_back.clone().unwrap_or_default())?;
     }
@@ -115,8 +116,13 @@ fn show_epochs(out: &mut impl Write, owner: &CacheOwner, report: MountReport, as
     Ok(out.flush()?)
 }
 
-fn write_text(out: &mut impl Write, owner: &CacheOwner, report: &MountReport) -> io::Result<()> {
-    let (stats, traffic) = (&report.stats, report.traffic);
+fn write_text(
+    out: &mut impl Write,
+    owner: &CacheOwner,
+    stats: &MountStats,
+    traffic: Option<TrafficStats>,
+    awaited_holder: Option<&OutageStats>,
+) -> io::Result<()> {
     let state = match owner {
         CacheOwner::Mount(_) => "mounted",
         CacheOwner::Agent(_) => "the agent has run",
@@ -133,7 +139,7 @@ fn write_text(out: &mut impl Write, owner: &CacheOwner, report: &MountReport) ->
     if let Some(waits) = &stats.waits {
         writeln!(out, "WAITING for {}, for {} s: see `torchfs status`", waits.part, count_text(waits.seconds))?;
     }
-    if let Some(waits) = &report.awaited_holder {
+    if let Some(waits) = awaited_holder {
         let (holder, seconds) = (printable(waits.part.as_bytes()), count_text(waits.seconds));
         writeln!(out, "WAITING for {holder} to store its changes (write-back), for {seconds} s")?;
     }
@@ -376,7 +382,7 @@ mod tests {
 
     fn shown(stats: &MountStats) -> String {
         let mut out = Vec::new();
-        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, None).expect("writes to memory");
+        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, None, None).expect("writes to memory");
         String::from_utf8(out).expect("text")
     }
 
