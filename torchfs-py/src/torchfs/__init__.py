@@ -9,7 +9,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, List
 
-from torchfs import _adapters
+from torchfs import _adapters, _stray_files
 from torchfs.array_records import npy_records, token_records
 from torchfs.batches import read_many
 from torchfs.files import FileDataset, file_dataset, listing

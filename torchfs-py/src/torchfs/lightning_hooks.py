@@ -7,6 +7,7 @@ import weakref
 from functools import partial
 from typing import Any
 
+from torchfs._stray_files import refuse_mangled
 from torchfs.loaders import Role, Training, torch_loader
 from torchfs.resumable import is_resumable, resume_lightning
 
@@ -20,6 +21,11 @@ class LightningHooks:
         return {**vars(self), "_training": None}
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        refuse_mangled("default_root_dir", trainer.default_root_dir)
+        for callback in trainer.checkpoint_callbacks:
+            refuse_mangled("dirpath", getattr(callback, "dirpath", None))
+        for logger in trainer.loggers:
+            refuse_mangled("save_dir", logger.save_dir)
         self._training = Training(partial(_role_of, weakref.ref(trainer)))
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:

@@ -1,4 +1,4 @@
-"""The callback for `transformers.Trainer`."""
+"""The callbacks for `transformers.Trainer`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from typing import Any
 from transformers import TrainerCallback
 
 from torchfs.loaders import Role, Training, torch_loader
+from torchfs.trainer_checkpoints import CheckpointCallback, refuse_urls
 
-__all__ = ["AnnounceCallback"]
+__all__ = ["AnnounceCallback", "CheckpointCallback"]
 
 
 class AnnounceCallback(TrainerCallback):
-    """Announces the orders of all loaders of a trainer to their mounts: `Trainer(..., callbacks=[AnnounceCallback()])`."""
+    """Announces the orders of all loaders of a trainer to their mounts: `Trainer(..., callbacks=[AnnounceCallback()])`.
+
+    Raises ValueError at the start if `output_dir` is a URL, which the trainer would take for a local path.
+    """
 
     _progress: _Progress | None = None
     _training: Training | None = None
@@ -24,9 +28,11 @@ class AnnounceCallback(TrainerCallback):
         return {**vars(self), "_progress": None, "_training": None}
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        refuse_urls(args)
         self._attach()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        refuse_urls(args)
         progress = self._attach()
         progress.trains, progress.epochs_ended = True, 0
 

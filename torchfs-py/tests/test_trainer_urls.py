@@ -1,0 +1,115 @@
+"""Trainers and URLs: checkpoints reach the cluster, or the user learns that they would not."""
+
+import os
+from functools import partial
+from pathlib import Path
+
+import fsspec
+import lightning
+import pytest
+import torch
+from programs import run_ranks
+from transformers import Trainer, TrainingArguments
+from urls import new_directory, run_python
+
+import torchfs.lightning
+from torchfs.transformers import AnnounceCallback, CheckpointCallback
+
+SAMPLES = [{"x": torch.tensor([number / 16]), "labels": torch.tensor([1.0])} for number in range(16)]
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1))
+        self.steps = 0
+
+    def forward(self, x, labels):
+        self.steps += self.training
+        return {"loss": ((self.weight * x - labels) ** 2).mean()}
+
+
+def trainer_for(output_dir, callbacks, **options):
+    options = {"max_steps": 6, "save_steps": 2, "per_device_train_batch_size": 2, "learning_rate": 0.1, **options}
+    arguments = TrainingArguments(output_dir, use_cpu=True, disable_tqdm=True, lr_scheduler_type="constant", **options)
+    return Trainer(Model(), arguments, train_dataset=SAMPLES, eval_dataset=SAMPLES, callbacks=callbacks)
+
+
+def train(url, output_dir, **options):
+    """Returns the steps that it trained, and the weight."""
+    checkpoints = CheckpointCallback(url)
+    trainer = trainer_for(str(output_dir), [checkpoints], **options)
+    trainer.train(resume_from_checkpoint=checkpoints.download(trainer.args))
+    return trainer.model.steps, trainer.model.weight.item()
+
+
+@pytest.fixture
+def fs(agent):
+    return fsspec.filesystem("torchfs")
+
+
+def names(fs, path):
+    return [os.path.basename(name) for name in fs.ls(path, detail=False)]
+
+
+def test_two_ranks_resume_from_the_url_on_an_empty_disk(fs, tmp_path):
+    url = f"torchfs://{new_directory(fs)}"
+    whole = run_ranks(partial(train, f"{url}/whole", tmp_path / "whole"), 2)
+    run_ranks(partial(train, f"{url}/parts", tmp_path / "first", max_steps=4), 2)
+    fs.pipe(f"{url}/parts/.checkpoint-interrupted/trainer_state.json", b"")
+    rest = run_ranks(partial(train, f"{url}/parts", tmp_path / "second", save_total_limit=2), 2)
+    assert rest == [(2, weight) for _, weight in whole]
+    assert names(fs, f"{url}/parts") == ["checkpoint-4", "checkpoint-6"]
+    assert {"model.safetensors", "rng_state_0.pth", "rng_state_1.pth"} <= set(names(fs, f"{url}/parts/checkpoint-6"))
+
+
+def test_the_best_checkpoint_stays_and_is_loaded_after_resuming(fs, tmp_path):
+    url = f"torchfs://{new_directory(fs)}"
+    # The loss falls, so the first checkpoint counts as the best.
+    best = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": True, "greater_is_better": True}
+    [(_, weight)] = run_ranks(partial(train, url, tmp_path / "first", save_total_limit=2, **best))
+    assert names(fs, url) == ["checkpoint-2", "checkpoint-6"]
+    assert run_ranks(partial(train, url, tmp_path / "second", max_steps=8, **best)) == [(2, weight)]
+
+
+@pytest.mark.parametrize("output_dir", ["torchfs:///run/a", "torchfs:/run/a", os.path.join("{cwd}", "torchfs:/run/a")])
+def test_a_url_as_output_dir_is_refused_and_leaves_nothing(output_dir, tmp_path):
+    def program():
+        os.chdir(tmp_path)
+        given = output_dir.format(cwd=tmp_path)
+        with pytest.raises(ValueError, match=r"CheckpointCallback\('torchfs:///run/a'\)"):
+            trainer_for(given, [AnnounceCallback()])
+        late = trainer_for(given, [])
+        late.add_callback(AnnounceCallback())
+        with pytest.raises(ValueError, match="output_dir"):
+            late.train()
+
+    run_ranks(program)
+    assert os.listdir(tmp_path) == []
+
+
+def test_other_settings_that_would_be_local_paths_are_refused(tmp_path):
+    def program():
+        os.chdir(tmp_path)
+        with pytest.raises(ValueError, match="resume_from_checkpoint"):
+            trainer_for(".", [AnnounceCallback()], resume_from_checkpoint="torchfs:///run/checkpoint-2")
+        os.environ["TENSORBOARD_LOGGING_DIR"] = "torchfs:///logs"
+        trainer_for(".", [AnnounceCallback()])
+        os.environ["TENSORBOARD_LOGGING_DIR"] = str(Path("torchfs:///logs"))
+        with pytest.raises(ValueError, match="Pass 'torchfs:///logs' as a str"):
+            trainer_for(".", [AnnounceCallback()])
+        callbacks = [torchfs.lightning.AnnounceCallback(), lightning.pytorch.callbacks.ModelCheckpoint(Path("torchfs:///run"))]
+        module = lightning.LightningModule()
+        module.training_step = module.configure_optimizers = lambda *_: None
+        with pytest.raises(ValueError, match="dirpath .* Pass 'torchfs:///run' as a str"):
+            lightning.Trainer(accelerator="cpu", logger=False, callbacks=callbacks).fit(module, [0])
+
+    run_ranks(program)
+    assert os.listdir(tmp_path) == []
+
+
+def test_files_below_a_local_directory_named_like_a_url_are_reported(tmp_path):
+    start = "import os, sys, torchfs; os.chdir(sys.argv[1]); os.makedirs('torchfs:///final', exist_ok=True)"
+    assert run_python(start, tmp_path).stderr == ""
+    saved = run_python(f"{start}; open('torchfs:///final/model.pt', 'w').close()", tmp_path)
+    assert "'torchfs:/final/model.pt' is on the local disk" in saved.stderr
