@@ -49,6 +49,14 @@ def test_torch_save_to_an_open_file(fs, url):
         assert torch.equal(torch.load(file)["rows"], ROWS)
 
 
+@pytest.mark.parametrize("form", [str, lambda path: path, lambda path: f"file://{path}"], ids=["str", "Path", "URL"])
+def test_the_reader_takes_a_local_path_like_the_writer(form, tmp_path):
+    dcp.save({"rows": ROWS, "step": 7}, storage_writer=CheckpointWriter(form(tmp_path)))
+    state = {"rows": torch.zeros_like(ROWS), "step": 0}
+    dcp.load(state, storage_reader=CheckpointReader(form(tmp_path)))
+    assert torch.equal(state["rows"], ROWS) and state["step"] == 7
+
+
 def fit(lightning, url, epochs, ckpt_path):
     """Returns the epochs that it trained."""
     trained = []

@@ -1,15 +1,19 @@
-"""`get`, `put` and `copy` of fsspec, with small files in batches. fsspec itself decides which source goes to which target."""
+"""`get`, `put` and `copy` of fsspec, with small files in batches. The targets are those of fsspec."""
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from glob import has_magic
 from posixpath import dirname
 from typing import Any
 
 from fsspec import AbstractFileSystem
+from fsspec.implementations.local import LocalFileSystem, make_path_posix
+from fsspec.utils import other_paths
 
 from torchfs._urls import path_of
 
@@ -21,11 +25,11 @@ _UNKNOWN_BYTES = 256 << 10
 
 
 def get(fs: Any, source: Any, target: Any, callback: Any, **options: Any) -> None:
-    plan = _TransferPlan(fs)
-    plan.get(_as_text(source), _as_text(target), **options)
-    callback.set_size(len(plan.pairs))
+    view = _ListingView(fs)
+    pairs = _pairs(view, source, target, os.path.isdir, make_path_posix, **options)
+    callback.set_size(len(pairs))
     made = set()
-    for remote, local, content in callback.wrap(plan.read_small_files()):
+    for remote, local, content in callback.wrap(view.read_small_files(pairs)):
         with callback.branched(remote, local) as progress:
             if content is None or not isinstance(local, (str, os.PathLike)):
                 fs.get_file(remote, local, callback=progress)
@@ -40,13 +44,12 @@ def get(fs: Any, source: Any, target: Any, callback: Any, **options: Any) -> Non
 
 
 def put(fs: Any, source: Any, target: Any, callback: Any, mode: str, **options: Any) -> None:
-    plan = _TransferPlan(fs)
-    plan.put(_as_text(source), _as_text(target), **options)
-    callback.set_size(len(plan.pairs))
+    pairs = _pairs(LocalFileSystem(), source, target, fs.isdir, path_of, **options)
+    callback.set_size(len(pairs))
     # Storing a file makes its directories.
-    parents = {dirname(path_of(remote)) for _, remote in plan.pairs}
+    parents = {dirname(path_of(remote)) for _, remote in pairs}
     batch = _WriteBatch(fs, mode)
-    for local, remote in callback.wrap(plan.pairs):
+    for local, remote in callback.wrap(pairs):
         with callback.branched(local, remote) as progress:
             status = os.stat(local)
             if stat.S_ISREG(status.st_mode) and status.st_size <= _SMALL_BYTES_MAX:
@@ -60,10 +63,10 @@ def put(fs: Any, source: Any, target: Any, callback: Any, mode: str, **options: 
 
 
 def copy(fs: Any, source: Any, target: Any, *, ignore_missing: bool, **options: Any) -> None:
-    plan = _TransferPlan(fs)
-    plan.copy(_as_text(source), _as_text(target), **options)
+    view = _ListingView(fs)
+    pairs = _pairs(view, source, target, fs.isdir, path_of, **options)
     batch = _WriteBatch(fs, "overwrite")
-    for old, new, content in plan.read_small_files():
+    for old, new, content in view.read_small_files(pairs):
         if content is not None:
             batch.add(new, content)
             continue
@@ -72,15 +75,61 @@ def copy(fs: Any, source: Any, target: Any, *, ignore_missing: bool, **options: 
     batch.store()
 
 
-class _TransferPlan(AbstractFileSystem):
-    """A view of a file system whose `get`, `put` and `copy` only collect pairs of source and target. It remembers listings."""
+def _pairs(
+    fs: Any,
+    source: Any,
+    target: Any,
+    is_directory: Callable[[str], bool],
+    normalize: Callable[[str], str],
+    *,
+    recursive: bool,
+    maxdepth: int | None,
+) -> list[tuple[Any, Any]]:
+    """Each source on `fs` with its target. Unlike in fsspec, an existing name such as `model[1].pt` is no pattern."""
+    source, target = _as_text(source), _as_text(target)
+    if isinstance(source, list) and isinstance(target, list):
+        return list(zip(source, target))
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError(f"maxdepth must be at least 1, not {maxdepth}")
+    is_single = isinstance(source, str)
+    given = [fs._strip_protocol(each) for each in ([source] if is_single else source)]
+    patterns = {each for each in given if has_magic(each) and not fs.lexists(each)}
+    paths = sorted({path for each in given for path in _expand(fs, each, each in patterns, recursive, maxdepth)})
+    if not paths:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source if is_single else given)
+    if is_single and (not recursive or maxdepth is not None):
+        paths = [path for path in paths if not fs.isdir(path)]
+    if not paths:
+        return []
+    if not isinstance(target, str):
+        return list(zip(paths, other_paths(paths, target)))
+    into = not source.endswith("/") and (target.endswith("/") or is_directory(normalize(target))) if is_single else False
+    keeps_name = len(paths) == 1 if is_single and patterns else into
+    return list(zip(paths, other_paths(paths, normalize(target), exists=keeps_name, flatten=not is_single)))
+
+
+def _expand(fs: Any, path: str, is_pattern: bool, recursive: bool, maxdepth: int | None) -> Iterator[str]:
+    if is_pattern:
+        for match in fs.glob(path, maxdepth=maxdepth):
+            yield match
+            # The pattern has used one level.
+            if recursive and maxdepth != 1:
+                yield from fs.find(match, maxdepth and maxdepth - 1, withdirs=True)
+    elif not recursive:
+        yield path
+    elif fs.exists(path):
+        yield path
+        yield from fs.find(path, maxdepth, withdirs=True)
+
+
+class _ListingView(AbstractFileSystem):
+    """A view of a file system that remembers listings."""
 
     cachable = False
     root_marker = "/"
 
     def __init__(self, fs: Any) -> None:
         super().__init__()
-        self.pairs: list[tuple[Any, Any]] = []
         self._fs = fs
         self._listed: dict[str, Any] = {}
         self._strip_protocol = fs._strip_protocol
@@ -97,20 +146,18 @@ class _TransferPlan(AbstractFileSystem):
     def exists(self, path: str, **_: Any) -> bool:
         return self._fs.exists(path)
 
+    def lexists(self, path: str, **_: Any) -> bool:
+        return self._fs.lexists(path)
+
     def isdir(self, path: str) -> bool:
         listed = self._listed.get(path_of(path))
         return listed["type"] == "directory" if listed else self._fs.isdir(path)
 
-    def get_file(self, source: Any, target: Any, **_: Any) -> None:
-        self.pairs.append((source, target))
-
-    put_file = cp_file = get_file
-
-    def read_small_files(self) -> Iterator[tuple[Any, Any, bytes | None]]:
+    def read_small_files(self, pairs: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any, bytes | None]]:
         """Each pair with the content of its source. That is None for all but small files that could be read."""
         batch: list[tuple[Any, Any, int]] = []
         total = 0
-        for source, target in self.pairs:
+        for source, target in pairs:
             listed = self._listed.get(source, {"type": "file", "size": _UNKNOWN_BYTES})
             if listed["type"] != "file" or listed["size"] > _SMALL_BYTES_MAX:
                 yield source, target, None

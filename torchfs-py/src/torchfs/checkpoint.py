@@ -13,7 +13,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import IO, Any
 
 import torch
 from torch.distributed.checkpoint._fsspec_filesystem import FileSystem, FsspecReader, FsspecWriter
@@ -74,6 +74,7 @@ class CheckpointReader(FsspecReader):
 
     A rank reads the byte ranges that its plan needs, `batch_bytes` in one request. Of a stored tensor that it needs in
     part, it reads from the first needed element to the last. Other options are those of the file system.
+    A plain path, or a URL of another file system, is read as by `FileSystemReader`.
     """
 
     def __init__(self, path: str, *, batch_bytes: int = 64 << 20, **options: Any) -> None:
@@ -88,6 +89,8 @@ class CheckpointReader(FsspecReader):
         self._stored_values = metadata.state_dict_metadata
 
     def read_data(self, plan: Any, planner: Any) -> Future:
+        if not isinstance(self.fs.fs, TorchFileSystem):
+            return super().read_data(plan, planner)
         by_file = defaultdict(list)
         for item in plan.items:
             by_file[self.storage_data[item.storage_index].relative_path].append(item)
@@ -146,7 +149,9 @@ class CheckpointReader(FsspecReader):
         finally:
             self._fetched = {}
 
-    def _slice_file(self, file: Any, stored: Any) -> io.BytesIO:
+    def _slice_file(self, file: Any, stored: Any) -> IO[bytes]:
+        if not isinstance(self.fs.fs, TorchFileSystem):
+            return super()._slice_file(file, stored)
         return io.BytesIO(self._fetched[stored.offset, stored.length])
 
 
