@@ -39,6 +39,8 @@ def details_of(path: str, attributes: Header, *, islink: bool = False) -> dict[s
         "gid": attributes["gid"],
         "ino": attributes["inode"],
         "version": attributes["version"],
+        # `datasets` and others compare it to notice new content.
+        "ETag": f"{attributes['inode']}-{attributes['version']}",
         "islink": islink,
     }
 
@@ -170,18 +172,13 @@ class WritableFile(io.BufferedIOBase):
             if isinstance(cause := sys.exc_info()[1], (GeneratorExit, SystemExit)):
                 self._warn(f"was closed by {type(cause).__name__}")
         elif self.autocommit:
-            self.commit()
+            self._commit(gather=self.mode == "ab")
         else:
             self._finish(seal=self._position - self._start >= _SEALED_BYTES_MIN)
 
     def commit(self) -> None:
         """Closes the file and stores it now, also during an exception."""
-        if not self.closed:
-            self._finish(seal=False)
-        try:
-            self.upload.commit()
-        finally:
-            self.discard()
+        self._commit(gather=False)
 
     def discard(self) -> None:
         """Closes the file, and drops what is not committed."""
@@ -189,6 +186,14 @@ class WritableFile(io.BufferedIOBase):
         self._buffer, self._earlier_exceptions = bytearray(), []
         super().close()
         self.upload.abort()
+
+    def _commit(self, *, gather: bool) -> None:
+        if not self.closed:
+            self._finish(seal=False)
+        try:
+            self.upload.commit(gather=gather)
+        finally:
+            self.discard()
 
     def _finish(self, *, seal: bool) -> None:
         try:
@@ -254,6 +259,15 @@ class CompressingFile(io.BufferedIOBase):
         self._file._dealloc_warn(source)
 
 
+class TransactionSlot:
+    """The transaction of one thread of one process on one file system."""
+
+    def __init__(self) -> None:
+        self.process = os.getpid()
+        self.is_active = False
+        self.transaction: BatchTransaction | None = None
+
+
 class BatchTransaction(Transaction):
     """Commits its files with one request. A transaction inside of another one, as in Lightning, is a part of that."""
 
@@ -262,15 +276,21 @@ class BatchTransaction(Transaction):
         self.files: list[WritableFile] = []
         # How many files there were at the start of each level.
         self._levels: list[int] = []
+        self._slot: TransactionSlot = fs._slot
 
     def start(self) -> None:
-        if not self.fs._intrans:
+        slot = self.fs._slot
+        if self._slot.is_active and self._slot is not slot and self._slot.transaction is self:
+            raise RuntimeError("this transaction belongs to another thread or process: use `with fs.transaction` in each")
+        self._slot = slot
+        if not slot.is_active:
+            slot.transaction = self
             self.files, self._levels = [], []
         elif not self._levels:
             # `start_transaction` has begun the outer one.
             self._levels.append(0)
         self._levels.append(len(self.files))
-        self.fs._intrans = True
+        slot.is_active = True
 
     def __exit__(self, kind: object, *_: object) -> None:
         first = self._levels.pop()
@@ -282,7 +302,7 @@ class BatchTransaction(Transaction):
 
     def complete(self, commit: bool = True) -> None:
         files, self.files = self.files, []
-        self.fs._intrans, self.fs._transaction = False, None
+        self._slot.is_active, self._slot.transaction = False, None
         try:
             if commit:
                 for file in files:

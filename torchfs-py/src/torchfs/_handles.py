@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
+import threading
+import warnings
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
@@ -92,6 +95,8 @@ class Upload:
         self.agent, self.path = agent, path
         header = {"op": "create", "exclusive": exclusive, "append": append, "parents": parents, "mode": mode}
         self._handle = _Handle(agent, header, path)
+        # Where an append begins. An agent that does not tell it gathers no appends either.
+        self.start: int | None = self._handle.answer.get("size")
 
     def __reduce__(self) -> Any:
         raise TypeError(f"cannot pickle {url_of(self.path)}, which is open for writing")
@@ -110,8 +115,9 @@ class Upload:
         """Stores all bytes and frees their memory. Only `commit` or `abort` may follow."""
         self._request("seal", [])
 
-    def commit(self) -> None:
-        if error := commit([self])[0]:
+    def commit(self, *, gather: bool = False) -> None:
+        """With `gather`, the agent may keep an append for a second, and commit it with further ones."""
+        if error := commit([self], gather=gather and self.start is not None)[0]:
             raise error
 
     def abort(self) -> None:
@@ -134,14 +140,48 @@ class Upload:
         return None
 
 
-def commit(uploads: Sequence[Upload]) -> list[OSError | None]:
+class _AppendingThread:
+    """Commits gathered appends when the thread that made them ends, before its `join` returns.
+
+    TensorBoard's `close` does nothing to its file, but joins its thread. Other machines then see the whole log.
+    """
+
+    def __init__(self) -> None:
+        self.agents: set[Agent] = set()
+        self.process = os.getpid()
+
+    def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
+        # The end of the program has its own sync, and a fork drops the other threads.
+        if is_finalizing() or self.process != os.getpid():
+            return
+        for agent in self.agents:
+            try:
+                agent.request({"op": "commit", "handles": []}, repeatable=True)
+            except OSError as error:
+                warnings.warn(f"torchfs: {error.strerror}", RuntimeWarning, stacklevel=1)
+
+
+_thread = threading.local()
+
+
+def _note_gathered(agent: Agent) -> None:
+    appending = getattr(_thread, "appending", None)
+    if appending is None or appending.process != os.getpid():
+        appending = _thread.appending = _AppendingThread()
+    appending.agents.add(agent)
+
+
+def commit(uploads: Sequence[Upload], *, gather: bool = False) -> list[OSError | None]:
     """Commits uploads of one agent, each atomically. Returns the error of each, or None."""
     results = [upload._refusal() for upload in uploads]
     ready = [index for index, refusal in enumerate(results) if refusal is None]
     for start in range(0, len(ready), _ENTRIES_MAX):
         indices = ready[start : start + _ENTRIES_MAX]
         handles, paths = [uploads[index]._handle for index in indices], [uploads[index].path for index in indices]
-        answer = uploads[0].agent.request({"op": "commit", "handles": [each.number for each in handles]}, path=paths[0])
+        header = {"op": "commit", "handles": [each.number for each in handles], **({"gather": True} if gather else {})}
+        answer = uploads[0].agent.request(header, path=paths[0])
+        if gather and answer.get("queued"):
+            _note_gathered(uploads[0].agent)
         for index, handle, error in zip(indices, handles, errors_of(answer, paths)):
             handle.close.detach()
             results[index] = error and _explained(error)

@@ -6,6 +6,7 @@ import errno
 import io
 import os
 import shutil
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
@@ -21,7 +22,15 @@ from fsspec.core import get_compression
 
 from torchfs import _handles, _transfers
 from torchfs._agent import Agent, Content, agent_for, contents
-from torchfs._file_objects import BatchTransaction, CompressingFile, ReadableFile, WritableFile, details_of, raise_first
+from torchfs._file_objects import (
+    BatchTransaction,
+    CompressingFile,
+    ReadableFile,
+    TransactionSlot,
+    WritableFile,
+    details_of,
+    raise_first,
+)
 from torchfs._handles import OpenFile, Upload
 from torchfs._urls import path_of, url_of
 
@@ -45,6 +54,9 @@ class TorchFileSystem(AbstractFileSystem):
     transaction_type = BatchTransaction
 
     def __init__(self, meta: str | Sequence[str] | None = None, **options: Any) -> None:
+        self._thread = threading.local()
+        # The slots of `start_transaction`.
+        self._started: set[TransactionSlot] = set()
         super().__init__(**options)
         self.meta = meta if meta is None or isinstance(meta, str) else ",".join(meta)
 
@@ -52,14 +64,45 @@ class TorchFileSystem(AbstractFileSystem):
     def _agent(self) -> Agent:
         return agent_for(self.meta)
 
+    # Transactions. fsspec keeps them in `_intrans` and `_transaction`.
+
+    @property
+    def _slot(self) -> TransactionSlot:
+        """A forked child is outside of the transaction of its parent, which would never commit its files."""
+        slot = getattr(self._thread, "slot", None)
+        if slot is None or slot.process != os.getpid():
+            slot = self._thread.slot = TransactionSlot()
+        return slot
+
     @property
     def _intrans(self) -> bool:
-        """A forked child is outside of the transaction of its parent, which would never commit its files."""
-        return self._transaction_process == os.getpid()
+        return self._slot.is_active
 
     @_intrans.setter
     def _intrans(self, value: bool) -> None:
-        self._transaction_process = os.getpid() if value else None
+        self._slot.is_active = value
+
+    @property
+    def _transaction(self) -> BatchTransaction | None:
+        return self._slot.transaction
+
+    @_transaction.setter
+    def _transaction(self, value: BatchTransaction | None) -> None:
+        self._slot.transaction = value
+
+    def start_transaction(self) -> BatchTransaction:
+        self._started.add(self._slot)
+        return super().start_transaction()
+
+    def end_transaction(self) -> None:
+        """Only the thread that has started a transaction can end it. Success in another one would hide that nothing is stored."""
+        if not self._intrans and any(slot.is_active and slot.process == os.getpid() for slot in self._started.copy()):
+            raise RuntimeError("this thread has no transaction: call end_transaction in the thread of start_transaction")
+        self._started.discard(self._slot)
+        super().end_transaction()
+
+    def invalidate_cache(self, path: str | None = None) -> None:
+        """There is none. The base class would collect the paths of all threads in one list."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -183,8 +226,10 @@ class TorchFileSystem(AbstractFileSystem):
             return ReadableFile(self, OpenFile(self._agent, path), block_size, cache_type, cache_options)
         if kind not in ("w", "a", "x"):
             raise io.UnsupportedOperation(f"{url_of(path)}: the mode is one of r, w, a and x, not {kind!r}")
-        position = self.size(path) if kind == "a" and self.isfile(path) else 0
         upload = Upload(self._agent, path, exclusive=kind == "x", append=kind == "a", parents=True)
+        position = upload.start
+        if position is None:
+            position = self.size(path) if kind == "a" and self.isfile(path) else 0
         return WritableFile(self, upload, f"{kind}b", position=position, autocommit=autocommit)
 
     # Reading
@@ -313,7 +358,7 @@ class TorchFileSystem(AbstractFileSystem):
         _transfers.copy(self, path1, path2, ignore_missing=ignore_missing, recursive=recursive, maxdepth=maxdepth)
 
     def sync(self) -> None:
-        """Makes all earlier changes durable. Only directories with write-back need it. Raises OSError if some are not stored."""
+        """Makes all earlier changes durable. Frequent appends and write-back need it. Raises OSError if some are not stored."""
         self._agent.sync()
 
     # Changing names
