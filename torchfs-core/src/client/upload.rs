@@ -1,6 +1,7 @@
 //! [`Upload`]: new content of a file, which has no name before its commit. So a failed or abandoned write changes nothing.
 
 mod commit;
+mod merge;
 
 use super::{Client, StripeRetention};
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -25,7 +26,7 @@ pub enum ExistingFile {
     Replace,
     /// Fails with `Exists`.
     Refuse,
-    /// Appends to it.
+    /// Appends to it. Small appends are merged with earlier ones, so that the file keeps few extents.
     Append,
 }
 
@@ -178,6 +179,15 @@ impl Upload {
     #[must_use]
     pub fn is_small(&self) -> bool {
         self.sent_bytes == 0 && self.buffered_bytes <= PACK_BYTES_MAX
+    }
+
+    /// The path, options and bytes of a [small](Upload::is_small) append.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn small_append(&self) -> Option<(&[u8], UploadOptions, &[Bytes])> {
+        let is_small_append =
+            self.options.existing == ExistingFile::Append && self.is_small() && self.failure.is_none();
+        is_small_append.then_some((&self.path, self.options, &self.buffered))
     }
 
     /// Stores all bytes that were written, which frees their memory.

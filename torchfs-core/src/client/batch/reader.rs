@@ -8,6 +8,7 @@ use crate::client::records::PrefetchedRecord;
 use crate::client::source_file::{BatchFile, fetch_ranges};
 use crate::content::StoredVersion;
 use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
 use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -91,6 +92,12 @@ impl BatchReader {
     /// The length of each entry, or the reason why it cannot be opened.
     pub fn lengths(&self) -> &[Result<u64>] {
         &self.lengths
+    }
+
+    /// The files of the entries that are not read yet.
+    #[doc(hidden)]
+    pub fn inodes(&self) -> impl Iterator<Item = InodeId> {
+        self.waiting.iter().map(|(_, entry)| entry.file.file.key.ino)
     }
 
     /// Limits the bytes that are requested at a time, to at least 64 KiB. The default keeps all storage nodes busy.

@@ -224,7 +224,7 @@ impl Upload {
             };
             match namespace.apply_for_attr(op).await {
                 Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::Exists) => {}
-                changed => return changed,
+                changed => return Ok(self.merge_appends(changed?).await),
             }
         }
         Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
@@ -245,7 +245,7 @@ impl Upload {
     }
 
     /// The stored content, beginning at byte `start` of the file.
-    fn content(&self, start: u64) -> ContentChange {
+    pub(super) fn content(&self, start: u64) -> ContentChange {
         let mut extents: Vec<Extent> =
             self.stored.iter().map(|(extent, _)| Extent { offset: start + extent.offset, ..*extent }).collect();
         extents.sort_unstable_by_key(|extent| extent.offset);
