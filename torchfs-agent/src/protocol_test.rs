@@ -146,6 +146,28 @@ async fn each_entry_of_a_read_has_its_bytes_or_its_errno() {
 }
 
 #[tokio::test]
+async fn an_entry_of_another_version_is_stale_and_fails_alone() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    let mut versions = Vec::new();
+    for content in ["old", "new"] {
+        rig.client.write_file("/a", content).await.unwrap();
+        let attr = rig.client.stat("/a").await.unwrap();
+        versions.push([attr.ino.0, attr.version.0, attr.size]);
+    }
+    let [inode, version, size] = versions[1];
+    versions.extend([[inode + 1, version, size], [inode, version + 1, size], [inode, version, size + 1]]);
+    let payload: Vec<u8> = versions.iter().flatten().flat_map(|number| number.to_le_bytes()).chain(*b"a").collect();
+    let (read, _) = peer.call(json!({"op": "read", "count": 5, "versions": true}), &payload).await;
+    let stale = -i64::from(Errno::STALE.raw_os_error());
+    assert_eq!(read, [&[stale, 3, stale, stale, stale].map(i64::to_le_bytes).concat()[..], b"new"].concat());
+    peer.fails(json!({"op": "read", "count": 6, "versions": true}), &payload, Errno::INVAL).await;
+    let handle = peer.ok(json!({"op": "open", "path": "a"}), b"").await["handle"].take();
+    peer.fails(json!({"op": "read", "count": 1, "versions": true, "handle": handle}), &payload[..24], Errno::INVAL)
+        .await;
+}
+
+#[tokio::test]
 async fn a_handle_keeps_its_version_on_every_connection_and_ends_with_its_own() {
     let rig = AgentRig::start().await;
     let (mut owner, mut other) = (rig.peer().await, rig.peer().await);

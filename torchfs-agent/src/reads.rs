@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::settings::PATH_BYTES_MAX;
-use torchfs_core::{BatchEntry, BatchReader};
+use torchfs_core::{BatchEntry, BatchReader, FileKey};
 
 /// Memory for one entry of a batch besides its path: its file, extents and stripe, or its error.
 pub const ENTRY_BYTES: usize = 1024;
@@ -25,7 +25,11 @@ pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[
     let count = required(request.count, "count")?;
     check_entries(count)?;
     let ranges = if request.ranges { take_ranges(&mut payload, count)? } else { vec![(0, u64::MAX); count] };
+    let versions: &[[u8; 24]] = if request.versions { take_column(&mut payload, count)? } else { &[] };
     if let Some(handle) = request.handle {
+        if request.versions {
+            return Err(RequestError::invalid("a handle has its version: leave out `versions`"));
+        }
         drop(split_paths(payload, 0)?);
         return Ok(peer.agent.handles.file(handle)?.open_batch(&ranges));
     }
@@ -45,7 +49,11 @@ pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[
     // What is cut is too long in any case, and would be copied into each error.
     let paths = paths.iter().map(|path| &path[..path.len().min(PATH_BYTES_MAX + 1)]);
     let entry = |(path, (offset, len))| BatchEntry::range(path, offset, len);
-    let entries: Vec<BatchEntry<'_>> = paths.cycle().zip(ranges).map(entry).collect();
+    let mut entries: Vec<BatchEntry<'_>> = paths.cycle().zip(ranges).map(entry).collect();
+    for (entry, version) in entries.iter_mut().zip(versions) {
+        let number = |at: usize| u64::from_le_bytes(version.as_chunks().0[at]);
+        *entry = entry.of_version(FileKey::new(number(0), number(1)), number(2));
+    }
     peer.agent.counters.opens.fetch_add(if is_single { 1 } else { count as u64 }, Relaxed);
     Ok(peer.client.open_batch(&entries).await)
 }

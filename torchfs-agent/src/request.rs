@@ -68,6 +68,7 @@ pub struct AgentRequest {
     pub handles: Option<Vec<u64>>,
     pub count: Option<usize>,
     pub ranges: bool,
+    pub versions: bool,
     pub inode: Option<u64>,
     pub version: Option<u64>,
     pub no_follow: bool,

@@ -11,9 +11,11 @@ pub use reader::{BatchPart, BatchReader};
 use super::source_file::{BatchFile, LOOKUPS_AT_A_TIME};
 use super::{Client, File};
 use crate::cache::CachedFile;
-use crate::error::{Context, Error, Result};
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::FileKey;
 use crate::meta::Attr;
 use crate::namespace::shown;
+use crate::policy::DataFile;
 use crate::waits::note_read;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
@@ -29,6 +31,7 @@ pub struct BatchEntry<'a> {
     path: &'a [u8],
     offset: i64,
     len: u64,
+    expected: Option<DataFile>,
 }
 
 impl<'a> BatchEntry<'a> {
@@ -41,7 +44,14 @@ impl<'a> BatchEntry<'a> {
     /// Up to `len` bytes at `offset`. A negative offset counts from the end. The range is cut at the end of the file.
     #[must_use]
     pub fn range(path: &'a (impl AsRef<[u8]> + ?Sized), offset: i64, len: u64) -> Self {
-        BatchEntry { path: path.as_ref(), offset, len }
+        BatchEntry { path: path.as_ref(), offset, len, expected: None }
+    }
+
+    /// Fails the entry with `Stale` unless its path names this version of a file, which has `size` bytes. An index of
+    /// ranges needs that. The size guards against equal numbers in another cluster.
+    #[must_use]
+    pub fn of_version(self, key: FileKey, size: u64) -> Self {
+        BatchEntry { expected: Some(DataFile { key, bytes: size }), ..self }
     }
 }
 
@@ -93,6 +103,9 @@ impl Client {
         }
         let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
             let file = files[number].clone()?;
+            if entry.expected.is_some_and(|expected| expected != file.file) {
+                return Err(Error::new(ErrorKind::Stale, "the file has another version now")).context(|| file.shown());
+            }
             let range = within(file.file.bytes, entry.offset, entry.len);
             let source = match self.inner.records.take(file.file.key, &range) {
                 Some(record) => EntrySource::Record(record),
