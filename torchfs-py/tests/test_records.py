@@ -1,5 +1,6 @@
 """Datasets of records against numpy, tarfile and webdataset, on a local disk and by URL."""
 
+import gzip
 import io
 import pickle
 import random
@@ -7,6 +8,8 @@ import tarfile
 
 import numpy
 import pytest
+import torch
+from PIL import Image
 from torch.utils.data import DataLoader
 from webdataset.tariterators import group_by_keys, tar_file_expander
 
@@ -23,6 +26,7 @@ ARRAYS = {
     "fields": numpy.array([(row, *range(30)) for row in range(3)], [("标", "u1"), *((f"f{n}", "<i2") for n in range(30))]),
 }
 MEMBERS = {"a/1.jpg": 700, "a/1.cls": 1, f"{'long' * 40}/2.seg.PNG": 512, "ü.txt": 0, "plain": 5, "4.bin": 100_000, "4.cls": 2}
+APPLE_DOUBLE = b"\0\5\x16\7\0\2\0\0Mac OS X        ".ljust(4096, b"\0")
 FORMATS = {"gnu": tarfile.GNU_FORMAT, "pax": tarfile.PAX_FORMAT}
 
 
@@ -63,6 +67,15 @@ def local(tmp_path_factory):
     numpy.save(root / "bad/scalar.npy", 1)
     (root / "bad/cut.npy").write_bytes((root / "arrays/images.npy").read_bytes()[:-1])
     (root / "bad/header.npy").write_bytes((root / "arrays/images.npy").read_bytes()[:30])
+    (root / "bad/cut-between.tar").write_bytes(whole[:1536])
+    write_tar(root / "bad/fields.tar", {"0.jpg": 1, "0.JPG": 2})
+    numpy.savez(root / "bad/tokens.npz", TOKENS[0])
+    torch.save(torch.arange(9), root / "bad/tokens.pt")
+    torch.save(torch.arange(9), root / "bad/old.pt", _use_new_zipfile_serialization=False)
+    (root / "bad/tokens.gz").write_bytes(gzip.compress(TOKENS[0].tobytes()))
+    for name in ("tokens/._0.bin", "arrays/._labels.npy", "tars/._gnu.tar", "tokens/__MACOSX/0.bin"):
+        (root / name).parent.mkdir(exist_ok=True)
+        (root / name).write_bytes(APPLE_DOUBLE)
     return root
 
 
@@ -148,6 +161,25 @@ def test_members_are_those_of_tarfile_and_samples_those_of_webdataset(name, root
     assert records.names == [each["__key__"] for each in grouped]
 
 
+def test_a_header_of_python_2_is_read(tmp_path):
+    rows = numpy.zeros((6, 4), [("f1L", "u1")])
+    header = "{'descr': [('f1L', '|u1')], 'fortran_order': False, 'shape': (6L, 4L), }".ljust(117).encode() + b"\n"
+    (tmp_path / "old.npy").write_bytes(b"\x93NUMPY\1\0\x76\0" + header + rows.tobytes())
+    assert [(row.dtype, row.shape) for row in samples(torchfs.npy_records(tmp_path))] == [(rows.dtype, (4,))] * 6
+
+
+def test_folders_from_macos_have_the_samples_of_clean_ones(nodes, agent, tmp_path):
+    root = tmp_path / "from-macos"
+    for name in ("cat/._0.png", "cat/.DS_Store", "__MACOSX/cat/._0.png"):
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_bytes(APPLE_DOUBLE)
+    Image.new("RGB", (2, 2)).save(root / "cat/0.png")
+    nodes.put(root)
+    for folder in (root, "torchfs:///from-macos"):
+        assert torchfs.ImageFolder(folder).samples == [(f"{folder}/cat/0.png", 0)]
+        assert torchfs.file_dataset(folder).paths == [f"{folder}/cat/0.png"]
+
+
 def test_the_index_of_large_members_reads_only_their_headers(agent, url):
     before = agent.stats()["agent"]["bytes_read"]
     assert len(torchfs.tar_records(f"{url}/sparse-headers.tar")) == 20
@@ -158,6 +190,16 @@ def test_the_index_of_large_members_reads_only_their_headers(agent, url):
     (torchfs.tar_records, "bad/packed.tar", "compressed"),
     (torchfs.tar_records, "bad/cut.tar", "unexpected end"),
     (torchfs.tar_records, "bad/damaged.tar", "damaged header at offset 1536"),
+    (torchfs.tar_records, "bad/cut-between.tar", "truncated"),
+    (torchfs.tar_records, "bad/tokens.npz", "zip archive"),
+    (torchfs.webdataset_records, "bad/fields.tar", "0.jpg and 0.JPG are the same field"),
+    (torchfs.npy_records, "bad/tokens.npz", "zip archive"),
+    (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/tokens.npz", "numpy.savez"),
+    (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/tokens.pt", "torch.save"),
+    (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/old.pt", "pickle"),
+    (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/tokens.gz", "gzip"),
+    (lambda path: torchfs.token_records(path, 2, "uint8"), "tars/gnu.tar", "tar archive"),
+    (lambda path: torchfs.token_records(path, 2, "uint8"), "tokens/._0.bin", "macOS"),
     (torchfs.npy_records, "bad/columns.npy", "Fortran"),
     (torchfs.npy_records, "bad/objects.npy", "pickled"),
     (torchfs.npy_records, "bad/scalar.npy", "no rows"),
@@ -165,7 +207,7 @@ def test_the_index_of_large_members_reads_only_their_headers(agent, url):
     (torchfs.npy_records, "bad/header.npy", "damaged"),
     (torchfs.npy_records, "tokens/0.bin", "not in the format"),
     (torchfs.npy_records, "tars", "no file in the directory"),
-    (torchfs.npy_records, "*/*.npz", "no file matches"),
+    (torchfs.npy_records, "*/*.npx", "no file matches"),
     (torchfs.npy_records, "absent.npy", "Errno 2"),
     (lambda path: torchfs.token_records(path, 2), "tokens/0.bin", "dtype="),
     (lambda path: torchfs.token_records(path, 2, "uint32"), "tokens/1.bin", "whole tokens"),

@@ -9,6 +9,7 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequ
 from torchfs._agent import Agent, agent_for, contents
 from torchfs._urls import is_url, path_of, url_of
 from torchfs.batches import ReadsBatches, read
+from torchfs.file_formats import is_of_macos
 from torchfs.mount import Mount, PathLike, find_mount
 
 Transform = Callable[[bytes, str], Any]
@@ -61,7 +62,7 @@ class FileDataset(ReadsBatches):
             find_mount(self.root)
             found = listing(self.root)
         prefix, wanted = os.path.join(self.root, ""), lower_suffixes(suffixes)
-        self.paths = [prefix + path for path in found if path.lower().endswith(wanted)]
+        self.paths = [prefix + path for path in found if path.lower().endswith(wanted) and not is_of_macos(path)]
 
     def __len__(self) -> int:
         return len(self.paths)
@@ -96,6 +97,7 @@ def file_dataset(
 
     A sample is the content of a file, or `transform(content, path)`. `suffixes` (one or several) selects files by the end of
     their names, in upper or lower case. Raises OSError (ENOTCONN) if the process of the mount was killed.
+    What macOS has added is left out: `._*`, `.DS_Store` and `__MACOSX`.
 
     With a URL such as `torchfs:///images`, no mount is needed, and a batch is read in one request. `meta` then names the
     metadata nodes of the cluster, as for `--meta`.

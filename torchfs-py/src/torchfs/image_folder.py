@@ -16,6 +16,7 @@ from torchvision.datasets import folder
 from torchfs._agent import Agent, agent_for, contents
 from torchfs._urls import is_url, path_of, url_of
 from torchfs.batches import ReadsBatches, read
+from torchfs.file_formats import is_of_macos
 from torchfs.mount import PathLike
 
 
@@ -24,7 +25,10 @@ class ImageFolder(ReadsBatches, folder.ImageFolder):
 
     With a URL as `root`, the paths of the samples are URLs, and a batch is read in one request. A `loader` other than the
     default gets the path of a temporary copy. `meta` names the metadata nodes of the cluster, as for `--meta`.
+    Without `is_valid_file`, what macOS has added is left out: `._*` and `__MACOSX`.
     """
+
+    _skips_macos = True
 
     def __init__(
         self,
@@ -37,7 +41,7 @@ class ImageFolder(ReadsBatches, folder.ImageFolder):
         *,
         meta: str | None = None,
     ) -> None:
-        self._agent = agent_for(meta)
+        self._agent, self._skips_macos = agent_for(meta), is_valid_file is None
         if is_url(root):
             root, loader = url_of(root), _UrlLoader(self._agent, loader)
         # torchvision before 0.18 lacks this argument.
@@ -48,16 +52,10 @@ class ImageFolder(ReadsBatches, folder.ImageFolder):
         return folder.ImageFolder.__getitem__(self, index)
 
     def find_classes(self, directory: PathLike) -> tuple[list[str], dict[str, int]]:
-        if not is_url(directory):
-            return super().find_classes(directory)
-        root = path_of(directory)
-        classes = sorted(
-            entry.path
-            for entry in self._agent.entries(root)
-            if entry.type == "directory" or (entry.type == "link" and _is_directory(self._agent, os.path.join(root, entry.path)))
-        )
+        found = _directories_in(self._agent, path_of(directory)) if is_url(directory) else super().find_classes(directory)[0]
+        classes = [name for name in found if not (self._skips_macos and is_of_macos(f"{name}/"))]
         if not classes:
-            raise FileNotFoundError(errno.ENOENT, "there is no directory of a class", url_of(root))
+            raise FileNotFoundError(errno.ENOENT, "there is no directory of a class", os.fspath(directory))
         return classes, {name: number for number, name in enumerate(classes)}
 
     def make_dataset(
@@ -68,8 +66,19 @@ class ImageFolder(ReadsBatches, folder.ImageFolder):
         is_valid_file: Callable[[str], bool] | None = None,
         **optional: bool,
     ) -> list[tuple[str, int]]:
-        if not is_url(directory):
-            return super().make_dataset(directory, class_to_idx, extensions, is_valid_file, **optional)
+        make = self._samples_by_url if is_url(directory) else super().make_dataset
+        samples = make(directory, class_to_idx, extensions, is_valid_file, **optional)
+        skipped = len(url_of(directory) if is_url(directory) else os.path.expanduser(directory))
+        return [each for each in samples if not is_of_macos(each[0][skipped:])] if self._skips_macos else samples
+
+    def _samples_by_url(
+        self,
+        directory: PathLike,
+        class_to_idx: dict[str, int],
+        extensions: tuple[str, ...] | None,
+        is_valid_file: Callable[[str], bool] | None,
+        **optional: bool,
+    ) -> list[tuple[str, int]]:
         samples, empty = [], []
         for name, target in sorted(class_to_idx.items()):
             root = os.path.join(path_of(directory), name)
@@ -124,6 +133,14 @@ class _NamedBytes(io.BytesIO):
 
     def __repr__(self) -> str:
         return repr(self._url)
+
+
+def _directories_in(agent: Agent, root: str) -> list[str]:
+    return sorted(
+        entry.path
+        for entry in agent.entries(root)
+        if entry.type == "directory" or (entry.type == "link" and _is_directory(agent, os.path.join(root, entry.path)))
+    )
 
 
 def _files_below(agent: Agent, directory: str) -> Iterator[str]:

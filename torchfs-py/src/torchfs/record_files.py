@@ -1,18 +1,18 @@
-"""The files from which an index of records is made: which ones an argument names, their sizes, and reading their headers."""
+"""The files from which an index of records is made: which ones an argument names, their versions, and reading their headers."""
 
 from __future__ import annotations
 
 import errno
 import os
 import re
-import stat
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Union
 
-from torchfs._agent import Agent, contents
+from torchfs._agent import Agent
 from torchfs._urls import is_url, path_of
-from torchfs.batches import read
+from torchfs.file_formats import is_of_macos
+from torchfs.indexed_files import IndexedFile, add_checksums, current_version, listed_versions, read_indexed
 from torchfs.mount import PathLike
 from torchfs.records import absolute
 
@@ -25,64 +25,54 @@ _GAP_BYTES_MAX = 32 << 10
 _WINDOW_BYTES_MIN, _WINDOW_BYTES_MAX = 2 << 10, 4 << 20
 
 
-def sized_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, int]]:
-    """The path and size of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches."""
+def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
+    """The path and version of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches."""
     found = []
     for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
         if _WILDCARD.search(given) and not _exists(agent, given):
             paths, absent = _matches(agent, given), "no file matches"
-        elif (size := _size(agent, given)) is None:
-            paths = [path for path in _below(agent, given) if path.lower().endswith(suffixes)]
+        elif (version := current_version(agent, given)) is None:
+            below = (path for path in _below(agent, given) if not is_of_macos(path[len(given) :]))
+            paths = [path for path in below if path.lower().endswith(suffixes)]
             absent = f"no file in the directory ends with {' or '.join(suffixes)}"
         else:
-            found.append((given, size))
+            found.append((given, version))
             continue
-        sized = [(path, size) for path in sorted(paths, key=os.fsencode) if (size := _size(agent, path)) is not None]
-        if not sized:
+        listed = listed_versions(agent, paths)
+        paths.sort(key=os.fsencode)
+        regular = [(path, version) for path in paths if (version := listed.get(path) or current_version(agent, path))]
+        if not regular:
             raise FileNotFoundError(errno.ENOENT, absent, given)
-        found += sized
-    return found
+        found += regular
+    # A file that is named twice has one version.
+    versions = dict(found)
+    add_checksums(list(versions.items()))
+    return [(path, versions[path]) for path, _ in found]
 
 
 class HeaderReader:
-    """A file for tarfile, which reads headers and seeks over contents. It reads ahead only while the gaps are small."""
+    """Reads the headers of one version of a file. It reads ahead only while the gaps between them are small."""
 
-    def __init__(self, agent: Agent, path: str) -> None:
-        self._agent, self._path = agent, path
-        self._position = self._last_end = self._window_start = 0
+    def __init__(self, agent: Agent, path: str, version: IndexedFile) -> None:
+        self._agent, self._path, self._version = agent, path, version
+        self._last_end = self._window_start = 0
         self._window = b""
 
-    def tell(self) -> int:
-        return self._position
-
-    def seek(self, position: int) -> None:
-        self._position = position
-
-    def read(self, length: int) -> bytes:
-        start = self._position - self._window_start
+    def read(self, offset: int, length: int) -> bytes:
+        start = offset - self._window_start
         if start < 0 or start + length > len(self._window):
-            is_near = self._position - self._last_end <= _GAP_BYTES_MAX
+            is_near = offset - self._last_end <= _GAP_BYTES_MAX
             ahead = min(2 * len(self._window), _WINDOW_BYTES_MAX) if is_near else 0
             wanted = max(length, ahead, _WINDOW_BYTES_MIN)
-            (self._window,) = contents(read(self._agent, [self._path], [self._position], [wanted]))
-            self._window_start, start = self._position, 0
-        data = self._window[start : start + length]
-        self._last_end = self._position = self._position + len(data)
-        return data
-
-
-def _size(agent: Agent, path: str) -> int | None:
-    """None for a directory."""
-    if is_url(path):
-        attributes = agent.stat(path_of(path))
-        return None if attributes["type"] == "directory" else attributes["size"]
-    found = os.stat(path)
-    return None if stat.S_ISDIR(found.st_mode) else found.st_size
+            (self._window,) = read_indexed(self._agent, [self._path], [self._version], [offset], [wanted])
+            self._window_start, start = offset, 0
+        self._last_end = offset + length
+        return self._window[start : start + length]
 
 
 def _exists(agent: Agent, path: str) -> bool:
     try:
-        _size(agent, path)
+        current_version(agent, path)
     except (FileNotFoundError, NotADirectoryError):
         return False
     return True

@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import index
 from typing import Any, NamedTuple
 
-from torchfs._agent import agent_for, contents
+from torchfs._agent import agent_for
 from torchfs._urls import is_url, url_of
-from torchfs.batches import ReadsBatches, read
+from torchfs.batches import ReadsBatches
+from torchfs.indexed_files import IndexedFile, add_checksums, current_version, listed_versions, read_indexed
 from torchfs.mount import PathLike
+from torchfs.notices import warn
 
 # The number of a file in its index, an offset and a length.
 Range = tuple[int, int, int]
@@ -30,10 +32,21 @@ class Record(NamedTuple):
 class RecordIndex(Sequence[Record]):
     """A sequence of `(file, offset, length)` in 16 bytes each. It can be pickled. `files` has each path or URL once.
 
+    It remembers the version of each file. A record of a file that has changed since raises OSError with ESTALE.
+
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
 
     def __init__(self, records: Iterable[tuple[PathLike, int, int]] = (), *, meta: str | None = None) -> None:
+        self._fill(records, meta, {})
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_versions" not in state:
+            warn("this index was saved without the versions of its files, so earlier changes go unnoticed: make it again")
+            self._take_versions({})
+
+    def _fill(self, records: Iterable[tuple[PathLike, int, int]], meta: str | None, known: dict[str, IndexedFile]) -> None:
         self._agent = agent_for(meta)
         self._numbers, self._offsets, self._lengths = array("I"), array("q"), array("I")
         numbers: dict[Any, int] = {}
@@ -49,6 +62,31 @@ class RecordIndex(Sequence[Record]):
                 rule = "a record is (file, offset, length), with whole numbers of 0 or more and a length below 4 GiB"
                 raise ValueError(f"{rule}, but number {len(self._numbers)} is {record!r}") from None
         self.files = list(map(absolute, numbers))
+        self._take_versions(known)
+
+    def _take_versions(self, known: dict[str, IndexedFile]) -> None:
+        """Files that are not `known` count as they are now. An index may be made before its files, or on another machine."""
+        # By the numbers of the files.
+        self._versions = {number: known[file] for number, file in enumerate(self.files) if file in known}
+        others = [(number, file) for number, file in enumerate(self.files) if file not in known]
+        failure: OSError | None = None
+        try:
+            listed = listed_versions(self._agent, (file for _, file in others))
+            for number, file in others:
+                try:
+                    self._versions[number] = listed.get(file) or self._version_now(number)
+                except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
+                    failure = failure or error
+        except OSError as error:
+            failure = error
+        add_checksums([(file, self._versions[number]) for number, file in others if number in self._versions])
+        if failure:
+            warn(f"the index takes the versions of {len(self.files) - len(self._versions)} files at their first read: {failure}")
+
+    def _version_now(self, number: int) -> IndexedFile:
+        if found := current_version(self._agent, self.files[number]):
+            return found
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), self.files[number])
 
     def __len__(self) -> int:
         return len(self._numbers)
@@ -70,6 +108,29 @@ class RecordIndex(Sequence[Record]):
         """The sample for the content of a record in the file with this number."""
         return content
 
+    def _read(self, ranges: Sequence[Range]) -> list[bytes]:
+        """The content of records, from the versions that were indexed."""
+        if not ranges:
+            return []
+        numbers, offsets, lengths = zip(*ranges)
+        if len(self._versions) < len(self.files):
+            for number in set(numbers).difference(self._versions):
+                self._versions.setdefault(number, self._version_now(number))
+        files = list(map(self.files.__getitem__, numbers))
+        found = read_indexed(self._agent, files, list(map(self._versions.__getitem__, numbers)), offsets, lengths)
+        if tuple(map(len, found)) != lengths:
+            file, offset, length, _ = next(each for each in zip(files, offsets, lengths, found) if each[2] != len(each[3]))
+            raise OSError(errno.EIO, f"the file ends before the record of {length} bytes at offset {offset} does", file)
+        return found
+
+    def _layout(self) -> list[bytes]:
+        """What tells these records from others in the same files, for `fingerprint`."""
+        return [each.tobytes() for each in (self._numbers, self._offsets, self._lengths)]
+
+    def _payload(self, number: int, content: bytes) -> bytes:
+        """The part of a record that makes its sample, for `fingerprint`."""
+        return content
+
 
 class RecordDataset(ReadsBatches):
     """A map-style dataset whose samples are the records of `records`. Created by `record_dataset`."""
@@ -86,15 +147,8 @@ class RecordDataset(ReadsBatches):
 
     def _samples_at_once(self, indices: Sequence[int]) -> list[Any]:
         records = self.records
-        if not len(indices):
-            return []
-        numbers, offsets, lengths = zip(*records._ranges(indices))
-        files = list(map(records.files.__getitem__, numbers))
-        found = contents(read(records._agent, files, offsets, lengths))
-        if tuple(map(len, found)) != lengths:
-            file, offset, length, _ = next(each for each in zip(files, offsets, lengths, found) if each[2] != len(each[3]))
-            raise OSError(errno.EIO, f"the file ends before the record of {length} bytes at offset {offset} does", file)
-        samples = map(records._decode, numbers, found)
+        ranges = records._ranges(indices)
+        samples = map(records._decode, [each[0] for each in ranges], records._read(ranges))
         if self.transform is None:
             return list(samples)
         return [self.transform(sample, index(each) % len(records)) for sample, each in zip(samples, indices)]
