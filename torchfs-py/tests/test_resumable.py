@@ -3,13 +3,15 @@
 import copy
 import json
 import random
+import shutil
 from collections import Counter
 from itertools import chain, islice
 
 import pytest
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+import torchfs
 from torchfs.resumable import ResumableSampler
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
@@ -49,7 +51,7 @@ def test_jobs_of_any_size_complete_an_epoch(options):
             steps = choose.randint(0, (size - len(seen)) // len(job))
             seen += chain.from_iterable(islice(sampler, steps) for sampler in job)
             state = json.loads(json.dumps(job[-1].state_dict()))
-            assert all(sampler.state_dict() == {"seed": 4, "epoch": 2, "consumed": len(seen)} for sampler in job)
+            assert all(sampler.state_dict() == {**state, "seed": 4, "epoch": 2, "consumed": len(seen)} for sampler in job)
         job = samplers(size, choose.randint(1, 6), state, **options)
         surplus = (size - len(seen)) % len(job)
         rests = [list(sampler) for sampler in job]
@@ -89,7 +91,7 @@ def test_a_position_that_workers_have_drawn_ahead_of_is_refused():
     with pytest.raises(RuntimeError, match="track"):
         sampler.state_dict()
     sampler.set_epoch(1)
-    assert sampler.state_dict() == {"seed": 0, "epoch": 1, "consumed": 0}
+    assert sampler.state_dict().items() >= {"seed": 0, "epoch": 1, "consumed": 0}.items()
 
 
 def stateful(ranks, rank, state=None, **options):
@@ -123,6 +125,66 @@ def test_a_stateful_loader_goes_on_after_a_complete_epoch(workers, steps):
     resumed.set_epoch(1)
     sampler.set_epoch(1)
     assert flat(loader) == list(sampler)
+
+
+def folder_of(root, names, content=b"ab"):
+    root.mkdir()
+    for name in names:
+        (root / name).write_bytes(content * 8)
+    return root
+
+
+DATASETS = {
+    "files": torchfs.file_dataset,
+    "tokens": lambda root: torchfs.record_dataset(torchfs.token_records(root, 4, "uint8")),
+    "ranges": lambda root: torchfs.record_dataset((path, 1, 4) for path in sorted(root.iterdir())),
+    "wrapped": lambda root: ConcatDataset([range(3), Subset(torchfs.file_dataset(root), [2, 0])]),
+}
+
+
+@pytest.mark.parametrize("kind", DATASETS)
+def test_a_state_fits_a_copy_of_its_dataset_and_no_other_of_that_length(kind, tmp_path):
+    make, root = DATASETS[kind], folder_of(tmp_path / "first", ["a.bin", "b.bin", "c.bin"])
+    sampler = ResumableSampler(make(root))
+    first, *rest = list(sampler)
+    assert next(iter(sampler)) == first
+    state = json.loads(json.dumps(sampler.state_dict()))
+    copied = ResumableSampler(make(shutil.copytree(root, tmp_path / "copy")))
+    copied.load_state_dict(state)
+    assert list(copied) == rest
+    other = ResumableSampler(make(folder_of(tmp_path / "other", ["a.bin", "b.bin", "d.bin"])), seed=7)
+    with pytest.raises(ValueError, match="other samples"):
+        other.load_state_dict(state)
+    assert other.seed == 7 and len(list(other)) == len(sampler)
+    # The state of an earlier release.
+    other.load_state_dict({key: state[key] for key in ("seed", "epoch", "consumed")})
+    assert list(other) == rest
+
+
+def test_a_state_of_other_content_indices_length_or_order_is_refused(tmp_path):
+    tokens = [DATASETS["tokens"](folder_of(tmp_path / name, ["a.bin"], name.encode())) for name in ("ab", "ba")]
+    for saved, loading, reason in [
+        (ResumableSampler(tokens[0]), ResumableSampler(tokens[1]), "other samples"),
+        (ResumableSampler(Subset(range(9), [1, 2])), ResumableSampler(Subset(range(9), [2, 1])), "another order"),
+        (ResumableSampler(range(9)), ResumableSampler(range(10)), "of 9 samples, and the dataset has 10"),
+        (ResumableSampler(range(9)), ResumableSampler(range(9), shuffle=False), "shuffle=True"),
+    ]:
+        with pytest.raises(ValueError, match=reason):
+            loading.load_state_dict(saved.state_dict())
+    _, loader = stateful(1, 0)
+    next(iter(loader))
+    longer = StatefulDataLoader(range(51), 4, sampler=ResumableSampler(range(51)))
+    longer.load_state_dict(loader.state_dict())
+    with pytest.raises(ValueError, match="of 50 samples"):
+        next(iter(longer))
+
+
+def test_batches_out_of_order_are_refused():
+    sampler = ResumableSampler(range(50))
+    with pytest.raises(ValueError, match="in_order=False"):
+        sampler.track(DataLoader(range(50), 4, sampler=sampler, num_workers=1, in_order=False))
+    with pytest.raises(ValueError, match="in_order=False"):
+        next(iter(stateful(1, 0, num_workers=1, in_order=False)[1]))
 
 
 def test_bad_input_is_explained(monkeypatch):

@@ -13,12 +13,16 @@ import torch
 import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
+from torchfs.fingerprints import fingerprint
+
 # The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class ResumableSampler(DistributedSampler):
-    """Yields what DistributedSampler yields, and has a state that is the same on all ranks: `seed`, `epoch` and `consumed`.
+    """Yields what DistributedSampler yields, and has a state that is the same on all ranks.
+
+    The state has `seed`, `epoch` and `consumed`. Its `samples`, `shuffle` and `fingerprint` tell which order that refers to.
 
     All ranks take their samples in turn from one permutation, so the consumed samples are its beginning. After
     `load_state_dict`, the ranks share the rest. The length stays that of a whole epoch, because frameworks ask for it once.
@@ -27,6 +31,8 @@ class ResumableSampler(DistributedSampler):
     pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
         surplus instead. With neither, each sample is seen exactly once, and some ranks get one sample less.
     """
+
+    _identity: Mapping[str, int] = {}
 
     def __init__(
         self,
@@ -47,6 +53,7 @@ class ResumableSampler(DistributedSampler):
         self.seed: int = seed
         self.epoch: int = 0
         self.pad = pad
+        self._identity = self._identify()
         if not pad and not drop_last:
             self.total_size = len(dataset)
             self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
@@ -71,10 +78,14 @@ class ResumableSampler(DistributedSampler):
 
     def track(self, loader: Any) -> Iterator[Any]:
         """Yields the batches of `loader`, and counts them for `state_dict`. Workers draw samples long before they are used."""
+        _check_in_order(getattr(loader, "in_order", True))
         batches = loader.batch_sampler
         batch_size = 1 if batches is None else getattr(batches, "batch_size", None)
         if (loader.sampler if batches is None else getattr(batches, "sampler", None)) is not self or not batch_size:
             raise ValueError("the loader must take its samples from this sampler, in batches of one size")
+        return self._counted(loader, batch_size)
+
+    def _counted(self, loader: Any, batch_size: int) -> Iterator[Any]:
         for count, batch in enumerate(loader, 1):
             self._received = count * batch_size
             yield batch
@@ -92,14 +103,41 @@ class ResumableSampler(DistributedSampler):
         return self._state(self._drawn if self._received is None else self._received)
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Makes the next pass continue at `state`, which any rank of a job of any size may have saved."""
+        """Makes the next pass continue at `state`, which any rank of a job of any size may have saved.
+
+        Raises ValueError if it is the state of other samples, or of another order.
+        """
         for key in ("seed", "epoch", "consumed"):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
+        self._check_identity(state)
         if not 0 <= state["consumed"] <= len(self.dataset):
             raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
         self.seed = state["seed"]
         self._move(state["epoch"], state["consumed"])
+
+    def _identify(self) -> dict[str, int]:
+        return {"samples": len(self.dataset), "shuffle": int(bool(self.shuffle)), "fingerprint": fingerprint(self.dataset)}
+
+    def _check_identity(self, state: Mapping[str, int]) -> None:
+        """States of earlier releases have none of these keys."""
+        if all(state.get(key, own) == own for key, own in self._identity.items()) and self._is_identified():
+            return
+        # The program may have changed the dataset since it made the sampler.
+        self._identity = own = self._identify()
+        if state.get("samples", own["samples"]) != own["samples"]:
+            reason = f"it is of {state['samples']} samples, and the dataset has {own['samples']}"
+        elif state.get("shuffle", own["shuffle"]) != own["shuffle"]:
+            reason = f"it was saved with shuffle={bool(state['shuffle'])}"
+        elif state.get("fingerprint", own["fingerprint"]) != own["fingerprint"]:
+            reason = "the dataset has other samples now, or has them in another order"
+        else:
+            return
+        raise ValueError(f"the state does not fit this sampler: {reason}. To begin a new epoch, call set_epoch and load no state")
+
+    def _is_identified(self) -> bool:
+        """False for a sampler from an earlier release's pickle, and after its dataset has changed its length."""
+        return self._identity.get("samples") == len(self.dataset)
 
     def _move(self, epoch: int, consumed: int) -> None:
         self.epoch, self._start, self._resumes = epoch, consumed, consumed > 0
@@ -107,13 +145,16 @@ class ResumableSampler(DistributedSampler):
 
     def _state(self, own_samples: int) -> dict[str, int]:
         consumed = min(self._start + own_samples * self.num_replicas, len(self.dataset))
-        return {"seed": self.seed, "epoch": self.epoch, "consumed": consumed}
+        if not self._is_identified():
+            self._identity = self._identify()
+        return {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
 
     def _begin(self) -> Iterator[int]:
         """Begins a pass, and returns the samples of this rank."""
         self._move(self.epoch, self._start if self._resumes else 0)
         self._resumes, self._requested_epoch = False, None
         self._drawn_for_workers = _called_for_workers()
+        _check_in_order(_stateful_loader_is_in_order())
         if self.shuffle:
             order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.seed + self.epoch))
         else:
@@ -199,6 +240,19 @@ def resume_lightning(trainer: Any) -> None:
         # The checkpoint is from the end of an epoch, and Lightning has started the loader before it sets the next one.
         sampler.set_epoch(epoch)
         iter(loop._data_fetcher)
+
+
+def _check_in_order(in_order: bool) -> None:
+    if not in_order:
+        raise ValueError("with in_order=False, the batches so far are not the first of the epoch, so no state can resume it")
+
+
+def _stateful_loader_is_in_order() -> bool:
+    """`in_order` of the StatefulDataLoader that is calling, if one is. It saves the state without `track`."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not frame.f_globals.get("__name__", "").endswith(".stateful_dataloader.stateful_dataloader"):
+        frame = frame.f_back
+    return frame is None or getattr(frame.f_locals.get("self"), "_in_order", True)
 
 
 def _called_for_workers() -> bool:
