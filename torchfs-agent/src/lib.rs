@@ -5,6 +5,7 @@
 //! the places of sockets.
 
 mod answer;
+mod appends;
 mod connection;
 mod frame;
 mod handles;

@@ -53,7 +53,7 @@ impl AgentOp {
 }
 
 /// The fields of all requests. serde's tagged enums would refuse the surrogates in paths.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentRequest {
     pub op: AgentOp,
@@ -79,6 +79,7 @@ pub struct AgentRequest {
     pub recursive: bool,
     pub exclusive: bool,
     pub append: bool,
+    pub gather: bool,
     pub mode: Option<u32>,
     pub mtime_ns: Option<i64>,
     pub files: Option<FilesField>,
@@ -101,14 +102,14 @@ pub enum OrderLifetime {
 }
 
 /// The field `files`: the paths and lengths of `put`, or the number of paths of `announce_records`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum FilesField {
     Listed(Vec<(WirePath, usize)>),
     Counted(u64),
 }
 
 /// A path in JSON, in which the surrogates U+DC80 to U+DCFF stand for bytes that are not UTF-8.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WirePath(pub Vec<u8>);
 
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(input: D) -> Result<Option<T>, D::Error> {

@@ -1,6 +1,6 @@
 //! Serves one connection: checks the peer, then answers one request after the other.
 
-use crate::answer::{RequestError, RequestResult, done, with_queued};
+use crate::answer::{EntryErrors, RequestError, RequestResult, done, with_queued};
 use crate::frame::FrameStream;
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState, reserve};
@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
+use torchfs_core::BatchReader;
 use torchfs_core::cache::AnsweredRequest;
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::waits::measured;
@@ -93,11 +94,15 @@ impl AgentSession {
         let (op, peer, stream) = (request.op, &self.peer, &mut self.stream);
         let header = match op {
             AgentOp::Hello => self.hello(&request),
-            AgentOp::Read => match reads::open_batch(peer, request, &payload).await {
+            AgentOp::Read => match open_with_appends(peer, request, &payload).await {
                 Ok(batch) => return reads::send_batch(&peer.agent, batch, stream).await,
                 Err(error) => Err(error),
             },
-            AgentOp::List => Box::pin(names::list(&peer.client, request, stream)).await?,
+            AgentOp::List => {
+                // After a failure, it shows what is stored: the user may be looking for files to remove.
+                peer.agent.appends.commit().await.ok();
+                Box::pin(names::list(&peer.client, request, stream)).await?
+            }
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
             _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
             _ => Box::pin(execute(peer, request, payload)).await,
@@ -158,8 +163,32 @@ async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResu
     reserve(&agent.request_pool, payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
 }
 
+/// Resolves the entries of a `read`, after committing the appends that are gathered for them.
+async fn open_with_appends(peer: &AgentPeer, request: AgentRequest, payload: &[u8]) -> RequestResult<BatchReader> {
+    let pending = peer.agent.appends.pending_sizes();
+    if !pending.is_empty() && request.handle.is_none() {
+        let batch = reads::open_batch(peer, request.clone(), payload).await?;
+        if !batch.inodes().any(|ino| pending.contains_key(&ino)) {
+            return Ok(batch);
+        }
+        peer.agent.appends.commit().await?;
+    }
+    reads::open_batch(peer, request, payload).await
+}
+
 /// Executes a request that changes files. Its answer has `queued` if the change may not be durable.
 async fn execute_change(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
+    if writes::gather(peer, &request).await {
+        return Ok(with_queued(&EntryErrors::default().header()));
+    }
+    // No change overtakes gathered appends, except removals: they make the room that a failed commit may have lacked.
+    if let Err(error) = peer.agent.appends.commit().await
+        && !matches!(request.op, AgentOp::Remove | AgentOp::Rmdir)
+    {
+        let handles = request.handles.into_iter().flatten().filter_map(|handle| peer.agent.handles.remove(handle));
+        peer.agent.close(handles.collect()).await;
+        return Err(error.into());
+    }
     let queue = || peer.client.write_back_stats().unwrap_or_default();
     let refused_before = queue().refused_changes;
     let header = execute(peer, request, payload).await?;
@@ -171,6 +200,12 @@ async fn execute_change(peer: &AgentPeer, request: AgentRequest, payload: Bytes)
 /// Executes a request that has one answer without a payload.
 async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
     let (agent, client) = (&*peer.agent, &peer.client);
+    match (request.op, &request.path) {
+        (AgentOp::Open, Some(path)) => agent.appends.commit_file(&path.0).await?,
+        // After a failure, it shows what is stored, as `list` does.
+        (AgentOp::Stat, Some(path)) => drop(agent.appends.commit_file(&path.0).await),
+        _ => {}
+    }
     match request.op {
         AgentOp::Open => reads::open(peer, request).await,
         AgentOp::Close => writes::close(agent, request).await,

@@ -4,6 +4,7 @@
 //! requests of others, and only until its deadline.
 
 use crate::answer::{RequestError, RequestResult};
+use crate::appends::GatheredAppends;
 use crate::connection::AgentInfo;
 use crate::handles::{AgentHandle, HandleTable};
 use rustix::io::Errno;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::Client;
 use torchfs_core::control::{self, ControlFile, OrderInput, ScheduleFile};
 use torchfs_core::latency::Latency;
@@ -53,6 +55,8 @@ pub struct AgentState {
     pub upload_pool: Arc<Semaphore>,
     /// Locked for reading by all that have stored stripes and may still commit them.
     pub writing: Arc<RwLock<()>>,
+    pub appends: Arc<GatheredAppends>,
+    _append_committer: AbortOnDropHandle<()>,
     pub counters: AgentCounters,
     pub stop: CancellationToken,
 }
@@ -83,6 +87,8 @@ impl AgentState {
     pub fn new(client: Client, info: AgentInfo) -> Self {
         let (schedule, control) = control::files(Path::new("/"));
         let pool = |bytes| Arc::new(Semaphore::new(bytes));
+        let writing = Arc::<RwLock<()>>::default();
+        let (appends, _append_committer) = GatheredAppends::start(client.clone(), writing.clone());
         AgentState {
             client,
             info,
@@ -94,7 +100,9 @@ impl AgentState {
             work_pool: pool(WORK_POOL_BYTES),
             answer_pool: pool(ANSWER_POOL_BYTES),
             upload_pool: pool(UPLOAD_POOL_BYTES),
-            writing: Arc::default(),
+            writing,
+            appends,
+            _append_committer,
             counters: AgentCounters::default(),
             stop: CancellationToken::new(),
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use torchfs_core::meta::Attr;
-use torchfs_core::{ExistingFile, Result, UploadOptions};
+use torchfs_core::{ErrorKind, ExistingFile, Result, UploadOptions};
 
 /// Memory that `copy` needs: the stripe that it fills.
 pub const COPY_BYTES: usize = 16 << 20;
@@ -32,11 +32,38 @@ fn options(request: &AgentRequest) -> RequestResult<UploadOptions> {
 
 pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let options = options(&request)?;
-    let upload = peer.client.upload(required_path(request.path, "path")?, options).await?;
+    let path = required_path(request.path, "path")?;
+    let upload = peer.client.upload(&path, options).await?;
+    let size =
+        if request.append { format!(r#","size":{}"#, size_with_appends(peer, &path).await?) } else { String::new() };
     let _writing = peer.agent.writing.clone().read_owned().await;
     let open = OpenUpload { upload, is_sealed: false, memory: None, _writing };
     let handle = AgentHandle::Upload(Arc::new(Some(open).into()));
-    Ok(format!(r#"{{"handle":{}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
+    Ok(format!(r#"{{"handle":{}{size}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
+}
+
+/// Where the next append to a file begins. Unlike `stat`, this commits no gathered appends.
+async fn size_with_appends(peer: &AgentPeer, path: &[u8]) -> Result<u64> {
+    let pending = peer.agent.appends.pending_sizes();
+    match peer.client.stat(path).await {
+        Ok(file) => Ok(pending.get(&file.ino).map_or(file.size, |end| file.size.max(*end))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+/// Executes a `commit` by gathering its append. Returns false if it needs a commit of its own.
+pub async fn gather(peer: &AgentPeer, request: &AgentRequest) -> bool {
+    let (true, Some(&[handle])) = (request.gather, request.handles.as_deref()) else { return false };
+    let Ok(shared) = peer.agent.handles.upload(handle) else { return false };
+    let mut slot = shared.lock().await;
+    let Some(open) = &*slot else { return false };
+    if !peer.agent.appends.gather(&peer.client, &open.upload).await {
+        return false;
+    }
+    *slot = None;
+    peer.agent.handles.remove(handle);
+    true
 }
 
 pub async fn write(agent: &AgentState, request: AgentRequest, payload: Bytes) -> RequestResult {
@@ -92,6 +119,9 @@ pub async fn commit(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let began = Instant::now();
     let results = peer.client.commit_uploads(uploads).await;
     count_small_file(agent, began, &results);
+    if let (true, [Ok(file)]) = (request.gather, &results[..]) {
+        agent.appends.note_committed(file.ino);
+    }
     let has_failed = results.iter().any(Result::is_err);
     for ((index, ..), result) in held.into_iter().zip(results) {
         result.err().into_iter().for_each(|error| errors.add(index, error));
@@ -138,7 +168,8 @@ fn count_small_file(agent: &AgentState, began: Instant, results: &[Result<Attr>]
 }
 
 pub async fn sync(agent: &AgentState) -> RequestResult {
-    agent.client.sync().await?;
+    let appended = agent.appends.commit().await;
+    agent.client.sync().await.and(appended)?;
     Ok(done())
 }
 
