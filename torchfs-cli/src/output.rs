@@ -190,7 +190,8 @@ pub fn write_latencies(out: &mut impl Write, head: &str, rows: &[(&str, LatencyS
 /// What exists only at the origins of lazy imports. `None` if there is nothing.
 pub fn origin_text(files: u64, bytes: u64) -> Option<String> {
     let text = || format!("{}, {}", counted(files, "file", "files"), size_text(bytes));
-    (files > 0).then(|| format!("only at their origin: {}; `torchfs import --fill DIR` stores them", text()))
+    let commands = "`torchfs fsck --read-data` checks them, and `torchfs import --fill DIR` stores them";
+    (files > 0).then(|| format!("only at their origin: {}; {commands}", text()))
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ pub(crate) struct ObjectDownload {
     pub(crate) range: Range<u64>,
     body: Option<DownloadBody>,
     budget: RetryBudget,
+    /// The id of the version to ask for, instead of the present one.
+    version: Option<String>,
 }
 
 struct DownloadBody {
@@ -29,7 +31,11 @@ struct DownloadBody {
 
 impl ObjectDownload {
     pub(crate) fn new(provider: Arc<dyn ObjectProvider>, object: ObjectInfo, range: Range<u64>) -> Self {
-        ObjectDownload { provider, object, range, body: None, budget: RetryBudget::new() }
+        ObjectDownload { provider, object, range, body: None, budget: RetryBudget::new(), version: None }
+    }
+
+    pub(crate) fn of_version(self, id: &str) -> Self {
+        ObjectDownload { version: Some(id.to_owned()), ..self }
     }
 
     /// Sends the request. Returns whether the server sends the whole object.
@@ -70,6 +76,9 @@ impl ObjectDownload {
     async fn request(&mut self) -> Result<DownloadBody> {
         let ObjectInfo { key, size, etag, .. } = &self.object;
         let mut request = self.provider.object_request(key, Some(etag)).await?;
+        if let Some(id) = &self.version {
+            self.provider.select_version(&mut request, id)?;
+        }
         if self.range != (0..*size) {
             let range = HeaderValue::try_from(format!("bytes={}-{}", self.range.start, self.range.end - 1));
             request.headers_mut().extend(range.map(|range| (http::header::RANGE, range)));
@@ -106,6 +115,7 @@ impl ObjectDownload {
             if body.chunk.is_empty() {
                 let ended = || Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset));
                 body.chunk = next_chunk(response).await?.ok_or_else(ended)?;
+                self.provider.transport().outage.record_progress();
             }
             let skipped = (self.range.start - body.offset).min(body.chunk.len() as u64) as usize;
             let used = (body.chunk.len() - skipped).min(length - bytes.len());

@@ -29,6 +29,7 @@ mod access;
 mod credentials;
 mod digest;
 mod download;
+mod lazy_source;
 mod object_info;
 mod object_url;
 mod provider;
@@ -40,6 +41,8 @@ mod transport;
 mod xml;
 
 pub use access::{Access, Environment};
+#[doc(hidden)]
+pub use lazy_source::{Delivery, LazySource};
 pub use object_info::ObjectInfo;
 pub use object_url::ObjectUrl;
 pub use source::ObjectSource;

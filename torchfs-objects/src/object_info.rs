@@ -16,11 +16,16 @@ pub struct ObjectInfo {
     /// Names the version, and is the same from listings, heads and uploads. It is empty only if a web server sends
     /// neither an ETag nor a time.
     pub etag: String,
+    /// The id by which a bucket keeps this version. Only a [`LazySource`](crate::LazySource) uses it.
+    #[doc(hidden)]
+    pub version: Option<String>,
+    /// Whether it was listed in a storage class from which it must be restored.
+    pub(crate) is_archived: bool,
 }
 
 impl ObjectInfo {
     /// Describes an object with all that a read needs.
     pub fn new(key: impl Into<String>, size: u64, etag: impl Into<String>) -> Self {
-        ObjectInfo { key: key.into(), size, modified: None, etag: etag.into() }
+        ObjectInfo { key: key.into(), size, modified: None, etag: etag.into(), version: None, is_archived: false }
     }
 }

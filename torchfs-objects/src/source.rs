@@ -25,7 +25,7 @@ const PIECES_IN_FLIGHT: usize = 8;
 #[derive(Clone)]
 pub struct ObjectSource {
     url: Arc<ObjectUrl>,
-    provider: Arc<dyn ObjectProvider>,
+    pub(crate) provider: Arc<dyn ObjectProvider>,
 }
 
 impl ObjectSource {
@@ -170,7 +170,7 @@ impl ObjectSource {
         Ok(stream::iter(tasks).map(join).buffered(PIECES_IN_FLIGHT).boxed())
     }
 
-    fn check_range(&self, object: &ObjectInfo, range: &Range<u64>) -> Result<()> {
+    pub(crate) fn check_range(&self, object: &ObjectInfo, range: &Range<u64>) -> Result<()> {
         if range.start <= range.end && range.end <= object.size {
             return Ok(());
         }

@@ -1,22 +1,31 @@
 //! [`import_lazy`]: makes a file for each object, whose bytes stay at the origin until they are read.
 
+use crate::import_check::ImportCheck;
 use crate::objects::download::{FileMaker, ObstaclePolicy, download_object, download_tree};
+use crate::objects::fetch::ObjectFetcher;
 use crate::objects::report::ObjectReport;
 use crate::options::{Progress, TreeOptions};
 use crate::sync::options::SyncOptions;
 use crate::walk::EntryContent;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::sync::OnceCell;
-use torchfs_core::content::origin_record;
+use tokio::sync::{OnceCell, Semaphore};
+use torchfs_core::content::{ORIGIN_PART_BYTES, origin_record};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{DirEntry, OriginId, OriginObject, OriginObjectId, OriginRecord};
 use torchfs_core::namespace::Namespace;
-use torchfs_core::{Client, Error, ErrorKind, Result};
-use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_core::{Client, ErrorKind, IfFound, Result};
+use torchfs_objects::{Delivery, LazySource, ObjectInfo, ObjectSource, ObjectUrl};
+
+/// Large objects that are copied at a time, because their server has no ranges.
+const COPIES_MAX: usize = 2;
 
 /// Like [`sync_from_objects`](crate::sync_from_objects), but it fetches no bytes. Clients read them from the origin
 /// with their own credentials, and store them in the cluster. [`Client::fill_tree`] stores the rest.
+///
+/// Objects that turn out to be unreadable are failures in the report. Those that cannot be read in parts are
+/// [copied](ObjectReport::copied_at_once).
 ///
 /// ```no_run
 /// use torchfs_objects::{Access, ObjectSource, ObjectUrl};
@@ -32,16 +41,21 @@ use torchfs_objects::{ObjectInfo, ObjectSource};
 /// ```
 ///
 /// # Errors
-/// As [`sync_from_objects`](crate::sync_from_objects). `PermissionDenied` for a new origin unless the client is an
-/// administrator. `Unsupported` for URLs with secrets, and until all metadata nodes are upgraded.
+/// As [`sync_from_objects`](crate::sync_from_objects). `PermissionDenied` unless the client is an administrator, or
+/// the URL or a prefix above it is an origin already. `Unsupported` for URLs with secrets, and until all metadata
+/// nodes are upgraded.
 pub async fn import_lazy(
     client: &Client,
     source: &ObjectSource,
     target: impl AsRef<[u8]>,
     options: SyncOptions,
 ) -> Result<ObjectReport> {
-    let maker = LazyFileMaker::new(client, source, &options.copy).await?;
-    download_tree(client, source, target.as_ref(), &options, ObstaclePolicy::Remove, maker).await
+    let objects = LazySource::new(source, ORIGIN_PART_BYTES);
+    let maker = LazyFileMaker::new(client, &objects, &options.copy).await?;
+    let copies = Arc::clone(&maker.copies);
+    let report =
+        download_tree(client, objects.source(), target.as_ref(), &options, ObstaclePolicy::Remove, maker).await?;
+    Ok(ObjectReport { copied_at_once: copies.load(Relaxed), ..report })
 }
 
 /// Makes the file `target` for one object of `source`, like [`import_lazy`].
@@ -55,57 +69,149 @@ pub async fn import_object_lazy(
     target: impl AsRef<[u8]>,
     options: TreeOptions,
 ) -> Result<ObjectReport> {
-    let maker = LazyFileMaker::new(client, source, &options).await?;
-    download_object(client, object, target.as_ref(), options, maker).await
+    let maker = LazyFileMaker::new(client, &LazySource::new(source, ORIGIN_PART_BYTES), &options).await?;
+    let copies = Arc::clone(&maker.copies);
+    let report = download_object(client, object, target.as_ref(), options, maker).await?;
+    Ok(ObjectReport { copied_at_once: copies.load(Relaxed), ..report })
 }
 
 #[derive(Debug)]
 struct LazyFileMaker {
     namespace: Namespace,
     record: OriginRecord,
-    /// The origin is created with the first file, so a dry run and a mistyped URL leave none.
-    origin: OnceCell<Result<OriginId>>,
+    /// All origins that would contain the objects, the nearest first.
+    enclosing: Vec<EnclosingOrigin>,
+    /// The origin is created when there are objects, so a dry run and a mistyped URL leave none.
+    origin: OnceCell<Result<EnclosingOrigin>>,
+    check: ImportCheck,
+    fetcher: ObjectFetcher,
+    copying: Semaphore,
+    copies: Arc<AtomicU64>,
     progress: Arc<Progress>,
 }
 
+/// An origin whose URL is that of the import, or a prefix above it.
+#[derive(Clone, Debug)]
+struct EnclosingOrigin {
+    id: OriginId,
+    /// What the keys of the import begin with there.
+    prefix: String,
+}
+
 impl LazyFileMaker {
-    async fn new(client: &Client, source: &ObjectSource, options: &TreeOptions) -> Result<Self> {
-        let (namespace, progress) = (client.namespace().clone(), Arc::clone(&options.progress));
-        Ok(LazyFileMaker { namespace, record: origin_record(source).await?, origin: OnceCell::new(), progress })
+    async fn new(client: &Client, objects: &LazySource, options: &TreeOptions) -> Result<Self> {
+        let record = origin_record(objects.source()).await?;
+        Ok(LazyFileMaker {
+            namespace: client.namespace().clone(),
+            enclosing: enclosing_origins(&record)?,
+            record,
+            origin: OnceCell::new(),
+            check: ImportCheck::new(objects.clone()),
+            fetcher: ObjectFetcher::new(client, objects.source(), options),
+            copying: Semaphore::new(COPIES_MAX),
+            copies: Arc::default(),
+            progress: Arc::clone(&options.progress),
+        })
     }
 
-    async fn create_origin(&self) -> Result<OriginId> {
-        self.namespace.create_origin(self.record.clone()).await.map_err(|error| match error.kind() {
-            ErrorKind::PermissionDenied => error.context("the first lazy import of a URL needs an administrator"),
-            _ => error,
-        })
+    async fn origin(&self) -> Result<EnclosingOrigin> {
+        self.origin.get_or_init(|| Box::pin(self.find_origin())).await.clone()
+    }
+
+    /// Creates the origin. A client that may not do so uses one that an administrator has created.
+    async fn find_origin(&self) -> Result<EnclosingOrigin> {
+        let denied = match self.namespace.create_origin(self.record.clone()).await {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => error,
+            created => return Ok(EnclosingOrigin { id: created?, prefix: String::new() }),
+        };
+        for origin in &self.enclosing {
+            if self.namespace.origin(origin.id).await.if_found()?.is_some() {
+                return Ok(origin.clone());
+            }
+        }
+        Err(denied.context(
+            "the first lazy import of a URL needs an administrator; others can then import that URL and those below it, \
+             with the same endpoint, region and --anonymous",
+        ))
     }
 }
 
+fn enclosing_origins(record: &OriginRecord) -> Result<Vec<EnclosingOrigin>> {
+    let url = ObjectUrl::parse(&record.url)?;
+    let (mut found, mut prefix) = (Vec::new(), String::new());
+    for above in std::iter::successors(Some(url.clone()), ObjectUrl::parent) {
+        // An empty component has no name.
+        if above.join(&prefix) != url.join("") {
+            break;
+        }
+        let text = above.to_string();
+        let bare = text.strip_suffix('/').filter(|bare| !bare.ends_with('/'));
+        let other = bare.map(str::to_owned).or_else(|| (!text.ends_with('/')).then(|| format!("{text}/")));
+        for text in std::iter::once(text).chain(other) {
+            found.push(EnclosingOrigin { id: OriginRecord::new(text, &record.options).id(), prefix: prefix.clone() });
+        }
+        prefix = format!("{}/{prefix}", above.name().unwrap_or_default());
+    }
+    Ok(found)
+}
+
 impl FileMaker for LazyFileMaker {
+    async fn prepare(&self) -> Result<()> {
+        self.origin().await.map(drop)
+    }
+
     /// A file that still needs another origin is replaced, so a second import corrects the URL or the endpoint.
     async fn accepts(&self, there: &DirEntry, object: &ObjectInfo) -> Result<bool> {
         let Some(id) = there.extents.iter().find_map(|extent| OriginObjectId::of(extent.stripe)) else {
             return Ok(true);
         };
-        let needed = self.namespace.origin_objects(&[id].into()).await?.remove(&id);
-        Ok(needed.is_none_or(|needed| needed.origin == self.record.id() && needed.key == object.key))
+        let Some(needed) = self.namespace.origin_objects(&[id].into()).await?.remove(&id) else { return Ok(true) };
+        let has_object = |origin: &EnclosingOrigin| {
+            origin.id == needed.origin && needed.key.strip_prefix(&origin.prefix) == Some(&object.key)
+        };
+        let is_same = needed.origin == self.record.id() && needed.key == object.key;
+        Ok((is_same || self.enclosing.iter().any(has_object)) && self.check.admits_again(object).await)
     }
 
     fn memory_bytes(&self, _: &ObjectInfo) -> u64 {
         0
     }
 
-    async fn content(&self, object: &mut ObjectInfo, _: Profile) -> Result<Result<EntryContent>> {
-        if object.etag.is_empty() && object.size > 0 {
-            let message = "its server sends neither an ETag nor a time, so changes would go unnoticed: \
-                           import it without --lazy";
-            return Ok(Err(Error::new(ErrorKind::InvalidInput, message)));
+    async fn content(&self, object: &mut ObjectInfo, profile: Profile) -> Result<Result<EntryContent>> {
+        let origin = self.origin().await?;
+        match Box::pin(self.check.admit(object)).await {
+            Ok(Delivery::ByParts) => {}
+            // Each part would transfer all bytes before it.
+            Ok(Delivery::OnlyWhole) => {
+                let _turn = self.copying.acquire().await;
+                let content = Box::pin(self.fetcher.content(object, profile)).await?;
+                self.copies.fetch_add(u64::from(content.is_ok()), Relaxed);
+                return Ok(content);
+            }
+            Err(error) => return Ok(Err(error)),
         }
-        let origin = self.origin.get_or_init(|| self.create_origin()).await.clone()?;
-        let mut record = OriginObject::new(origin, &object.key, object.size);
+        let mut record = OriginObject::new(origin.id, origin.prefix + &object.key, object.size);
         (record.etag, record.modified) = (Some(object.etag.clone()), object.modified.map(Into::into));
+        record.version.clone_from(&object.version);
         self.progress.bytes_total.fetch_add(object.size, Relaxed);
         Ok(Ok(EntryContent::Lazy(Box::new(record))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prefixes_above_a_url_enclose_it() {
+        let prefix_in = |url: &str, origin: &str| {
+            let found = enclosing_origins(&OriginRecord::new(url, "")).unwrap();
+            found.into_iter().find(|found| found.id == OriginRecord::new(origin, "").id()).map(|found| found.prefix)
+        };
+        for (origin, prefix) in [("s3://b/x/y/", ""), ("s3://b/x", "y/"), ("s3://b/x/", "y/"), ("s3://b", "x/y/")] {
+            assert_eq!(prefix_in("s3://b/x/y", origin).as_deref(), Some(prefix), "{origin}");
+        }
+        assert_eq!(prefix_in("http://h/x/a%20b/", "http://h/").as_deref(), Some("x/a b/"));
+        assert_eq!([prefix_in("s3://b/xy", "s3://b/x"), prefix_in("s3://b/x//y", "s3://b/x")], [None, None]);
     }
 }

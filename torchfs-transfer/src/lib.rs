@@ -26,6 +26,7 @@ mod exclusions;
 mod fetch_plan;
 mod get;
 mod import;
+mod import_check;
 mod local_file;
 mod local_tree;
 mod objects;

@@ -10,6 +10,8 @@ use tokio::runtime::Runtime;
 use torchfs_objects::testing::{MockHub, TestProxy, TestServer};
 use torchfs_tests::{Cluster, CommandOutput, Mount, fuse_or_skip, run, wait_until};
 
+mod origins;
+
 const URL: &str = "s3://bucket/train";
 
 /// A small cluster, and MinIO behind a proxy.

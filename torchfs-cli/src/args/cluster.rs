@@ -136,7 +136,7 @@ pub struct FsckArgs {
     /// File, or directory with all files below it [default: all files]
     #[arg(value_name = "PATH")]
     pub path: Option<OsString>,
-    /// Read all shards and verify them. Takes as long as reading the files
+    /// Read all shards and verify them, and ask the origins of lazy files for their objects. Takes as long as reading the files
     #[arg(long)]
     pub read_data: bool,
     /// Print a line of JSON for each affected file, and one for the totals

@@ -23,7 +23,7 @@ pub struct ImportArgs {
     /// Create only the names, and fetch the bytes of a file when it is read
     #[arg(long)]
     pub lazy: bool,
-    /// Store all bytes below DIR that are only at their origin. With a URL, it implies --lazy
+    /// Store all bytes below DIR that are only at their origin, also of earlier versions. With a URL, it implies --lazy
     #[arg(long, conflicts_with = "dry_run")]
     pub fill: bool,
     /// Delete what DIR has and URL does not have

@@ -68,6 +68,9 @@ fn write_finding(out: &mut impl Write, nodes: &[NodeRecord], finding: &FileFindi
     for (&(node, fault), &shards) in &finding.faults {
         writeln!(out, "  {}: {} {fault}", node_name(nodes, node), counted(shards, "shard", "shards"))?;
     }
+    if let Some(fault) = &finding.origin_fault {
+        writeln!(out, "  {}", printable(fault.as_bytes()))?;
+    }
     writeln!(out, "  repair: {}", finding.remedy)
 }
 
@@ -87,6 +90,12 @@ fn write_totals(out: &mut impl Write, nodes: &[NodeRecord], report: &FsckReport,
         writeln!(out, "{line}")?;
     }
     let affected = match report.affected_files {
+        0 if depth == CheckDepth::Data && report.origin_files > 0 => {
+            "the stored bytes are whole, and the origins deliver the imported objects".to_owned()
+        }
+        0 if report.origin_files > 0 => {
+            "no shard is missing; --read-data also verifies the content and asks the origins".to_owned()
+        }
         0 if depth == CheckDepth::Data => "all of them whole".to_owned(),
         0 => "no shard is missing; --read-data also verifies the content".to_owned(),
         affected => format!("{} not whole", counted(affected, "is", "are")),

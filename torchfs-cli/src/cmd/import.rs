@@ -6,14 +6,15 @@ use super::sync::{ReportStyle, beside_url, report_failures, report_json, show_re
 use super::{CLEANUP_DEADLINE, connect, program};
 use crate::args::{GlobalArgs, ImportArgs, RemotePath, SyncPaths};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, json, shell_quoted};
+use crate::output::{self, counted, json, shell_quoted};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use serde::Serialize;
 use std::io::Write;
 use std::sync::Arc;
+use torchfs_core::messages::split_hint;
 use torchfs_core::meta::Name;
-use torchfs_core::{Client, Progress};
+use torchfs_core::{Client, ErrorKind, Progress};
 use torchfs_objects::{ObjectSource, ObjectUrl};
 use torchfs_transfer::{Exclusions, ObjectReport, SyncOptions, TreeOptions};
 use torchfs_transfer::{import_lazy, import_object_lazy, put_object, sync_from_objects};
@@ -26,6 +27,11 @@ struct ImportJson {
     filled_files: u64,
     filled_bytes: u64,
     fill_failed: usize,
+    /// Earlier versions that were filled, and those that could not be.
+    filled_versions: u64,
+    unfilled_versions: usize,
+    /// Objects of a lazy import that were copied, because their server has no ranges.
+    copied_at_once: u64,
 }
 
 /// A running `import`.
@@ -69,12 +75,18 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs, stop: &mut StopSignals) 
 impl ImportRun<'_> {
     /// Objects that cannot be imported do not keep the others from being filled.
     async fn run(&mut self, url: Option<ObjectUrl>, summary: Summary) -> CommandResult {
-        let mut outcome = Ok(());
+        let (mut outcome, mut needs_fill) = (Ok(()), self.args.fill);
         if let Some(url) = url {
-            let (source, report) = self.import(&url).await?;
+            let is_new =
+                self.client.stat(&self.directory).await.is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            let imported = self.import(&url).await;
+            let is_refused = imported.as_ref().map_or(true, |(_, report)| !report.sync.copied.failed.is_empty());
+            // It stays if it has entries.
+            needs_fill &= !(is_new && is_refused && self.client.rmdir(&self.directory).await.is_ok());
+            let (source, report) = imported?;
             outcome = self.show(source, report, summary);
         }
-        if self.args.fill {
+        if needs_fill {
             let filled = self.fill().await?;
             outcome = outcome.and(filled);
         }
@@ -118,12 +130,18 @@ impl ImportRun<'_> {
 
     fn show(&mut self, source: ObjectUrl, report: ObjectReport, summary: Summary) -> CommandResult {
         let (args, paths) = (self.args, SyncPaths::FromObjects { source, target: self.directory.clone() });
+        self.json.copied_at_once = report.copied_at_once;
+        if report.copied_at_once > 0 {
+            let objects = counted(report.copied_at_once, "large object was", "large objects were");
+            summary.show(format_args!("{objects} copied now, because the server ignores requests for ranges"));
+        }
         if args.json {
             let fields = serde_json::to_value(report_json(&report, args.dry_run));
             self.json.imported = Some(fields.map_err(std::io::Error::from)?);
             return report_failures("import", report.sync, &paths);
         }
-        let leaves_bytes = args.lazy && !args.fill && !args.dry_run && report.sync.copied.bytes > 0;
+        let has_lazy_files = report.sync.copied.bytes > 0 && report.sync.copied.files > report.copied_at_once;
+        let leaves_bytes = args.lazy && !args.fill && !args.dry_run && has_lazy_files;
         let style =
             ReportStyle { command: "import", is_json: false, is_dry_run: args.dry_run, is_quiet: self.global.quiet };
         let shown = show_report(report, &paths, summary, style);
@@ -140,7 +158,9 @@ impl ImportRun<'_> {
         let summary = Summary::start(self.global).unless_json(self.args.json);
         let bar = ProgressDisplay::start("fill", self.progress.clone(), self.global);
         let report = self.client.fill_tree(&self.directory, self.progress.clone()).await?;
+        let versions = self.client.fill_versions(&self.directory, self.progress.clone()).await?;
         drop(bar);
+        (self.json.filled_versions, self.json.unfilled_versions) = (versions.files, versions.failed.len());
         (self.json.filled_files, self.json.filled_bytes) = (report.files, report.bytes);
         self.json.fill_failed = report.failed.len();
         let mut results = BatchResult::new("import");
@@ -148,6 +168,15 @@ impl ImportRun<'_> {
             results.note(Err(CommandError::from(error).context(path)))?;
         }
         summary.show(format_args!("filled {} below {}", summary.text(report.files, report.bytes), self.directory));
+        let count = |versions| counted(versions, "earlier version", "earlier versions");
+        if versions.files > 0 {
+            summary.show(format_args!("filled {}, {}", count(versions.files), output::size_text(versions.bytes)));
+        }
+        // They are no failure: a repeated import leaves versions whose objects or endpoints are gone.
+        if let Some((path, error)) = versions.failed.first() {
+            let (count, cause) = (count(versions.failed.len() as u64), split_hint(error).0);
+            summary.show(format_args!("could not fill {count}, such as one of {path}: {cause}"));
+        }
         Ok(results.finish())
     }
 }

@@ -271,6 +271,8 @@ pub fn finding(finding: FileFinding) -> impl Serialize {
         shards: faults.collect::<Vec<_>>(),
         /// What repairs the file.
         repair: finding.remedy,
+        /// Why the bytes at the origin of a lazy import cannot be read, or null.
+        origin_fault: finding.origin_fault,
     }
 }
 

@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::layout::{Extent, Stripe};
-use crate::meta::{FileKind, StripeCondition};
+use crate::meta::{FileKind, OriginObjectId, StripeCondition};
 use crate::namespace::origin_bytes;
 use crate::namespace::walk::{TreePage, TreePages};
 use crate::remote_path::RemotePath;
@@ -20,6 +20,8 @@ pub(super) struct StoredPage {
     pub stripes: Vec<Stripe>,
     /// For each file, the bytes that exist only at an origin.
     pub origin_bytes: Vec<u64>,
+    /// For each file, the object that has these bytes.
+    pub origin_objects: Vec<Option<OriginObjectId>>,
 }
 
 /// A file, or all files below a directory.
@@ -41,7 +43,13 @@ impl StoredFiles {
                 let (_, content) = client.namespace().open(attr.ino).await?;
                 let files = vec![(path, stripes_of(&content.extents))];
                 let origin_bytes = vec![origin_bytes(&content.extents)];
-                Ok(StoredFiles::File(Some(StoredPage { files, stripes: content.stripes, origin_bytes })))
+                let origin_objects = vec![object_of(&content.extents)];
+                Ok(StoredFiles::File(Some(StoredPage {
+                    files,
+                    stripes: content.stripes,
+                    origin_bytes,
+                    origin_objects,
+                })))
             }
             _ => Err(Error::new(ErrorKind::InvalidInput, format!("{path}: is neither a file nor a directory"))),
         }
@@ -55,11 +63,16 @@ impl StoredFiles {
         Ok(page.map(|TreePage { directory, listing, .. }| {
             let files = listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File);
             let origin_bytes = files.clone().map(|entry| origin_bytes(&entry.extents)).collect();
+            let origin_objects = files.clone().map(|entry| object_of(&entry.extents)).collect();
             let files =
                 files.map(|entry| (directory.join(entry.name.as_bytes()), stripes_of(&entry.extents))).collect();
-            StoredPage { files, stripes: listing.stripes, origin_bytes }
+            StoredPage { files, stripes: listing.stripes, origin_bytes, origin_objects }
         }))
     }
+}
+
+fn object_of(extents: &[Extent]) -> Option<OriginObjectId> {
+    extents.iter().find_map(|extent| OriginObjectId::of(extent.stripe))
 }
 
 fn stripes_of(extents: &[Extent]) -> BTreeSet<StripeId> {

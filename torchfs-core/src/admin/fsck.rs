@@ -1,4 +1,5 @@
-//! [`fsck`]: finds files whose shards are missing, damaged or misplaced, and says what repairs them. It changes nothing.
+//! [`fsck`]: finds files whose shards are missing, damaged or misplaced, or whose objects cannot be read, and says what
+//! repairs them. It changes nothing.
 
 use super::assessment::Verdict;
 use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededShards};
@@ -6,21 +7,25 @@ use super::faults::ShardFault;
 use super::files::StoredFiles;
 use super::repair_status::{self, of_node};
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::messages::duration_text;
-use crate::meta::{NodeRecord, RepairStatus, StripeCondition};
+use crate::messages::{duration_text, split_hint};
+use crate::meta::{NodeRecord, OriginObjectId, RepairStatus, StripeCondition};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
 use crate::text::shell_quoted_bytes;
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+/// Objects of lazy files that are checked at a time.
+const OBJECTS_MAX: usize = 256;
+
 /// Begins to compare a file, or all files below a directory, with what the storage nodes have. `progress` counts the files
-/// and the bytes that are read.
+/// and the bytes that are read. With [`CheckDepth::Data`], the origins of lazy files are asked for their objects.
 ///
 /// # Errors
 /// `NotFound`; `InvalidInput` for a special file.
@@ -35,6 +40,7 @@ pub async fn fsck(
         repair: repair_status::find(client).await.unwrap_or_default(),
         pages: StoredFiles::below(client, path.as_ref()).await?,
         is_root: RemotePath::new(path.as_ref()).bytes() == b"/",
+        origins: (depth == CheckDepth::Data).then(|| client.clone()),
         progress,
         found: VecDeque::new(),
         report: FsckReport::default(),
@@ -48,6 +54,8 @@ pub struct FileSystemCheck {
     repair: RepairStatus,
     pages: StoredFiles,
     is_root: bool,
+    /// The client that asks origins, if they are checked.
+    origins: Option<Client>,
     progress: Arc<Progress>,
     found: VecDeque<FileFinding>,
     report: FsckReport,
@@ -63,7 +71,8 @@ pub struct FsckReport {
     pub checked_files: u64,
     /// The number of files that are not whole.
     pub affected_files: u64,
-    /// The number of files of which some or all bytes exist only at the origin of a lazy import, which is not checked.
+    /// The number of files of which some or all bytes exist only at the origin of a lazy import. Only
+    /// [`CheckDepth::Data`] checks them.
     pub origin_files: u64,
     /// These bytes.
     pub origin_bytes: u64,
@@ -79,7 +88,7 @@ pub struct FsckReport {
 pub struct FileFinding {
     /// The path.
     pub path: RemotePath,
-    /// The worst condition of its stripes: `Degraded`, `Unavailable` or `Lost`.
+    /// The worst condition of its stripes and its object: `Degraded`, `Unavailable` or `Lost`.
     pub condition: StripeCondition,
     /// Further storage nodes that may fail with the file still readable.
     pub failures_tolerated: u32,
@@ -87,6 +96,8 @@ pub struct FileFinding {
     pub faults: BTreeMap<(NodeId, ShardFault), u64>,
     /// What repairs the file, in one sentence.
     pub remedy: String,
+    /// Why the bytes that are only at its origin cannot be read.
+    pub origin_fault: Option<String>,
 }
 
 impl FileSystemCheck {
@@ -101,13 +112,19 @@ impl FileSystemCheck {
             let files = page.files.len() as u64;
             self.progress.files_total.fetch_add(files, Relaxed);
             let findings = self.comparison.check(&page.stripes).await?;
+            let origin_errors = self.check_objects(&page.origin_objects).await?;
             self.progress.files.fetch_add(files, Relaxed);
             self.report.checked_files += files;
             self.report.origin_files += page.origin_bytes.iter().filter(|bytes| **bytes > 0).count() as u64;
             self.report.origin_bytes += page.origin_bytes.iter().sum::<u64>();
-            for (path, stripes) in page.files {
+            for ((path, stripes), origin_error) in page.files.into_iter().zip(origin_errors) {
                 let stripes: Vec<_> = stripes.iter().filter_map(|stripe| findings.get(stripe)).collect();
-                let Some(finding) = FileFinding::of(path, &stripes, &self.repair) else { continue };
+                let of_stripes = FileFinding::of(&path, &stripes, &self.repair);
+                let finding = match origin_error {
+                    Some(error) => Some(FileFinding::of_origin(path, &error, of_stripes)),
+                    None => of_stripes,
+                };
+                let Some(finding) = finding else { continue };
                 self.report.affected_files += 1;
                 self.report.verdict = self.report.verdict.max(match finding.condition {
                     StripeCondition::Lost => Verdict::DataLoss,
@@ -118,6 +135,20 @@ impl FileSystemCheck {
             }
         }
         Ok(self.found.pop_front())
+    }
+
+    /// For each file, the error that a read of its object has.
+    async fn check_objects(&self, objects: &[Option<OriginObjectId>]) -> Result<Vec<Option<Error>>> {
+        let Some(client) = &self.origins else { return Ok(vec![None; objects.len()]) };
+        let check = |object: Option<OriginObjectId>| {
+            async move {
+                let Some(object) = object else { return Ok(None) };
+                client.content().origins().check(object).await.map(Result::err)
+            }
+            .boxed()
+        };
+        let checks: Vec<_> = objects.iter().copied().map(check).collect();
+        stream::iter(checks).buffered(OBJECTS_MAX).try_collect().await
     }
 
     /// The storage nodes at the beginning of the check.
@@ -138,7 +169,7 @@ impl FileSystemCheck {
 }
 
 impl FileFinding {
-    fn of(path: RemotePath, stripes: &[&StripeFinding], repair: &RepairStatus) -> Option<Self> {
+    fn of(path: &RemotePath, stripes: &[&StripeFinding], repair: &RepairStatus) -> Option<Self> {
         let redundancies = stripes.iter().map(|found| found.redundancy);
         let worst = redundancies.max_by_key(|found| (found.condition, Reverse(found.failures_tolerated)))?;
         let mut faults = BTreeMap::new();
@@ -159,12 +190,28 @@ impl FileFinding {
             _ => "two shards are on one node, or one is on none: moved once enough storage nodes are up".to_owned(),
         };
         Some(FileFinding {
-            path,
+            path: path.clone(),
             condition: worst.condition,
             failures_tolerated: worst.failures_tolerated,
             faults,
             remedy,
+            origin_fault: None,
         })
+    }
+
+    /// The finding for a file whose object cannot be read. Its stripes may have a worse one.
+    fn of_origin(path: RemotePath, error: &Error, of_stripes: Option<Self>) -> Self {
+        let is_lost = error.kind() == ErrorKind::DataLoss;
+        let condition = if is_lost { StripeCondition::Lost } else { StripeCondition::Unavailable };
+        let (fault, hint) = split_hint(error);
+        let (origin_fault, remedy) = (Some(fault), hint.unwrap_or("correct this, and check again").to_owned());
+        match of_stripes {
+            Some(worse) if worse.condition > condition => FileFinding { origin_fault, ..worse },
+            other => {
+                let faults = other.map(|finding| finding.faults).unwrap_or_default();
+                FileFinding { path, condition, failures_tolerated: 0, faults, remedy, origin_fault }
+            }
+        }
     }
 }
 

@@ -1,13 +1,14 @@
 //! Filling on request: stores the bytes of lazily imported files that are only at their origin.
 
-use super::{Client, File};
+use super::{Client, File, ListedVersion, VersionDepth};
 use crate::content::{FileContent, FileRange, ListedStripes, OriginPart};
-use crate::error::{Context, Error, ErrorKind, Result};
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::FileKind;
 use crate::namespace::walk::{TreePage, TreePages};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
+use futures::future::join_all;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::HashSet;
 use std::ops::Range;
@@ -28,6 +29,9 @@ const PARTS_MAX: usize = 16;
 
 /// After this many consecutive failures, the origin or the cluster counts as unavailable.
 const FAILURES_MAX: usize = 64;
+
+/// Earlier versions whose extents are asked for at a time.
+const QUERIES_MAX: usize = 64;
 
 /// Attempts to fill a file that other clients change meanwhile.
 const ATTEMPTS_MAX: usize = 3;
@@ -95,8 +99,7 @@ impl Client {
     pub async fn fill_tree(&self, path: impl AsRef<[u8]>, progress: Arc<Progress>) -> Result<FillReport> {
         let path = RemotePath::new(path.as_ref());
         let attr = self.stat(&path).await?;
-        let (running, linked, report) = Default::default();
-        let mut fill = TreeFill { client: self, progress, running, large: 0, linked, failures: 0, report };
+        let mut fill = TreeFill::new(self, progress);
         if attr.kind == FileKind::File {
             fill.add(path, &self.content().open(attr.ino).await?).await?;
         } else {
@@ -108,8 +111,25 @@ impl Client {
                 }
             }
         }
-        while !fill.running.is_empty() {
-            fill.finish_one().await?;
+        fill.finish().await?;
+        Ok(fill.report)
+    }
+
+    /// Like [`Client::fill_tree`], for the [earlier versions](Client::list_versions) at and below a path.
+    ///
+    /// # Errors
+    /// Errors of metadata. If many versions in a row fail, the last failure in the report has ended the call.
+    pub async fn fill_versions(&self, path: impl AsRef<[u8]>, progress: Arc<Progress>) -> Result<FillReport> {
+        // The listing takes a query for each file.
+        if self.meta().retained_totals().await?.versions == 0 {
+            return Ok(FillReport::default());
+        }
+        let path = RemotePath::new(path.as_ref());
+        let mut versions = self.list_versions(&path, VersionDepth::Tree).await?;
+        versions.retain(|listed| listed.version.attr.kind == FileKind::File && listed.version.attr.allocated > 0);
+        let mut fill = TreeFill::new(self, progress);
+        if let Err(error) = fill.fill_versions(&versions).await {
+            fill.report.failed.push((path, error));
         }
         Ok(fill.report)
     }
@@ -159,7 +179,32 @@ struct FillingFile {
     is_large: bool,
 }
 
-impl TreeFill<'_> {
+impl<'a> TreeFill<'a> {
+    fn new(client: &'a Client, progress: Arc<Progress>) -> Self {
+        let (running, linked, report) = Default::default();
+        TreeFill { client, progress, running, large: 0, linked, failures: 0, report }
+    }
+
+    async fn fill_versions(&mut self, versions: &[ListedVersion]) -> Result<()> {
+        let content = self.client.content();
+        for versions in versions.chunks(QUERIES_MAX) {
+            let files: Vec<_> = versions.iter().map(|listed| content.open(listed.version.attr.ino)).collect();
+            for (listed, file) in versions.iter().zip(join_all(files).await) {
+                if let Some(file) = file.if_found()? {
+                    self.add(listed.path.clone(), &file).await?;
+                }
+            }
+        }
+        self.finish().await
+    }
+
+    async fn finish(&mut self) -> Result<()> {
+        while !self.running.is_empty() {
+            self.finish_one().await?;
+        }
+        Ok(())
+    }
+
     async fn add(&mut self, path: RemotePath, file: &FileContent) -> Result<()> {
         let (bytes, ino) = (file.origin_bytes(), file.attr.ino);
         if bytes == 0 || (file.attr.nlink > 1 && !self.linked.insert(ino)) {

@@ -20,8 +20,8 @@ pub(crate) enum Location {
     Origin(OriginPart),
 }
 
-/// An [`OriginPart`] lies between two multiples of this: a full stripe of the default profile.
-pub(super) const ORIGIN_PART_BYTES: u64 = 16 << 20;
+/// A part of a lazy file lies between two multiples of this: a full stripe of the default profile.
+pub const ORIGIN_PART_BYTES: u64 = 16 << 20;
 
 /// The bytes of a lazy file that are fetched and stored together.
 #[derive(Clone, Debug)]

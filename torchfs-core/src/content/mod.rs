@@ -26,6 +26,8 @@ mod sharing;
 pub(crate) use file_content::Provenance;
 pub use file_content::{FileContent, ListedStripes};
 pub use location::FileRange;
+#[doc(hidden)]
+pub use location::ORIGIN_PART_BYTES;
 pub(crate) use location::{Location, OriginPart};
 pub use origin_objects::origin_record;
 pub use origin_parts::OriginStats;

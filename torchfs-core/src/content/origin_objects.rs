@@ -2,6 +2,7 @@
 //!
 //! It holds only [`ObjectSource`]s, which cannot write or delete.
 
+use super::location::ORIGIN_PART_BYTES;
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::messages::hinted;
@@ -14,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use torchfs_objects::{Access, ObjectInfo, ObjectSource, ObjectUrl};
+use torchfs_objects::{Access, LazySource, ObjectInfo, ObjectSource, ObjectUrl};
 
 /// The record with which all clients reach the objects of a source. It has nothing about credentials, except that none
 /// are needed.
@@ -49,9 +50,9 @@ pub(super) struct OriginObjects {
 /// An origin that this client has opened.
 #[derive(Clone, Debug)]
 struct OriginSource {
-    objects: ObjectSource,
-    /// Whether its import had no credentials on purpose. No reader sends any then.
-    is_anonymous: bool,
+    objects: LazySource,
+    /// The options of its import. If that was anonymous, no reader sends credentials.
+    place: Arc<Access>,
 }
 
 impl OriginObjects {
@@ -75,14 +76,24 @@ impl OriginObjects {
     }
 
     pub async fn url(&self, object: &OriginObject) -> Result<String> {
-        Ok(self.source(object.origin).await?.objects.url().join(&object.key).to_string())
+        Ok(self.source(object.origin).await?.objects.source().url().join(&object.key).to_string())
     }
 
     /// Reads bytes of the version of the object that was imported.
     pub async fn read(&self, object: &OriginObject, range: Range<u64>) -> Result<Bytes> {
         let source = self.source(object.origin).await?;
-        let version = ObjectInfo::new(&object.key, object.size, object.etag.clone().unwrap_or_default());
-        source.objects.read(&version, range).await.map_err(|error| explained(&error, &source))
+        source.objects.read(&imported_version(object), range).await.map_err(|error| source.explained(&error, object))
+    }
+
+    /// Finds out whether reads of the object succeed, without fetching it.
+    pub async fn check(&self, object: &OriginObject) -> Result<()> {
+        let source = self.source(object.origin).await?;
+        source
+            .objects
+            .check(&imported_version(object))
+            .await
+            .map(drop)
+            .map_err(|error| source.explained(&error, object))
     }
 
     async fn source(&self, id: OriginId) -> Result<OriginSource> {
@@ -91,36 +102,64 @@ impl OriginObjects {
             let record = self.session.origin(id).await?;
             let unknown = |error| Error::caused(ErrorKind::Protocol, format!("the options of {}", record.url), error);
             let place: Access = serde_json::from_str(&record.options).map_err(unknown)?;
-            let (is_anonymous, access) = (place.anonymous, with_place_of(self.access.clone(), place));
+            let access = with_place_of(self.access.clone(), place.clone());
             let objects = ObjectSource::open(&ObjectUrl::parse(&record.url)?, &access);
-            objects.map(|objects| OriginSource { objects, is_anonymous })
+            objects.map(|objects| OriginSource {
+                objects: LazySource::new(&objects, ORIGIN_PART_BYTES),
+                place: Arc::new(place),
+            })
         };
         source.get_or_try_init(open).await.cloned()
     }
 }
 
-/// Adds the remedy to an error of an origin. The kinds of the origin would blame the file or the cluster: a missing
-/// file, moved content, or storage nodes to wait for.
-fn explained(error: &Error, origin: &OriginSource) -> Error {
-    // An origin does not record its directories, and files can be moved.
-    let url = shell_quoted(origin.objects.url().to_string());
-    let repeat = format!("repeat `torchfs import --lazy {url}` with its directory");
-    let reverts = "that also reverts files that were changed in TorchFS, which --dry-run lists";
-    let (kind, remedy) = match error.kind() {
-        ErrorKind::Stale | ErrorKind::NotFound => {
-            (ErrorKind::DataLoss, format!("{repeat}, and with --delete for deleted objects; {reverts}"))
-        }
-        ErrorKind::PermissionDenied if origin.is_anonymous => {
-            (ErrorKind::PermissionDenied, format!("{repeat}, with credentials and without --anonymous; {reverts}"))
-        }
-        ErrorKind::PermissionDenied => {
-            let remedy = "start this mount, agent or command with credentials for the origin, \
-                          or store its directory with `torchfs import --fill` on a machine that has them";
-            (ErrorKind::PermissionDenied, remedy.to_owned())
-        }
-        _ => (ErrorKind::Io, "read it again when this machine reaches the origin".to_owned()),
-    };
-    hinted(Error::new(kind, format!("the file is only at its origin: {error}")), remedy)
+fn imported_version(object: &OriginObject) -> ObjectInfo {
+    let mut version = ObjectInfo::new(&object.key, object.size, object.etag.clone().unwrap_or_default());
+    version.version.clone_from(&object.version);
+    version
+}
+
+impl OriginSource {
+    /// Adds the remedy to an error of the origin. Its kinds would blame the file or the cluster: a missing file, moved
+    /// content, or storage nodes to wait for.
+    fn explained(&self, error: &Error, object: &OriginObject) -> Error {
+        let command = import_command(self.objects.source().url(), &self.place, &object.key);
+        // An origin does not record its directories, files can be moved, and an import may cover a part of it.
+        let repeat = |flag| format!("repeat the import, such as `{command}{flag} DIR` if DIR has all of that URL");
+        let reverts = "that also reverts files that were changed in TorchFS, which --dry-run lists";
+        let (kind, remedy) = match error.kind() {
+            ErrorKind::Stale | ErrorKind::NotFound => {
+                let repeat = repeat(if self.place.anonymous { " --anonymous" } else { "" });
+                (ErrorKind::DataLoss, format!("{repeat}, and with --delete for deleted objects; {reverts}"))
+            }
+            ErrorKind::PermissionDenied if self.place.anonymous => {
+                let repeat = repeat("");
+                (ErrorKind::PermissionDenied, format!("{repeat}, with credentials and without --anonymous; {reverts}"))
+            }
+            ErrorKind::PermissionDenied => {
+                let remedy = "start this mount, agent or command with credentials for the origin, \
+                              or store its directory with `torchfs import --fill` on a machine that has them";
+                (ErrorKind::PermissionDenied, remedy.to_owned())
+            }
+            kind if kind.is_transient() => {
+                (ErrorKind::Io, "read it again when this machine reaches the origin".to_owned())
+            }
+            _ => (ErrorKind::Io, "read it again when the origin delivers the object".to_owned()),
+        };
+        hinted(Error::new(kind, format!("the file is only at its origin: {error}")), remedy)
+    }
+}
+
+/// The command that imports an origin from the same server, without its directory.
+fn import_command(url: &ObjectUrl, place: &Access, key: &str) -> String {
+    // A web server has no listing.
+    let url = if url.to_string().starts_with("http") { url.join(key) } else { url.clone() };
+    let mut command = format!("torchfs import --lazy {}", shell_quoted(url.to_string()));
+    let flags = [("--endpoint", &place.endpoint), ("--region", &place.region), ("--azure-account", &place.account)];
+    for (flag, value) in flags {
+        command.extend(value.iter().map(|value| format!(" {flag} {}", shell_quoted(value))));
+    }
+    command
 }
 
 #[cfg(test)]

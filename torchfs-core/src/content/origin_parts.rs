@@ -205,6 +205,12 @@ impl OriginParts {
         self.shared.objects.url(&object).await.map(Some)
     }
 
+    /// Finds out whether an object can be read. One that no file needs any more passes.
+    pub async fn check(&self, id: OriginObjectId) -> Result<Result<()>> {
+        let Some(object) = self.shared.objects.find(id).await? else { return Ok(Ok(())) };
+        Ok(self.shared.objects.check(&object).await)
+    }
+
     /// Returns some bytes of a part.
     pub(super) async fn read(&self, part: &OriginPart, wanted: Range<u64>) -> Result<PartContent> {
         let (mut pending, is_paused) = {

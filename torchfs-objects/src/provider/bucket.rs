@@ -6,13 +6,15 @@ use crate::credentials::aws::AwsSigner;
 use crate::credentials::azure::AzureSigner;
 use crate::credentials::google::GoogleSigner;
 use crate::object_url::{Cloud, ObjectUrl, encode_component, encode_path};
-use crate::transport::{Connections, HttpTransport, RequestSigner, header, new_request};
+use crate::transport::{Connections, HttpTransport, RequestSigner, header, new_request, parse_uri};
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, Method};
 use object_store::client::HttpRequest;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_protocol::{ErrorKind, Result};
 
+#[derive(Clone)]
 pub(crate) struct BucketProvider {
     url: ObjectUrl,
     access: Access,
@@ -21,8 +23,11 @@ pub(crate) struct BucketProvider {
     pub(crate) bucket_url: String,
     pub(crate) signer: CloudSigner,
     pub(crate) transport: Arc<HttpTransport>,
+    /// Whether listings ask for versions. The first refusal ends that.
+    lists_versions: Arc<AtomicBool>,
 }
 
+#[derive(Clone)]
 pub(crate) enum CloudSigner {
     S3(Arc<AwsSigner>),
     Google(Arc<GoogleSigner>),
@@ -55,6 +60,7 @@ impl BucketProvider {
             bucket_url,
             signer,
             transport,
+            lists_versions: Arc::default(),
         })
     }
 
@@ -62,6 +68,15 @@ impl BucketProvider {
         let key = format!("{}{key}", self.prefix);
         check_addressable(&key)?;
         new_request(method, &format!("{}/{}", self.bucket_url, encode_path(&key)))
+    }
+
+    /// Lists the present versions with their ids.
+    async fn version_page(&self, cursor: Option<&str>) -> Result<ObjectPage> {
+        let (prefix, markers) = (self.prefix.clone(), cursor.unwrap_or_default());
+        let url =
+            format!("{}?versions=&encoding-type=url&prefix={}{markers}", self.bucket_url, encode_component(&prefix));
+        let (_, document) = self.transport.document(&new_request(Method::GET, &url)?).await?;
+        super::parse_page(move || bucket_page::parse_s3_versions(&document, &prefix)).await
     }
 
     fn endpoint(&self) -> String {
@@ -80,6 +95,16 @@ impl ObjectProvider for BucketProvider {
     }
 
     async fn page(&self, cursor: Option<&str>) -> Result<ObjectPage> {
+        if self.lists_versions.load(Ordering::Relaxed) {
+            match Box::pin(self.version_page(cursor)).await {
+                // It needs a permission of its own, and not all servers have it. Headers then tell the ids.
+                Err(error) if cursor.is_none() && error.kind() != ErrorKind::Timeout => {
+                    tracing::debug!(%error, "the bucket lists no versions");
+                    self.lists_versions.store(false, Ordering::Relaxed);
+                }
+                page => return page,
+            }
+        }
         let (query, cursor_name, parse): (_, _, fn(&[u8], &str) -> Result<ObjectPage>) = match self.signer {
             // Later pages have 5,000 objects. A smaller first one arrives sooner.
             CloudSigner::Azure(_) if cursor.is_none() => {
@@ -118,6 +143,22 @@ impl ObjectProvider for BucketProvider {
             request.headers_mut().insert(http::header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
         Ok(request)
+    }
+
+    /// The ordinary listings of Google and Azure have the ids.
+    fn with_version_ids(&self) -> Option<Arc<dyn ObjectProvider>> {
+        let CloudSigner::S3(_) = self.signer else { return None };
+        Some(Arc::new(BucketProvider { lists_versions: Arc::new(AtomicBool::new(true)), ..self.clone() }))
+    }
+
+    fn select_version(&self, request: &mut HttpRequest, id: &str) -> Result<()> {
+        let name = match self.signer {
+            CloudSigner::S3(_) => "versionId",
+            CloudSigner::Google(_) => "generation",
+            CloudSigner::Azure(_) => "versionid",
+        };
+        *request.uri_mut() = parse_uri(&format!("{}?{name}={}", request.uri(), encode_component(id)))?;
+        Ok(())
     }
 
     fn etag(&self, headers: &HeaderMap) -> Option<String> {

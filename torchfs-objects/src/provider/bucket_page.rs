@@ -3,6 +3,7 @@
 
 use super::{ObjectPage, bare_etag, relative_key};
 use crate::object_info::ObjectInfo;
+use crate::object_url::encode_component;
 use crate::transport::http_time;
 use crate::xml::{self, XmlElement};
 use percent_encoding::percent_decode_str;
@@ -15,52 +16,80 @@ struct ListedFields {
     size: Option<u64>,
     modified: Option<std::time::SystemTime>,
     etag: String,
+    version: Option<String>,
+    is_archived: bool,
     is_directory: bool,
+    /// A newer version or a delete marker hides it.
+    is_outdated: bool,
 }
 
 impl ListedFields {
     fn finish(&mut self) -> Result<ObjectInfo> {
-        let ListedFields { key: Some(mut key), size: Some(size), modified, etag, is_directory } = std::mem::take(self)
-        else {
+        let ListedFields { key, size, modified, etag, version, is_archived, is_directory, .. } = std::mem::take(self);
+        let (Some(mut key), Some(size)) = (key, size) else {
             return Err(incomplete("an object has no key or no size"));
         };
         if is_directory && !key.ends_with('/') {
             key.push('/');
         }
-        Ok(ObjectInfo { key, size, modified, etag })
+        Ok(ObjectInfo { modified, version, is_archived, ..ObjectInfo::new(key, size, etag) })
     }
 }
 
 /// Parses the answer to ListObjectsV2 of S3 or Google.
 pub(super) fn parse_s3(document: &[u8], prefix: &str) -> Result<ObjectPage> {
+    parse_s3_listing(document, prefix, "ListBucketResult")
+}
+
+/// Parses the answer to ListObjectVersions, and keeps the present versions. The cursor is a part of a query.
+pub(super) fn parse_s3_versions(document: &[u8], prefix: &str) -> Result<ObjectPage> {
+    parse_s3_listing(document, prefix, "ListVersionsResult")
+}
+
+fn parse_s3_listing(document: &[u8], prefix: &str, root: &str) -> Result<ObjectPage> {
     let (mut page, mut fields) = (ObjectPage::default(), ListedFields::default());
     let (mut is_truncated, mut is_encoded) = (None, false);
+    let (mut key_marker, mut version_marker) = (String::new(), String::new());
     xml::walk(document, |element| {
-        match below_root(element, "ListBucketResult")? {
-            ["Contents", "Key"] => fields.key = Some(element.text()?),
-            ["Contents", "Size"] => fields.size = element.text()?.parse().ok(),
-            ["Contents", "ETag"] => fields.etag = bare_etag(&element.text()?),
-            ["Contents", "LastModified"] => {
-                fields.modified = chrono::DateTime::parse_from_rfc3339(&element.text()?).ok().map(Into::into);
-            }
-            ["Contents"] => page.objects.push(fields.finish()?),
+        match below_root(element, root)? {
+            ["Contents" | "Version", field] => match *field {
+                "Key" => fields.key = Some(element.text()?),
+                "Size" => fields.size = element.text()?.parse().ok(),
+                "ETag" => fields.etag = bare_etag(&element.text()?),
+                "LastModified" => {
+                    fields.modified = chrono::DateTime::parse_from_rfc3339(&element.text()?).ok().map(Into::into);
+                }
+                "StorageClass" => fields.is_archived = matches!(element.text()?.as_str(), "GLACIER" | "DEEP_ARCHIVE"),
+                "VersionId" | "Generation" => fields.version = Some(element.text()?).filter(|id| !id.is_empty()),
+                "IsLatest" => fields.is_outdated = element.text()? == "false",
+                _ => (),
+            },
+            ["Version"] if fields.is_outdated => fields = ListedFields::default(),
+            ["Contents" | "Version"] => page.objects.push(fields.finish()?),
             ["IsTruncated"] => is_truncated = element.text()?.parse::<bool>().ok(),
             ["NextContinuationToken"] => page.next = Some(element.text()?).filter(|token| !token.is_empty()),
+            ["NextKeyMarker"] => key_marker = element.text()?,
+            ["NextVersionIdMarker"] => version_marker = element.text()?,
             ["EncodingType"] => is_encoded = element.text()? == "url",
             _ => (),
         }
         Ok(())
     })?;
+    let plain = |key: &str| if is_encoded { decode(&key.replace('+', " ")) } else { Ok(key.to_owned()) };
+    if !key_marker.is_empty() {
+        let mut query = format!("&key-marker={}", encode_component(&plain(&key_marker)?));
+        if !version_marker.is_empty() {
+            query += &format!("&version-id-marker={}", encode_component(&version_marker));
+        }
+        page.next = Some(query);
+    }
     match is_truncated {
         Some(false) => page.next = None,
         _ if page.next.is_some() => (),
         _ => return Err(incomplete("the server neither ends it nor says where it continues")),
     }
     for object in &mut page.objects {
-        if is_encoded {
-            object.key = decode(&object.key.replace('+', " "))?;
-        }
-        object.key = relative_key(&object.key, prefix)?;
+        object.key = relative_key(&plain(&object.key)?, prefix)?;
     }
     Ok(page)
 }
@@ -78,6 +107,8 @@ pub(super) fn parse_azure(document: &[u8], prefix: &str) -> Result<ObjectPage> {
             ["Blobs", "Blob", "Properties", "Etag"] => fields.etag = bare_etag(&element.text()?),
             ["Blobs", "Blob", "Properties", "Last-Modified"] => fields.modified = http_time(&element.text()?),
             ["Blobs", "Blob", "Properties", "ResourceType"] => fields.is_directory = element.text()? == "directory",
+            ["Blobs", "Blob", "Properties", "AccessTier"] => fields.is_archived = element.text()? == "Archive",
+            ["Blobs", "Blob", "VersionId"] => fields.version = Some(element.text()?).filter(|id| !id.is_empty()),
             ["Blobs", "Blob"] => page.objects.push(fields.finish()?),
             ["NextMarker"] => page.next = Some(element.text()?).filter(|marker| !marker.is_empty()),
             _ => (),
@@ -131,6 +162,29 @@ mod tests {
                      <Content-Length>0</Content-Length><ResourceType>directory</ResourceType></Properties></Blob></Blobs>\
                      <NextMarker /></EnumerationResults>";
         assert_eq!(keys(parse_azure(azure.as_bytes(), "")), ["a\u{ffff}/"]);
+    }
+
+    #[test]
+    fn a_listing_of_versions_has_the_present_ones() {
+        let entry = |kind, key, id, is_latest| {
+            format!(
+                "<{kind}><Key>{key}</Key><VersionId>{id}</VersionId><IsLatest>{is_latest}</IsLatest><Size>1</Size></{kind}>"
+            )
+        };
+        let entries = [
+            entry("Version", "a", "2", true),
+            entry("Version", "a", "1", false),
+            entry("DeleteMarker", "b+c", "4", true),
+            entry("Version", "b+c", "3", false),
+        ];
+        let document = format!(
+            "<ListVersionsResult><IsTruncated>true</IsTruncated><NextKeyMarker>b+c</NextKeyMarker><NextVersionIdMarker>3+\
+             </NextVersionIdMarker>{}<EncodingType>url</EncodingType></ListVersionsResult>",
+            entries.concat()
+        );
+        let page = parse_s3_versions(document.as_bytes(), "").unwrap();
+        assert_eq!(page.objects, [ObjectInfo { version: Some("2".to_owned()), ..ObjectInfo::new("a", 1, "") }]);
+        assert_eq!(page.next.unwrap(), "&key-marker=b%20c&version-id-marker=3%2B");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use http::header::{IF_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use object_store::client::HttpRequest;
+use std::sync::Arc;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// The name of the label in the metadata of an object.
@@ -28,6 +29,16 @@ pub(crate) trait ObjectProvider: Send + Sync {
 
     /// Makes a GET request for an object. With an `etag`, it has the conditions that the provider understands.
     async fn object_request(&self, key: &str, etag: Option<&str>) -> Result<HttpRequest>;
+
+    /// A provider of the same objects whose listings have version ids, if that takes other requests.
+    fn with_version_ids(&self) -> Option<Arc<dyn ObjectProvider>> {
+        None
+    }
+
+    /// Makes an object request ask for the version with an id. Only buckets have such ids.
+    fn select_version(&self, _request: &mut HttpRequest, _id: &str) -> Result<()> {
+        Ok(())
+    }
 
     /// The version that an answer names, in the form of [`ObjectInfo::etag`].
     fn etag(&self, headers: &HeaderMap) -> Option<String>;
@@ -50,7 +61,7 @@ pub(crate) struct ObjectPage {
 pub(crate) async fn head(provider: &dyn ObjectProvider, key: &str) -> Result<ObjectInfo> {
     let (headers, size) = object_headers(provider, key).await?;
     let modified = header(&headers, "last-modified").and_then(http_time);
-    Ok(ObjectInfo { key: key.to_owned(), size, modified, etag: provider.etag(&headers).unwrap_or_default() })
+    Ok(ObjectInfo { modified, ..ObjectInfo::new(key, size, provider.etag(&headers).unwrap_or_default()) })
 }
 
 /// Asks for the label of an object.
@@ -61,7 +72,7 @@ pub(crate) async fn label(provider: &dyn ObjectProvider, key: &str) -> Result<Op
 }
 
 /// Returns the headers and the size of an object.
-async fn object_headers(provider: &dyn ObjectProvider, key: &str) -> Result<(HeaderMap, u64)> {
+pub(crate) async fn object_headers(provider: &dyn ObjectProvider, key: &str) -> Result<(HeaderMap, u64)> {
     let (transport, budget) = (provider.transport(), &mut RetryBudget::new());
     let mut request = provider.object_request(key, None).await?;
     *request.method_mut() = Method::HEAD;

@@ -4,6 +4,7 @@
 mod adapter;
 mod connections;
 mod limit;
+mod outage;
 mod redirect;
 mod refusal;
 mod retry;
@@ -20,6 +21,7 @@ use connections::read_body;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use limit::RequestLimit;
 use object_store::client::{HttpRequest, HttpRequestBody};
+use outage::OutageWatch;
 use redirect::RedirectCache;
 use retry::FAILING_MAX;
 use std::sync::Arc;
@@ -60,6 +62,7 @@ pub(crate) struct HttpTransport {
     successes: AtomicU64,
     failures: AtomicU64,
     redirects: RedirectCache,
+    pub(crate) outage: OutageWatch,
 }
 
 /// A successful answer whose body has not been read.
@@ -88,6 +91,7 @@ impl HttpTransport {
             successes,
             failures,
             redirects,
+            outage: OutageWatch::default(),
         }
     }
 
@@ -172,6 +176,7 @@ impl HttpTransport {
         budget: &mut RetryBudget,
     ) -> Result<Instant> {
         self.failures.fetch_add(1, Ordering::Relaxed);
+        self.outage.record_failure(&self.error(refusal), refusal.retry_after);
         if refusal.is_throttling() {
             permit.record_overload();
         }
@@ -184,6 +189,7 @@ impl HttpTransport {
 
     fn after_failure(&self, error: Error, permit: &RequestPermit, budget: &mut RetryBudget) -> Result<Instant> {
         self.failures.fetch_add(1, Ordering::Relaxed);
+        self.outage.record_failure(&error, None);
         let is_unknown = !self.has_answered.load(Ordering::Relaxed);
         if !error.kind().is_transient() || (is_unknown && budget.failures() >= FIRST_CONTACT_RETRIES) {
             return Err(error);

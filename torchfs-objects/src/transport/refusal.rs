@@ -49,8 +49,10 @@ impl HttpRefusal {
 
     /// The error. `credentials_hint` says which credentials were sent, or how to give some.
     pub(crate) fn to_error(&self, credentials_hint: &str) -> Error {
+        let is_archived = matches!(self.code.as_str(), "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated");
         let kind = match (self.status.as_u16(), self.code.as_str()) {
             _ if self.is_throttling() => ErrorKind::Unavailable,
+            _ if is_archived => ErrorKind::Unsupported,
             (408 | 500 | 502 | 504 | 520..=524, _) | (_, "RequestTimeout" | "InternalError") => ErrorKind::Unavailable,
             (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "PublicAccessNotPermitted") => {
                 ErrorKind::PermissionDenied
@@ -72,6 +74,9 @@ impl HttpRefusal {
         // Azure says ResourceNotFound to anonymous requests for a private container.
         if (kind == ErrorKind::PermissionDenied || self.code == "ResourceNotFound") && !credentials_hint.is_empty() {
             text = format!("{text}; {credentials_hint}");
+        }
+        if is_archived {
+            text = format!("the object is archived, so restore it at its provider first: {text}");
         }
         Error::new(kind, text)
     }

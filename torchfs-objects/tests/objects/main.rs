@@ -4,6 +4,7 @@ mod conformance;
 mod credentials;
 mod faults;
 mod hub;
+mod lazy;
 mod uploads;
 mod web;
 

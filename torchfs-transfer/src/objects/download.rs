@@ -36,6 +36,11 @@ const PACKED_FILES_MAX: u64 = 4096;
 
 /// The step that gives a new file its content.
 pub trait FileMaker: Send + Sync + 'static {
+    /// Precedes the creation of the target directory. An error ends the copy.
+    fn prepare(&self) -> impl Future<Output = Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Whether an existing file may stay if it has the size, time and ETag of its object. The entry has its extents.
     fn accepts(&self, there: &DirEntry, object: &ObjectInfo) -> impl Future<Output = Result<bool>> + Send;
 
@@ -80,7 +85,10 @@ pub async fn download_tree(
     };
     let directory = match client.stat(target).await {
         Err(error) if error.kind() == ErrorKind::NotFound && options.is_dry_run => None,
-        Err(error) if error.kind() == ErrorKind::NotFound => Some(client.mkdir_all(target).await?.ino),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            maker.prepare().await?;
+            Some(client.mkdir_all(target).await?.ino)
+        }
         Ok(attr) if attr.kind != FileKind::Directory => {
             let message = format!("{}: is not a directory", String::from_utf8_lossy(target));
             return Err(Error::new(ErrorKind::NotDirectory, message));

@@ -10,6 +10,8 @@ use std::path::PathBuf;
 pub struct ObjectReport {
     /// What was copied and deleted, and what failed.
     pub sync: SyncReport,
+    /// The files of a lazy import that were copied with their bytes, because their server ignores ranges.
+    pub copied_at_once: u64,
     /// Entries without content that the other side cannot have.
     pub skipped: Vec<(PathBuf, SkipReason)>,
 }

@@ -1,0 +1,147 @@
+//! [`LazySource`]: the objects of a lazy import, which are read long after their listing while a program waits.
+
+use crate::download::ObjectDownload;
+use crate::object_info::ObjectInfo;
+use crate::object_url::UrlRoot;
+use crate::provider::object_headers;
+use crate::source::ObjectSource;
+use crate::transport::header;
+use bytes::Bytes;
+use std::ops::Range;
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+/// A check holds so many bytes of an object at a time.
+const CHECKED_PIECE_BYTES: u64 = 256 << 10;
+
+/// Reads the versions of objects that were listed, also if a bucket has newer ones. It gives a dead server up within a
+/// minute.
+#[derive(Clone, Debug)]
+pub struct LazySource {
+    source: ObjectSource,
+    /// Larger objects are read in parts.
+    part_bytes: u64,
+}
+
+/// How the server delivers an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// Each part costs its size.
+    ByParts,
+    /// It has several parts, and each answer begins at its first byte.
+    OnlyWhole,
+}
+
+impl LazySource {
+    /// Listings of the result have version ids if the bucket tells them.
+    #[must_use]
+    pub fn new(source: &ObjectSource, part_bytes: u64) -> Self {
+        let provider = source.provider.with_version_ids().unwrap_or_else(|| source.provider.clone());
+        LazySource { source: ObjectSource::new(source.url(), provider), part_bytes }
+    }
+
+    /// The source to list.
+    #[must_use]
+    pub fn source(&self) -> &ObjectSource {
+        &self.source
+    }
+
+    /// Like [`ObjectSource::read`].
+    ///
+    /// # Errors
+    /// `Stale` if the version is gone, and `Unsupported` if it is archived.
+    pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
+        self.source.check_range(object, &range)?;
+        self.with_download(object, range, |mut download| async move { download.read(u64::MAX).await }).await
+    }
+
+    /// Finds out whether reads succeed, by reading one byte.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub async fn check(&self, object: &ObjectInfo) -> Result<Delivery> {
+        let (size, part_bytes) = (object.size, self.part_bytes);
+        if size == 0 {
+            return Ok(Delivery::ByParts);
+        }
+        let check = |mut download: ObjectDownload| async move {
+            if download.start().await? {
+                if size > part_bytes {
+                    return Ok(Delivery::OnlyWhole);
+                }
+                // An answer without a length proves it only at its end.
+                download.range.end = size;
+            }
+            while !download.read(CHECKED_PIECE_BYTES).await?.is_empty() {}
+            Ok(Delivery::ByParts)
+        };
+        self.with_download(object, 0..1, check).await
+    }
+
+    /// Whether its listing is a reason to [check](Self::check) an object.
+    #[must_use]
+    pub fn is_doubtful(&self, object: &ObjectInfo) -> bool {
+        let is_web = matches!(self.source.url().root, UrlRoot::Web(_) | UrlRoot::List);
+        object.is_archived || (is_web && object.size > self.part_bytes)
+    }
+
+    /// Whether the Hub has hidden the hash of an object, as it does without access to a gated repository.
+    #[must_use]
+    pub fn is_gated(&self, object: &ObjectInfo) -> bool {
+        matches!(self.source.url().root, UrlRoot::Hub(_)) && !object.etag.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
+    /// Asks for the headers of an object, and adds its version id if it has none. Returns whether they agree with the
+    /// listing, and promise that it can be read. Otherwise a [check](Self::check) tells.
+    pub async fn confirm(&self, object: &mut ObjectInfo) -> bool {
+        let provider = &*self.source.provider;
+        let Ok((headers, size)) = Box::pin(object_headers(provider, &object.key)).await else { return false };
+        if size != object.size || provider.etag(&headers).is_some_and(|etag| etag != object.etag) {
+            return false;
+        }
+        if object.version.is_none() && self.source.url().is_writable() {
+            let names = ["x-amz-version-id", "x-ms-version-id"];
+            object.version = names.into_iter().find_map(|name| header(&headers, name)).map(str::to_owned);
+        }
+        let obstacles = ["content-encoding", "x-goog-stored-content-encoding", "x-amz-archive-status"];
+        let has_obstacle = |name| header(&headers, name).is_some_and(|value| value != "identity");
+        let has_ranges = size <= self.part_bytes || header(&headers, "accept-ranges") == Some("bytes");
+        has_ranges && !obstacles.into_iter().any(has_obstacle)
+    }
+
+    /// Runs `read` on the present version, and then on the listed one, which needs a further permission at Amazon.
+    async fn with_download<T, F: Future<Output = Result<T>>>(
+        &self,
+        object: &ObjectInfo,
+        range: Range<u64>,
+        read: impl Fn(ObjectDownload) -> F,
+    ) -> Result<T> {
+        let provider = &self.source.provider;
+        let mut object = object.clone();
+        if self.is_gated(&object) {
+            // Earlier releases have imported such objects. The commit names their version.
+            object.etag.clear();
+        }
+        let download = || ObjectDownload::new(provider.clone(), object.clone(), range.clone());
+        let attempts = async {
+            // Without the right to list, a deleted object is denied.
+            let error = match Box::pin(read(download())).await {
+                Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::PermissionDenied) => error,
+                answer => return answer,
+            };
+            let Some(version) = &object.version else { return Err(error) };
+            Box::pin(read(download().of_version(version))).await.map_err(|second| of_both(error, second))
+        };
+        let answer = provider.transport().outage.watch(attempts).await;
+        answer.map_err(|error| error.context(format!("read {}", provider.shown(&object.key))))?
+    }
+}
+
+/// The error for an object of which neither the present version nor the listed one could be read.
+fn of_both(present: Error, listed: Error) -> Error {
+    match listed.kind() {
+        ErrorKind::PermissionDenied if present.kind() == ErrorKind::Stale => listed
+            .context("the object has changed, and its imported version is denied (at Amazon: s3:GetObjectVersion)"),
+        kind if kind.is_transient() || kind == ErrorKind::Unsupported => listed,
+        _ => present,
+    }
+}

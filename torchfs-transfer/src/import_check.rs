@@ -1,0 +1,106 @@
+//! [`ImportCheck`]: finds the objects of a lazy import that could not be read later.
+//!
+//! A request for each object would slow large imports down. So it asks for samples, and for all objects that resemble a
+//! sample with a surprise. Settings such as an encoding usually go by the type of a file.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use tokio::sync::OnceCell;
+use torchfs_core::content::ORIGIN_PART_BYTES;
+use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_objects::{Delivery, LazySource, ObjectInfo};
+
+/// So many objects at the beginning are samples, and also the first of each group.
+const FIRST_OBJECTS: u64 = 100;
+
+/// Further objects share one group.
+const GROUPS_MAX: usize = 256;
+
+#[derive(Debug)]
+pub struct ImportCheck {
+    objects: LazySource,
+    count: AtomicU64,
+    groups: Mutex<HashMap<GroupKey, Arc<ObjectGroup>>>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Hash)]
+struct GroupKey {
+    suffix: String,
+    has_parts: bool,
+}
+
+/// Objects that resemble each other.
+#[derive(Debug, Default)]
+struct ObjectGroup {
+    sampled: OnceCell<()>,
+    needs_requests: AtomicBool,
+}
+
+impl ImportCheck {
+    pub fn new(objects: LazySource) -> Self {
+        ImportCheck { objects, count: AtomicU64::new(0), groups: Mutex::default() }
+    }
+
+    /// Says how the object is delivered, and may add its version id.
+    ///
+    /// # Errors
+    /// Why it cannot be a lazy file.
+    pub async fn admit(&self, object: &mut ObjectInfo) -> Result<Delivery> {
+        if object.size == 0 {
+            return Ok(Delivery::ByParts);
+        }
+        if object.etag.is_empty() {
+            let message = "its server sends neither an ETag nor a time, so changes would go unnoticed: \
+                           import it without --lazy";
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        if self.objects.is_gated(object) {
+            let message =
+                "the repository is gated: accept its terms on the Hub, and set HF_TOKEN or run `hf auth login`";
+            return Err(Error::new(ErrorKind::PermissionDenied, message));
+        }
+        if self.objects.is_doubtful(object) {
+            return self.objects.check(object).await;
+        }
+        let (group, mut first) = (self.group_of(object), None);
+        group.sampled.get_or_init(|| async { first = Some(self.sample(object, &group).await) }).await;
+        match first {
+            Some(delivery) => delivery,
+            None if self.count.fetch_add(1, Relaxed) < FIRST_OBJECTS || group.needs_requests.load(Relaxed) => {
+                self.sample(object, &group).await
+            }
+            None => Ok(Delivery::ByParts),
+        }
+    }
+
+    /// Whether an object that was imported earlier may stay at its origin.
+    pub async fn admits_again(&self, object: &ObjectInfo) -> bool {
+        !self.objects.is_doubtful(object) || matches!(self.objects.check(object).await, Ok(Delivery::ByParts))
+    }
+
+    async fn sample(&self, object: &mut ObjectInfo, group: &ObjectGroup) -> Result<Delivery> {
+        let had_version = object.version.is_some();
+        let delivery = match self.objects.confirm(object).await {
+            true => Ok(Delivery::ByParts),
+            false => self.objects.check(object).await,
+        };
+        if !matches!(delivery, Ok(Delivery::ByParts)) || object.version.is_some() != had_version {
+            group.needs_requests.store(true, Relaxed);
+        }
+        delivery
+    }
+
+    fn group_of(&self, object: &ObjectInfo) -> Arc<ObjectGroup> {
+        let suffix = Path::new(&object.key).extension().unwrap_or_default().to_string_lossy().into_owned();
+        let mut key = GroupKey { suffix, has_parts: object.size > ORIGIN_PART_BYTES };
+        let mut groups = self.groups.lock();
+        if groups.len() >= GROUPS_MAX && !groups.contains_key(&key) {
+            key.suffix.clear();
+        }
+        Arc::clone(groups.entry(key).or_default())
+    }
+}
