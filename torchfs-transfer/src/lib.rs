@@ -68,3 +68,4 @@ pub use sync::{sync_from_cluster, sync_to_cluster};
 pub use unpack::options::{ArchiveSource, UnpackOptions};
 pub use unpack::report::{NameCollision, UnpackProblem, UnpackReport};
 pub use unpack::unpack;
+pub use unpack::zip_encoding::ZipEncoding;

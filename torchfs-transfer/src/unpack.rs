@@ -8,17 +8,21 @@ mod commit;
 mod content;
 mod directories;
 mod extraction;
+mod format;
 mod group;
 mod member;
 pub mod options;
 mod reader;
 pub mod report;
 mod steps;
+mod streams;
 mod tar_format;
 mod tar_records;
 #[cfg(test)]
 mod test;
+pub mod zip_encoding;
 mod zip_format;
+mod zip_index;
 
 use crate::op_queue::is_of_the_cluster;
 use crate::tasks::{blocking, joined};

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use std::ffi::OsString;
+use torchfs_transfer::ZipEncoding;
 
 #[derive(Debug, Args)]
 #[command(
@@ -38,6 +39,10 @@ pub struct UnpackArgs {
     /// Also unpack what macOS adds to archives: ._*, .DS_Store and __MACOSX
     #[arg(long)]
     pub keep_macos_files: bool,
+    /// The code page of the names in zip archives from Windows, such as cp932 (Japanese), cp936 (Chinese), cp949 (Korean),
+    /// cp866 (Russian) or cp850
+    #[arg(long, value_name = "ENCODING")]
+    pub zip_encoding: Option<ZipEncoding>,
     /// Copy permissions exactly, including setuid and setgid bits
     #[arg(short, long)]
     pub preserve_permissions: bool,

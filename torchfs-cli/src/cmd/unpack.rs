@@ -27,6 +27,7 @@ pub async fn run(global: &GlobalArgs, args: UnpackArgs, stop: &mut StopSignals) 
     options.is_dry_run = args.dry_run;
     options.preserve_permissions = args.preserve_permissions;
     options.keep_macos_files = args.keep_macos_files;
+    options.zip_encoding = args.zip_encoding;
     let (summary, progress) = (Summary::start(global).unless_json(args.json), options.progress.clone());
     let found = stop.before(Box::pin(UnpackPaths::find(global, &args))).await;
     let UnpackPaths { client, archives, target } = found.ok_or(CommandError::silent(Exit::Interrupted))??;
@@ -49,6 +50,7 @@ pub async fn run(global: &GlobalArgs, args: UnpackArgs, stop: &mut StopSignals) 
         summary.show(summary_line(&args, summary, &target, &report));
     }
     warn_of_collisions(&args, &archives, &report);
+    warn_of_guessed_names(&report);
     results.finish()
 }
 
@@ -107,6 +109,17 @@ fn warn_of_collisions(args: &UnpackArgs, archives: &[ArchiveSource], report: &Un
     );
 }
 
+/// Also with `--quiet` and `--json`, because names often are labels.
+fn warn_of_guessed_names(report: &UnpackReport) {
+    let Some(first) = &report.first_guessed_name else { return };
+    let (names, first) =
+        (counted(report.guessed_names, "name is", "names are"), printable(first.as_os_str().as_bytes()));
+    note!(
+        "torchfs: unpack: warning: {names} not UTF-8, and read as code page 437, such as '{first}'\n  hint: if that is \
+         garbled, name the code page: --zip-encoding cp932 (Japanese), cp936 (Chinese), cp949 (Korean), cp866 (Russian), cp850"
+    );
+}
+
 /// The output of `unpack --json`.
 #[derive(Debug, Serialize)]
 struct UnpackJson {
@@ -124,6 +137,7 @@ struct UnpackJson {
     excluded: u64,
     macos_files: u64,
     setuid_removed: u64,
+    guessed_names: u64,
     skipped: Vec<UnpackProblemJson>,
     failed: Vec<UnpackProblemJson>,
     /// Only for a dry run.
@@ -160,6 +174,7 @@ impl UnpackJson {
             excluded: report.excluded,
             macos_files: report.macos_files,
             setuid_removed: report.setuid_removed,
+            guessed_names: report.guessed_names,
             skipped: report.skipped.iter().map(problem).collect(),
             failed: report.failed.iter().map(problem).collect(),
             planned: report.planned.iter().map(|path| text(path)).collect(),

@@ -69,6 +69,24 @@ pub fn changed() -> Error {
     Error::new(ErrorKind::Conflict, "was changed or removed while it was unpacked; unpack it again")
 }
 
+/// The error of this crate that has passed through a decoder.
+pub fn cause_of(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// The position after a seek in `size` bytes.
+///
+/// # Errors
+/// If it is negative.
+pub fn sought(to: SeekFrom, position: u64, size: u64) -> io::Result<u64> {
+    let position = match to {
+        SeekFrom::Start(position) => Some(position),
+        SeekFrom::End(by) => size.checked_add_signed(by),
+        SeekFrom::Current(by) => position.checked_add_signed(by),
+    };
+    position.ok_or_else(|| io::Error::other("an offset is outside of the archive"))
+}
+
 /// A position in an archive. Its errors contain an [`Error`].
 #[derive(Debug)]
 pub struct ArchiveCursor {
@@ -159,12 +177,7 @@ impl Read for ArchiveCursor {
 
 impl Seek for ArchiveCursor {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let position = match to {
-            SeekFrom::Start(position) => Some(position),
-            SeekFrom::End(by) => self.file.size().checked_add_signed(by),
-            SeekFrom::Current(by) => self.position.checked_add_signed(by),
-        };
-        let position = position.ok_or_else(|| io::Error::other("an offset is outside of the archive"))?;
+        let position = sought(to, self.position, self.file.size())?;
         match position.saturating_sub(self.position) {
             jump @ ..LONG_JUMP_BYTES => self.consume(jump as usize),
             jump => self.ahead_bytes = self.ahead_bytes.saturating_sub(jump.saturating_mul(2)),

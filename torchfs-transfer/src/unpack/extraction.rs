@@ -91,6 +91,10 @@ impl<'a> Extraction<'a> {
     pub async fn add(&mut self, group: MemberGroup) -> Result<()> {
         self.directories.create_target().await?;
         self.report.setuid_removed += group.setuid_removed;
+        self.report.guessed_names += group.guessed_names;
+        if let Some(name) = &group.first_guessed_name {
+            self.report.first_guessed_name.get_or_insert_with(|| path_buf(name));
+        }
         for (name, omission) in group.omitted {
             match omission {
                 Omission::Excluded => self.report.excluded += 1,
@@ -135,7 +139,7 @@ impl<'a> Extraction<'a> {
         for ((member, place), stored) in members.into_iter().zip(places).zip(stored) {
             let written_bytes = stored.written_bytes;
             if stored.is_partial {
-                // The error of the archive follows.
+                // The error of the member or of the archive follows.
             } else if place.is_equal_link || place.similar_file.as_ref().is_some_and(|file| stored.are_those_of(file)) {
                 self.report.unchanged += 1;
                 let earlier = self.unpacked.get(&self.hash(&member.path)).copied();

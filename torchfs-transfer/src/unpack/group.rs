@@ -35,6 +35,8 @@ pub struct MemberGroup {
     /// The members that are not created, by their name in the archive.
     pub omitted: Vec<(Vec<u8>, Omission)>,
     pub setuid_removed: u64,
+    pub guessed_names: u64,
+    pub first_guessed_name: Option<Vec<u8>>,
     memory_bytes: u64,
 }
 
@@ -81,6 +83,23 @@ impl GroupSender {
 
     pub fn progress(&self) -> &Arc<Progress> {
         &self.options.progress
+    }
+
+    pub fn options(&self) -> &UnpackOptions {
+        &self.options
+    }
+
+    /// Counts the latest member as one whose name has an unknown encoding.
+    pub fn note_guessed_name(&mut self) {
+        self.group.guessed_names += 1;
+        if self.group.first_guessed_name.is_none() {
+            self.group.first_guessed_name = self.latest_name.clone();
+        }
+    }
+
+    /// Reports that the latest member is not created, although it was admitted.
+    pub fn fail_latest(&mut self, error: Error) {
+        self.group.omitted.push((self.latest_name.clone().unwrap_or_default(), Omission::Invalid(error)));
     }
 
     /// Returns the member of a header, without content. Returns `None` if it is not created.

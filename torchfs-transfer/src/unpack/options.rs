@@ -1,5 +1,6 @@
 //! What to unpack and how: [`ArchiveSource`] and [`UnpackOptions`].
 
+use super::zip_encoding::ZipEncoding;
 use crate::exclusions::Exclusions;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
@@ -69,4 +70,7 @@ pub struct UnpackOptions {
     pub preserve_permissions: bool,
     /// Also unpacks what macOS adds to archives: `._*`, `.DS_Store` and `__MACOSX`.
     pub keep_macos_files: bool,
+    /// The encoding of the names that a zip archive does not mark as UTF-8. By default they are UTF-8 if that is valid, and
+    /// else code page 437.
+    pub zip_encoding: Option<ZipEncoding>,
 }

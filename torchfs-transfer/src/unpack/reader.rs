@@ -1,11 +1,12 @@
 //! Reads one archive on a blocking thread: opens it, recognizes its format by its first bytes, and words its errors.
 
-use super::archive_file::{ArchiveCursor, ArchiveFile};
+use super::archive_file::{ArchiveCursor, ArchiveFile, cause_of};
+use super::format::ArchiveFormat;
 use super::group::GroupSender;
 use super::options::ArchiveSource;
 use super::tar_format::{self, TarInput};
-use super::zip_format;
-use flate2::bufread::GzDecoder;
+use super::zip_index::{ZipIndex, split_archive};
+use super::{streams, zip_format};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::os::fd::AsFd;
@@ -17,35 +18,6 @@ use torchfs_core::{Client, Error, ErrorKind, IoContext, Progress, Result};
 
 /// The buffer behind a pipe or a decompressor.
 const BUFFER_BYTES: usize = 128 << 10;
-
-/// The largest window that zstd(1) writes, with `--long=31`.
-const ZSTD_WINDOW_LOG_MAX: u32 = 31;
-
-/// The format of an archive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ArchiveFormat {
-    Tar,
-    Zip,
-    Gzip,
-    Zstd,
-    Bzip2,
-    Xz,
-}
-
-impl ArchiveFormat {
-    fn of(start: &[u8]) -> Self {
-        match start {
-            // A tar archive begins with a name, which may look like any of the others.
-            _ if tar_format::is_header(start) => ArchiveFormat::Tar,
-            [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] | [b'P', b'K', 7, 8, ..] => ArchiveFormat::Zip,
-            [0x1f, 0x8b, ..] => ArchiveFormat::Gzip,
-            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => ArchiveFormat::Zstd,
-            [b'B', b'Z', b'h', b'1'..=b'9', ..] => ArchiveFormat::Bzip2,
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ArchiveFormat::Xz,
-            _ => ArchiveFormat::Tar,
-        }
-    }
-}
 
 /// Sends the members of an archive. Those before a failure are sent too, unless they may be damaged.
 ///
@@ -60,8 +32,8 @@ pub fn read(client: &Client, archive: &ArchiveSource, mut sender: GroupSender) -
     .map_err(|error| explained(error, &sender))?;
     let Err(error) = result else { return sender.send().map_err(|error| explained(error, &sender)) };
     // A compressed stream has its checksums behind the members that they cover.
-    let is_compressed = !matches!(format, ArchiveFormat::Tar | ArchiveFormat::Zip);
-    let is_suspect = is_compressed && error.kind() != io::ErrorKind::UnexpectedEof && cause_of(&error).is_none();
+    let is_suspect =
+        format.is_compressed_stream() && error.kind() != io::ErrorKind::UnexpectedEof && cause_of(&error).is_none();
     let sent = if is_suspect || sender.is_empty() { sender.check_file() } else { sender.send() };
     let error = explained(sent.err().unwrap_or(error), &sender);
     match is_suspect && sender.has_sent {
@@ -99,10 +71,24 @@ fn open(client: &Client, archive: &ArchiveSource, progress: &Progress) -> Result
 fn read_file(file: Arc<ArchiveFile>, sender: &mut GroupSender) -> io::Result<(ArchiveFormat, io::Result<()>)> {
     sender.file = Some(file.clone());
     let mut cursor = ArchiveCursor::new(file.clone(), sender.progress().clone());
-    let format = ArchiveFormat::of(&tar_format::read_block(&mut cursor)?);
+    let start = tar_format::read_block(&mut cursor)?;
+    let format = ArchiveFormat::of(&start);
     cursor.rewind()?;
+    // A self-extracting zip archive begins with a program, and a later volume with any bytes.
+    if matches!(format, ArchiveFormat::Zip | ArchiveFormat::Unknown) {
+        let mut entries = ArchiveCursor::new(file.clone(), Arc::default());
+        match ZipIndex::find(&mut entries) {
+            Ok(Some(index)) => return Ok((ArchiveFormat::Zip, zip_format::read(&index, entries, cursor, sender))),
+            _ if start.starts_with(b"PK\x07\x08") => return Err(split_archive("first")),
+            Err(error) => return Err(error),
+            Ok(None) if format == ArchiveFormat::Zip => {
+                let message = "is truncated or damaged: the index at the end of the zip archive is missing";
+                return Err(io::Error::other(Error::new(ErrorKind::Corrupt, message)));
+            }
+            Ok(None) => {}
+        }
+    }
     let result = match (format, &*file) {
-        (ArchiveFormat::Zip, _) => zip_format::read(ArchiveCursor::new(file.clone(), Arc::default()), cursor, sender),
         // The stripes of another profile would not give the files the redundancy of their directory.
         (ArchiveFormat::Tar, ArchiveFile::Stored(_, content))
             if content.attr().profile == Some(sender.profile)
@@ -123,27 +109,12 @@ fn read_pipe(mut pipe: CountedPipe, sender: &mut GroupSender) -> io::Result<(Arc
 }
 
 fn read_stream(format: ArchiveFormat, input: impl BufRead, sender: &mut GroupSender) -> io::Result<()> {
-    let plain: Box<dyn Read + '_> = match format {
-        ArchiveFormat::Tar => Box::new(input),
-        ArchiveFormat::Gzip => Box::new(GzipStreams(Some(GzDecoder::new(input)))),
-        ArchiveFormat::Bzip2 => Box::new(bzip2::bufread::MultiBzDecoder::new(input)),
-        ArchiveFormat::Xz => Box::new(lzma_rust2::XzReader::new(input, true)),
-        ArchiveFormat::Zstd => {
-            let mut decoder = zstd::Decoder::with_buffer(input)?;
-            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
-            Box::new(decoder)
-        }
-        ArchiveFormat::Zip => {
-            let message = "a zip archive cannot be read from a pipe, because its index is at its end; save it first";
-            return Err(io::Error::other(Error::new(ErrorKind::InvalidInput, message)));
-        }
-    };
+    if format == ArchiveFormat::Zip {
+        let message = "a zip archive cannot be read from a pipe, because its index is at its end; save it first";
+        return Err(io::Error::other(Error::new(ErrorKind::InvalidInput, message)));
+    }
+    let plain = streams::decompressed(format, input)?;
     tar_format::read(TarInput::Streamed(&mut BufReader::with_capacity(BUFFER_BYTES, plain)), sender)
-}
-
-/// The error of this crate that has passed through a decoder.
-fn cause_of(error: &io::Error) -> Option<&Error> {
-    error.get_ref()?.downcast_ref()
 }
 
 /// Errors of formats and decoders mean damage.
@@ -156,27 +127,6 @@ fn explained(error: io::Error, sender: &GroupSender) -> Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => Error::new(ErrorKind::Corrupt, format!("is truncated{place}")),
         _ => Error::new(ErrorKind::Corrupt, format!("is damaged{place}: {error}")),
-    }
-}
-
-/// Reads gzip streams that follow each other. Like gzip(1), it accepts the zeros with which some programs pad their output.
-struct GzipStreams<R>(Option<GzDecoder<R>>);
-
-impl<R: BufRead> Read for GzipStreams<R> {
-    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        while let Some(decoder) = &mut self.0 {
-            let bytes = decoder.read(room)?;
-            if bytes > 0 || room.is_empty() {
-                return Ok(bytes);
-            }
-            let input = decoder.get_mut();
-            while input.fill_buf()?.first() == Some(&0) {
-                input.consume(1);
-            }
-            let has_more = !input.fill_buf()?.is_empty();
-            self.0 = self.0.take().filter(|_| has_more).map(|ended| GzDecoder::new(ended.into_inner()));
-        }
-        Ok(0)
     }
 }
 

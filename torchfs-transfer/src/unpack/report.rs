@@ -33,6 +33,10 @@ pub struct UnpackReport {
     pub macos_files: u64,
     /// Files without the setuid or setgid bit of their member.
     pub setuid_removed: u64,
+    /// Members of zip archives whose names were read as code page 437, because nothing says what they are in.
+    pub guessed_names: u64,
+    /// The first of the `guessed_names`.
+    pub first_guessed_name: Option<PathBuf>,
     /// Devices, pipes and sockets. They are never created.
     pub skipped: Vec<UnpackProblem>,
     /// Members and archives that could not be unpacked.

@@ -4,6 +4,7 @@
 //! data of other sparse files is, and accepts an archive that is cut between two members.
 
 use super::archive_file::ArchiveCursor;
+use super::format::{is_tar_header, refusal};
 use super::group::GroupSender;
 use super::member::{Member, MemberContent, MemberHeader, MemberKind};
 use super::tar_records::{BLOCK_BYTES, EXTENSION_BYTES_MAX, TarRecords};
@@ -13,9 +14,6 @@ use tar::Header;
 use torchfs_core::content::FileContent;
 use torchfs_core::meta::Timestamp;
 use torchfs_core::{Error, ErrorKind};
-
-/// The bytes of a header that hold its checksum. They count as spaces.
-const CHECKSUM_FIELD: Range<usize> = 148..156;
 
 /// The uncompressed bytes of an archive.
 pub enum TarInput<'a> {
@@ -60,16 +58,6 @@ pub fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok(block)
 }
 
-/// Whether a block has the checksum of a header. Old programs added its bytes with a sign.
-pub fn is_header(block: &[u8]) -> bool {
-    let sum = |value: fn(&u8) -> i64| {
-        let all: i64 = block.iter().map(value).sum();
-        all - block[CHECKSUM_FIELD].iter().map(|byte| value(byte) - i64::from(b' ')).sum::<i64>()
-    };
-    let is_right = |stored: i64| stored == sum(|&byte| byte.into()) || stored == sum(|&byte| (byte as i8).into());
-    block.len() as u64 == BLOCK_BYTES && Header::from_byte_slice(block).cksum().is_ok_and(|sum| is_right(sum.into()))
-}
-
 impl TarInput<'_> {
     fn reader(&mut self) -> &mut dyn Read {
         match self {
@@ -80,17 +68,13 @@ impl TarInput<'_> {
 
     fn first_header(&mut self) -> io::Result<Option<Header>> {
         let block = read_block(self.reader())?;
-        if is_header(&block) {
+        if is_tar_header(&block) {
             return Ok(Some(Header::from_byte_slice(&block).clone()));
         }
         if block == [0; BLOCK_BYTES as usize] {
             return self.next_header(1);
         }
-        let message = match block.is_empty() {
-            true => "is empty, and so not an archive",
-            false => "is not a zip archive, nor a tar archive (plain or with gzip, zstd, bzip2 or xz)",
-        };
-        Err(io::Error::other(Error::new(ErrorKind::InvalidInput, message)))
+        Err(refusal(&block))
     }
 
     /// Returns `None` at the end of the input, which must follow an end marker of zeros.
@@ -103,7 +87,7 @@ impl TarInput<'_> {
                 (true, false, 1..) => return Ok(None),
                 (_, false, 0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 (false, _, 1) => return Err(io::Error::other("a header consists of zeros")),
-                _ if is_header(&block) => return Ok(Some(Header::from_byte_slice(&block).clone())),
+                _ if is_tar_header(&block) => return Ok(Some(Header::from_byte_slice(&block).clone())),
                 (_, _, 0) => return Err(io::Error::other("a header has a wrong checksum")),
                 _ => return Err(io::Error::other("other data follows the end of the archive")),
             }
@@ -123,9 +107,12 @@ impl TarInput<'_> {
 
     /// Reads the member whose header was read last.
     fn member(&mut self, header: &Header, mut records: TarRecords, sender: &mut GroupSender) -> io::Result<()> {
+        let ends_with_slash = records.path.as_ref().map_or_else(|| header.path_bytes(), Into::into).ends_with(b"/");
         let stored_bytes = match header.entry_type().as_byte() {
             // Links, devices, directories and pipes have no data, whatever their size says.
             b'1'..=b'6' => 0,
+            // Old programs write a directory as a file.
+            b'0' | b'7' if ends_with_slash => 0,
             _ => records.size.map_or_else(|| header.entry_size(), Ok)?,
         };
         let mut data_bytes = stored_bytes;

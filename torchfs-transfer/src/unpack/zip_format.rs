@@ -1,72 +1,150 @@
 //! Finds the members of a zip archive. Its index is read entry by entry, so memory does not grow with it.
 
-use super::archive_file::ArchiveCursor;
+use super::archive_file::{ArchiveCursor, cause_of};
 use super::group::GroupSender;
-use super::member::{MemberHeader, MemberKind};
+use super::member::{Member, MemberHeader, MemberKind};
+use super::zip_encoding::ZipEncoding;
+use super::zip_index::{OFFSET_MODULUS, ZipIndex, ZipView};
 use rustix::fs::FileType;
 use std::io::{self, Read};
 use torchfs_core::meta::{NewKind, Timestamp};
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::text::printable;
 use torchfs_core::{Error, ErrorKind};
-use zip::read::{Config, ZipFile, ZipFileEntry};
+use zip::read::{ArchiveOffset, Config, ZipFile, ZipFileEntry};
 use zip::result::ZipError;
+use zip::unstable::format::flags::ZipFlags;
 use zip::unstable::read::ZipIterable;
 use zip::{CompressionMethod, ExtraField, System, ZipReadOptions};
 
 /// Times of NTFS count steps of 100 ns since 1601. This is the year 1970.
 const NTFS_UNIX_EPOCH: i128 = 116_444_736_000_000_000;
 
-/// Sends all members. `index` and `data` read the same archive.
+/// The extra field of Info-ZIP's first version, which macOS writes. It begins with two times in seconds.
+const OLD_UNIX_FIELD: u16 = 0x5855;
+
+/// The methods that have a name, but no decoder here.
+const OTHER_METHODS: [(CompressionMethod, &str); 7] = [
+    (CompressionMethod::BZIP2, "bzip2"),
+    (CompressionMethod::LZMA, "LZMA"),
+    (CompressionMethod::ZSTD, "zstd"),
+    (CompressionMethod::XZ, "xz"),
+    (CompressionMethod::PPMD, "PPMd"),
+    (CompressionMethod::SHRINK, "Shrink"),
+    (CompressionMethod::IMPLODE, "Implode"),
+];
+
+/// How the name of a member was decoded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NameDecoding {
+    Known,
+    Guessed,
+    /// The chosen encoding has no such name.
+    Failed,
+}
+
+/// Sends all members. `entries` and `data` read the same archive. A damaged member fails alone.
 ///
 /// # Errors
-/// Those of the cursors and of `sender`, or if a member is damaged or cannot be decoded.
-pub fn read(index: ArchiveCursor, mut data: ArchiveCursor, sender: &mut GroupSender) -> io::Result<()> {
-    let mut archive = ZipIterable::try_new(index, Config::default()).map_err(|error| match error {
-        ZipError::InvalidArchive(why) => {
-            let message =
-                format!("is truncated or damaged: the index at the end of the zip archive is missing ({why})");
-            io::Error::other(Error::new(ErrorKind::Corrupt, message))
-        }
-        other => io_error(other),
-    })?;
+/// Those of the cursors and of `sender`, or if the index is damaged or a member needs another decoder.
+pub fn read(index: &ZipIndex, entries: ArchiveCursor, data: ArchiveCursor, sender: &mut GroupSender) -> io::Result<()> {
+    let config = Config { archive_offset: ArchiveOffset::Known(0) };
+    let mut archive = ZipIterable::try_new(index.with_true_end(entries), config).map_err(io_error)?;
+    if archive.len() as u64 != index.entries {
+        return Err(io::Error::other("the zip index has two ends"));
+    }
+    let (mut data, mut previous_offset) = (index.members(data), 0);
     for entry in archive.files().map_err(io_error)? {
         let entry = entry.map_err(io_error)?;
-        let Some(mut member) = sender.admit(describe(&entry)?)? else { continue };
+        if index.has_wrapped_offsets && entry.header_start() < previous_offset {
+            data.bytes.start += OFFSET_MODULUS;
+        }
+        previous_offset = entry.header_start();
+        let (name, decoding) = name_of(&entry, sender.options().zip_encoding)?;
+        let Some(member) = sender.admit(describe(&entry, name))? else { continue };
         check_supported(&entry)?;
-        let mut file = entry.with_reader(&mut data, ZipReadOptions::new()).map_err(io_error)?;
-        member.inode.mtime = exact_time(&file).or(member.inode.mtime);
-        match &mut member.inode.kind {
-            NewKind::File => {
-                let ranges = std::iter::once(0..member.size).collect();
-                sender.add_with_data(member, ranges, &mut file)?;
+        match decoding {
+            NameDecoding::Known => {}
+            NameDecoding::Guessed => sender.note_guessed_name(),
+            NameDecoding::Failed => {
+                sender.fail_latest(Error::new(ErrorKind::InvalidInput, "has a name that the chosen encoding lacks"));
+                continue;
             }
-            NewKind::Symlink(target) => {
-                // Metadata refuses a target that is too long.
-                (&mut file).take(PATH_BYTES_MAX as u64 + 1).read_to_end(target)?;
-                sender.add(member);
+        }
+        match add_member(member, entry, &mut data, sender) {
+            Err(error) if cause_of(&error).is_none() => {
+                sender.fail_latest(Error::new(ErrorKind::Corrupt, format!("is damaged: {error}")));
             }
-            _ => sender.add(member),
+            result => result?,
         }
     }
     Ok(())
 }
 
+fn add_member(
+    mut member: Member,
+    entry: ZipFileEntry<'static>,
+    data: &mut ZipView,
+    sender: &mut GroupSender,
+) -> io::Result<()> {
+    let mut file = entry.with_reader(data, ZipReadOptions::new()).map_err(io_error)?;
+    member.inode.mtime = exact_time(&file).or(member.inode.mtime);
+    match &mut member.inode.kind {
+        NewKind::File => {
+            let ranges = std::iter::once(0..member.size).collect();
+            return sender.add_with_data(member, ranges, &mut file);
+        }
+        // Metadata refuses a target that is too long.
+        NewKind::Symlink(target) => drop((&mut file).take(PATH_BYTES_MAX as u64 + 1).read_to_end(target)?),
+        _ => {}
+    }
+    sender.add(member);
+    Ok(())
+}
+
 fn check_supported(entry: &ZipFileEntry<'_>) -> io::Result<()> {
     let reason = match entry.compression() {
-        _ if entry.encrypted() => "is encrypted",
+        _ if entry.encrypted() => "is encrypted".to_owned(),
         CompressionMethod::Stored | CompressionMethod::Deflated | CompressionMethod::Deflate64 => return Ok(()),
-        _ => "has another compression method than Deflate",
+        other => {
+            let known = OTHER_METHODS.iter().find(|(method, _)| *method == other);
+            let name = known.map_or_else(|| other.to_string(), |(_, name)| (*name).to_owned());
+            format!("has another compression method than Deflate: {name}")
+        }
     };
     Err(unsupported(format!("the member '{}' {reason}", printable(entry.name_raw()))))
 }
 
-/// The target of a symbolic link is still empty, because it is the content of the member.
-fn describe(entry: &ZipFileEntry<'_>) -> io::Result<MemberHeader> {
-    // UTF-8 if it is valid, else code page 437.
-    let name = entry.name().map_err(io_error)?;
+/// The name of a member, with slashes between its parts.
+fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Result<(String, NameDecoding)> {
+    let (raw, is_of_unix) = (entry.name_raw(), matches!(entry.system(), System::Unix | System::OsDarwin));
+    let is_utf8 = str::from_utf8(raw).is_ok();
+    // macOS and zip(1) write UTF-8 without marking it.
+    let is_marked = is_utf8 && (is_of_unix || entry.flags().matching(ZipFlags::LanguageEncoding));
+    let (name, decoding) = match encoding.filter(|_| !is_marked).and_then(|encoding| encoding.decode(raw)) {
+        Some(name) => (name, NameDecoding::Known),
+        None => {
+            let fallback = if encoding.is_some() { NameDecoding::Failed } else { NameDecoding::Guessed };
+            // UTF-8 if it is valid, else code page 437.
+            (entry.name().map_err(io_error)?.into_owned(), if is_utf8 { NameDecoding::Known } else { fallback })
+        }
+    };
     // Programs on Windows write backslashes, against the specification. On Unix, they are part of a name.
-    let name = if entry.system() == System::Unix { name.into_owned() } else { name.replace('\\', "/") };
+    if entry.system() == System::Unix {
+        return Ok((name, decoding));
+    }
+    // In Shift-JIS, GBK and Big5, the byte of a backslash also ends many characters.
+    let mut is_second_byte = false;
+    let separated = name.chars().map(|letter| {
+        let is_separator = letter == '\\' && !is_second_byte;
+        is_second_byte = decoding != NameDecoding::Known && !is_second_byte && !letter.is_ascii();
+        if is_separator { '/' } else { letter }
+    });
+    Ok((separated.collect(), decoding))
+}
+
+/// The target of a symbolic link is still empty, because it is the content of the member.
+fn describe(entry: &ZipFileEntry<'_>, name: String) -> MemberHeader {
     let mode = Some(entry.external_attributes() >> 16).filter(|&mode| mode != 0 && entry.system() != System::Dos);
     let kind = match FileType::from_raw_mode(mode.unwrap_or(0)) {
         _ if name.ends_with('/') => MemberKind::Directory,
@@ -80,7 +158,7 @@ fn describe(entry: &ZipFileEntry<'_>) -> io::Result<MemberHeader> {
         FileType::RegularFile | FileType::Unknown => MemberKind::File { size: 0 },
     };
     let mtime = entry.last_modified().and_then(dos_time);
-    Ok(MemberHeader { name: name.into_bytes(), kind, mode, owner: None, mtime })
+    MemberHeader { name: name.into_bytes(), kind, mode, owner: None, mtime }
 }
 
 /// A time without a zone counts as UTC, so that all machines agree on it.
@@ -90,14 +168,19 @@ fn dos_time(time: zip::DateTime) -> Option<Timestamp> {
     Some(Timestamp { seconds: time.and_utc().timestamp(), nanos: 0 })
 }
 
-fn exact_time(file: &ZipFile<'_, ArchiveCursor>) -> Option<Timestamp> {
-    file.extra_data_fields().find_map(|field| match field {
+fn exact_time(file: &ZipFile<'_, ZipView>) -> Option<Timestamp> {
+    let old = file.extra_data_fields().find_map(|field| match field {
+        ExtraField::Custom(field) if field.header_id == OLD_UNIX_FIELD => field.data.get(4..8)?.try_into().ok(),
+        _ => None,
+    });
+    let new = file.extra_data_fields().find_map(|field| match field {
         ExtraField::ExtendedTimestamp(times) => Some(Timestamp { seconds: times.mod_time()?.into(), nanos: 0 }),
         ExtraField::Ntfs(times) if times.mtime() > 0 => {
             Some(Timestamp::from_nanos((i128::from(times.mtime()) - NTFS_UNIX_EPOCH) * 100))
         }
         _ => None,
-    })
+    });
+    new.or(old.map(|seconds| Timestamp { seconds: u32::from_le_bytes(seconds).into(), nanos: 0 }))
 }
 
 fn io_error(error: ZipError) -> io::Error {

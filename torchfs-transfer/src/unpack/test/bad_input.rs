@@ -10,7 +10,7 @@ use torchfs_core::shard::fault::Fault;
 
 impl UnpackRig {
     /// Returns the error that ends an archive, and the files that were unpacked. Checks that they are whole.
-    async fn failure(&self, archive: ArchiveSource) -> (String, usize) {
+    pub(super) async fn failure(&self, archive: ArchiveSource) -> (String, usize) {
         let mut report = self.unpack_with(&[archive], "/t", UnpackOptions::default()).await;
         assert!(report.failed.len() == 1 && report.failed[0].member.is_none(), "{report:?}");
         let names = if self.rig.client.stat("/t").await.is_ok() { self.names("/t").await } else { Vec::new() };
@@ -22,7 +22,7 @@ impl UnpackRig {
         (report.failed.remove(0).error.to_string(), names.len())
     }
 
-    fn damage(&self, name: &str, offset: usize) {
+    pub(super) fn damage(&self, name: &str, offset: usize) {
         let mut bytes = std::fs::read(self.path(name)).unwrap();
         bytes[offset] ^= 1;
         std::fs::write(self.path(name), bytes).unwrap();
@@ -59,11 +59,9 @@ async fn a_truncated_archive_gives_its_whole_members_and_an_error() {
 async fn damage_gives_an_error_and_no_wrong_file() {
     let rig = UnpackRig::new().await;
     rig.write_files([1024, 1024]);
-    rig.shell("cd source; tar cf ../a.tar *; zip -q0 ../a.zip *; cd ..; gzip -k a.tar; xz -k a.tar; bzip2 -k a.tar; zstd a.tar");
+    rig.shell("cd source; tar cf ../a.tar *; cd ..; gzip -k a.tar; xz -k a.tar; bzip2 -k a.tar; zstd a.tar");
     rig.shell("(cat a.tar; echo more) > longer");
-    for (name, whole) in
-        [("a.tar", 1), ("a.zip", 1), ("a.tar.gz", 0), ("a.tar.xz", 0), ("a.tar.bz2", 0), ("a.tar.zst", 0)]
-    {
+    for (name, whole) in [("a.tar", 1), ("a.tar.gz", 0), ("a.tar.xz", 0), ("a.tar.bz2", 0), ("a.tar.zst", 0)] {
         rig.damage(name, 1540);
         let (error, files) = rig.failure(rig.local(name)).await;
         assert!(error.starts_with("is damaged") && files == whole, "{name}: {error}, {files} files");
@@ -77,10 +75,22 @@ async fn other_files_are_refused_with_the_reason() {
     let rig = UnpackRig::new().await;
     rig.write_files([5000]);
     rig.shell("cp source/00000 random; : > empty; seq 999 | gzip > text.gz; cd source; zip -qP word ../secret.zip *");
+    rig.shell(r"printf '7z\xbc\xaf\x27\x1c' > a.7z; printf '\x04\x22\x4d\x18' > a.lz4; printf '\x1f\x9d\x90' > a.Z");
+    rig.shell("echo '<!DOCTYPE html>' > page; tar cz source | gzip > a.gz.gz; gzip < secret.zip > a.zip.gz");
     rig.python("with zipfile.ZipFile('lzma.zip', 'w', zipfile.ZIP_LZMA) as archive: archive.writestr('a', 'b')");
-    let cases = [("random", "is not a zip"), ("empty", "is empty"), ("text.gz", "nor a tar archive")];
+    let cases = [
+        ("random", "is not a zip"),
+        ("empty", "is empty"),
+        ("text.gz", "nor a tar archive"),
+        ("a.7z", "a 7z archive"),
+        ("a.lz4", "with lz4"),
+        ("a.Z", "(.Z)"),
+        ("page", "a web page"),
+        ("a.gz.gz", "compressed twice"),
+        ("a.zip.gz", "a zip archive in a compressed stream"),
+    ];
     for (name, reason) in
-        cases.into_iter().chain([("secret.zip", "'00000' is encrypted"), ("lzma.zip", "another compression method")])
+        cases.into_iter().chain([("secret.zip", "'00000' is encrypted"), ("lzma.zip", "than Deflate: LZMA")])
     {
         let (error, _) = rig.failure(rig.stored(name).await).await;
         assert!(error.contains(reason), "{name}: {error}");

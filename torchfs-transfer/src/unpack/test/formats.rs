@@ -59,9 +59,8 @@ async fn compression_is_recognized_by_content_and_all_streams_are_read() {
     rig.shell("tar cf a.tar -C source .; mkdir expected; tar xf a.tar -C expected; split -b 20000 a.tar part");
     for program in ["gzip", "zstd", "bzip2", "xz"] {
         rig.shell(&format!("for part in part*; do {program} < $part; done > {program}.bin"));
-        if program == "gzip" {
-            rig.shell("head -c 1000 /dev/zero >> gzip.bin");
-        }
+        // As bsdtar pads what it writes to a pipe.
+        rig.shell(&format!("truncate -s %10240 {program}.bin; head -c 1000 /dev/zero >> {program}.bin"));
         let name = format!("{program}.bin");
         for (side, archive) in [("stored", rig.stored(&name).await), ("local", rig.local(&name))] {
             let (target, options) = (format!("/{side}/{program}"), UnpackOptions::default());
@@ -73,6 +72,23 @@ async fn compression_is_recognized_by_content_and_all_streams_are_read() {
             assert_eq!(counters.map(|counter| counter.load(Relaxed)), [size, size, 3, 3]);
         }
     }
+}
+
+#[tokio::test]
+async fn a_directory_that_is_written_as_a_file_has_no_data() {
+    let rig = UnpackRig::new().await;
+    rig.python(
+        r"
+with open('a.tar', 'wb') as file:
+    for name, kind, size in [('old/', b'\0', 1), ('old/a', b'0', 0), ('new/', b'0', 600), ('new/b', b'0', 0), ('c', b'0', 0)]:
+        info = tarfile.TarInfo(name)
+        info.type, info.size, info.mode = kind, size, 0o755
+        file.write(info.tobuf(tarfile.USTAR_FORMAT))
+    file.write(bytes(1024))",
+    );
+    rig.shell("mkdir expected; tar xf a.tar -C expected; test -f expected/old/a -a -f expected/new/b");
+    let report = rig.unpack(&[rig.stored("a.tar").await], "/t").await;
+    assert_eq!((report.files, report.directories), (3, 2));
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ mod bad_input;
 mod existing;
 mod formats;
 mod sharing;
+mod zip_variants;
 
 use crate::rig_test::{TransferRig, assert_same, bytes, write};
 use crate::{ArchiveSource, UnpackOptions, UnpackReport, unpack};
