@@ -154,7 +154,7 @@ pub fn mount_ahead(
     let mountpoint_path = canonical_path(mountpoint);
     let volume = Arc::new(Volume::new(VolumeSettings {
         control_dir: options.read_only.then(|| unmount::control_dir(&mountpoint_path)),
-        mountpoint: mountpoint_path,
+        mountpoint: mountpoint_path.clone(),
         kernel_ttl: options.kernel_ttl,
         kernel_release: KernelRelease::current()?,
         has_local_locks: options.local_locks,
@@ -196,13 +196,18 @@ pub fn mount_ahead(
         unmount_patience: options.unmount_patience,
         failure: Arc::default(),
     };
-    mounted.tasks.spawn(mounted.serve(connecting, options.commit_interval));
+    mounted.tasks.spawn(mounted.serve(connecting, mountpoint_path, options.commit_interval));
     Ok(mounted)
 }
 
 impl MountSession {
     /// Connects, then runs the background tasks of the mount until it is unmounted.
-    fn serve<C>(&self, connecting: C, commit_interval: Duration) -> impl Future<Output = ()> + Send + use<C>
+    fn serve<C>(
+        &self,
+        connecting: C,
+        real_path: PathBuf,
+        commit_interval: Duration,
+    ) -> impl Future<Output = ()> + Send + use<C>
     where
         C: Future<Output = Result<Client>> + Send + 'static,
     {
@@ -211,7 +216,13 @@ impl MountSession {
         async move {
             let work = async {
                 match connecting.await {
-                    Ok(client) => volume.client.connect(client),
+                    Ok(client) => {
+                        if volume.control_dir.is_none() {
+                            client.vfs().start_queue();
+                            client.cache_dir().inspect(|dir| unmount::link_cache_dir(&real_path, dir));
+                        }
+                        volume.client.connect(client);
+                    }
                     Err(error) => {
                         let _ = failure.set(error);
                         let release = move || unmount::release_device(&mountpoint, device.as_deref());
@@ -233,6 +244,7 @@ impl MountSession {
             }
             if let Some(client) = volume.client.connected() {
                 client.namespace().leave().await;
+                unmount::take_cache_link(&real_path);
             }
         }
     }

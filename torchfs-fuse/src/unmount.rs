@@ -4,7 +4,7 @@
 
 use crate::UNMOUNT_PATIENCE;
 use crate::fs::special::{
-    CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, RECORDED_ATTRIBUTE,
+    CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE, RECORDED_ATTRIBUTE,
 };
 use crate::mount_process::{MountHolder, Process, holders_of};
 use rustix::fs::{getxattr, syncfs};
@@ -14,6 +14,7 @@ use rustix::process::geteuid;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
@@ -64,7 +65,8 @@ pub struct Unmounted {
     /// Id of the process, in its own pid namespace. `None` if unknown. It has ended, unless the file system is
     /// [mounted elsewhere](UnmountReport::holders).
     pub pid: Option<u32>,
-    /// Its cache directory, which holds writes that could not be committed.
+    /// Its cache directory, which holds writes that could not be committed. It may be known without the process, if that
+    /// was killed.
     pub cache_dir: Option<PathBuf>,
 }
 
@@ -79,6 +81,9 @@ pub struct UnmountReport {
     pub holders: Option<Vec<MountHolder>>,
     /// Whether files that are open there may have uncommitted writes, because this process could not reach the mount.
     pub may_have_open_writes: bool,
+    /// The ids of the [queues](torchfs_core::WriteBackStats::unsettled) that made the mount's changes fail before the
+    /// unmount.
+    pub unsettled: Vec<String>,
 }
 
 /// Unmounts the TorchFS on a directory. Waits until all writes are committed or have failed, and the `torchfs` process
@@ -102,8 +107,9 @@ pub async fn unmount(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<Unmounte
 pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<UnmountReport> {
     // A blocking thread: the kernel writes pages back through the mount's process before a call returns.
     let (mount, server) = blocking(move || start_unmount(&mountpoint, in_use)).await?;
-    let Some(pid) = server.pid else { return Ok(UnmountReport::default()) };
-    let unmounted = Unmounted { pid: Some(pid), cache_dir: server.cache_dir };
+    let unmounted = Unmounted { pid: server.pid, cache_dir: server.cache_dir };
+    let report = UnmountReport { unmounted, unsettled: server.unsettled, ..UnmountReport::default() };
+    let Some(pid) = server.pid else { return Ok(report) };
     let (began, process) = (Instant::now(), server.process.as_ref());
     let is_served = || process.is_some_and(Process::is_serving);
     wait_while(is_served, began + DISCONNECT_QUIET).await;
@@ -117,18 +123,18 @@ pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Res
             let may_have_open_writes = !blocking(move || commit_through(paths, pid)).await?;
             // The last holder may have gone meanwhile.
             if process.is_none() || is_served() {
-                return Ok(UnmountReport { unmounted, holders: Some(holders), may_have_open_writes });
+                return Ok(UnmountReport { holders: Some(holders), may_have_open_writes, ..report });
             }
         }
     }
-    let Some(process) = process else { return Ok(UnmountReport::default()) };
+    let Some(process) = process else { return Ok(UnmountReport { unmounted: Unmounted::default(), ..report }) };
     wait_while(|| process.is_running(), began + END_DEADLINE).await;
     if process.is_running() {
         let (pid, seconds) = (process.pid, END_DEADLINE.as_secs());
         let message = format!("unmounted, but its process {pid} is still running after {seconds} s");
         return Err(Error::new(ErrorKind::Timeout, message));
     }
-    Ok(UnmountReport { unmounted, ..UnmountReport::default() })
+    Ok(report)
 }
 
 async fn wait_while(condition: impl Fn() -> bool, end: Instant) {
@@ -172,7 +178,7 @@ fn start_unmount(mountpoint: &Path, in_use: BusyPolicy) -> Result<(MountInfo, Mo
     let server = match (mount_status(point), in_use) {
         (MountStatus::Dead, _) | (MountStatus::Hung, BusyPolicy::Detach) => {
             detach_control(&control_dir(point));
-            unmount_lazily(point).map(|()| MountServer::default())
+            unmount_lazily(point).map(|()| MountServer { cache_dir: take_cache_link(point), ..MountServer::default() })
         }
         (MountStatus::Hung, BusyPolicy::Refuse) => {
             let message = format!("the process of the mount on {at} does not answer: use --lazy to detach it");
@@ -181,10 +187,30 @@ fn start_unmount(mountpoint: &Path, in_use: BusyPolicy) -> Result<(MountInfo, Mo
         (MountStatus::Served(server), BusyPolicy::Refuse) => stop_recording_and_unmount(point).map(|()| server),
         (MountStatus::Served(server), BusyPolicy::Detach) => match stop_recording_and_unmount(point) {
             Ok(()) => Ok(server),
+            Err(_) if server.has_queued_changes || !server.unsettled.is_empty() => {
+                sync_and_detach(point).map(|()| MountServer::default())
+            }
             Err(_) => unmount_lazily(point).map(|()| MountServer::default()),
         },
     };
     Ok((mount, server?))
+}
+
+/// Commits the write-back queue of a mount that is in use, and detaches it. Its process continues.
+fn sync_and_detach(point: &Path) -> Result<()> {
+    let (answer, answered) = mpsc::channel();
+    let path = point.to_owned();
+    // A separate thread, because the mount waits for a cluster that does not answer.
+    std::thread::spawn(move || drop(answer.send(std::fs::File::open(path).and_then(|root| root.sync_all()))));
+    let synced = answered.recv_timeout(ANSWER_DEADLINE);
+    unmount_lazily(point)?;
+    match synced {
+        Ok(synced) => synced.io(|| "detached, but queued changes were not stored: see `torchfs recover`"),
+        Err(_) => {
+            let message = "detached, but its queued changes are not stored yet: its process waits for the cluster";
+            Err(Error::new(ErrorKind::Timeout, message))
+        }
+    }
 }
 
 /// The TorchFS that is mounted on a directory.
@@ -259,6 +285,26 @@ pub fn control_dir(mountpoint: &Path) -> PathBuf {
     parent.unwrap_or_else(std::env::temp_dir).join(name)
 }
 
+/// Leaves a link to the cache directory of a mount, because a killed mount cannot be asked for it.
+pub fn link_cache_dir(mountpoint: &Path, cache_dir: &Path) {
+    let link = control_dir(mountpoint).with_extension("cache");
+    let _ = std::fs::remove_file(&link);
+    if let Err(error) = symlink(cache_dir, &link) {
+        tracing::debug!("`torchfs umount` will not find a lost queue: link {}: {error}", link.display());
+    }
+}
+
+/// Removes that link unless something is mounted there again. Returns the cache directory, if this user can list it.
+pub fn take_cache_link(mountpoint: &Path) -> Option<PathBuf> {
+    let link = control_dir(mountpoint).with_extension("cache");
+    link.symlink_metadata().ok().filter(|found| found.uid() == geteuid().as_raw())?;
+    let cache_dir = std::fs::read_link(&link).ok();
+    if !topmost_mount(mountpoint).ok()?.is_some_and(|mount| mount.is_torchfs()) {
+        let _ = std::fs::remove_file(&link);
+    }
+    cache_dir.filter(|dir| std::fs::read_dir(dir).is_ok())
+}
+
 /// Unmounts everything on the directory and removes it.
 pub fn detach_control(dir: &Path) {
     while device(dir).is_some() && unmount_lazily(dir).is_ok() {}
@@ -309,6 +355,8 @@ struct MountServer {
     /// `None` if the process is unknown, or does not end with its mount.
     process: Option<Process>,
     cache_dir: Option<PathBuf>,
+    has_queued_changes: bool,
+    unsettled: Vec<String>,
 }
 
 fn mount_status(point: &Path) -> MountStatus {
@@ -323,7 +371,12 @@ fn mount_status(point: &Path) -> MountStatus {
                 value.map(|value| PathBuf::from(OsString::from_vec(value)))
             };
             let process = pid.and_then(|pid| Process::find(pid, path_in(PID_NAMESPACE_ATTRIBUTE).as_deref()));
-            MountServer { pid, process, cache_dir: path_in(CACHE_ATTRIBUTE) }
+            let queue =
+                String::from_utf8(read_attribute(&path, QUEUE_ATTRIBUTE).unwrap_or_default()).unwrap_or_default();
+            let mut words = queue.split_whitespace();
+            let has_queued_changes = words.next().is_some_and(|count| count != "0");
+            let unsettled = words.map(str::to_owned).collect();
+            MountServer { pid, process, cache_dir: path_in(CACHE_ATTRIBUTE), has_queued_changes, unsettled }
         });
         drop(answer.send(found));
     });
@@ -412,7 +465,7 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::InvalidInput);
         assert!(error.to_string().contains("type proc"), "{error}");
         assert!(!clear_mountpoint(directory.path()).expect("nothing to clean"));
-        std::os::unix::fs::symlink("/proc", directory.path().join("link")).expect("link");
+        symlink("/proc", directory.path().join("link")).expect("link");
         assert_eq!(real_path(&directory.path().join("link")).expect("found"), Path::new("/proc"));
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 use torchfs_tests::{
-    Cluster, ClusterOptions, CommandOutput, Mount, NumberedWriter, assert_same_tree, exit, fuse_or_skip,
+    Cluster, ClusterOptions, CommandOutput, Mount, NumberedWriter, SmallDisk, assert_same_tree, exit, fuse_or_skip,
     numbered_prefix, run, small_mounted_or_skip, wait_until, write_small_files,
 };
 
@@ -324,7 +324,7 @@ fn the_queue_of_a_revoked_holder_is_kept_until_it_is_recovered() {
     assert_eq!(content("/wb/alone"), b"", "no sequence applies after the revocation");
     assert_refusing(&alone);
     assert_refusing(&shared);
-    shell(whole.path(), "echo unaffected > outside; sync outside").ok();
+    assert_refusing(whole.path());
 
     recover(&cluster, "part", &["put", &in_place]).ok();
     assert_eq!(content("/wb/alone"), QUEUED.as_bytes());
@@ -343,6 +343,64 @@ fn the_queue_of_a_revoked_holder_is_kept_until_it_is_recovered() {
         shell(directory, "mkdir settled; sync .").ok();
         run(cluster.command(["umount"]).arg(mount.path())).ok();
     }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_queue_of_a_killed_mount_fails_the_next_one_until_it_is_acknowledged() {
+    let Some(cluster) = cluster_or_skip(&["synced", "killed"]) else { return };
+    let umount = |mount: &Mount| run(cluster.command(["umount"]).arg(mount.path()));
+    let mut mount = Mount::start(&cluster, "mnt");
+    shell(mount.path(), "echo old > old; echo data > wb/synced/data; sync .").ok();
+    mount.crash();
+    umount(&mount).ok();
+    drop(mount);
+
+    let mut mount = Mount::start(&cluster, "mnt");
+    queue_files(&cluster, &[mount.join("wb/killed")]);
+    assert!(saved_ids(&cluster, "mnt").is_empty(), "the queue of a running mount is not lost");
+    mount.crash();
+    thaw_stores(&cluster);
+    let text = umount(&mount).failed_with(exit::FAILED);
+    drop(mount);
+    let id = saved_ids(&cluster, "mnt").remove(0);
+    assert!(text.contains(&format!("drop {id}")), "{text}");
+    wait_until("the list names the directory", || recover(&cluster, "mnt", &[]).ok().contains("below /wb/killed"));
+    recover(&cluster, "mnt", &["put", &id]).failed_with(exit::DATA_LOST);
+
+    let mount = Mount::start(&cluster, "mnt");
+    umount(&mount).failed_with(exit::FAILED);
+    drop(mount);
+    let mount = Mount::start(&cluster, "mnt");
+    assert_refusing(mount.path());
+    shell(mount.path(), "rm old").failed_with(1);
+    assert_eq!(shell(mount.path(), "cat old").ok(), "old\n");
+    assert_eq!(mount.stats()["write_back"]["unsettled"][0], id);
+    recover(&cluster, "mnt", &["drop", &id]).ok();
+    shell(mount.path(), "echo done > marker; sync .").ok();
+    umount(&mount).ok();
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_refused_queue_is_saved_when_the_cache_disk_takes_it_again() {
+    let Some(cluster) = cluster_or_skip(&["full"]) else { return };
+    let Some(disk) = SmallDisk::mount(&cluster.dir().join("mnt-cache"), 16) else { return };
+    let mount = Mount::start(&cluster, "mnt");
+    disk.fill();
+    let name = queue_files(&cluster, &[mount.join("wb/full")]);
+    mount.freeze();
+    thaw_stores(&cluster);
+    wait_for_revocation(&cluster, "/wb/full");
+    mount.thaw();
+    wait_until("the queue is lost", || recover(&cluster, "mnt", &[]).ok().contains("saving failed"));
+    (0..2).for_each(|_| assert_refusing(mount.path()));
+
+    disk.free();
+    wait_until("the queue is saved", || !recover(&cluster, "mnt", &[]).ok().contains("lost changes"));
+    recover(&cluster, "mnt", &["put", &saved_ids(&cluster, "mnt")[0]]).ok();
+    assert_eq!(cluster.torchfs(["cat", &format!("/wb/full/{name}")]).ok(), QUEUED);
+    run(cluster.command(["umount"]).arg(mount.path())).ok();
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
     let Some(started) = stop.before(Box::pin(start(global, &args))).await else { return Ok(()) };
     let served = started?;
     let (shown, quoted) = (args.mountpoint.display(), shell_quoted(args.mountpoint.as_os_str().as_bytes()));
-    remark!(global, "mounted on {shown}; Ctrl-C or `umount {quoted}` stops it");
+    remark!(global, "mounted on {shown}; Ctrl-C or `torchfs umount {quoted}` stops it");
     if served.mounted.client().is_none() {
         remark!(global, "{WAITING}");
     }
@@ -90,7 +90,7 @@ impl RunningMount {
         let cache_dir = client.cache_dir().unwrap_or(&self.cache_dir);
         ended?;
         check_unsaved_writes(cache_dir, std::process::id())?;
-        // This reports a refused queue that could not be saved.
+        // This reports the queues of earlier processes.
         stop.or_interrupted(async { Ok(client.sync().await?) }).await
     }
 

@@ -1,8 +1,8 @@
 //! `torchfs recover`: writes to a mount, and write-back queues, that could not be stored in the cluster.
 
 use super::agent::{RunningAgent, unusual_cache_dirs};
-use super::connect;
 use super::paths::{check_parent, find_path};
+use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RecoverAction, RecoverArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, json, printable, short_time_text, size_text, table, time_text};
@@ -11,6 +11,8 @@ use std::ffi::OsStr;
 use std::io::Write;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::timeout;
 use torchfs_core::blocking::blocking;
 use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite};
 use torchfs_core::config::UnsavedWrites;
@@ -22,7 +24,13 @@ use torchfs_fuse::cache_dirs;
 const RANGES_SHOWN_MAX: usize = 3;
 
 const QUEUE_HINT: &str = "`torchfs recover put ID` repeats queued changes, and `drop ID` gives them up. Until then, \
-                          their mount or agent refuses changes in directories with write-back";
+                          their mount or agent refuses all changes";
+
+const LOST_HINT: &str = "check the files that were closed there since then, and acknowledge the loss with `torchfs \
+                         recover drop ID`. Until then, mounts and agents with this cache directory refuse all changes";
+
+/// How long the list waits for the cluster, which only turns inode numbers into paths.
+const PATHS_DEADLINE: Duration = Duration::from_secs(3);
 
 pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
     let of_agents = if args.cache_dir.is_some() { Vec::new() } else { agent_cache_dirs(global).await };
@@ -32,7 +40,7 @@ pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
     };
     let found = blocking(search).await?;
     match args.action.unwrap_or(RecoverAction::List { json: false }) {
-        RecoverAction::List { json } => list(global, &found, json),
+        RecoverAction::List { json } => list(global, &found, json).await,
         RecoverAction::Put { append: true, id, .. } => append(global, one(&found, &id)?).await,
         RecoverAction::Put { id, path, .. } => put(global, one(&found, &id)?, path.as_deref()).await,
         RecoverAction::Drop { ids } => drop_all(&found, &ids),
@@ -72,13 +80,38 @@ fn damaged<'a>(found: &'a UnsavedWrites, id: &str) -> Option<&'a DamagedRecord> 
     found.damaged.iter().find(|record| record.id() == id)
 }
 
-fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandResult {
+/// Says where the changes of each lost queue were.
+async fn lost_places(global: &GlobalArgs, found: &UnsavedWrites) -> Vec<String> {
+    let lost: Vec<&UnsavedWrite> = found.whole.iter().filter(|aside| !aside.lost_in().is_empty()).collect();
+    if lost.is_empty() {
+        return Vec::new();
+    }
+    let client = timeout(PATHS_DEADLINE, connect(global)).await.ok().and_then(Result::ok);
+    let mut lines = Vec::new();
+    for aside in lost {
+        let paths = match &client {
+            Some(client) => timeout(PATHS_DEADLINE, Box::pin(client.lost_paths(aside))).await.ok().and_then(Result::ok),
+            None => None,
+        };
+        let paths = paths.into_iter().flatten().chain(std::iter::repeat(None));
+        let shown =
+            |(ino, path): (_, Option<Vec<u8>>)| path.map_or_else(|| format!("inode {ino}"), |path| printable(&path));
+        let mut places: Vec<String> = aside.lost_in().iter().zip(paths).map(shown).collect();
+        places.sort();
+        let (id, since) = (aside.id(), time_text(aside.at()));
+        lines.push(format!("{id}: changes since {since} may be missing in or below {}", places.join(", ")));
+    }
+    lines
+}
+
+async fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandResult {
+    let places = if as_json { Vec::new() } else { Box::pin(lost_places(global, found)).await };
     let mut out = output::stdout();
     if as_json {
         json::write(&mut out, &found.whole.iter().map(write_json).collect::<Vec<_>>())?;
     } else if found.whole.is_empty() && found.damaged.is_empty() {
-        let places: Vec<_> = found.places.iter().map(|place| place.display().to_string()).collect();
-        writeln!(out, "nothing is set aside in {}", places.join(", "))?;
+        let searched: Vec<_> = found.places.iter().map(|place| place.display().to_string()).collect();
+        writeln!(out, "nothing is set aside in {}", searched.join(", "))?;
     } else {
         let mut rows = table(&["id", "when", "size", "written", "file", "why it was not stored"], "<<>><<");
         for aside in &found.whole {
@@ -88,10 +121,14 @@ fn list(global: &GlobalArgs, found: &UnsavedWrites, as_json: bool) -> CommandRes
             rows.add_row([aside.id().to_owned(), short_time_text(aside.at()), size, written, file(aside), why]);
         }
         output::write_table(&mut out, &rows)?;
+        places.iter().try_for_each(|line| writeln!(out, "{line}"))?;
     }
     out.flush()?;
-    if !as_json && !global.quiet && found.whole.iter().any(UnsavedWrite::is_queue) {
+    if !as_json && !global.quiet && found.whole.iter().any(|aside| aside.is_queue() && !aside.is_lost()) {
         note!("  hint: {QUEUE_HINT}");
+    }
+    if !as_json && !global.quiet && found.whole.iter().any(UnsavedWrite::is_lost) {
+        note!("  hint: {LOST_HINT}");
     }
     for dir in found.private.iter().filter(|_| !global.quiet) {
         note!("  hint: {} is private: use sudo torchfs recover --cache-dir {}", dir.display(), shell_quoted(dir));
@@ -134,6 +171,9 @@ fn write_json(aside: &UnsavedWrite) -> impl Serialize {
         why: aside.why(),
         /// Whether these are the changes of a write-back queue. `name` then counts them, and `ino` is 0.
         is_queue: aside.is_queue(),
+        /// Whether the changes of that queue were not saved. They were in or below the directories with these inodes.
+        is_lost: aside.is_lost(),
+        lost_in: aside.lost_in().iter().map(|ino| ino.0).collect::<Vec<_>>(),
     }
 }
 
@@ -149,6 +189,8 @@ async fn put(global: &GlobalArgs, aside: &UnsavedWrite, path: Option<&OsStr>) ->
     let path = path.as_ref();
     let shown = path.map_or_else(|| file(aside), ToString::to_string);
     let stored = client.recover(aside, path.map(RemotePath::bytes)).await;
+    // The next run needs the space.
+    client.release_uncommitted(CLEANUP_DEADLINE).await;
     let Recovered { replaced, lost, .. } = stored.map_err(|error| not_stored(error, aside, path).context(&shown))?;
     if !replaced.is_empty() && !global.quiet {
         note!("{shown}: {} are those of a version that is gone, and are zeros now", bytes_text(&replaced));
@@ -187,10 +229,17 @@ fn not_stored(error: Error, aside: &UnsavedWrite, path: Option<&RemotePath>) -> 
     let failure = CommandError::from(error);
     let own = format!("`torchfs recover put {id} /PATH` stores the writes as a new file");
     match kind {
-        ErrorKind::Conflict if aside.is_queue() => failure.hint(format!(
-            "`torchfs recover put {id} /DIR` stores all saved files below a new directory; \
+        _ if aside.is_lost() => failure.hint(format!("`torchfs recover drop {id}` acknowledges the loss")),
+        ErrorKind::Conflict if aside.is_queue() && path.is_some() => failure.hint(format!(
+            "the entry stays; `torchfs recover put {id}` repeats the changes in place; \
              `torchfs recover drop {id}` gives up the rest"
         )),
+        ErrorKind::Conflict if aside.is_queue() => failure.hint(format!(
+            "move away what is in the way, and `torchfs recover put {id}` continues; \
+             `torchfs recover put {id} /DIR` stores all saved files below a new directory; \
+             `torchfs recover drop {id}` gives up the rest"
+        )),
+        ErrorKind::NoSpace if aside.is_queue() => failure.hint("make room, and the same command continues"),
         _ if path.is_some() || aside.is_queue() => failure,
         ErrorKind::Conflict if aside.is_append() => {
             failure.hint(format!("`torchfs recover put --append {id}` appends to the file; {own}"))

@@ -1,6 +1,6 @@
 //! `torchfs umount`: unmounts and waits for uncommitted writes.
 
-use super::unsaved::check_unsaved_writes;
+use super::unsaved::check_entries;
 use crate::args::UmountArgs;
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::printable;
@@ -24,7 +24,7 @@ async fn one(mountpoint: PathBuf, in_use: BusyPolicy) -> CommandResult {
     let shown = printable(mountpoint.as_os_str().as_bytes());
     // The message already contains the mountpoint and the next step.
     let report = unmount_with_report(mountpoint, in_use).await;
-    let UnmountReport { unmounted, holders, may_have_open_writes, .. } =
+    let UnmountReport { unmounted, holders, may_have_open_writes, unsettled, .. } =
         report.map_err(|error| CommandError::from(error).without_hint())?;
     if let Some(holders) = holders {
         note!("unmounted {shown}; its process continues until the file system is unmounted everywhere:");
@@ -40,10 +40,13 @@ async fn one(mountpoint: PathBuf, in_use: BusyPolicy) -> CommandResult {
             note!("files that are still open there are committed when they are closed");
         }
     }
-    match (unmounted.cache_dir, unmounted.pid) {
-        (Some(cache_dir), Some(pid)) => check_unsaved_writes(&cache_dir, pid).map_err(|failure| failure.context(shown)),
-        _ => Ok(()),
-    }
+    let Some(cache_dir) = unmounted.cache_dir else { return Ok(()) };
+    let checked = check_entries(&cache_dir, |aside| match unmounted.pid {
+        Some(pid) => aside.pid() == pid || unsettled.iter().any(|id| id == aside.id()),
+        // A mount that was killed cannot say which queues were its own.
+        None => aside.is_queue(),
+    });
+    checked.map_err(|failure| failure.context(shown))
 }
 
 fn holder_text(holder: &MountHolder) -> String {

@@ -3,6 +3,7 @@
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::counted;
 use std::path::Path;
+use torchfs_core::cache::root_of_instance;
 use torchfs_core::client::{UnsavedWrite, unsaved_writes};
 use torchfs_core::text::shell_quoted;
 
@@ -11,8 +12,20 @@ use torchfs_core::text::shell_quoted;
 /// # Errors
 /// If there are unsaved writes of the process `pid`.
 pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
-    let left = unsaved_writes(cache_dir)?.into_iter().filter(|aside| aside.pid() == pid);
+    check_entries(cache_dir, |aside| aside.pid() == pid)
+}
+
+/// Fails if the cache directory of a process has an entry that counts.
+pub fn check_entries(cache_dir: &Path, counts: impl Fn(&UnsavedWrite) -> bool) -> CommandResult {
+    let cache_dir = root_of_instance(cache_dir);
+    let left = unsaved_writes(cache_dir)?.into_iter().filter(counts);
     let (queues, files): (Vec<_>, Vec<_>) = left.partition(UnsavedWrite::is_queue);
+    let command = format!("torchfs recover --cache-dir {}", shell_quoted(cache_dir));
+    if let Some(lost) = queues.iter().find(|queue| queue.is_lost()) {
+        let message = format!("queued changes (write-back) may be lost: {}", lost.why());
+        let hint = format!("`{command}` says when and where; `{command} drop {}` acknowledges it", lost.id());
+        return Err(CommandError::new(Exit::Failed, message).hint(hint));
+    }
     let files_text = counted(files.len() as u64, "file", "files");
     let what = match (files.len(), queues.len()) {
         (0, 0) => return Ok(()),
@@ -21,6 +34,5 @@ pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
         _ => format!("{files_text} and queued changes (write-back)"),
     };
     let message = format!("{what} could not be stored; the written data is kept in {}", cache_dir.display());
-    let hint = format!("`torchfs recover --cache-dir {}` lists and stores it", shell_quoted(cache_dir));
-    Err(CommandError::new(Exit::Failed, message).hint(hint))
+    Err(CommandError::new(Exit::Failed, message).hint(format!("`{command}` lists and stores it")))
 }

@@ -38,6 +38,14 @@ pub(crate) fn instance_dirs(root: &Path) -> Vec<PathBuf> {
     dirs.filter(|dir| dir.join("index").exists()).collect()
 }
 
+/// The cache directory that was given to the process with this [directory](crate::cache::Cache::dir).
+#[doc(hidden)]
+#[must_use]
+pub fn root_of_instance(dir: &Path) -> &Path {
+    let is_root = |root: &&Path| (2..=INSTANCES_MAX).any(|number| instance_dir(root, number) == dir);
+    dir.ancestors().nth(2).filter(|root| is_root(root) && root.join("index").exists()).unwrap_or(dir)
+}
+
 fn instance_dir(root: &Path, number: u32) -> PathBuf {
     if number == 1 { root.to_owned() } else { root.join("mounts").join(number.to_string()) }
 }

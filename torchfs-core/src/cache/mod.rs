@@ -85,6 +85,8 @@ pub(crate) use epochs::Availability;
 pub use epochs::{EpochRow, EpochStats};
 pub use instance_dir::check_entries;
 pub(crate) use instance_dir::instance_dirs;
+#[doc(hidden)]
+pub use instance_dir::root_of_instance;
 pub(crate) use pins::PinnedPath;
 pub use prefetcher::{BatchSource, Prefetcher};
 pub(crate) use ranges::RecordMemory;

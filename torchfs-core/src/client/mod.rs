@@ -26,7 +26,9 @@ mod path;
 mod periodic;
 mod pins;
 mod queue;
+mod queue_mark;
 mod read;
+mod record_frame;
 mod records;
 mod recover;
 mod recovery_store;
@@ -58,6 +60,8 @@ pub use fill::FillReport;
 pub use open_options::OpenOptions;
 pub use periodic::PeriodicCommits;
 pub use pins::Pin;
+#[doc(hidden)]
+pub use queue::QueueMarkGuard;
 pub use queue::WriteBackStats;
 pub use records::{RecordOrder, RecordRange};
 pub use recover::Recovered;

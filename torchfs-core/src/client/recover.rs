@@ -4,15 +4,20 @@
 //! versions would be mixed. A new file receives all bytes that are left, with holes for the rest.
 
 use super::overlay::{FilePiece, PieceSource};
+use super::path::no_such_file;
+use super::queue::RECOVERING;
 use super::recovery_store::{self, RangeLocation, RecoveryRecord, SavedRange, UnsavedWrite};
 use super::shared_file::RecoveryCopy;
 use super::{Client, File};
 use crate::blocking::blocking;
-use crate::error::{Context, Error, ErrorKind, Result};
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
+use crate::ids::InodeId;
 use crate::layout::Stripe;
 use crate::meta::{Attr, NewInode, NewKind};
 use crate::namespace::shown;
+use futures::TryStreamExt;
 use rangemap::RangeSet;
+use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -120,13 +125,19 @@ impl Client {
     /// With a path, bytes that no longer exist become holes, which [`Recovered`] lists.
     ///
     /// The changes of a [queue](UnsavedWrite::is_queue) are repeated in their directories, or below the directory `path`.
-    /// The first that would replace a later change ends this with `Conflict`.
+    /// The first that would replace a later change ends this with `Conflict`, and the next call continues there. It also
+    /// fails with `Conflict` if it has left out a change, which the error names. A [lost](UnsavedWrite::is_lost) queue
+    /// fails with `DataLoss`.
     ///
     /// # Errors
     /// `WrongCluster` if the write belongs to another cluster. Without a path: `Conflict` if the file has another
     /// version now, `NotFound` if it was deleted, `Corrupt` if the saved bytes are damaged, `DataLoss` if storage nodes
     /// have deleted a part of it. They delete uncommitted stripes after a day.
     pub async fn recover(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
+        RECOVERING.scope((), Box::pin(self.store_unsaved(unsaved, path))).await
+    }
+
+    async fn store_unsaved(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
         let record = &unsaved.record;
         self.check_cluster(unsaved).await?;
         if unsaved.is_queue() {
@@ -209,6 +220,32 @@ impl Client {
         }
         file.truncate(record.size - record.visible + end).await?;
         file.commit().await
+    }
+
+    /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in); `None` for one that is gone.
+    ///
+    /// # Errors
+    /// `WrongCluster`, or errors of metadata.
+    #[doc(hidden)]
+    pub async fn lost_paths(&self, lost: &UnsavedWrite) -> Result<Vec<Option<Vec<u8>>>> {
+        self.check_cluster(lost).await?;
+        let mut paths = Vec::new();
+        for directory in lost.lost_in() {
+            paths.push(self.directory_path(*directory).await.if_found()?);
+        }
+        Ok(paths)
+    }
+
+    async fn directory_path(&self, mut ino: InodeId) -> Result<Vec<u8>> {
+        let mut path = Vec::new();
+        while ino != InodeId::ROOT {
+            let parent = self.namespace().parent(ino).await?.ino;
+            let mut entries = self.namespace().list(parent).entries().try_filter(|entry| ready(entry.attr.ino == ino));
+            let entry = entries.try_next().await?.ok_or_else(no_such_file)?;
+            drop(entries);
+            (path, ino) = ([b"/", entry.name.as_bytes(), &path].concat(), parent);
+        }
+        Ok(if path.is_empty() { b"/".to_vec() } else { path })
     }
 
     async fn check_cluster(&self, unsaved: &UnsavedWrite) -> Result<()> {

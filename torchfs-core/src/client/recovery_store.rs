@@ -3,11 +3,15 @@
 //! ```text
 //! recover/<id>.data      the written bytes at their offsets in the file; sparse
 //! recover/<id>.record    the written ranges, the file and the error
+//! recover/<id>.progress  the changes of a queue that `recover` has stored so far
+//! recover/<id>.queue     a [`QueueMark`]; once its process has ended, a lost queue
 //! ```
 //! The record is written last and renamed into place, and both files are synced, so each record that exists is
 //! complete. The total size is limited; the oldest writes are removed first.
 
 use super::overlay::{FilePiece, PieceSource};
+use super::queue_mark::{MARK_EXTENSION, MarkRecord, QueueMark};
+use super::record_frame;
 use super::staging::Staging;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, InodeId, Version};
@@ -29,8 +33,6 @@ use std::time::SystemTime;
 const DIRECTORY: &str = "recover";
 
 const MAGIC: &[u8; 8] = b"TFSASIDE";
-const FORMAT_VERSION: u32 = 1;
-const HEADER_BYTES: usize = 8 + 4 + 4 + 4;
 
 /// Longest record: a file with a million small written ranges.
 const RECORD_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -84,6 +86,31 @@ pub struct UnsavedWrite {
     pub(super) record: RecoveryRecord,
     /// Allocated size on disk.
     bytes: u64,
+    /// The directories of a lost queue.
+    lost_in: Option<Vec<InodeId>>,
+}
+
+/// The file whose removal settles a queue.
+#[derive(Clone, Debug)]
+pub(super) struct RecoveryEntry {
+    pub id: String,
+    path: PathBuf,
+}
+
+impl RecoveryEntry {
+    pub fn at(path: PathBuf) -> RecoveryEntry {
+        RecoveryEntry { id: path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), path }
+    }
+
+    /// Blocks on the disk. A disk that fails settles nothing.
+    pub fn is_gone(&self) -> bool {
+        self.path.try_exists().is_ok_and(|exists| !exists)
+    }
+
+    /// Blocks on the disk.
+    pub fn remove(&self) -> Result<()> {
+        private_dir::remove_file(&self.path)
+    }
 }
 
 /// A record that cannot be read: damaged, or written by another release.
@@ -150,8 +177,9 @@ fn all_records(cache_dir: &Path) -> Result<Vec<Result<UnsavedWrite, DamagedRecor
 /// Reads all records of a directory, the oldest first.
 fn records(directory: &Path) -> Result<Vec<Result<UnsavedWrite, DamagedRecord>>> {
     let mut found = Vec::new();
-    for path in private_dir::list_with_extension(directory, "record")? {
+    for path in private_dir::list(directory)? {
         if has_id(&path)
+            && path.extension().is_some_and(|extension| extension == "record" || extension == MARK_EXTENSION)
             && let Some(unsaved) = UnsavedWrite::read(directory, &path).transpose()
         {
             found.push(unsaved);
@@ -162,18 +190,43 @@ fn records(directory: &Path) -> Result<Vec<Result<UnsavedWrite, DamagedRecord>>>
 }
 
 impl UnsavedWrite {
-    /// Returns `None` if the record was removed in the meantime.
+    /// Returns `None` if the record was removed in the meantime, and for a mark that is no lost queue.
     fn read(directory: &Path, path: &Path) -> Result<Option<UnsavedWrite>, DamagedRecord> {
         let id = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let damaged = |error| DamagedRecord { directory: directory.to_owned(), id: id.clone(), error };
+        if path.extension().is_some_and(|extension| extension == MARK_EXTENSION) {
+            let mark = MarkRecord::read_lost(path).map_err(damaged)?;
+            return Ok(mark.map(|mark| UnsavedWrite::of_mark(directory, id, mark)));
+        }
         let Some(bytes) = private_dir::read_bounded(path, RECORD_BYTES_MAX).map_err(damaged)? else { return Ok(None) };
         let record = decode(&bytes).map_err(|error| damaged(error.context(path.display())))?;
-        let mut unsaved = UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0 };
+        let mut unsaved = UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in: None };
         unsaved.bytes = std::fs::metadata(unsaved.path("data")).map_or(0, |found| found.blocks() * 512);
         Ok(Some(unsaved))
     }
 
-    fn path(&self, extension: &str) -> PathBuf {
+    fn of_mark(directory: &Path, id: String, mark: MarkRecord) -> UnsavedWrite {
+        let MarkRecord { cluster, pid, since, directories, cause } = mark;
+        let record = RecoveryRecord {
+            cluster,
+            ino: WRITE_BACK_INODE,
+            name: Name::new("lost changes").ok().map(|name| (InodeId::ROOT, name)),
+            version: Version::NEW,
+            visible: 0,
+            size: 0,
+            at: since,
+            pid,
+            why: cause.unwrap_or_else(|| format!("process {pid} ended before its queue was committed")),
+            parts: Vec::new(),
+        };
+        UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in: Some(directories) }
+    }
+
+    pub(super) fn entry(&self) -> RecoveryEntry {
+        RecoveryEntry::at(self.path(if self.is_lost() { MARK_EXTENSION } else { "record" }))
+    }
+
+    pub(super) fn path(&self, extension: &str) -> PathBuf {
         path(&self.directory, &self.id, extension)
     }
 
@@ -193,6 +246,19 @@ impl UnsavedWrite {
     #[must_use]
     pub fn is_queue(&self) -> bool {
         self.record.ino == WRITE_BACK_INODE
+    }
+
+    /// Whether this is a [queue](UnsavedWrite::is_queue) whose changes were not saved: its process was killed, or the
+    /// disk was full. Changes [since then](UnsavedWrite::at) may be missing in the cluster. It can only be removed.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.lost_in.is_some()
+    }
+
+    /// The changes of a [lost](UnsavedWrite::is_lost) queue were in or below these directories. It names the first 64.
+    #[must_use]
+    pub fn lost_in(&self) -> &[InodeId] {
+        self.lost_in.as_deref().unwrap_or_default()
     }
 
     /// A name of the file with the inode of its directory, if known.
@@ -227,7 +293,7 @@ impl UnsavedWrite {
         !parts.is_empty() && parts.iter().all(|part| part.start >= self.record.visible)
     }
 
-    /// The time at which it was saved.
+    /// The time at which it was saved. For a lost queue, the time since which it was not empty.
     #[must_use]
     pub fn at(&self) -> Timestamp {
         self.record.at
@@ -289,6 +355,11 @@ pub(super) struct RecoveryStore {
     directory: PathBuf,
     pub limit_bytes: u64,
     pub cluster: ClusterId,
+    pub mark: Arc<QueueMark>,
+    /// The queues of this cluster that were saved or lost when the store was opened. They include those of the other
+    /// instances of the cache directory, because a process may get another instance than its predecessor.
+    pub inherited: Vec<UnsavedWrite>,
+    cache_root: PathBuf,
     turn: Mutex<()>,
     /// Files that may have saved writes. Most clients have none, and skip the disk when a file is deleted.
     files: Mutex<HashSet<InodeId>>,
@@ -309,7 +380,16 @@ impl RecoveryStore {
         let cache_dir = std::path::absolute(cache_dir).io(|| cache_dir.display().to_string())?;
         let ours = records(&directory)?.into_iter().flatten().filter(|unsaved| unsaved.record.cluster == cluster);
         let files = Mutex::new(ours.map(|unsaved| unsaved.record.ino).collect());
-        Ok(RecoveryStore { cache_dir, directory, limit_bytes, cluster, turn: Mutex::default(), files })
+        let (directory, cache_root) = (cache_dir.join(DIRECTORY), cache::root_of_instance(&cache_dir).to_owned());
+        let mut inherited = unsaved_writes(&cache_root)?;
+        inherited.retain(|unsaved| unsaved.is_queue() && unsaved.record.cluster == cluster);
+        let (mark, turn) = (Arc::new(QueueMark::open(&directory, cluster)?), Mutex::default());
+        Ok(RecoveryStore { cache_dir, directory, limit_bytes, cluster, mark, inherited, cache_root, turn, files })
+    }
+
+    /// The cache directory that this process shares with others.
+    pub fn cache_root(&self) -> &Path {
+        &self.cache_root
     }
 
     /// The cache directory.
@@ -342,9 +422,9 @@ impl RecoveryStore {
         })
     }
 
-    /// Whether a saved write still exists. Blocks on the disk.
-    pub fn contains(&self, id: &str) -> bool {
-        path(&self.directory, id, "record").exists()
+    /// The entry of a saved write.
+    pub fn entry(&self, id: &str) -> RecoveryEntry {
+        RecoveryEntry::at(path(&self.directory, id, "record"))
     }
 
     fn save_with(
@@ -430,7 +510,9 @@ impl RecoveryStore {
 /// Whether a path is named like a data file or new record that was not completed. Other files must not be removed.
 fn is_unfinished(path: &Path) -> bool {
     has_id(path)
-        && path.extension().is_some_and(|extension| extension == "data" || extension == "new")
+        && path
+            .extension()
+            .is_some_and(|extension| extension == "data" || extension == "new" || extension == "progress")
         && !path.with_extension("record").exists()
 }
 
@@ -446,7 +528,8 @@ fn path(directory: &Path, id: &str, extension: &str) -> PathBuf {
 
 fn remove(directory: &Path, id: &str) -> Result<()> {
     // The record goes first: without it the other files are incomplete and removed at the next start.
-    ["record", "data", "new"].iter().try_for_each(|extension| private_dir::remove_file(&path(directory, id, extension)))
+    let extensions = ["record", MARK_EXTENSION, "data", "new", "progress"];
+    extensions.iter().try_for_each(|extension| private_dir::remove_file(&path(directory, id, extension)))
 }
 
 fn is_staged(piece: &FilePiece) -> bool {
@@ -476,28 +559,12 @@ fn save_piece(file: &File, path: &Path, piece: FilePiece) -> Result<SavedRange> 
 }
 
 fn encode(record: &RecoveryRecord) -> Result<Vec<u8>> {
-    let body = postcard::to_allocvec(record);
-    let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode a recovery record", error))?;
-    let numbers = [FORMAT_VERSION, body.len() as u32, crc32c::crc32c(&body)];
-    Ok([MAGIC.to_vec(), numbers.map(u32::to_le_bytes).concat(), body].concat())
+    record_frame::encode(MAGIC, record)
 }
 
 fn decode(bytes: &[u8]) -> Result<RecoveryRecord> {
-    let damaged = || Error::new(ErrorKind::Corrupt, "damaged");
-    let (header, body) = bytes.split_at_checked(HEADER_BYTES).ok_or_else(damaged)?;
-    let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-    if !header.starts_with(MAGIC) {
-        return Err(damaged());
-    }
-    if number(8) != FORMAT_VERSION {
-        let message = format!("format {} is not supported, this program reads format {FORMAT_VERSION}", number(8));
-        return Err(Error::new(ErrorKind::Protocol, message));
-    }
-    if number(12) as usize != body.len() || number(16) != crc32c::crc32c(body) {
-        return Err(damaged());
-    }
-    let record: RecoveryRecord = postcard::from_bytes(body).map_err(|_| damaged())?;
-    if are_valid_ranges(&record.parts) { Ok(record) } else { Err(damaged()) }
+    let (record, rest): (RecoveryRecord, _) = record_frame::decode(MAGIC, bytes)?;
+    if rest.is_empty() && are_valid_ranges(&record.parts) { Ok(record) } else { Err(record_frame::damaged()) }
 }
 
 /// Whether the parts are sorted, do not overlap, and fit into their stripes.
@@ -519,6 +586,7 @@ pub(super) fn time_and_pid() -> (Timestamp, u32) {
 
 #[cfg(test)]
 mod tests {
+    use super::record_frame::{FORMAT_VERSION, HEADER_BYTES};
     use super::*;
     use torchfs_corpus::Corpus;
 
@@ -590,7 +658,8 @@ mod tests {
             let (length, checksum) = (body.len() as u32, crc32c::crc32c(body));
             let header = [&MAGIC[..], &FORMAT_VERSION.to_le_bytes(), &length.to_le_bytes(), &checksum.to_le_bytes()];
             if let Ok(record) = decode(&[&header.concat()[..], body].concat()) {
-                let unsaved = UnsavedWrite { directory: PathBuf::new(), id: String::new(), record, bytes: 0 };
+                let unsaved =
+                    UnsavedWrite { directory: PathBuf::new(), id: String::new(), record, bytes: 0, lost_in: None };
                 assert!(unsaved.written_bytes() > 0 || unsaved.record.parts.is_empty());
             }
         });

@@ -18,6 +18,10 @@ pub const COMMIT_ATTRIBUTE: &str = "system.torchfs.commit";
 /// Extended attribute of the root directory: the cache directory, or empty if the mount has none.
 pub const CACHE_ATTRIBUTE: &str = "system.torchfs.cache";
 
+/// Extended attribute of the root directory: the number of queued changes, and then the ids of the queues that `torchfs
+/// recover` must settle. Spaces separate them.
+pub const QUEUE_ATTRIBUTE: &str = "system.torchfs.queue";
+
 /// Extended attribute of the root directory. Reading it ends the recording of the mount's trace, because a program that
 /// reads the trace would keep the mount in use. The value says whether there was a recording.
 pub const RECORDED_ATTRIBUTE: &str = "system.torchfs.recorded";

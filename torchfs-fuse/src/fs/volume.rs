@@ -21,7 +21,8 @@ use crate::fs::kernel_cache::KernelCache;
 use crate::fs::kernel_release::KernelRelease;
 use crate::fs::late_client::LateClient;
 use crate::fs::special::{
-    CACHE_ATTRIBUTE, ControlInode, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, RECORDED_ATTRIBUTE, not_permitted,
+    CACHE_ATTRIBUTE, ControlInode, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE, RECORDED_ATTRIBUTE,
+    not_permitted,
 };
 use inode_files::InodeFiles;
 use parking_lot::Mutex;
@@ -206,6 +207,10 @@ impl Volume {
             CACHE_ATTRIBUTE => {
                 let cache_dir = self.client.connected().and_then(Client::cache_dir);
                 Some(cache_dir.map_or_else(Vec::new, |dir| dir.as_os_str().as_bytes().to_vec()))
+            }
+            QUEUE_ATTRIBUTE => {
+                let queue = self.client.connected().and_then(Client::write_back_stats).unwrap_or_default();
+                Some(format!("{} {}", queue.queued_changes, queue.unsettled.join(" ")).into_bytes())
             }
             RECORDED_ATTRIBUTE => Some(if self.recorder.stop() { b"yes".to_vec() } else { b"no".to_vec() }),
             _ => None,

@@ -3,17 +3,14 @@
 mod slow_upload;
 
 use super::ChangeQueue;
-use super::saved::counted_changes;
-use super::state::{QueueRefusal, QueuedChange};
+use super::state::QueuedChange;
 use crate::client::small::{SmallWriteLocation, write_group};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe};
 use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
-use crate::text::shell_quoted;
 use crate::waits::WaitCause;
 use bytes::Bytes;
-use rustc_hash::FxHashSet;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -80,7 +77,15 @@ impl ChangeQueue {
             (state.delegation, is_last)
         };
         ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
-        self.namespace.batch(ops).await?.into_iter().try_for_each(|reply| reply.map(drop))?;
+        let answer = self.namespace.batch(ops).await;
+        let outcome = answer.and_then(|replies| replies.into_iter().try_for_each(|reply| reply.map(drop)));
+        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
+            // The delegation was revoked, so no file uses the stripes. `recover` needs their space.
+            let stripes = stored.iter().flat_map(|(_, content)| &content.stripes);
+            let stripes: BTreeMap<_, _> = stripes.map(|stripe| (stripe.id, stripe.clone())).collect();
+            self.stripes.discard(&stripes.into_values().collect::<Vec<_>>());
+        }
+        outcome?;
         let Some(client) = self.client.upgrade() else { return Ok(()) };
         for (attr, content) in stored {
             let open = client.open.lock().get(attr.ino);
@@ -106,40 +111,5 @@ impl ChangeQueue {
             locations.into_iter().collect()
         };
         self.patience.repeat(WaitCause::Storage, store).await
-    }
-
-    /// Gives up all sequences, because the oldest cannot be committed. Saves them first, and forgets what was shown.
-    async fn refuse(&self, cause: Error) {
-        let changes: Vec<QueuedChange> = {
-            let mut state = self.state.lock();
-            state.end_grant();
-            state.sequences.iter().flat_map(|sequence| sequence.changes.clone()).collect()
-        };
-        let count = changes.len();
-        let record = self.save(changes, &cause).await;
-        let directory = self.recovery.as_ref().map(|recovery| shell_quoted(recovery.cache_dir())).unwrap_or_default();
-        let outcome = match &record {
-            Ok(id) => format!("see {id} in `torchfs recover --cache-dir {directory}`"),
-            Err(error) => format!("lost, because saving failed too: {error}"),
-        };
-        let message = format!("write-back could not store {} ({cause}): {outcome}", counted_changes(count));
-        tracing::error!("{message}");
-        let error =
-            Error::new(if cause.kind() == ErrorKind::NoSpace { ErrorKind::NoSpace } else { ErrorKind::Io }, message);
-        let mut state = self.state.lock();
-        let refused = std::mem::take(&mut state.sequences);
-        let keys = refused.iter().flat_map(|sequence| sequence.view.inodes.lock().keys().copied().collect::<Vec<_>>());
-        let inodes: Arc<FxHashSet<_>> = Arc::new(keys.collect());
-        state.totals.refused_changes += count as u64;
-        state.refusal = Some(QueueRefusal { error: error.clone(), record: record.ok(), inodes: inodes.clone() });
-        self.note_length(&state);
-        drop(state);
-        for ino in inodes.iter() {
-            let open = self.client.upgrade().and_then(|client| client.open.lock().get(*ino));
-            open.inspect(|open| open.state().lost = Some(error.clone()));
-        }
-        self.refused.send_replace(inodes.iter().copied().collect());
-        refused.iter().for_each(|sequence| drop(sequence.view.outcome.set(Err(error.clone()))));
-        self.return_needed.notify_one();
     }
 }

@@ -1,7 +1,7 @@
 //! Sends the changes that are not queued. Each waits for the queue before it, and keeps the queue from contradicting it.
 
-use super::ChangeQueue;
 use super::state::DirectRequest;
+use super::{ChangeQueue, is_recovering};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{AddedOp, ChangedObject, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
@@ -13,6 +13,14 @@ fn overtakes(request: &MetaRequest) -> bool {
     let changes_files =
         |op: &MetaOp| matches!(op, MetaOp::SetLock { .. } | MetaOp::DropVersions(_)) || !op.touches().is_empty();
     request.ops().first().is_some_and(is_of_queue) || !request.ops().iter().any(changes_files)
+}
+
+/// Whether programs could conclude from an operation that the changes before it are stored. That includes removals: a job
+/// deletes its old checkpoint after it has written a new one.
+fn may_be_marker(op: &MetaOp) -> bool {
+    let is_setting = matches!(op, MetaOp::SetProfile { .. } | MetaOp::SetRetention { .. })
+        || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }));
+    !is_setting && !matches!(op, MetaOp::SetLock { .. } | MetaOp::MoveExtents { .. })
 }
 
 fn inodes<'a>(ops: impl Iterator<Item = &'a MetaOp>) -> BTreeSet<InodeId> {
@@ -59,12 +67,10 @@ impl ChangeQueue {
         });
         tracing::debug!(op = ?ops().next(), "a change is not queued");
         self.drain().await?;
-        if !changes_settings {
-            // Removals make the room that the refused changes may have lacked.
-            self.check_refusal(|| {
-                inodes(ops().filter(|op| !matches!(op, MetaOp::Unlink { .. } | MetaOp::Rmdir { .. })))
-            })
-            .await?;
+        // It may be the commit of an fsync(2), after which a kill loses nothing.
+        self.settle_mark().await;
+        if ops().any(may_be_marker) && !is_recovering() {
+            self.check_settled().await?;
         }
         let mut exposed: Vec<InodeId> =
             ops().filter_map(|op| if let MetaOp::Link { ino, .. } = op { Some(*ino) } else { None }).collect();
@@ -102,16 +108,5 @@ impl ChangeQueue {
 
     fn holds_directory(&self, ino: InodeId) -> bool {
         self.state.lock().grant.as_ref().is_some_and(|grant| grant.directories.contains_key(&ino))
-    }
-
-    /// Fails if a refused queue is not settled, and one of the inodes was in it or has write-back.
-    pub(super) async fn check_refusal(&self, inodes: impl FnOnce() -> BTreeSet<InodeId>) -> Result<()> {
-        let Some(refusal) = self.unsettled_refusal().await else { return Ok(()) };
-        for ino in inodes() {
-            if refusal.inodes.contains(&ino) || self.namespace.write_back_setting(ino).await?.is_on {
-                return Err(refusal.error);
-            }
-        }
-        Ok(())
     }
 }

@@ -8,12 +8,20 @@ mod direct;
 mod files;
 mod granter;
 mod predict;
+mod progress;
+mod refusal;
+mod relocation;
+mod replay;
+#[cfg(test)]
+mod replay_test;
 mod saved;
 mod state;
 mod view;
 
+pub use refusal::QueueMarkGuard;
 pub use state::WriteBackStats;
 
+use super::queue_mark::MarkHold;
 use super::recovery_store::RecoveryStore;
 use super::staging::Staging;
 use super::{Client, Inner, Vfs};
@@ -32,10 +40,10 @@ use granter::{GrantRequest, PendingGrant};
 use parking_lot::Mutex;
 use predict::{FirstContent, Obstacle};
 use state::{QueueState, QueuedSequence};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -45,6 +53,15 @@ const QUEUE_BYTES_MAX: u64 = 64 << 20;
 const OBSTACLES_MAX: usize = 8;
 /// Maximum number of callers in the line for a delegation.
 const GRANT_REQUESTS_MAX: usize = 256;
+
+tokio::task_local! {
+    /// Set during [`Client::recover`]. Its changes are never queued, and unsettled queues do not stop them.
+    pub(super) static RECOVERING: ();
+}
+
+fn is_recovering() -> bool {
+    RECOVERING.try_with(|()| ()).is_ok()
+}
 
 #[derive(Debug)]
 pub(super) struct ChangeQueue {
@@ -59,6 +76,11 @@ pub(super) struct ChangeQueue {
     state: Mutex<QueueState>,
     /// Whether the state has no sequence. Queries read it without the lock.
     is_empty: AtomicBool,
+    /// Held while the state has a sequence. It is locked after the state.
+    mark: Mutex<Option<MarkHold>>,
+    refusal_added: Notify,
+    /// Only one caller at a time saves a queue again.
+    save_turn: Semaphore,
     commit_needed: Notify,
     return_needed: Notify,
     direct_ended: watch::Sender<()>,
@@ -72,6 +94,7 @@ impl ChangeQueue {
     fn start(client: &Arc<Inner>) -> (Arc<ChangeQueue>, DropGuard) {
         let (grant_requests, requests) = mpsc::channel(GRANT_REQUESTS_MAX);
         let saved_bytes_max = client.recovery.as_ref().map_or(u64::MAX, |recovery| recovery.limit_bytes);
+        let refusals = client.recovery.as_deref().map(refusal::inherited).unwrap_or_default();
         let queue = Arc::new(ChangeQueue {
             namespace: client.namespace.clone(),
             stripes: client.stripes.clone(),
@@ -80,8 +103,11 @@ impl ChangeQueue {
             staging: client.staging.clone(),
             root: client.root,
             client: Arc::downgrade(client),
-            state: Mutex::new(QueueState::new(QUEUE_BYTES_MAX.min(saved_bytes_max / 2))),
+            state: Mutex::new(QueueState::new(QUEUE_BYTES_MAX.min(saved_bytes_max / 2), refusals)),
             is_empty: AtomicBool::new(true),
+            mark: Mutex::default(),
+            refusal_added: Notify::new(),
+            save_turn: Semaphore::new(1),
             commit_needed: Notify::new(),
             return_needed: Notify::new(),
             direct_ended: watch::Sender::default(),
@@ -101,6 +127,7 @@ impl ChangeQueue {
                 () = end => {}
                 never = Box::pin(task.commit_continually()) => match never {},
                 never = Box::pin(task.grant_continually(requests)) => match never {},
+                never = Box::pin(task.watch_cache_dir()) => match never {},
             }
         });
         (queue, guard)
@@ -108,11 +135,15 @@ impl ChangeQueue {
 
     /// Queues an operation, and returns its answer. Returns `None` if it must go to metadata.
     async fn enqueue(&self, op: &MetaOp, content: &FirstContent) -> Option<OpReply> {
-        let mut obstacles = 0;
+        if is_recovering() {
+            return None;
+        }
+        let (mut obstacles, mut hold) = (0, None);
         loop {
             let (obstacle, mut direct_ended) = {
                 let mut state = self.state.lock();
-                match predict::predict(&state, &self.namespace, op, content) {
+                let predicted = predict::predict(&state, &self.namespace, op, content);
+                match predicted.and_then(|predicted| self.keep_mark(&state, op, &mut hold).map(|()| predicted)) {
                     Ok((change, effects, reply)) => {
                         if state.add(change, effects) {
                             self.note_length(&state);
@@ -135,6 +166,10 @@ impl ChangeQueue {
                     waiting_for(WaitCause::Metadata, self.request(GrantRequest::Directory(ino))).await
                 }
                 Obstacle::NoNumber => waiting_for(WaitCause::Metadata, self.request(GrantRequest::Numbers)).await,
+                Obstacle::Unmarked(directories) => {
+                    hold = Box::pin(self.recovery.as_ref()?.mark.hold(directories)).await;
+                    hold.is_some()
+                }
                 Obstacle::Full => self.wait_for(VecDeque::front_mut).await.is_ok(),
                 Obstacle::DirectRequest => waiting_for(WaitCause::Metadata, direct_ended.changed()).await.is_ok(),
             };
@@ -144,7 +179,33 @@ impl ChangeQueue {
         }
     }
 
+    /// Makes sure that the mark is set for an operation that is about to be queued. `hold` is the caller's own, from the
+    /// last [`Obstacle::Unmarked`].
+    fn keep_mark(&self, state: &QueueState, op: &MetaOp, hold: &mut Option<MarkHold>) -> Result<(), Obstacle> {
+        let (Some(recovery), Some(grant)) = (&self.recovery, &state.grant) else { return Ok(()) };
+        // The queue's own directories may never exist in the cluster.
+        let in_cluster =
+            |ino: &InodeId| (!grant.has_reserved(*ino)).then_some(if *ino == InodeId::ROOT { self.root } else { *ino });
+        let is_named = match op {
+            MetaOp::Create { parent, .. }
+            | MetaOp::Unlink { parent, .. }
+            | MetaOp::Rmdir { parent, .. }
+            | MetaOp::Rename { new_parent: parent, .. } => {
+                in_cluster(parent).is_none_or(|ino| !recovery.mark.lacks(ino))
+            }
+            _ => true,
+        };
+        let mut held = self.mark.lock();
+        if hold.is_some() {
+            *held = hold.take();
+        } else if held.is_none() || !is_named {
+            return Err(Obstacle::Unmarked(grant.directories.keys().filter_map(in_cluster).collect()));
+        }
+        Ok(())
+    }
+
     fn note_length(&self, state: &QueueState) {
+        self.mark.lock().take_if(|_| state.sequences.is_empty());
         self.is_empty.store(state.sequences.is_empty(), Ordering::Release);
     }
 
@@ -223,6 +284,10 @@ impl SessionLayer for ChangeQueue {
         if has_grant {
             self.request(GrantRequest::Return).await;
         }
+        self.settle_mark().await;
+        if self.check_settled().await.is_err() {
+            Box::pin(self.save_again()).await;
+        }
     }
 }
 
@@ -235,7 +300,7 @@ impl Client {
     /// be durable, and [leave](Namespace::leave) before the program ends. Mounts and agents do all this. The client
     /// [caches metadata](Namespace::cache_metadata) from now on.
     pub async fn allow_write_back(&self) {
-        self.inner.queue.get_or_init(|| ChangeQueue::start(&self.inner));
+        self.vfs().start_queue();
         self.namespace().cache_metadata().await;
     }
 
@@ -243,14 +308,12 @@ impl Client {
     ///
     /// # Errors
     /// `NoSpace` or `Io` if queued changes could not be committed. With a cache directory they are
-    /// [saved](super::unsaved_writes), and the error lasts until they are [recovered](Client::recover) or removed.
-    /// Otherwise they are lost, and this call reports it once.
+    /// [listed](super::unsaved_writes) there, and the error lasts until they are [recovered](Client::recover) or removed.
+    /// That includes the queues that earlier clients of the directory have saved or [lost](super::UnsavedWrite::is_lost).
+    /// Without a cache directory they are lost, and this call reports it once. While the error lasts, all changes fail.
     pub async fn sync(&self) -> Result<()> {
         let Some(queue) = self.queue() else { return Ok(()) };
-        let drained = queue.drain().await;
-        let Some(refusal) = queue.unsettled_refusal().await else { return drained };
-        queue.note_reported();
-        Err(refusal.error)
+        Box::pin(queue.sync()).await
     }
 
     /// The write-back queue; `None` unless it is [allowed](Client::allow_write_back).
@@ -291,16 +354,18 @@ impl Client {
 }
 
 impl Vfs<'_> {
-    /// fsync(2) of an inode without uncommitted writes: like [`Client::sync`], but an earlier refusal counts only for
-    /// inodes with write-back.
+    /// The part of [`Client::allow_write_back`] that must precede the first change: from now on, unsettled queues of
+    /// earlier processes stop it.
+    pub fn start_queue(self) {
+        self.client.inner.queue.get_or_init(|| ChangeQueue::start(&self.client.inner));
+    }
+
+    /// fsync(2) of any inode without uncommitted writes: [`Client::sync`].
     ///
     /// # Errors
     /// See [`Client::sync`].
-    pub async fn sync_inode(self, ino: InodeId) -> Result<()> {
-        let Some(queue) = self.client.queue() else { return Ok(()) };
-        queue.drain().await?;
-        let checked = Box::pin(queue.check_refusal(|| BTreeSet::from([ino]))).await;
-        checked.inspect_err(|_| queue.note_reported())
+    pub async fn sync_inode(self, _ino: InodeId) -> Result<()> {
+        self.client.sync().await
     }
 
     /// Calls `forget` with the inodes of each refused queue, whose changes the caller may have cached. Runs until it is

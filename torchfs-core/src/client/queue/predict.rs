@@ -40,6 +40,8 @@ pub(super) enum Obstacle {
     Full,
     /// A request that may change the same inodes has no answer yet.
     DirectRequest,
+    /// The mark on disk is not set, or lacks some of these directories.
+    Unmarked(Vec<InodeId>),
 }
 
 type Predicted<T> = Result<T, Obstacle>;
@@ -85,7 +87,7 @@ pub(super) fn predict(
 
 /// The grant under which the operation can be queued now.
 fn grant_for<'a>(state: &'a QueueState, session: &MetaSession, op: &MetaOp) -> Predicted<&'a Grant> {
-    require(!state.is_closed && state.refusal.is_none())?;
+    require(!state.is_closed && state.refusals.is_empty())?;
     let grant = state.open_grant();
     match op {
         MetaOp::Create { parent, content: None, .. } | MetaOp::Unlink { parent, .. } | MetaOp::Rmdir { parent, .. } => {

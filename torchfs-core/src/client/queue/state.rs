@@ -1,5 +1,6 @@
 //! [`QueueState`]: the queued changes and the delegation that protects them. Bookkeeping only.
 
+use crate::client::recovery_store::RecoveryEntry;
 use crate::error::{Error, Result};
 use crate::ids::{InodeId, Version};
 use crate::layout::Profile;
@@ -21,7 +22,7 @@ const SEQUENCE_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of changes in a sequence. Its batch has one more operation.
 const SEQUENCE_CHANGES_MAX: usize = BATCH_OPS_MAX - 1;
 /// A sequence ends at this much content: with its last file and padding, one stripe of the default profile.
-const SEQUENCE_BYTES_MAX: u64 = 14 << 20;
+pub(super) const SEQUENCE_BYTES_MAX: u64 = 14 << 20;
 /// Callers wait while the oldest change has this age. It limits what a crash loses.
 const QUEUE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Callers wait while this many changes are queued.
@@ -237,14 +238,14 @@ impl DirectRequest {
     }
 }
 
-/// A queue that could not be committed.
-#[derive(Clone, Debug)]
+/// A queue that was not committed, and that no person has settled.
+#[derive(Debug)]
 pub(super) struct QueueRefusal {
     pub error: Error,
-    /// Its id in `recover`, if it could be saved.
-    pub record: Option<String>,
-    /// The inodes that it changed.
-    pub inodes: Arc<FxHashSet<InodeId>>,
+    /// Its entry in `recover`, if it has one.
+    pub entry: Option<RecoveryEntry>,
+    /// The changes and why they were refused, while the disk does not take them.
+    pub unsaved: Option<(Vec<QueuedChange>, Error)>,
 }
 
 /// The write-back queue of a client: what is in it, and what has passed it.
@@ -268,8 +269,10 @@ pub struct WriteBackStats {
     pub recalls: u64,
     /// Changes that could not be committed.
     pub refused_changes: u64,
-    /// The error of programs, until `torchfs recover` has settled the refused changes.
+    /// The error of programs, until `torchfs recover` has settled all refused and lost queues.
     pub refusal: Option<String>,
+    /// The ids of those queues in `torchfs recover`. They include the queues of earlier processes.
+    pub unsettled: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -286,14 +289,15 @@ pub(super) struct QueueState {
     pub denials: Denials,
     /// By the order of their beginning.
     pub direct: BTreeMap<u64, DirectRequest>,
-    pub refusal: Option<QueueRefusal>,
+    /// The oldest first.
+    pub refusals: Vec<QueueRefusal>,
     pub is_closed: bool,
     /// The counters; the other fields are not kept up to date.
     pub totals: WriteBackStats,
 }
 
 impl QueueState {
-    pub fn new(bytes_max: u64) -> Self {
+    pub fn new(bytes_max: u64, refusals: Vec<QueueRefusal>) -> Self {
         let (sequences, denials, direct, totals) = Default::default();
         // Far above the numbers of files, and below those of a mount's own files.
         let delegation = DelegationId { notice: InodeId(1 << 62 | rand::random::<u64>() >> 2), number: 0 };
@@ -305,7 +309,7 @@ impl QueueState {
             owed_return: None,
             denials,
             direct,
-            refusal: None,
+            refusals,
             is_closed: false,
             totals,
         }
@@ -370,6 +374,15 @@ impl QueueState {
         is_new || is_sealed
     }
 
+    /// The error of programs while a queue is not settled.
+    pub fn refusal(&self) -> Option<Error> {
+        let (oldest, others) = self.refusals.split_first()?;
+        Some(match others.len() {
+            0 => oldest.error.clone(),
+            more => Error::new(oldest.error.kind(), format!("{}; `torchfs recover` lists {more} more", oldest.error)),
+        })
+    }
+
     pub fn stats(&self) -> WriteBackStats {
         let (changes, queued_bytes, age) = self.backlog();
         WriteBackStats {
@@ -377,7 +390,8 @@ impl QueueState {
             queued_bytes,
             oldest_ms: age.as_millis() as u64,
             directories: self.grant.as_ref().map_or(0, |grant| grant.directories.len() as u64),
-            refusal: self.refusal.as_ref().map(|refusal| refusal.error.to_string()),
+            refusal: self.refusal().map(|error| error.to_string()),
+            unsettled: self.refusals.iter().filter_map(|refusal| Some(refusal.entry.as_ref()?.id.clone())).collect(),
             ..self.totals.clone()
         }
     }
