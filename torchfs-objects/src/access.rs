@@ -1,5 +1,6 @@
 //! [`Access`]: how to reach a provider. Its serialized form and its `Debug` output have no secrets.
 
+use crate::text_file::decode_lossy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -28,6 +29,10 @@ pub struct Access {
     /// The most requests in flight of a source or target and its clones. The default is 256.
     #[serde(skip)]
     pub requests_max: Option<usize>,
+    /// A copy from a list of URLs puts each URL that fails into its report, and into a file beside the list. Otherwise it
+    /// copies the others, deletes nothing, and returns an error.
+    #[serde(skip)]
+    pub reports_failed_urls: bool,
     /// The variables with settings and credentials.
     #[serde(skip)]
     pub environment: Environment,
@@ -91,5 +96,5 @@ impl fmt::Debug for Environment {
 /// Reads a file of settings or credentials. One that does not exist, or is in a closed directory, is empty.
 pub(crate) fn read_settings(path: Option<PathBuf>) -> Result<String> {
     let Some(path) = path.filter(|path| path.exists()) else { return Ok(String::new()) };
-    std::fs::read_to_string(&path).map_err(|error| Error::io(format!("read {}", path.display()), error))
+    std::fs::read(&path).map(decode_lossy).map_err(|error| Error::io(format!("read {}", path.display()), error))
 }

@@ -2,10 +2,10 @@
 //! version, size and offset of every answer, because some servers ignore conditions and ranges.
 
 use crate::object_info::ObjectInfo;
-use crate::provider::{ObjectProvider, content_length, content_range};
+use crate::provider::{self, ObjectProvider, content_length, content_range, is_chunked, is_partial, stated_size};
 use crate::transport::{HttpAnswer, RetryBudget, next_chunk};
 use bytes::{Buf, Bytes};
-use http::{HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue};
 use std::ops::Range;
 use std::sync::Arc;
 use torchfs_protocol::{Error, ErrorKind, Result};
@@ -27,6 +27,8 @@ struct DownloadBody {
     chunk: Bytes,
     /// The offset of `chunk` in the object.
     offset: u64,
+    /// Where the range ends, if the answer has one.
+    end: Option<u64>,
 }
 
 impl ObjectDownload {
@@ -41,7 +43,7 @@ impl ObjectDownload {
     /// Sends the request. Returns whether the server sends the whole object.
     pub(crate) async fn start(&mut self) -> Result<bool> {
         let body = self.request().await.map_err(|error| self.describe(error))?;
-        Ok(self.body.insert(body).answer.response.status() != StatusCode::PARTIAL_CONTENT)
+        Ok(self.body.insert(body).end.is_none())
     }
 
     /// Stops counting the present answer as a request in flight, because its reader may pause for long.
@@ -84,28 +86,40 @@ impl ObjectDownload {
             request.headers_mut().extend(range.map(|range| (http::header::RANGE, range)));
         }
         let transport = self.provider.transport();
-        let answer = transport.send(&request, &mut self.budget).await?.map_err(|refusal| transport.error(&refusal));
-        let answer = answer.map_err(|error| match error.kind() {
+        let answer = provider::send_for_object(transport, &mut request, Some(*size), &mut self.budget).await?;
+        let answer = answer.map_err(|refusal| transport.error(&refusal)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => error.with_kind(ErrorKind::Stale).context("the object was deleted"),
             ErrorKind::Stale => error.context("the object has changed"),
             _ => error,
         })?;
-        let headers = answer.response.headers();
-        let (offset, present_size) = match answer.response.status() {
-            StatusCode::PARTIAL_CONTENT => content_range(headers)?,
-            _ => (0, content_length(headers).unwrap_or(*size)),
-        };
+        self.checked(answer)
+    }
+
+    fn checked(&self, answer: HttpAnswer) -> Result<DownloadBody> {
+        let (ObjectInfo { key, size, etag, .. }, headers) = (&self.object, answer.response.headers());
+        let part = is_partial(&answer.response).then(|| content_range(headers)).transpose()?.map(|(part, _)| part);
         if let Some(present) = self.provider.etag(headers).filter(|present| !etag.is_empty() && present != etag) {
             return Err(changed(format!("its ETag is {present:?}, not {etag:?}")));
         }
-        if present_size != *size {
-            return Err(changed(format!("it has {present_size} bytes, not {size}")));
+        if let Some(present) = stated_size(&answer.response).filter(|present| present != size) {
+            return Err(self.resized(headers, format!("it has {present} bytes, not {size}")));
         }
-        if offset > self.range.start {
-            let message = format!("the answer begins at byte {offset}, not {}", self.range.start);
-            return Err(Error::new(ErrorKind::Protocol, message));
+        if let Some(part) = &part {
+            if part.end > *size {
+                return Err(changed(format!("it has more than {size} bytes")));
+            }
+            if !part.contains(&self.range.start) {
+                return Err(wrong_range(format!("has the bytes {part:?}, not {:?}", self.range)));
+            }
+            if let Some(length) = content_length(headers).filter(|length| *length != part.end - part.start) {
+                return Err(wrong_range(format!("has {length} bytes for the range {part:?}")));
+            }
         }
-        Ok(DownloadBody { answer, chunk: Bytes::new(), offset })
+        if self.range.start == 0 {
+            provider::note_encoding(&*self.provider, key, headers);
+        }
+        let (offset, end) = part.map_or((0, None), |part| (part.start, Some(part.end)));
+        Ok(DownloadBody { answer, chunk: Bytes::new(), offset, end })
     }
 
     /// Appends to `bytes` until it has `length` bytes.
@@ -113,9 +127,15 @@ impl ObjectDownload {
         let response = &mut body.answer.response;
         while bytes.len() < length {
             if body.chunk.is_empty() {
-                let ended = || Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset));
-                body.chunk = next_chunk(response).await?.ok_or_else(ended)?;
+                let is_whole = body.end.is_none() && is_chunked(response.headers());
+                body.chunk = next_chunk(response).await?.ok_or_else(|| match is_whole {
+                    true => changed(format!("it has {} bytes, not {}", body.offset, self.object.size)),
+                    false => Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset)),
+                })?;
                 self.provider.transport().outage.record_progress();
+                if let Some(end) = body.end.filter(|end| body.offset + body.chunk.len() as u64 > *end) {
+                    return Err(wrong_range(format!("goes on after the end of its range at byte {end}")));
+                }
             }
             let skipped = (self.range.start - body.offset).min(body.chunk.len() as u64) as usize;
             let used = (body.chunk.len() - skipped).min(length - bytes.len());
@@ -130,14 +150,27 @@ impl ObjectDownload {
         // An answer without a length shows only at its end that the object has grown.
         let is_unchecked = body.offset == self.object.size && content_length(response.headers()).is_none();
         if is_unchecked && (!body.chunk.is_empty() || matches!(next_chunk(response).await, Ok(Some(_)))) {
-            return Err(changed(format!("it has more than {} bytes", self.object.size)));
+            return Err(self.resized(response.headers(), format!("it has more than {} bytes", self.object.size)));
         }
         Ok(())
+    }
+
+    /// The error for an answer with another length.
+    fn resized(&self, headers: &HeaderMap, reason: String) -> Error {
+        if self.provider.web().is_some() || self.provider.etag(headers).is_none_or(|etag| etag != self.object.etag) {
+            return changed(reason);
+        }
+        let cause = "the server may decompress an object that has a Content-Encoding";
+        Error::new(ErrorKind::Stale, format!("the object has its listed ETag, but {reason}; {cause}"))
     }
 
     fn describe(&self, error: Error) -> Error {
         error.context(format!("read {}", self.provider.shown(&self.object.key)))
     }
+}
+
+fn wrong_range(reason: String) -> Error {
+    Error::new(ErrorKind::Protocol, format!("the answer {reason}"))
 }
 
 fn changed(reason: String) -> Error {

@@ -37,6 +37,7 @@ mod source;
 mod target;
 #[cfg(feature = "test-util")]
 pub mod testing;
+mod text_file;
 mod transport;
 mod xml;
 
@@ -45,5 +46,9 @@ pub use access::{Access, Environment};
 pub use lazy_source::{Delivery, LazySource};
 pub use object_info::ObjectInfo;
 pub use object_url::ObjectUrl;
+#[doc(hidden)]
+pub use provider::{url_list::PARTIAL_LIST_MARK, web::UrlListing};
 pub use source::ObjectSource;
 pub use target::ObjectTarget;
+#[doc(hidden)]
+pub use text_file::decode_paths;

@@ -12,6 +12,7 @@ use url::Url;
 /// What is encoded in one component of a path or in a value of a query.
 const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const PATH: &AsciiSet = &COMPONENT.remove(b'/');
+const HUB_KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 
 /// The name of an object, or of all objects below a prefix.
 ///
@@ -48,7 +49,7 @@ pub(crate) enum Cloud {
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct HubRepository {
-    /// `models`, `datasets` or `spaces`.
+    /// One of [`HUB_KINDS`].
     pub(crate) kind: &'static str,
     /// `owner/name`.
     pub(crate) id: String,
@@ -88,6 +89,13 @@ impl ObjectUrl {
     #[must_use]
     pub fn is_writable(&self) -> bool {
         matches!(self.root, UrlRoot::Bucket(..))
+    }
+
+    /// The local file of a list of URLs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn list_path(&self) -> Option<&std::path::Path> {
+        (self.root == UrlRoot::List).then(|| self.path.as_ref())
     }
 
     /// The last component: at the top, the name of the bucket or repository. A list and a bare host have none.
@@ -187,8 +195,14 @@ fn parse_bucket(cloud: Cloud, rest: &str) -> Result<ObjectUrl> {
 }
 
 fn parse_hub(rest: &str) -> Result<ObjectUrl> {
+    if rest.starts_with("buckets/") {
+        return Err(invalid(
+            "hf://buckets/ is not supported, only repositories of the Hub; download the bucket with the program `hf`, \
+             and copy that directory",
+        ));
+    }
     let with_kind = |kind| Some((kind, rest.strip_prefix(kind)?.strip_prefix('/')?));
-    let (kind, rest) = ["models", "datasets", "spaces"].into_iter().find_map(with_kind).unwrap_or(("models", rest));
+    let (kind, rest) = HUB_KINDS.into_iter().find_map(with_kind).unwrap_or(("models", rest));
     let (owner, rest) = rest.split_once('/').unwrap_or((rest, ""));
     let (name, rest) = rest.split_at(rest.find(['/', '@']).unwrap_or(rest.len()));
     let (revision, path) = match rest.strip_prefix('@') {
@@ -216,7 +230,13 @@ impl fmt::Display for ObjectUrl {
             UrlRoot::Bucket(Cloud::Google, bucket) => write!(f, "gs://{bucket}")?,
             UrlRoot::Bucket(Cloud::Azure, bucket) => write!(f, "az://{bucket}")?,
             UrlRoot::Hub(HubRepository { kind, id, revision }) => {
-                if *kind == "models" { write!(f, "hf://{id}") } else { write!(f, "hf://{kind}/{id}") }?;
+                let is_ambiguous =
+                    id.split('/').next().is_some_and(|owner| owner == "buckets" || HUB_KINDS.contains(&owner));
+                if *kind == "models" && !is_ambiguous {
+                    write!(f, "hf://{id}")
+                } else {
+                    write!(f, "hf://{kind}/{id}")
+                }?;
                 if let Some(revision) = revision {
                     write!(f, "@{}", encode_component(revision))?;
                 }
@@ -270,6 +290,8 @@ mod tests {
             "gs://my.bucket//a",
             "az://container/a",
             "hf://owner/name",
+            "hf://kernels/owner/name",
+            "hf://models/buckets/name",
             "hf://datasets/owner/name@v1.0/data/a@b",
             "hf://datasets/owner/name@refs%2Fconvert%2Fparquet/default",
             "https://example.com:8443/a%20b/c",

@@ -1,5 +1,7 @@
 //! [`ObjectSource`]: lists and reads the objects below a prefix. It sends no request that changes anything.
 
+mod web;
+
 use crate::access::Access;
 use crate::download::ObjectDownload;
 use crate::object_info::ObjectInfo;

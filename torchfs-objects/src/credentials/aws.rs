@@ -1,15 +1,23 @@
 //! [`AwsSigner`]: endpoint, region and credentials for S3, from options, variables and profiles, in this order.
 
-use super::aws_profile::{AwsProfile, CredentialProgram, checked_keys};
-use super::{INSTANCE_HINT, INSTANCE_ORIGIN, checked_endpoint, credentials_error, refusal_hint, token_retries};
+use super::aws_issued::{CredentialIssuer, IssuedCredentials, container_url};
+use super::aws_profile::{AwsProfile, checked_keys};
+use super::renewable::{FoundCredentials, RenewableCredentials};
+use super::{
+    INSTANCE_HINT, INSTANCE_ORIGIN, check_no_other_kind, checked_endpoint, credentials_error, refusal_hint,
+    token_retries,
+};
 use crate::access::Access;
 use crate::object_url::is_plain_name;
-use crate::transport::{Connections, HttpRefusal, RequestSigner, StoreConnector, parse_uri, store_error};
+use crate::transport::{
+    Connections, CredentialRenewal, HttpRefusal, RequestSigner, StoreConnector, parse_uri, store_error,
+};
 use async_trait::async_trait;
+use http::header::ACCEPT_ENCODING;
 use object_store::StaticCredentialProvider;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsAuthorizer, AwsCredentialProvider};
 use object_store::client::HttpRequest;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -18,15 +26,16 @@ const INLINE_HASH_BYTES_MAX: usize = 128 << 10;
 /// Stands for the bucket in the host name of an endpoint.
 const BUCKET_PLACEHOLDER: &str = "{bucket}";
 
+type AwsCredentials = FoundCredentials<AwsCredentialProvider>;
+
 pub(crate) struct AwsSigner {
     bucket: String,
     /// `None` for Amazon, whose endpoint depends on the region.
     endpoint: Option<String>,
     region: RwLock<Arc<str>>,
     is_region_fixed: bool,
-    /// With their origin, for messages.
-    credentials: Option<(AwsCredentialProvider, String)>,
-    hint: String,
+    credentials: RenewableCredentials<AwsCredentialProvider>,
+    is_anonymous: bool,
     pub(crate) connections: Arc<Connections>,
 }
 
@@ -41,13 +50,17 @@ impl AwsSigner {
         let authorities = environment.path("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle").map(Into::into));
         let connections = Arc::new(Connections::new(authorities));
         let endpoint = find_endpoint(access, &profile)?.filter(|endpoint| *endpoint != amazon_endpoint(&region));
-        let credentials =
-            if access.anonymous { None } else { find_credentials(access, &profile, &region, &connections)? };
-        let origin = credentials.as_ref().map(|(_, origin)| origin.as_str());
+        let (own, first_region, shared) = (access.clone(), region.clone(), connections.clone());
+        // The first search takes this profile, because its file may be a pipe.
+        let loaded = Mutex::new(Some(profile));
+        let credentials = RenewableCredentials::new(AwsProfile::files(access).into_iter().flatten(), move || {
+            let profile = loaded.lock().take().map_or_else(|| AwsProfile::load(&own), Ok)?;
+            if own.anonymous { Ok(None) } else { find_credentials(&own, &profile, &first_region, &shared) }
+        })?;
         Ok(AwsSigner {
             bucket: bucket.to_owned(),
             endpoint,
-            hint: refusal_hint(access, origin, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"),
+            is_anonymous: access.anonymous,
             credentials,
             region: RwLock::new(region.into()),
             is_region_fixed: access.region.is_some(),
@@ -86,11 +99,15 @@ impl RequestSigner for AwsSigner {
             *request.uri_mut() =
                 uri.try_into().map_err(|error| Error::caused(ErrorKind::InvalidInput, "URL", error))?;
         }
-        let Some((provider, origin)) = &self.credentials else { return Ok(request) };
-        let credential = provider.get_credential().await.map_err(|error| credentials_error(origin, &error))?;
+        let Some(found) = self.credentials.get() else { return Ok(request) };
+        let credential = found.provider.get_credential().await;
+        let credential = credential.map_err(|error| credentials_error(&found.origin, &error))?;
         let is_large = request.body().content_length() > INLINE_HASH_BYTES_MAX;
         let sign = move || {
+            // Google and proxies alter this header, so the signature must not cover it.
+            let encoding = request.headers_mut().remove(ACCEPT_ENCODING);
             let signed = AwsAuthorizer::new(&credential, "s3", &region).try_authorize(&mut request, None);
+            request.headers_mut().extend(encoding.map(|encoding| (ACCEPT_ENCODING, encoding)));
             signed.map(|()| request).map_err(|error| store_error(&error, ErrorKind::InvalidInput))
         };
         if !is_large {
@@ -100,7 +117,12 @@ impl RequestSigner for AwsSigner {
     }
 
     fn hint(&self) -> String {
-        self.hint.clone()
+        let ways = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE";
+        refusal_hint(&self.credentials, self.is_anonymous, ways)
+    }
+
+    fn renewal(&self) -> &dyn CredentialRenewal {
+        &self.credentials
     }
 
     fn learn(&self, refusal: &HttpRefusal) -> Result<bool> {
@@ -139,7 +161,7 @@ fn find_credentials(
     profile: &AwsProfile,
     region: &str,
     connections: &Arc<Connections>,
-) -> Result<Option<(AwsCredentialProvider, String)>> {
+) -> Result<Option<AwsCredentials>> {
     let variable = |name: &str| access.environment.get(&name.to_ascii_uppercase());
     let web_identity = |token_file: String, role: String| {
         let mut builder = provider_builder(access, &[(AmazonS3ConfigKey::RoleSessionName, "AWS_ROLE_SESSION_NAME")]);
@@ -152,41 +174,57 @@ fn find_credentials(
     };
     if access.profile.is_none() {
         if let Some(keys) = static_keys(variable, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")? {
-            return Ok(Some((keys, "AWS_ACCESS_KEY_ID".to_owned())));
+            return Ok(Some(FoundCredentials {
+                provider: keys,
+                origin: "AWS_ACCESS_KEY_ID".to_owned(),
+                is_issued: false,
+            }));
         }
         if let (Some(file), Some(role)) = (variable("AWS_WEB_IDENTITY_TOKEN_FILE"), variable("AWS_ROLE_ARN")) {
-            return Ok(Some((web_identity(file, role)?, "AWS_WEB_IDENTITY_TOKEN_FILE".to_owned())));
+            return Ok(Some(issued(web_identity(file, role)?, "AWS_WEB_IDENTITY_TOKEN_FILE")));
         }
     }
-    let provider = match (profile.get("web_identity_token_file"), profile.get("role_arn")) {
-        (Some(file), Some(role)) => Some(web_identity(file, role)?),
-        _ => profile_credentials(access, profile)?,
+    let origin = format!("the AWS profile {}", profile.name);
+    let found = match (profile.get("web_identity_token_file"), profile.get("role_arn")) {
+        (Some(file), Some(role)) => Some(issued(web_identity(file, role)?, &origin)),
+        _ => profile_credentials(access, profile, origin)?,
     };
-    match provider {
-        Some(provider) => Ok(Some((provider, format!("the AWS profile {}", profile.name)))),
-        None if access.instance_credentials => Ok(Some((instance_credentials(access)?, INSTANCE_ORIGIN.to_owned()))),
-        None => Ok(None),
+    match found {
+        None if access.instance_credentials => instance_credentials(access, profile),
+        found => Ok(found),
     }
 }
 
-fn profile_credentials(access: &Access, profile: &AwsProfile) -> Result<Option<AwsCredentialProvider>> {
-    let program = |arguments: &[&str]| Some(Arc::new(CredentialProgram::new(arguments, access)) as _);
+fn issued(provider: AwsCredentialProvider, origin: &str) -> AwsCredentials {
+    FoundCredentials { provider, origin: origin.to_owned(), is_issued: true }
+}
+
+fn profile_credentials(access: &Access, profile: &AwsProfile, origin: String) -> Result<Option<AwsCredentials>> {
     if profile.get("credential_source").is_some_and(|source| source != "Environment") && !access.instance_credentials {
         let message = format!("the AWS profile {} needs the instance metadata service; {INSTANCE_HINT}", profile.name);
         return Err(Error::new(ErrorKind::PermissionDenied, message));
     }
-    if ["role_arn", "sso_session", "sso_start_url", "login_session"].iter().any(|name| profile.get(name).is_some()) {
-        let profile = format!("--profile={}", profile.name);
-        return Ok(program(&["aws", "configure", "export-credentials", "--format=process", &profile]));
-    }
-    let keys = static_keys(|name| profile.get(name), "aws_access_key_id and aws_secret_access_key of a profile")?;
-    Ok(keys.or_else(|| program(&["/bin/sh", "-c", &profile.get("credential_process")?])))
+    let names = "aws_access_key_id and aws_secret_access_key of a profile";
+    let issuer =
+        if ["role_arn", "sso_session", "sso_start_url", "login_session"].iter().any(|name| profile.get(name).is_some())
+        {
+            Some(CredentialIssuer::AwsProgram {
+                profile: profile.name.clone(),
+                assume_role: profile.assume_role_arguments(),
+            })
+        } else if let Some(provider) = static_keys(|name| profile.get(name), names)? {
+            return Ok(Some(FoundCredentials { provider, origin, is_issued: false }));
+        } else {
+            profile.get("credential_process").map(CredentialIssuer::Shell)
+        };
+    Ok(issuer.map(|issuer| issued(Arc::new(IssuedCredentials::new(issuer, access)), &origin)))
 }
 
 fn static_keys(get: impl Fn(&str) -> Option<String>, names: &str) -> Result<Option<AwsCredentialProvider>> {
     match (get("aws_access_key_id"), get("aws_secret_access_key")) {
         (Some(key_id), Some(secret)) => {
-            Ok(Some(Arc::new(StaticCredentialProvider::new(checked_keys(&key_id, &secret, get("aws_session_token"))?))))
+            let token = get("aws_session_token").or_else(|| get("aws_security_token"));
+            Ok(Some(Arc::new(StaticCredentialProvider::new(checked_keys(&key_id, &secret, token)?))))
         }
         (None, None) => Ok(None),
         _ => Err(Error::new(ErrorKind::InvalidInput, format!("only one of {names} is set"))),
@@ -194,13 +232,27 @@ fn static_keys(get: impl Fn(&str) -> Option<String>, names: &str) -> Result<Opti
 }
 
 /// The role of the container, or else of the machine.
-fn instance_credentials(access: &Access) -> Result<AwsCredentialProvider> {
+fn instance_credentials(access: &Access, profile: &AwsProfile) -> Result<Option<AwsCredentials>> {
+    let environment = &access.environment;
+    if let Some(url) = container_url(environment)? {
+        let provider = Arc::new(IssuedCredentials::new(CredentialIssuer::Container(url), access));
+        return Ok(Some(issued(provider, INSTANCE_ORIGIN)));
+    }
     let variables = [
-        (AmazonS3ConfigKey::ContainerCredentialsRelativeUri, "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"),
-        (AmazonS3ConfigKey::ContainerCredentialsFullUri, "AWS_CONTAINER_CREDENTIALS_FULL_URI"),
-        (AmazonS3ConfigKey::ContainerAuthorizationTokenFile, "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+        "AWS_CONTAINER_AUTHORIZATION_TOKEN",
+        "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+        "AWS_WEB_IDENTITY_TOKEN_FILE",
+        "AWS_SESSION_TOKEN",
     ];
-    build_provider(provider_builder(access, &variables))
+    check_no_other_kind(
+        variables.into_iter().find(|name| access.profile.is_none() && environment.get(name).is_some()),
+    )?;
+    let settings = ["web_identity_token_file", "source_profile", "sso_account_id", "aws_session_token"];
+    check_no_other_kind(settings.into_iter().find(|name| profile.get(name).is_some()))?;
+    if environment.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return Ok(None);
+    }
+    Ok(Some(issued(build_provider(AmazonS3Builder::new())?, INSTANCE_ORIGIN)))
 }
 
 fn provider_builder(access: &Access, variables: &[(AmazonS3ConfigKey, &str)]) -> AmazonS3Builder {
@@ -235,10 +287,23 @@ mod tests {
         assert_eq!(signer("b", &[("AWS_ENDPOINT_URL", "https://{bucket}.host")]).bucket_url(), "https://b.host");
     }
 
+    /// Finding credentials sends no request.
+    #[test]
+    fn the_machine_is_no_fallback_for_a_container() {
+        let provider = |variable| {
+            let environment = [variable].into_iter().collect();
+            let access = Access { environment, instance_credentials: true, ..Access::default() };
+            AwsSigner::new("b", &access).unwrap().credentials.get().map(|found| format!("{:?}", found.provider))
+        };
+        let container = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1:1/role");
+        assert_eq!(provider(container).unwrap(), "IssuedCredentials");
+        assert_eq!(provider(("AWS_EC2_METADATA_DISABLED", "true")), None);
+    }
+
     #[tokio::test]
     async fn requests_move_to_the_region_that_amazon_names() {
         let signer = signer("b", &[]);
-        assert!(signer.credentials.is_none());
+        assert!(signer.credentials.get().is_none());
         let request = new_request(Method::GET, &format!("{}/key?x=1", signer.bucket_url())).unwrap();
         let headers = HeaderMap::from_iter([("x-amz-bucket-region".parse().unwrap(), "eu-west-1".parse().unwrap())]);
         assert!(signer.learn(&HttpRefusal::new(StatusCode::MOVED_PERMANENTLY, &headers, b"")).unwrap());

@@ -1,26 +1,11 @@
-//! [`AwsProfile`]: one profile of `~/.aws/config` and `~/.aws/credentials`, and programs that print credentials.
+//! [`AwsProfile`]: one profile of `~/.aws/config` and `~/.aws/credentials`.
 
 use super::checked_secret;
-use crate::access::{Access, Environment, read_settings};
-use async_trait::async_trait;
-use object_store::CredentialProvider;
+use crate::access::{Access, read_settings};
 use object_store::aws::AwsCredential;
-use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::process::Stdio;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
-use tokio::sync::Mutex;
-use torchfs_protocol::text::printable;
+use std::path::PathBuf;
 use torchfs_protocol::{Error, ErrorKind, Result};
-
-/// A program may wait for a sign-in.
-const PROGRAM_TIME_MAX: Duration = Duration::from_secs(120);
-/// Credentials are renewed so long before they expire.
-const RENEWAL_MARGIN: Duration = Duration::from_secs(300);
-/// For so long, the requests that waited for the program share its failure.
-const FAILURE_MEMORY: Duration = Duration::from_secs(2);
 
 pub(super) struct AwsProfile {
     pub(super) name: String,
@@ -29,12 +14,16 @@ pub(super) struct AwsProfile {
 }
 
 impl AwsProfile {
-    pub(super) fn load(access: &Access) -> Result<Self> {
+    /// The files of settings and of credentials.
+    pub(super) fn files(access: &Access) -> [Option<PathBuf>; 2] {
         let environment = &access.environment;
-        let read =
-            |variable, default| read_settings(environment.path(variable).or_else(|| environment.in_home(default)));
-        let config = read("AWS_CONFIG_FILE", ".aws/config")?;
-        let credentials = read("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")?;
+        [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")]
+            .map(|(variable, default)| environment.path(variable).or_else(|| environment.in_home(default)))
+    }
+
+    pub(super) fn load(access: &Access) -> Result<Self> {
+        let (environment, [config, credentials]) = (&access.environment, Self::files(access));
+        let (config, credentials) = (read_settings(config)?, read_settings(credentials)?);
         let name = access.profile.clone().or_else(|| environment.first(&["AWS_PROFILE", "AWS_DEFAULT_PROFILE"]));
         let name = name.unwrap_or_else(|| "default".to_owned());
         let sections = [
@@ -55,6 +44,20 @@ impl AwsProfile {
     pub(super) fn get(&self, name: &str) -> Option<String> {
         self.settings.get(name).filter(|value| !value.is_empty()).cloned()
     }
+
+    /// The arguments with which `aws` prints credentials for the role of this profile, if it needs no more than another
+    /// profile.
+    pub(super) fn assume_role_arguments(&self) -> Option<Vec<String>> {
+        let (role, source) = (self.get("role_arn")?, self.get("source_profile")?);
+        let session = self.get("role_session_name").unwrap_or_else(|| "torchfs".to_owned());
+        let mut arguments = ["sts", "assume-role", "--query=Credentials", "--output=json"].map(String::from).to_vec();
+        arguments.extend([format!("--role-arn={role}"), format!("--role-session-name={session}")]);
+        arguments.push(format!("--profile={source}"));
+        for name in ["external_id", "duration_seconds", "region"] {
+            arguments.extend(self.get(name).map(|value| format!("--{}={value}", name.replace('_', "-"))));
+        }
+        (source != self.name && self.get("mfa_serial").is_none()).then_some(arguments)
+    }
 }
 
 /// Returns the settings of a section, if it exists.
@@ -70,7 +73,9 @@ fn section(text: &str, wanted: &str) -> Option<BTreeMap<String, String>> {
             if is_inside {
                 settings.get_or_insert_with(BTreeMap::new);
             }
-        } else if let (true, Some(settings), Some((name, value))) = (is_inside, &mut settings, line.split_once('=')) {
+        } else if let (true, Some(settings), Some((name, value))) =
+            (is_inside, &mut settings, line.split_once(['=', ':']))
+        {
             let (mut name, value) = (name.trim().to_ascii_lowercase(), value.trim());
             match &parent {
                 Some((parent, outer)) if indentation > *outer => name = format!("{parent}.{name}"),
@@ -80,94 +85,6 @@ fn section(text: &str, wanted: &str) -> Option<BTreeMap<String, String>> {
         }
     }
     settings
-}
-
-/// Credentials that a program prints, in the format of `credential_process`.
-pub(super) struct CredentialProgram {
-    arguments: Vec<String>,
-    environment: Environment,
-    may_ask_instance: bool,
-    latest: Mutex<Option<ProgramOutcome>>,
-}
-
-struct ProgramOutcome {
-    credential: Result<Arc<AwsCredential>>,
-    renewal: Option<SystemTime>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct PrintedCredential {
-    access_key_id: String,
-    secret_access_key: String,
-    session_token: Option<String>,
-    expiration: Option<String>,
-}
-
-impl CredentialProgram {
-    /// `arguments` begins with the program.
-    pub(super) fn new(arguments: &[&str], access: &Access) -> Self {
-        CredentialProgram {
-            arguments: arguments.iter().map(|argument| (*argument).to_owned()).collect(),
-            environment: access.environment.clone(),
-            may_ask_instance: access.instance_credentials,
-            latest: Mutex::new(None),
-        }
-    }
-
-    async fn run(&self) -> Result<ProgramOutcome> {
-        let denied = |message: String| Error::new(ErrorKind::PermissionDenied, message);
-        let mut command = self.environment.command(&self.arguments[0]);
-        command.args(&self.arguments[1..]).stdin(Stdio::null()).kill_on_drop(true);
-        if !self.may_ask_instance {
-            command.env("AWS_EC2_METADATA_DISABLED", "true");
-        }
-        let output = tokio::time::timeout(PROGRAM_TIME_MAX, command.output())
-            .await
-            .map_err(|_| denied(format!("the program did not end in {} s", PROGRAM_TIME_MAX.as_secs())))?
-            .map_err(|error| denied(format!("cannot run {}: {error}", self.arguments[0])))?;
-        if !output.status.success() {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            let reason = printable(stderr.trim().lines().last().unwrap_or_default().as_bytes());
-            return Err(denied(format!("the program failed ({}): {reason}", output.status)));
-        }
-        // The error of the parser may quote the output.
-        let printed: PrintedCredential = serde_json::from_slice(&output.stdout)
-            .map_err(|_| denied("the program printed no JSON with AccessKeyId and SecretAccessKey".to_owned()))?;
-        let expiration = printed.expiration.as_deref().map(chrono::DateTime::parse_from_rfc3339).transpose();
-        let expiration =
-            expiration.map_err(|error| denied(format!("the program printed a bad Expiration: {error}")))?;
-        let renewal = expiration
-            .map(SystemTime::from)
-            .map(|end| end - RENEWAL_MARGIN.min(end.duration_since(SystemTime::now()).unwrap_or_default() / 2));
-        let credential = checked_keys(&printed.access_key_id, &printed.secret_access_key, printed.session_token)?;
-        Ok(ProgramOutcome { credential: Ok(Arc::new(credential)), renewal })
-    }
-}
-
-#[async_trait]
-impl CredentialProvider for CredentialProgram {
-    type Credential = AwsCredential;
-
-    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        // The lock makes concurrent requests share one run of the program.
-        let mut latest = self.latest.lock().await;
-        let outcome = match latest.take() {
-            Some(outcome) if outcome.renewal.is_none_or(|time| time > SystemTime::now()) => outcome,
-            _ => self.run().await.unwrap_or_else(|error| ProgramOutcome {
-                credential: Err(error),
-                renewal: Some(SystemTime::now() + FAILURE_MEMORY),
-            }),
-        };
-        let credential = latest.insert(outcome).credential.clone();
-        credential.map_err(|error| object_store::Error::Generic { store: "S3", source: Box::new(error) })
-    }
-}
-
-impl fmt::Debug for CredentialProgram {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CredentialProgram")
-    }
 }
 
 pub(super) fn checked_keys(key_id: &str, secret_key: &str, token: Option<String>) -> Result<AwsCredential> {

@@ -1,13 +1,18 @@
 //! [`AzureSigner`]: account, endpoint and credentials for Azure Blob Storage.
 
-use super::{INSTANCE_ORIGIN, checked_endpoint, checked_secret, credentials_error, refusal_hint, token_retries};
+use super::renewable::{FoundCredentials, RenewableCredentials};
+use super::{
+    INSTANCE_ORIGIN, check_no_other_kind, checked_endpoint, checked_secret, credentials_error, refusal_hint,
+    token_retries,
+};
 use crate::access::{Access, read_settings};
 use crate::object_url::is_plain_name;
-use crate::transport::{Connections, RequestSigner, StoreConnector, store_error};
+use crate::transport::{Connections, CredentialRenewal, RequestSigner, StoreConnector, store_error};
 use async_trait::async_trait;
 use http::HeaderValue;
 use object_store::azure::{AzureAuthorizer, AzureConfigKey, AzureCredentialProvider, MicrosoftAzureBuilder};
 use object_store::client::HttpRequest;
+use std::path::PathBuf;
 use std::sync::Arc;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -17,9 +22,8 @@ const API_VERSION: HeaderValue = HeaderValue::from_static("2023-11-03");
 pub(crate) struct AzureSigner {
     pub(crate) account: String,
     pub(crate) endpoint: String,
-    /// With their origin, for messages.
-    credentials: Option<(AzureCredentialProvider, &'static str)>,
-    hint: String,
+    credentials: RenewableCredentials<AzureCredentialProvider>,
+    is_anonymous: bool,
 }
 
 /// The value of AZURE_STORAGE_CONNECTION_STRING.
@@ -56,11 +60,10 @@ impl AzureSigner {
             let suffix = connection.get("EndpointSuffix");
             format!("https://{account}.blob.{}", suffix.as_deref().unwrap_or("core.windows.net"))
         });
-        let credentials = if access.anonymous { None } else { find_credentials(access, &connection, connections)? };
-        let ways =
-            "set AZURE_STORAGE_KEY, AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_CONNECTION_STRING, or run `az login`";
-        let hint = refusal_hint(access, credentials.as_ref().map(|(_, origin)| *origin), ways);
-        Ok(AzureSigner { account, endpoint: checked_endpoint(&endpoint)?, credentials, hint })
+        let (own, connections) = (access.clone(), connections.clone());
+        let search = move || if own.anonymous { Ok(None) } else { find_credentials(&own, &connection, &connections) };
+        let credentials = RenewableCredentials::new(login_file(access), search)?;
+        Ok(AzureSigner { account, endpoint: checked_endpoint(&endpoint)?, credentials, is_anonymous: access.anonymous })
     }
 }
 
@@ -68,8 +71,9 @@ impl AzureSigner {
 impl RequestSigner for AzureSigner {
     async fn sign(&self, mut request: HttpRequest) -> Result<HttpRequest> {
         request.headers_mut().entry("x-ms-version").or_insert(API_VERSION);
-        if let Some((provider, origin)) = &self.credentials {
-            let credential = provider.get_credential().await.map_err(|error| credentials_error(origin, &error))?;
+        if let Some(found) = self.credentials.get() {
+            let credential = found.provider.get_credential().await;
+            let credential = credential.map_err(|error| credentials_error(&found.origin, &error))?;
             let signed = AzureAuthorizer::new(&credential, &self.account).try_authorize(&mut request);
             signed.map_err(|error| store_error(&error, ErrorKind::InvalidInput))?;
         }
@@ -77,7 +81,13 @@ impl RequestSigner for AzureSigner {
     }
 
     fn hint(&self) -> String {
-        self.hint.clone()
+        let ways =
+            "set AZURE_STORAGE_KEY, AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_CONNECTION_STRING, or run `az login`";
+        refusal_hint(&self.credentials, self.is_anonymous, ways)
+    }
+
+    fn renewal(&self) -> &dyn CredentialRenewal {
+        &self.credentials
     }
 }
 
@@ -85,18 +95,22 @@ fn find_credentials(
     access: &Access,
     connection: &ConnectionString,
     connections: &Arc<Connections>,
-) -> Result<Option<(AzureCredentialProvider, &'static str)>> {
+) -> Result<Option<FoundCredentials<AzureCredentialProvider>>> {
     let environment = &access.environment;
     let settings = [
         (AzureConfigKey::ClientId, "AZURE_CLIENT_ID"),
         (AzureConfigKey::AuthorityId, "AZURE_TENANT_ID"),
         (AzureConfigKey::AuthorityHost, "AZURE_AUTHORITY_HOST"),
+        // The identity of an app or a container, which is not that of its machine.
+        (AzureConfigKey::MsiEndpoint, "IDENTITY_ENDPOINT"),
     ];
     let settings = settings.into_iter().filter_map(|(key, name)| Some((key, environment.get(name)?)));
     let builder = settings.fold(MicrosoftAzureBuilder::new(), |builder, (key, value)| builder.with_config(key, value));
     let connector = StoreConnector::Tokens(connections.clone());
     // With a type of credentials, the builder uses that type or fails.
-    let (builder, origin) = match find_secret(access, connection) {
+    let secret = find_secret(access, connection);
+    let is_issued = secret.as_ref().is_none_or(|(kind, ..)| !matches!(*kind, "access_key" | "sas_token"));
+    let (builder, origin) = match secret {
         Some((kind, key, secret, origin)) => {
             let secret = if key == AzureConfigKey::AccessKey { checked_secret(&secret, origin)? } else { secret };
             (builder.with_credential_type(kind).with_config(key, secret).with_http_connector(connector), origin)
@@ -104,11 +118,16 @@ fn find_credentials(
         None if has_user_login(access)? => {
             (builder.with_credential_type("azure_cli").with_http_connector(connector), "`az login`")
         }
-        None if access.instance_credentials => (builder.with_credential_type("managed_identity"), INSTANCE_ORIGIN),
+        None if access.instance_credentials => {
+            let variables = ["AZURE_CLIENT_CERTIFICATE_PATH", "AZURE_PASSWORD"];
+            check_no_other_kind(variables.into_iter().find(|name| environment.get(name).is_some()))?;
+            (builder.with_credential_type("managed_identity"), INSTANCE_ORIGIN)
+        }
         None => return Ok(None),
     };
     let store = builder.with_account("unused").with_container_name("unused").with_retry(token_retries()).build();
-    Ok(Some((store.map_err(|error| credentials_error(origin, &error))?.credentials().clone(), origin)))
+    let provider = store.map_err(|error| credentials_error(origin, &error))?.credentials().clone();
+    Ok(Some(FoundCredentials { provider, origin: origin.to_owned(), is_issued }))
 }
 
 /// Returns the type of the first credentials that are set, their setting, its value, and the variable.
@@ -127,9 +146,28 @@ fn find_secret(
         .or_else(|| variable("workload_identity", AzureConfigKey::FederatedTokenFile, "AZURE_FEDERATED_TOKEN_FILE"))
 }
 
+fn login_file(access: &Access) -> Option<PathBuf> {
+    let directory = access.environment.path("AZURE_CONFIG_DIR").or_else(|| access.environment.in_home(".azure"));
+    directory.map(|directory| directory.join("azureProfile.json"))
+}
+
 /// Whether the program `az` is signed in, and not with the identity of the machine.
 fn has_user_login(access: &Access) -> Result<bool> {
-    let directory = access.environment.path("AZURE_CONFIG_DIR").or_else(|| access.environment.in_home(".azure"));
-    let profile = read_settings(directory.map(|directory| directory.join("azureProfile.json")))?;
+    let profile = read_settings(login_file(access))?;
     Ok(profile.contains("\"user\"") && !profile.contains("AssignedIdentity"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Finding credentials sends no request.
+    #[test]
+    fn the_machine_is_no_fallback_for_the_identity_of_a_container() {
+        let variables = [("AZURE_STORAGE_ACCOUNT", "a"), ("IDENTITY_ENDPOINT", "http://127.0.0.1:1/token")];
+        let access =
+            Access { environment: variables.into_iter().collect(), instance_credentials: true, ..Access::default() };
+        let found = AzureSigner::new(&access, &Arc::default()).unwrap().credentials.get().unwrap();
+        assert!(format!("{:?}", found.provider).contains("http://127.0.0.1:1/token"));
+    }
 }

@@ -2,16 +2,19 @@
 //!
 //! A builder of `object_store` that has no credentials asks the instance metadata service. So these modules call a
 //! builder only with settings that select another kind of credentials, or if `Access::instance_credentials` is set.
+//! Even then, incomplete settings of another kind are an error.
 
 pub(crate) mod aws;
+mod aws_issued;
 mod aws_profile;
 pub(crate) mod azure;
 pub(crate) mod google;
+pub(crate) mod renewable;
 
-use crate::access::Access;
 use crate::transport::store_error;
 use http::HeaderValue;
 use object_store::RetryConfig;
+use renewable::RenewableCredentials;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use url::Url;
 
@@ -49,15 +52,25 @@ pub(crate) fn bearer_header(token: &str) -> Result<HeaderValue> {
     Ok(value)
 }
 
-/// The hint for a refused request. `origin` names the credentials that it had, and `ways` how to give some.
-fn refusal_hint(access: &Access, origin: Option<&str>, ways: &str) -> String {
-    match origin {
+/// The hint for a refused request. `ways` says how to give credentials.
+fn refusal_hint<T>(credentials: &RenewableCredentials<T>, is_anonymous: bool, ways: &str) -> String {
+    match credentials.get().as_ref().map(|found| &found.origin) {
         Some(origin) => {
             format!("the credentials came from {origin}; public data may need a copy or import with --anonymous")
         }
-        None if access.anonymous => ANONYMOUS_HINT.to_owned(),
+        None if is_anonymous => ANONYMOUS_HINT.to_owned(),
         None => format!("the request had no credentials: {ways}; {INSTANCE_HINT}"),
     }
+}
+
+/// Refuses to ask the metadata service if `setting` shows that other credentials were meant.
+fn check_no_other_kind(setting: Option<&str>) -> Result<()> {
+    let Some(setting) = setting else { return Ok(()) };
+    let message = format!(
+        "{setting} is set, but its credentials are incomplete or not supported; complete them, or remove it to use \
+         the role of this machine"
+    );
+    Err(Error::new(ErrorKind::PermissionDenied, message))
 }
 
 fn credentials_error(origin: &str, error: &object_store::Error) -> Error {

@@ -138,10 +138,8 @@ impl ObjectProvider for BucketProvider {
         if let Some(etag) = etag.filter(|etag| !etag.is_empty()) {
             require_etag(&mut request, etag)?;
         }
-        if let CloudSigner::Google(_) = self.signer {
-            // Otherwise Google decompresses objects that are stored with gzip, and ignores ranges.
-            request.headers_mut().insert(http::header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-        }
+        // Otherwise Google and Cloudflare decompress objects that are stored with gzip, and ignore ranges.
+        request.headers_mut().insert(http::header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         Ok(request)
     }
 

@@ -3,14 +3,18 @@
 
 use super::{ObjectPage, ObjectProvider, bare_etag, check_addressable, parse_page, relative_key};
 use crate::access::{Access, read_settings};
+use crate::credentials::renewable::{FoundCredentials, RenewableCredentials};
 use crate::credentials::{ANONYMOUS_HINT, bearer_header, checked_endpoint};
 use crate::object_info::ObjectInfo;
 use crate::object_url::{HubRepository, ObjectUrl, UrlRoot, encode_component, encode_path};
-use crate::transport::{HttpTransport, LINKED_ETAG, RequestSigner, header, new_request, origin, parse_uri};
+use crate::transport::{
+    CredentialRenewal, HttpTransport, LINKED_ETAG, RequestSigner, header, new_request, origin, parse_uri,
+};
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, Method};
 use object_store::client::HttpRequest;
 use serde::Deserialize;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 use torchfs_protocol::{Error, ErrorKind, Result};
@@ -27,7 +31,7 @@ pub(crate) struct HubProvider {
 /// Sends the token to the Hub, and to no other server.
 struct HubSigner {
     origin: String,
-    token: Option<HeaderValue>,
+    token: RenewableCredentials<HeaderValue>,
     is_anonymous: bool,
 }
 
@@ -55,7 +59,8 @@ impl HubProvider {
     pub(crate) fn new(repository: &HubRepository, url: &ObjectUrl, access: &Access) -> Result<Self> {
         let endpoint = access.endpoint.clone().or_else(|| access.environment.get("HF_ENDPOINT"));
         let endpoint = checked_endpoint(endpoint.as_deref().unwrap_or("https://huggingface.co"))?;
-        let token = if access.anonymous { None } else { find_token(access)? };
+        let own = access.clone();
+        let token = RenewableCredentials::new(token_file(access), move || find_token(&own))?;
         let signer =
             Arc::new(HubSigner { origin: origin(&parse_uri(&endpoint)?), token, is_anonymous: access.anonymous });
         Ok(HubProvider {
@@ -150,14 +155,18 @@ impl ObjectProvider for HubProvider {
 #[async_trait]
 impl RequestSigner for HubSigner {
     async fn sign(&self, mut request: HttpRequest) -> Result<HttpRequest> {
-        if let Some(token) = self.token.as_ref().filter(|_| origin(request.uri()) == self.origin) {
-            request.headers_mut().insert(http::header::AUTHORIZATION, token.clone());
+        if let Some(token) = self.token.get().filter(|_| origin(request.uri()) == self.origin) {
+            request.headers_mut().insert(http::header::AUTHORIZATION, token.provider.clone());
         }
         Ok(request)
     }
 
+    fn renewal(&self) -> &dyn CredentialRenewal {
+        &self.token
+    }
+
     fn hint(&self) -> String {
-        let remedy = match self.token {
+        let remedy = match self.token.get() {
             Some(_) => "check the token in HF_TOKEN or of `hf auth login`, and accept the terms of a gated repository",
             None if self.is_anonymous => ANONYMOUS_HINT,
             None => "a private or gated repository needs HF_TOKEN or `hf auth login`",
@@ -166,15 +175,21 @@ impl RequestSigner for HubSigner {
     }
 }
 
-fn find_token(access: &Access) -> Result<Option<HeaderValue>> {
+fn token_file(access: &Access) -> Option<PathBuf> {
     let environment = &access.environment;
     let cache = || environment.path("XDG_CACHE_HOME").or_else(|| environment.in_home(".cache"));
     let home = || environment.path("HF_HOME").or_else(|| Some(cache()?.join("huggingface")));
-    let token = match environment.first(&["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"]) {
-        Some(token) => token,
-        None => read_settings(environment.path("HF_TOKEN_PATH").or_else(|| Some(home()?.join("token"))))?,
+    environment.path("HF_TOKEN_PATH").or_else(|| Some(home()?.join("token")))
+}
+
+fn find_token(access: &Access) -> Result<Option<FoundCredentials<HeaderValue>>> {
+    let (token, origin) = match access.environment.first(&["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"]) {
+        _ if access.anonymous => return Ok(None),
+        Some(token) => (token, "HF_TOKEN"),
+        None => (read_settings(token_file(access))?, "`hf auth login`"),
     };
-    (!token.trim().is_empty()).then(|| bearer_header(&token)).transpose()
+    let header = (!token.trim().is_empty()).then(|| bearer_header(&token)).transpose()?;
+    Ok(header.map(|provider| FoundCredentials { provider, origin: origin.to_owned(), is_issued: false }))
 }
 
 /// The URL in `Link: <URL>; rel="next"`.

@@ -3,21 +3,27 @@
 pub(crate) mod bucket;
 mod bucket_page;
 pub(crate) mod hub;
+pub(crate) mod url_list;
 pub(crate) mod web;
 
 use crate::access::Access;
 use crate::object_info::ObjectInfo;
 use crate::object_url::ObjectUrl;
-use crate::transport::{HttpTransport, RetryBudget, header, http_time, next_chunk};
+use crate::transport::{Answered, HttpAnswer, HttpTransport, RetryBudget, header, http_time, next_chunk};
 use async_trait::async_trait;
-use http::header::{IF_MATCH, RANGE};
+use http::header::{ACCEPT_ENCODING, IF_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use object_store::client::HttpRequest;
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use torchfs_protocol::text::printable;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// The name of the label in the metadata of an object.
 pub(crate) const LABEL_NAME: &str = "torchfs";
+/// So many objects of a source get a warning about their encoding.
+const ENCODING_WARNINGS_MAX: u64 = 10;
 
 /// The objects below one prefix. Keys are relative to it.
 #[async_trait]
@@ -47,12 +53,16 @@ pub(crate) trait ObjectProvider: Send + Sync {
 
     /// The URL of an object for messages.
     fn shown(&self, key: &str) -> String;
+
+    fn web(&self) -> Option<&web::WebProvider> {
+        None
+    }
 }
 
 #[derive(Default)]
 pub(crate) struct ObjectPage {
     pub(crate) objects: Vec<ObjectInfo>,
-    /// Objects of a list of URLs that do not exist or are refused. The listing goes on, and fails at its end.
+    /// Objects of a list of URLs that have failed. The listing goes on, and fails at its end.
     pub(crate) failures: Vec<Error>,
     pub(crate) next: Option<String>,
 }
@@ -60,8 +70,13 @@ pub(crate) struct ObjectPage {
 /// Asks for the size and version of an object.
 pub(crate) async fn head(provider: &dyn ObjectProvider, key: &str) -> Result<ObjectInfo> {
     let (headers, size) = object_headers(provider, key).await?;
-    let modified = header(&headers, "last-modified").and_then(http_time);
-    Ok(ObjectInfo { modified, ..ObjectInfo::new(key, size, provider.etag(&headers).unwrap_or_default()) })
+    Ok(describe_object(provider, key, &headers, size))
+}
+
+/// The version that an answer names.
+pub(crate) fn describe_object(provider: &dyn ObjectProvider, key: &str, headers: &HeaderMap, size: u64) -> ObjectInfo {
+    let modified = header(headers, "last-modified").and_then(http_time);
+    ObjectInfo { modified, ..ObjectInfo::new(key, size, provider.etag(headers).unwrap_or_default()) }
 }
 
 /// Asks for the label of an object.
@@ -76,53 +91,132 @@ pub(crate) async fn object_headers(provider: &dyn ObjectProvider, key: &str) -> 
     let (transport, budget) = (provider.transport(), &mut RetryBudget::new());
     let mut request = provider.object_request(key, None).await?;
     *request.method_mut() = Method::HEAD;
-    match transport.send(&request, budget).await? {
-        Ok(answer) => {
-            if let Some(size) = content_length(answer.response.headers()) {
-                return Ok((answer.response.headers().clone(), size));
-            }
-        }
-        Err(refusal) if refusal.status == StatusCode::NOT_FOUND => return Err(transport.error(&refusal)),
+    // Some web servers answer HEAD with 404, or with a length of 0, and GET with the file.
+    let is_reliable = provider.web().is_none();
+    let mut may_have_content = true;
+    match send_for_object(transport, &mut request, None, budget).await? {
+        Ok(answer) => match stated_size(&answer.response) {
+            Some(0) if transport.follows_redirects => may_have_content = false,
+            Some(size) => return Ok((answer.response.headers().clone(), size)),
+            None => (),
+        },
+        Err(refusal) if refusal.status == StatusCode::NOT_FOUND && is_reliable => return Err(transport.error(&refusal)),
         // Signed URLs allow only GET, and only the answer to a GET has the reason of a refusal.
         Err(_) => (),
     }
     *request.method_mut() = Method::GET;
-    request.headers_mut().insert(RANGE, HeaderValue::from_static("bytes=0-0"));
-    let mut answer = transport.send(&request, budget).await?;
-    if answer.as_ref().is_err_and(|refusal| refusal.status == StatusCode::RANGE_NOT_SATISFIABLE) {
-        // The object is empty.
-        request.headers_mut().remove(RANGE);
-        answer = transport.send(&request, budget).await?;
+    if may_have_content {
+        request.headers_mut().insert(RANGE, HeaderValue::from_static("bytes=0-0"));
+        match send_for_object(transport, &mut request, None, budget).await? {
+            Ok(answer) if !is_partial(&answer.response) || stated_size(&answer.response).is_some() => {
+                return measure(answer.response).await;
+            }
+            Err(refusal) if refusal.status != StatusCode::RANGE_NOT_SATISFIABLE => {
+                return Err(transport.error(&refusal));
+            }
+            // The object is empty, or the server does not know its size.
+            _ => drop(request.headers_mut().remove(RANGE)),
+        }
     }
-    let mut answer = answer.map_err(|refusal| transport.error(&refusal))?;
-    let size = measure(&mut answer.response).await?;
-    Ok((answer.response.headers().clone(), size))
+    let answer = send_for_object(transport, &mut request, None, budget).await?;
+    let answer = answer.map_err(|refusal| transport.error(&refusal))?;
+    measure(answer.response).await
 }
 
-/// The size of the whole object. If the server does not state it, the body is counted.
-async fn measure(response: &mut reqwest::Response) -> Result<u64> {
-    if response.status() == StatusCode::PARTIAL_CONTENT {
-        return Ok(content_range(response.headers())?.1);
+/// Sends a request for the stored bytes of an object. If a server or proxy has compressed them only because the request
+/// allowed that, it asks again.
+pub(crate) async fn send_for_object(
+    transport: &HttpTransport,
+    request: &mut HttpRequest,
+    size: Option<u64>,
+    budget: &mut RetryBudget,
+) -> Result<Answered<HttpAnswer>> {
+    let is_compressed_in_transit = |response: &reqwest::Response| {
+        let (headers, stated) = (response.headers(), stated_size(response));
+        let is_stored = header(headers, "x-goog-stored-content-encoding") == Some("gzip");
+        let is_weak = header(headers, "etag").is_some_and(|etag| etag.starts_with("W/"));
+        let has_other_size = size.zip(stated).is_some_and(|(size, stated)| size != stated);
+        header(headers, "content-encoding") == Some("gzip")
+            && (has_other_size || (!is_stored && (is_weak || content_length(headers).is_none())))
+    };
+    let allows_gzip = header(request.headers(), "accept-encoding") == Some("gzip");
+    match Box::pin(transport.send(request, budget)).await? {
+        Ok(answer) if allows_gzip && is_compressed_in_transit(&answer.response) => drop(answer),
+        answer => return Ok(answer),
     }
-    if let Some(size) = content_length(response.headers()) {
-        return Ok(size);
+    request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+    Box::pin(transport.send(request, budget)).await
+}
+
+/// Warns that a file has compressed bytes, unless its name says so.
+pub(crate) fn note_encoding(provider: &dyn ObjectProvider, key: &str, headers: &HeaderMap) {
+    let is_compression = |encoding: &&str| ["gzip", "deflate", "br", "zstd"].iter().any(|name| encoding.contains(name));
+    let Some(encoding) = header(headers, "content-encoding").filter(is_compression) else { return };
+    if [".gz", ".tgz", ".br", ".zst"].iter().any(|suffix| key.ends_with(suffix)) {
+        return;
+    }
+    match provider.transport().encoded_objects.fetch_add(1, Ordering::Relaxed) {
+        ..ENCODING_WARNINGS_MAX => tracing::warn!(
+            "{} has Content-Encoding: {}; its file has the compressed bytes, so readers must decompress it",
+            provider.shown(key),
+            printable(encoding.as_bytes())
+        ),
+        ENCODING_WARNINGS_MAX => tracing::warn!("further objects have a Content-Encoding, and stay compressed too"),
+        _ => (),
+    }
+}
+
+/// The headers and the size of the whole object. If the server does not state that, the body is counted.
+async fn measure(mut response: reqwest::Response) -> Result<(HeaderMap, u64)> {
+    if let Some(size) = stated_size(&response) {
+        return Ok((response.headers().clone(), size));
     }
     let mut size = 0;
-    while let Some(chunk) = next_chunk(response).await? {
+    while let Some(chunk) = next_chunk(&mut response).await? {
         size += chunk.len() as u64;
     }
-    Ok(size)
+    if is_partial(&response) || (size == 0 && !has_framing(response.headers())) {
+        return Err(Error::new(ErrorKind::Protocol, "the server sends neither the size of the file nor all its bytes"));
+    }
+    Ok((response.headers().clone(), size))
 }
 
+/// Whether an answer has a range. Some servers send one with the status 200.
+pub(crate) fn is_partial(response: &reqwest::Response) -> bool {
+    let headers = response.headers();
+    let is_part = |(range, size): (Range<u64>, Option<u64>)| {
+        size.is_none_or(|size| range != (0..size) && content_length(headers) != Some(size))
+    };
+    response.status() == StatusCode::PARTIAL_CONTENT || content_range(headers).is_ok_and(is_part)
+}
+
+/// The size of the whole object, if the answer has it.
+pub(crate) fn stated_size(response: &reqwest::Response) -> Option<u64> {
+    if is_partial(response) { content_range(response.headers()).ok()?.1 } else { content_length(response.headers()) }
+}
+
+/// Whether the end of an answer can be told from a cut connection.
+pub(crate) fn has_framing(headers: &HeaderMap) -> bool {
+    content_length(headers).is_some() || is_chunked(headers)
+}
+
+pub(crate) fn is_chunked(headers: &HeaderMap) -> bool {
+    header(headers, "transfer-encoding").is_some_and(|codings| codings.to_ascii_lowercase().ends_with("chunked"))
+}
+
+/// Chunks take precedence over a length.
 pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
-    header(headers, "content-length")?.parse().ok()
+    header(headers, "content-length").filter(|_| !is_chunked(headers))?.parse().ok()
 }
 
-/// The offset of a partial answer, and the size of the whole object.
-pub(crate) fn content_range(headers: &HeaderMap) -> Result<(u64, u64)> {
+/// The bytes of a partial answer, and the size of the whole object unless the server does not know it.
+pub(crate) fn content_range(headers: &HeaderMap) -> Result<(Range<u64>, Option<u64>)> {
     let parse = |text: &str| {
-        let (range, size) = text.strip_prefix("bytes ")?.split_once('/')?;
-        Some((range.split_once('-')?.0.parse().ok()?, size.parse().ok()?))
+        let (range, size) = text.strip_prefix("bytes")?.trim_start_matches([' ', '=']).split_once('/')?;
+        let (first, last) = range.split_once('-')?;
+        let range = first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?;
+        let size = if size == "*" { None } else { Some(size.parse().ok()?) };
+        (!range.is_empty() && size.is_none_or(|size| range.end <= size)).then_some((range, size))
     };
     let range = header(headers, "content-range").and_then(parse);
     range.ok_or_else(|| Error::new(ErrorKind::Protocol, "a partial answer has no valid Content-Range"))

@@ -29,6 +29,8 @@ pub(crate) struct RequestPermit {
     limit: Arc<RequestLimit>,
     permit: Option<OwnedSemaphorePermit>,
     halvings: u64,
+    /// Of the limit for all servers of a list.
+    pub(super) shared: Option<OwnedSemaphorePermit>,
 }
 
 impl RequestLimit {
@@ -40,7 +42,7 @@ impl RequestLimit {
 
     pub(crate) async fn acquire(self: &Arc<Self>) -> RequestPermit {
         let permit = self.permits.clone().acquire_owned().await.ok();
-        let mut permit = RequestPermit { limit: self.clone(), permit, halvings: 0 };
+        let mut permit = RequestPermit { limit: self.clone(), permit, halvings: 0, shared: None };
         let paused_until = self.state.lock().paused_until;
         if let Some(end) = paused_until.filter(|end| *end > Instant::now()) {
             tokio::time::sleep_until(end).await;

@@ -3,11 +3,13 @@
 
 mod adapter;
 mod connections;
+mod cookies;
 mod limit;
 mod outage;
 mod redirect;
 mod refusal;
 mod retry;
+mod server;
 
 pub(crate) use adapter::{StoreConnector, store_error};
 pub(crate) use connections::{Connections, next_chunk};
@@ -18,14 +20,15 @@ pub(crate) use retry::RetryBudget;
 use async_trait::async_trait;
 use bytes::Bytes;
 use connections::read_body;
+use cookies::RedirectCookies;
 use http::{HeaderMap, Method, StatusCode, Uri};
-use limit::RequestLimit;
 use object_store::client::{HttpRequest, HttpRequestBody};
 use outage::OutageWatch;
 use redirect::RedirectCache;
 use retry::FAILING_MAX;
+use server::{ServerState, ServerTable};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -37,6 +40,8 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 const REFUSAL_BYTES_MAX: usize = 1 << 20;
 /// A server that has never answered probably has another address, so it gets few attempts.
 const FIRST_CONTACT_RETRIES: u32 = 2;
+/// For a URL of a list that gets an error of its server, such as 500. Lists have many that always do.
+const LISTED_URL_RETRIES: u32 = 7;
 
 /// Adds credentials to requests.
 #[async_trait]
@@ -46,23 +51,36 @@ pub(crate) trait RequestSigner: Send + Sync {
     /// Says which credentials requests have, or how to give some.
     fn hint(&self) -> String;
 
+    fn renewal(&self) -> &dyn CredentialRenewal;
+
     /// Corrects later requests after a refusal. Returns whether that may help.
     fn learn(&self, _refusal: &HttpRefusal) -> Result<bool> {
         Ok(false)
     }
 }
 
+/// Replaces credentials that were refused.
+pub(crate) trait CredentialRenewal {
+    /// Counts the replacements.
+    fn generation(&self) -> u64;
+
+    /// Looks for newer credentials, and returns whether there are some. It reads files.
+    fn renew(&self, refused_generation: u64, was_accepted: bool) -> bool;
+}
+
 pub(crate) struct HttpTransport {
     connections: Arc<Connections>,
     /// `None` for web servers.
     signer: Option<Arc<dyn RequestSigner>>,
-    follows_redirects: bool,
-    limit: Arc<RequestLimit>,
-    has_answered: AtomicBool,
-    successes: AtomicU64,
-    failures: AtomicU64,
+    /// True for web servers and the Hub.
+    pub(crate) follows_redirects: bool,
+    server: ServerState,
+    /// Takes the place of `server` for a list of URLs.
+    listed_servers: Option<ServerTable>,
     redirects: RedirectCache,
     pub(crate) outage: OutageWatch,
+    /// Counts the objects that were read with a `Content-Encoding`.
+    pub(crate) encoded_objects: AtomicU64,
 }
 
 /// A successful answer whose body has not been read.
@@ -80,18 +98,15 @@ impl HttpTransport {
         signer: Option<Arc<dyn RequestSigner>>,
         requests_max: Option<usize>,
     ) -> Self {
-        let limit = RequestLimit::new(requests_max.unwrap_or(REQUESTS_MAX));
-        let (has_answered, successes, failures, redirects) = Default::default();
         HttpTransport {
             connections,
             signer,
             follows_redirects: false,
-            limit,
-            has_answered,
-            successes,
-            failures,
-            redirects,
+            server: ServerState::new(requests_max.unwrap_or(REQUESTS_MAX)),
+            listed_servers: None,
+            redirects: RedirectCache::default(),
             outage: OutageWatch::default(),
+            encoded_objects: AtomicU64::new(0),
         }
     }
 
@@ -99,12 +114,28 @@ impl HttpTransport {
         HttpTransport { follows_redirects: true, ..self }
     }
 
+    /// Limits each server by itself, and gives up those that are dead.
+    pub(crate) fn for_list(self, requests_max: Option<usize>, server_requests_max: usize) -> Self {
+        let servers = ServerTable::new(requests_max.unwrap_or(REQUESTS_MAX), server_requests_max);
+        HttpTransport { listed_servers: Some(servers), ..self }
+    }
+
+    /// Gives all servers of a list their attempts again.
+    pub(crate) fn forget_outages(&self) {
+        self.listed_servers.iter().for_each(ServerTable::forget_outages);
+    }
+
     pub(crate) fn has_succeeded(&self) -> bool {
-        self.successes.load(Ordering::Relaxed) > 0
+        self.server.has_succeeded()
     }
 
     pub(crate) fn error(&self, refusal: &HttpRefusal) -> Error {
-        refusal.to_error(&self.signer.as_ref().map(|signer| signer.hint()).unwrap_or_default())
+        let error = refusal.to_error(&self.signer.as_ref().map(|signer| signer.hint()).unwrap_or_default());
+        if refusal.status.is_success() && refusal.status != StatusCode::OK {
+            let remedy = "the server may still prepare the file, or admit only browsers";
+            return Error::new(error.kind(), format!("{error}, which is not the content; {remedy}"));
+        }
+        error
     }
 
     /// Sends a request until it succeeds or is refused for good, and reads the whole answer.
@@ -139,59 +170,122 @@ impl HttpTransport {
 
     /// Sends a request until it succeeds or is refused for good.
     pub(crate) async fn send(&self, request: &HttpRequest, budget: &mut RetryBudget) -> Result<Answered<HttpAnswer>> {
+        let Some(servers) = &self.listed_servers else { return self.send_to(&self.server, request, budget).await };
+        let (server, mut request) = (servers.server(request.uri()), request.clone());
+        if !servers.keeps_connections(&server) {
+            request.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
+        }
+        let result = Box::pin(self.send_to(&server, &request, budget)).await;
+        server.record_end(result.as_ref().err());
+        result
+    }
+
+    async fn send_to(
+        &self,
+        server: &ServerState,
+        request: &HttpRequest,
+        budget: &mut RetryBudget,
+    ) -> Result<Answered<HttpAnswer>> {
+        // Some web servers fail only for HEAD, so the caller continues with GET.
+        let is_probe = self.signer.is_none() && request.method() == Method::HEAD;
         let mut corrections = 0;
         loop {
-            let permit = self.acquire(budget).await?;
+            let permit = self.acquire(server, budget).await?;
+            let generation = self.signer.as_ref().map_or(0, |signer| signer.renewal().generation());
             let signed = match &self.signer {
-                Some(signer) => signer.sign(request.clone()).await?,
-                None => request.clone(),
+                Some(signer) => signer.sign(request.clone()).await,
+                None => Ok(request.clone()),
             };
-            let next_attempt = match Box::pin(self.attempt(signed)).await {
+            let outcome = match signed {
+                Ok(signed) => Box::pin(self.attempt(server, signed)).await,
+                Err(error) if corrections < 2 && self.renew(&error, generation).await => {
+                    corrections += 1;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let next_attempt = match outcome {
                 Ok(Ok(response)) => {
                     permit.record_success();
-                    self.successes.fetch_add(1, Ordering::Relaxed);
+                    server.successes.fetch_add(1, Ordering::Relaxed);
                     return Ok(Ok(HttpAnswer { response, permit: Some(permit) }));
                 }
+                Ok(Err(refusal)) if is_probe && !refusal.is_throttling() => return Ok(Err(refusal)),
                 Ok(Err(refusal)) if self.error(&refusal).kind().is_transient() => {
-                    self.after_overload(&refusal, &permit, budget)?
+                    self.after_overload(server, &refusal, &permit, budget)?
                 }
-                Ok(Err(refusal)) => match &self.signer {
-                    Some(signer) if corrections < 2 && signer.learn(&refusal)? => {
-                        corrections += 1;
-                        continue;
-                    }
-                    _ => return Ok(Err(refusal)),
-                },
-                Err(error) => self.after_failure(error.context(origin(request.uri())), &permit, budget)?,
+                Ok(Err(refusal)) if corrections < 2 && self.correct(&refusal, generation).await? => {
+                    corrections += 1;
+                    continue;
+                }
+                Ok(Err(refusal)) => return Ok(Err(refusal)),
+                Err(error) => self.after_failure(server, error.context(origin(request.uri())), &permit, budget)?,
             };
             drop(permit);
             tokio::time::sleep_until(next_attempt).await;
         }
     }
 
+    /// Corrects the region or the credentials after a refusal. Returns whether another attempt may succeed.
+    async fn correct(&self, refusal: &HttpRefusal, generation: u64) -> Result<bool> {
+        let Some(signer) = &self.signer else { return Ok(false) };
+        Ok(signer.learn(refusal)? || self.renew(&self.error(refusal), generation).await)
+    }
+
+    /// Returns whether there are newer credentials than those that caused an error.
+    async fn renew(&self, error: &Error, generation: u64) -> bool {
+        let Some(signer) = self.signer.clone().filter(|_| error.kind() == ErrorKind::PermissionDenied) else {
+            return false;
+        };
+        let was_accepted = self.has_succeeded();
+        tokio::task::spawn_blocking(move || signer.renewal().renew(generation, was_accepted)).await.unwrap_or(false)
+    }
+
     fn after_overload(
         &self,
+        server: &ServerState,
         refusal: &HttpRefusal,
         permit: &RequestPermit,
         budget: &mut RetryBudget,
     ) -> Result<Instant> {
-        self.failures.fetch_add(1, Ordering::Relaxed);
-        self.outage.record_failure(&self.error(refusal), refusal.retry_after);
+        server.failures.fetch_add(1, Ordering::Relaxed);
         if refusal.is_throttling() {
             permit.record_overload();
         }
-        let next_attempt = budget.next_attempt(self.error(refusal), refusal.retry_after)?;
+        let error = self.error(refusal);
+        self.outage.record_failure(&error, refusal.retry_after);
+        if refusal.retry_after.is_some() || refusal.status == StatusCode::TOO_MANY_REQUESTS {
+            server.record_silence(&error);
+        } else if self.listed_servers.is_some()
+            && budget.failures() >= LISTED_URL_RETRIES
+            && !(refusal.is_throttling() && server.has_succeeded())
+        {
+            return Err(error);
+        }
+        if server.is_failing() {
+            return Err(error);
+        }
+        let next_attempt = budget.next_attempt(error, refusal.retry_after)?;
         if let Some(pause) = refusal.retry_after {
-            self.limit.pause_until(Instant::now() + pause);
+            server.limit.pause_until(Instant::now() + pause);
         }
         Ok(next_attempt)
     }
 
-    fn after_failure(&self, error: Error, permit: &RequestPermit, budget: &mut RetryBudget) -> Result<Instant> {
-        self.failures.fetch_add(1, Ordering::Relaxed);
+    fn after_failure(
+        &self,
+        server: &ServerState,
+        error: Error,
+        permit: &RequestPermit,
+        budget: &mut RetryBudget,
+    ) -> Result<Instant> {
+        server.failures.fetch_add(1, Ordering::Relaxed);
         self.outage.record_failure(&error, None);
-        let is_unknown = !self.has_answered.load(Ordering::Relaxed);
-        if !error.kind().is_transient() || (is_unknown && budget.failures() >= FIRST_CONTACT_RETRIES) {
+        let is_unknown = !server.has_answered.load(Ordering::Relaxed);
+        // In a list, a server that is silent from the start gets no second wait.
+        let is_silent = self.listed_servers.is_some() && error.kind() == ErrorKind::Timeout;
+        let is_absent = is_unknown && (is_silent || budget.failures() >= FIRST_CONTACT_RETRIES);
+        if !error.kind().is_transient() || is_absent || server.is_failing() {
             return Err(error);
         }
         if error.kind() == ErrorKind::Timeout {
@@ -201,42 +295,50 @@ impl HttpTransport {
     }
 
     /// Waits for the right to send. Fails if the requests ahead of it only fail.
-    async fn acquire(&self, budget: &mut RetryBudget) -> Result<RequestPermit> {
-        let (start, mut permit) = (Instant::now(), std::pin::pin!(self.limit.acquire()));
-        let counts = || (self.successes.load(Ordering::Relaxed), self.failures.load(Ordering::Relaxed));
-        loop {
+    async fn acquire(&self, server: &ServerState, budget: &mut RetryBudget) -> Result<RequestPermit> {
+        let (start, mut permit) = (Instant::now(), std::pin::pin!(server.limit.acquire()));
+        let counts = || (server.successes.load(Ordering::Relaxed), server.failures.load(Ordering::Relaxed));
+        let mut permit = loop {
             let before = counts();
             match (tokio::time::timeout(FAILING_MAX, &mut permit).await, counts()) {
-                (Ok(permit), _) => {
-                    budget.excuse(start.elapsed());
-                    return Ok(permit);
-                }
-                (Err(_), now) if now.0 == before.0 && now.1 > before.1 && !self.limit.is_paused() => {
+                (Ok(permit), _) => break permit,
+                (Err(_), now) if now.0 == before.0 && now.1 > before.1 && !server.limit.is_paused() => {
                     let message = format!("all requests to the server have failed for {} s", FAILING_MAX.as_secs());
                     return Err(Error::new(ErrorKind::Unavailable, message));
                 }
                 (Err(_), _) => (),
             }
+        };
+        if let Some(servers) = &self.listed_servers {
+            server.admit()?;
+            permit.shared = servers.requests.clone().acquire_owned().await.ok();
         }
+        budget.excuse(start.elapsed());
+        Ok(permit)
     }
 
     /// Sends a request once, and follows its redirects.
-    async fn attempt(&self, first: HttpRequest) -> Result<Answered<reqwest::Response>> {
+    async fn attempt(&self, server: &ServerState, first: HttpRequest) -> Result<Answered<reqwest::Response>> {
         if let Some((request, linked_etag)) = self.redirects.get(&first) {
             let response = self.connections.send(request).await.ok();
-            if let Some(mut response) = response.filter(|response| response.status().is_success()) {
+            if let Some(mut response) = response.filter(|response| is_success(&first, response.status())) {
                 response.headers_mut().insert(LINKED_ETAG, linked_etag);
                 return Ok(Ok(response));
             }
             self.redirects.remove(&first);
         }
-        let (mut request, mut linked_etag) = (first.clone(), None);
-        for _ in 0..REDIRECTS_MAX {
-            let mut response = self.connections.send(request.clone()).await?;
-            self.has_answered.store(true, Ordering::Relaxed);
+        let (mut request, mut linked_etag, mut cookies) = (first.clone(), None, RedirectCookies::default());
+        for redirects in 0..REDIRECTS_MAX {
+            let sent = self.connections.send(request.clone()).await;
+            let mut response = sent.inspect_err(|error| {
+                if redirects == 0 {
+                    server.record_silence(error);
+                }
+            })?;
+            server.record_answer();
             linked_etag = linked_etag.or_else(|| response.headers().get(LINKED_ETAG).cloned());
             let status = response.status();
-            if status.is_success() {
+            if is_success(&first, status) {
                 if let Some(etag) = linked_etag {
                     if request.uri().authority() != first.uri().authority() {
                         self.redirects.insert(&first, request.uri(), &etag);
@@ -247,12 +349,22 @@ impl HttpTransport {
             }
             // The status is enough if the body is cut.
             let body = read_body(&mut response, REFUSAL_BYTES_MAX).await.unwrap_or_default();
+            cookies.store(request.uri(), response.headers());
             match response.headers().get("location").filter(|_| status.is_redirection() && self.follows_redirects) {
                 Some(location) => redirect::follow(&mut request, location)?,
                 None => return Ok(Err(Box::new(HttpRefusal::new(status, response.headers(), &body)))),
             }
+            cookies.apply(&mut request);
         }
         Err(Error::new(ErrorKind::Protocol, format!("more than {REDIRECTS_MAX} redirects")))
+    }
+}
+
+/// Only 200 and 206 are content. Servers answer 202 or 204 with a page for browsers, or with nothing.
+fn is_success(request: &HttpRequest, status: StatusCode) -> bool {
+    match *request.method() {
+        Method::GET | Method::HEAD => matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT),
+        _ => status.is_success(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 use torchfs_objects::testing::{MockRequest, MockResponse, MockServer};
-use torchfs_objects::{Access, ObjectSource};
+use torchfs_objects::{Access, ObjectInfo, ObjectSource};
 use torchfs_protocol::{Error, ErrorKind};
 
 /// A home directory, and a server that issues tokens and refuses everything else.
@@ -188,6 +188,8 @@ async fn google_credentials_come_from_a_token_or_a_file() {
     // A service account signs its own token, which is JSON in Base64.
     let file = rig.write("account.json", &account.to_string());
     rig.assert_sent("gs://b", &[("GOOGLE_APPLICATION_CREDENTIALS", &file)], "Bearer eyJ").await;
+    rig.write("account.json", &format!("\u{feff}{account}"));
+    rig.assert_sent("gs://b", &[("GOOGLE_APPLICATION_CREDENTIALS", &file)], "Bearer eyJ").await;
     rig.write(".config/gcloud/application_default_credentials.json", &account.to_string());
     rig.assert_sent("gs://b", &[], "Bearer eyJ").await;
 }
@@ -227,5 +229,112 @@ async fn passwords_and_signatures_of_web_urls_are_sent_and_never_shown() {
     for url in [list, url] {
         let error = ObjectSource::open(&url.parse().unwrap(), &access(&[])).unwrap().portable().await.unwrap_err();
         assert!(error.kind() == ErrorKind::Unsupported && !error.to_string().contains("SECRET"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn aws_files_may_have_any_encoding_and_colons() {
+    let rig = CredentialRig::new();
+    let text = "[work]\r\naws_access_key_id: WORK\raws_secret_access_key : SECRET-=\naws_security_token=SECRET-t:1\n";
+    let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let path = rig.write(".aws/credentials", "");
+    for bytes in [format!("\u{feff}{text}").into_bytes(), utf16, [b"# caf\xe9\n", text.as_bytes()].concat()] {
+        std::fs::write(&path, bytes).unwrap();
+        rig.assert_sent("s3://b", &[("AWS_PROFILE", "work")], "Credential=WORK/").await;
+        rig.assert_sent("s3://b", &[("AWS_PROFILE", "work")], r#""x-amz-security-token": "SECRET-t:1""#).await;
+    }
+}
+
+#[tokio::test]
+async fn version_1_of_the_aws_program_assumes_a_role() {
+    let rig = CredentialRig::new();
+    rig.write(".aws/config", "[default]\nrole_arn = arn:role\nsource_profile = base\n[profile sso]\nsso_session = s\n");
+    // The shell gets the first argument as the name of its script, and reads it from PATH.
+    rig.write("bin/configure", "echo 'aws: error: argument subcommand: Invalid choice' >&2; exit 2");
+    let keys =
+        r#"echo '{"AccessKeyId": "'$1$4$6'", "SecretAccessKey": "SECRET-", "Expiration": "2999-01-01T00:00:00+0000"}'"#;
+    rig.write("bin/sts", keys);
+    let programs = rig.home.path().join("bin");
+    std::os::unix::fs::symlink(Path::new("/bin/bash"), programs.join("aws")).unwrap();
+    let path = ("PATH", programs.to_str().unwrap());
+    rig.assert_sent("s3://b", &[path], "Credential=assume-role--role-arn=arn:role--profile=base/").await;
+    let error = rig.attempt("s3://b", &rig.access(&[path, ("AWS_PROFILE", "sso")])).await.1;
+    assert!(error.to_string().contains("install the AWS CLI 2"), "{error}");
+}
+
+#[tokio::test]
+async fn an_open_source_takes_renewed_keys_and_tokens() {
+    let valid = Arc::new(Mutex::new(""));
+    let shared = valid.clone();
+    let server = MockServer::start(move |request| match request.headers.get("authorization") {
+        Some(header) if header.contains(*shared.lock()) => MockResponse::new(200, "content"),
+        _ => MockResponse::new(401, ""),
+    });
+    let hub = format!("hf://o/n@{:040}", 1);
+    for (url, file, template) in [
+        ("s3://b", ".aws/credentials", "[default]\naws_access_key_id = KEY\naws_secret_access_key = S"),
+        ("s3://b", "printed", r#"{"AccessKeyId": "KEY", "SecretAccessKey": "S"}"#),
+        (&hub, ".cache/huggingface/token", "KEY"),
+    ] {
+        let rig = CredentialRig::new();
+        rig.write(".aws/config", "[default]\ncredential_process = cat \"$HOME/printed\"");
+        let mut access = rig.access(&[]);
+        access.endpoint = Some(format!("http://{}", server.address()));
+        let (source, object) =
+            (ObjectSource::open(&url.parse().unwrap(), &access).unwrap(), ObjectInfo::new("k", 7, ""));
+        for key in ["FIRST", "SECOND"] {
+            *valid.lock() = key;
+            rig.write(file, &template.replace("KEY", key));
+            for read in futures::future::join_all((0..8).map(|_| source.read(&object, 0..7))).await {
+                assert_eq!(read.unwrap(), "content", "{file}");
+            }
+        }
+        *valid.lock() = "THIRD";
+        assert_eq!(source.read(&object, 0..7).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+}
+
+#[tokio::test]
+async fn a_container_needs_no_token_file() {
+    let rig = CredentialRig::new();
+    let service = MockServer::start(|request| {
+        let key = request.headers.get("authorization").map_or("NONE", String::as_str);
+        MockResponse::new(
+            200,
+            format!(r#"{{"AccessKeyId": "{key}", "SecretAccessKey": "SECRET-", "Token": "SECRET-t"}}"#),
+        )
+    });
+    let (url, file) = (format!("http://{}/role", service.address()), rig.write("token", "FILE\n"));
+    for (token, expected) in [
+        (("UNUSED", ""), "Credential=NONE/"),
+        (("AWS_CONTAINER_AUTHORIZATION_TOKEN", "VARIABLE"), "Credential=VARIABLE/"),
+        (("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", &*file), "Credential=FILE/"),
+    ] {
+        // The second variable keeps the metadata service out of reach, whatever else goes wrong.
+        let variables = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_EC2_METADATA_DISABLED", "true"), token];
+        let mut access = rig.access(&variables);
+        access.instance_credentials = true;
+        let request = rig.attempt("s3://b", &access).await.0;
+        assert!(request.contains(expected) && request.contains("SECRET-t"), "{request}");
+    }
+}
+
+/// Opening a source sends no request.
+#[test]
+fn the_metadata_service_is_no_fallback_for_incomplete_credentials() {
+    for (url, variable) in [
+        ("s3://b", "AWS_WEB_IDENTITY_TOKEN_FILE"),
+        ("s3://b", "AWS_SESSION_TOKEN"),
+        ("s3://b", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+        ("s3://b", "AWS_CONTAINER_CREDENTIALS_FULL_URI"),
+        ("gs://b", "GOOGLE_APPLICATION_CREDENTIALS"),
+        ("az://b", "AZURE_CLIENT_CERTIFICATE_PATH"),
+        ("az://b", "AZURE_CLIENT_SECRET"),
+        ("az://b", "AZURE_FEDERATED_TOKEN_FILE"),
+    ] {
+        let mut access = access(&[(variable, "/absent"), ("AZURE_STORAGE_ACCOUNT", "account")]);
+        access.instance_credentials = true;
+        let error = ObjectSource::open(&url.parse().unwrap(), &access).unwrap_err().to_string();
+        assert!(error.contains(variable) || error.contains("/absent"), "{error}");
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of sources and targets. Every server is on loopback, and no test sees the variables of its process.
 
+mod answers;
 mod conformance;
 mod credentials;
 mod faults;
