@@ -5,6 +5,7 @@ pub mod cluster_entry;
 pub mod comparison;
 pub mod download;
 pub mod etag;
+pub mod failed_urls;
 pub mod fetch;
 pub mod key_tree;
 pub mod report;
@@ -114,6 +115,9 @@ pub async fn get_object(
     Box::pin(upload_file(client, source.as_ref(), target, key, &options.progress)).await
 }
 
+#[cfg(test)]
+#[path = "objects/servers_test.rs"]
+mod servers_test;
 #[cfg(test)]
 #[path = "objects/objects_test.rs"]
 mod tests;

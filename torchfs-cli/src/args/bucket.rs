@@ -43,6 +43,7 @@ impl BucketArgs {
         // Python starts its agent without flags.
         let is_permitted = std::env::var_os("TORCHFS_INSTANCE_CREDENTIALS").is_some_and(|value| value == "1");
         access.instance_credentials = self.instance_credentials || is_permitted;
+        access.reports_failed_urls = true;
         access.requests_max = self.requests.map(usize::from);
         access
     }

@@ -65,18 +65,16 @@ fn send<W: Write>(
     line.push(b'\n');
     file.write_all(&line).io(|| "send the request to the mount")?;
     let Some((shown, mut order)) = order else { return Ok(file) };
-    let (mut buffer, mut is_empty) = (vec![0; WRITE_BYTES], true);
-    loop {
-        let read = order.read(&mut buffer).io(|| format!("read {shown}"))?;
-        if read == 0 && is_empty {
-            return Err(CommandError::usage(format!("{shown} is empty: it lists no files")));
-        }
-        if read == 0 {
-            return Ok(file);
-        }
-        is_empty = false;
-        file.write_all(&buffer[..read]).io(|| format!("send {shown} to the mount"))?;
+    let mut text = Vec::new();
+    order.read_to_end(&mut text).io(|| format!("read {shown}"))?;
+    let text = torchfs_objects::decode_paths(text);
+    if text.is_empty() {
+        return Err(CommandError::usage(format!("{shown} is empty: it lists no files")));
     }
+    for piece in text.chunks(WRITE_BYTES) {
+        file.write_all(piece).io(|| format!("send {shown} to the mount"))?;
+    }
+    Ok(file)
 }
 
 fn open_control_file(mountpoint: &Path) -> CommandResult<File> {

@@ -2,16 +2,19 @@
 
 use crate::args::BucketArgs;
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{count_text, printable};
+use crate::output::{count_text, printable, shell_quoted};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use torchfs_core::Error;
 use torchfs_objects::ObjectUrl;
-use torchfs_transfer::SkipReason;
+use torchfs_transfer::{ObjectReport, SkipReason};
 
 /// Skipped entries that are listed. Further ones are counted.
 const SKIPPED_SHOWN_MAX: usize = 10;
+
+/// Failures that are printed if a file has them all.
+const FAILURES_SHOWN_MAX: usize = 20;
 
 const SCHEMES: [&str; 7] = ["s3", "gs", "az", "hf", "http", "https", "urls"];
 
@@ -88,6 +91,15 @@ pub fn note_failed(
     let failure =
         |(path, error): (PathBuf, Error)| copy_failure(error).context(printable(name(&path).as_os_str().as_bytes()));
     failed.into_iter().map(failure).try_for_each(|failure| results.note(Err(failure)))
+}
+
+/// If a file has the failed URLs of a list, leaves only the first in the report. Returns the line that names the file.
+pub fn abridge_failed_urls(report: &mut ObjectReport) -> Option<String> {
+    let file = report.failed_urls_file.as_ref()?.as_os_str().as_bytes();
+    let count = count_text(report.sync.copied.failed.len() as u64);
+    report.sync.copied.failed.truncate(FAILURES_SHOWN_MAX);
+    let hint = format!("to try them again, repeat the command with {}", shell_quoted(&[b"urls://", file].concat()));
+    Some(format!("{count} of the URLs failed; {} has them with their reasons\n  hint: {hint}", printable(file)))
 }
 
 /// Prints entries that have no copy, with the reason.

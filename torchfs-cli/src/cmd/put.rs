@@ -1,6 +1,8 @@
 //! `torchfs put`: copies files, directories, objects and the output of pipes and devices into TorchFS.
 
-use super::objects::{check_flags, copy_failure, key_url, not_in_torchfs, note_failed, note_skipped, parse_url};
+use super::objects::{
+    abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_failed, note_skipped, parse_url,
+};
 use super::paths::{check_distinct_names, find_path};
 use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use super::{CLEANUP_DEADLINE, LinkHandling, TargetPath, check_stdin, needs_recursive, sources_and_target};
@@ -197,10 +199,12 @@ impl PutCommand<'_> {
                 *self.state.current_prefix.lock() = Some((url.clone(), target.clone(), left));
                 put_objects(client, &source, target.bytes(), options).await
             }
-            None if has_objects(&source).await? => return Err(needs_recursive().context(url)),
+            None if url.list_path().is_some() || has_objects(&source).await? => {
+                return Err(needs_recursive().context(url));
+            }
             None => return Err(CommandError::new(Exit::NotFound, "no such object").context(url)),
         };
-        let (report, name) = (copied.map_err(copy_failure)?, |key: &Path| key_url(source.url(), key));
+        let (mut report, name) = (copied.map_err(copy_failure)?, |key: &Path| key_url(source.url(), key));
         if !self.is_quiet {
             note_skipped(&report.skipped, name);
             if report.sync.unchanged > 0 {
@@ -208,7 +212,11 @@ impl PutCommand<'_> {
             }
         }
         let mut results = BatchResult::new("put");
+        let failed_urls = abridge_failed_urls(&mut report);
         note_failed(&mut results, report.sync.copied.failed, name)?;
+        if let Some(line) = failed_urls {
+            note!("{line}");
+        }
         results.finish()
     }
 

@@ -76,7 +76,10 @@ fn job_workload(args: &SimArgs, seed: u64) -> CommandResult<Workload> {
 
 /// Reads the opened files from a recording or a text file.
 fn opened(bytes: &[u8], size: u64) -> CommandResult<Workload> {
-    if bytes.starts_with(&MAGIC) { Ok(TracedOpens::read(bytes)?.workload()?) } else { trace::parse(bytes, size) }
+    if bytes.starts_with(&MAGIC) {
+        return Ok(TracedOpens::read(bytes)?.workload()?);
+    }
+    trace::parse(&torchfs_objects::decode_paths(bytes.to_vec()), size)
 }
 
 /// Interleaves the files of several workers. The announced order includes the interleaving.

@@ -1,7 +1,9 @@
 //! `torchfs sync`: copies what has changed in a directory or bucket, into or out of TorchFS.
 
 use super::get::{below, note_left_out};
-use super::objects::{check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url};
+use super::objects::{
+    abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url,
+};
 use super::paths::mark_mounted;
 use super::summary::Summary;
 use super::{CLEANUP_DEADLINE, connect};
@@ -149,7 +151,7 @@ pub struct ReportStyle {
 ///
 /// # Errors
 /// The exit code of the first failure.
-pub fn show_report(report: ObjectReport, paths: &SyncPaths, summary: Summary, style: ReportStyle) -> CommandResult {
+pub fn show_report(mut report: ObjectReport, paths: &SyncPaths, summary: Summary, style: ReportStyle) -> CommandResult {
     let mut out = output::stdout();
     if style.is_json {
         json::write(&mut out, &report_json(&report, style.is_dry_run))?;
@@ -172,7 +174,15 @@ pub fn show_report(report: ObjectReport, paths: &SyncPaths, summary: Summary, st
     let prefix = if style.is_dry_run { "would copy " } else { "" };
     let text = summary.text(copied.files, copied.bytes);
     summary.show(format_args!("{prefix}{text} to {target}{}", other_counts(&report.sync)));
-    report_failures(style.command, report.sync, paths)
+    if report.is_deletion_skipped {
+        note!("nothing was deleted: the list is part of another one, or has lines that are no URLs");
+    }
+    let failed_urls = abridge_failed_urls(&mut report);
+    let outcome = report_failures(style.command, report.sync, paths);
+    if let Some(line) = failed_urls {
+        note!("{line}");
+    }
+    outcome
 }
 
 fn action_text(action: PlannedAction) -> &'static str {
@@ -240,7 +250,10 @@ fn in_source(paths: &SyncPaths, path: &Path) -> PathBuf {
 }
 
 /// `sync --json`.
-pub fn report_json(ObjectReport { sync: report, skipped, .. }: &ObjectReport, dry_run: bool) -> impl Serialize {
+pub fn report_json(
+    ObjectReport { sync: report, skipped, failed_urls_file, .. }: &ObjectReport,
+    dry_run: bool,
+) -> impl Serialize {
     let changes = report
         .planned
         .iter()
@@ -264,5 +277,8 @@ pub fn report_json(ObjectReport { sync: report, skipped, .. }: &ObjectReport, dr
         /// Only with a URL: entries that the other side cannot have.
         #[serde(flatten)]
         skipped: (!skipped.is_empty()).then(|| json::object! { skipped: reasons.collect::<Vec<_>>() }),
+        /// Only if URLs of a list have failed.
+        #[serde(flatten)]
+        failed_urls: failed_urls_file.as_ref().map(|path| json::object! { failed_urls_file: path.to_string_lossy() }),
     }
 }

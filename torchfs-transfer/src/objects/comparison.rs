@@ -25,7 +25,7 @@ pub enum ComparedName {
     Object { name: Name, object: ObjectInfo, there: Option<ClusterEntry> },
     /// An entry of the current directory that no key names. A directory is not entered.
     OnlyInCluster(ClusterEntry),
-    /// An empty object with the name of a directory.
+    /// An object with the name of a directory, which is empty or has a placeholder.
     Marker(ObjectInfo),
     /// An object that cannot be a file.
     Refused(ObjectInfo, Error),
@@ -58,6 +58,11 @@ pub async fn sorted_listing(source: &ObjectSource) -> BoxStream<'static, Result<
     if source.url().is_writable() {
         return source.list();
     }
+    sorted_in_memory(source).await
+}
+
+/// Lists all objects of a source, and sorts them. An error is the last item.
+pub async fn sorted_in_memory(source: &ObjectSource) -> BoxStream<'static, Result<ObjectInfo>> {
     let mut objects: Vec<Result<ObjectInfo>> = source.list().collect().await;
     objects.sort_by_cached_key(|object| object.as_ref().map(|object| object.key.clone()).map_err(drop));
     stream::iter(objects).boxed()
@@ -88,6 +93,11 @@ impl<'a> ListingComparison<'a> {
             OpenDirectory { entries: ClusterEntries::new(namespace, directory, PathBuf::new()), passed: Vec::new() };
         let (keys, directories, ready) = (KeyTree::default(), vec![top], VecDeque::new());
         ListingComparison { namespace, exclusions, listing: Some(listing), failure: None, keys, directories, ready }
+    }
+
+    /// Whether `next` has failed because the listing is not sorted.
+    pub fn is_unsorted(&self) -> bool {
+        self.keys.is_unsorted()
     }
 
     /// Returns the next step. `None` says that both sides were listed completely.
@@ -158,7 +168,7 @@ impl<'a> ListingComparison<'a> {
 }
 
 /// Whether a key or one of its directories is excluded.
-fn is_excluded(exclusions: &Exclusions, key: &str) -> bool {
+pub fn is_excluded(exclusions: &Exclusions, key: &str) -> bool {
     !exclusions.is_empty()
         && (key.match_indices('/').any(|(at, _)| exclusions.contains(Path::new(&key[..at]), true))
             || (!key.ends_with('/') && exclusions.contains(Path::new(key), false)))

@@ -5,8 +5,9 @@
 //! complete. The exception is a file that a directory replaces.
 
 use super::cluster_entry::ClusterEntry;
-use super::comparison::{ComparedName, ListingComparison, check_options, sorted_listing};
+use super::comparison::{ComparedName, ListingComparison, check_options, sorted_in_memory, sorted_listing};
 use super::etag::{etag_xattr, is_copy_of, mtime_of};
+use super::failed_urls::FailedUrls;
 use super::report::{ObjectReport, SkipReason};
 use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
 use crate::cluster_page::list_one;
@@ -17,6 +18,7 @@ use crate::sync::cluster_removal::ClusterRemoval;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::{PlannedAction, in_the_way};
 use crate::walk::{EntryContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -78,28 +80,81 @@ pub async fn download_tree(
     maker: impl FileMaker,
 ) -> Result<ObjectReport> {
     check_options(options)?;
-    let mut listing = sorted_listing(source).await;
-    // A mistyped prefix must not look like an empty directory, which would delete the target.
+    let mut tree = TreeDownload { client, target, obstacles, maker: Arc::new(maker), is_unsorted: false };
+    if let Some((objects, failed)) = FailedUrls::list(source, options).await? {
+        let allowed = SyncOptions { is_delete: options.is_delete && failed.allows_deletion(), ..options.clone() };
+        let report = match objects.is_empty() && !failed.is_empty() {
+            true => ObjectReport::default(),
+            false => tree.run(stream::iter(objects).map(Ok).boxed(), &allowed, Some(&failed)).await?,
+        };
+        return failed.finish(report, source, options).await;
+    }
+    let first = tree.run(not_empty(source, sorted_listing(source).await).await?, options, None).await?;
+    if !tree.is_unsorted {
+        return Ok(first);
+    }
+    let mut report = tree.run(not_empty(source, sorted_in_memory(source).await).await?, options, None).await?;
+    if !options.is_dry_run {
+        // The second pass has found the copies of the first one unchanged.
+        let (all, first) = (&mut report.sync, first.sync);
+        all.unchanged = all.unchanged.saturating_sub(first.copied.files);
+        all.copied.files += first.copied.files;
+        all.copied.bytes += first.copied.bytes;
+        all.copied.directories += first.copied.directories;
+        all.deleted += first.deleted;
+    }
+    Ok(report)
+}
+
+type ObjectListing = BoxStream<'static, Result<ObjectInfo>>;
+
+/// A mistyped prefix must not look like an empty directory, which would delete the target.
+async fn not_empty(source: &ObjectSource, mut listing: ObjectListing) -> Result<ObjectListing> {
     let Some(first) = listing.try_next().await? else {
         return Err(Error::new(ErrorKind::NotFound, format!("{}: there are no objects below this URL", source.url())));
     };
-    let directory = match client.stat(target).await {
-        Err(error) if error.kind() == ErrorKind::NotFound && options.is_dry_run => None,
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            maker.prepare().await?;
-            Some(client.mkdir_all(target).await?.ino)
-        }
-        Ok(attr) if attr.kind != FileKind::Directory => {
-            let message = format!("{}: is not a directory", String::from_utf8_lossy(target));
-            return Err(Error::new(ErrorKind::NotDirectory, message));
-        }
-        found => Some(found?.ino),
-    };
-    let listing = stream::iter([Ok(first)]).chain(listing).boxed();
-    let comparison = ListingComparison::new(client.namespace(), directory, listing, &options.exclusions);
-    // A dry run creates nothing there.
-    let parent = directory.unwrap_or(InodeId::ROOT);
-    Box::pin(run(client, parent, options, maker, DownloadSource::Tree(comparison, obstacles))).await
+    Ok(stream::iter([Ok(first)]).chain(listing).boxed())
+}
+
+/// Copies listings into a directory.
+struct TreeDownload<'a, M> {
+    client: &'a Client,
+    target: &'a [u8],
+    obstacles: ObstaclePolicy,
+    maker: Arc<M>,
+    /// Whether the latest pass has stopped at a key that was out of order, before it deleted what no key names.
+    is_unsorted: bool,
+}
+
+impl<M: FileMaker> TreeDownload<'_, M> {
+    /// `failed` is there for a list of URLs.
+    async fn run(
+        &mut self,
+        listing: ObjectListing,
+        options: &SyncOptions,
+        failed: Option<&FailedUrls>,
+    ) -> Result<ObjectReport> {
+        let (client, target, maker) = (self.client, self.target, Arc::clone(&self.maker));
+        let directory = match client.stat(target).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && options.is_dry_run => None,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                maker.prepare().await?;
+                Some(client.mkdir_all(target).await?.ino)
+            }
+            Ok(attr) if attr.kind != FileKind::Directory => {
+                let message = format!("{}: is not a directory", String::from_utf8_lossy(target));
+                return Err(Error::new(ErrorKind::NotDirectory, message));
+            }
+            found => Some(found?.ino),
+        };
+        let mut comparison = ListingComparison::new(client.namespace(), directory, listing, &options.exclusions);
+        // A dry run creates nothing there.
+        let parent = directory.unwrap_or(InodeId::ROOT);
+        let source = DownloadSource::Tree(&mut comparison, self.obstacles, failed);
+        let report = Box::pin(run(client, parent, options, maker, source)).await;
+        self.is_unsorted = comparison.is_unsorted();
+        report
+    }
 }
 
 /// Makes the file `target` for one object.
@@ -121,13 +176,13 @@ pub async fn download_object(
     };
     let file = ObjectFile { parent: TARGET_PARENT, name, object, there };
     let options = SyncOptions { copy: options, ..SyncOptions::default() };
-    Box::pin(run(client, parent, &options, maker, DownloadSource::File(file))).await
+    Box::pin(run(client, parent, &options, Arc::new(maker), DownloadSource::File(Box::new(file)))).await
 }
 
 /// What is copied into the target directory.
-enum DownloadSource<'a> {
-    Tree(ListingComparison<'a>, ObstaclePolicy),
-    File(ObjectFile),
+enum DownloadSource<'a, 'b> {
+    Tree(&'b mut ListingComparison<'a>, ObstaclePolicy, Option<&'b FailedUrls>),
+    File(Box<ObjectFile>),
 }
 
 /// Runs the download beside the upload into the cluster. What was fetched is committed, even if the download fails.
@@ -135,8 +190,8 @@ async fn run(
     client: &Client,
     parent: InodeId,
     options: &SyncOptions,
-    maker: impl FileMaker,
-    source: DownloadSource<'_>,
+    maker: Arc<impl FileMaker>,
+    source: DownloadSource<'_, '_>,
 ) -> Result<ObjectReport> {
     let _retained = client.retain_uncommitted();
     let (profile, _) = client.namespace().profile(parent).await?;
@@ -154,7 +209,7 @@ async fn run(
         step: Arc::new(step),
         changes,
         tasks: TaskWindow::new(),
-        failures: FailureStreak::default(),
+        failures: (!matches!(source, DownloadSource::Tree(_, _, Some(_)))).then(FailureStreak::default),
         packed_files: 0,
         report: ObjectReport::default(),
     };
@@ -197,7 +252,7 @@ enum FileOutcome {
 /// The work on one file, which runs as a task.
 struct FileStep<M> {
     client: Client,
-    maker: M,
+    maker: Arc<M>,
     profile: Profile,
     progress: Arc<Progress>,
     is_dry_run: bool,
@@ -249,22 +304,29 @@ struct ObjectDownload<'a, M> {
     step: Arc<FileStep<M>>,
     changes: mpsc::Sender<WalkEvent>,
     tasks: TaskWindow<Result<FileOutcome>>,
-    failures: FailureStreak,
+    /// A list of URLs has none: the failures of one server say nothing about the others.
+    failures: Option<FailureStreak>,
     packed_files: u64,
     report: ObjectReport,
 }
 
 impl<M: FileMaker> ObjectDownload<'_, M> {
-    async fn run(mut self, source: DownloadSource<'_>) -> Result<ObjectReport> {
+    async fn run(mut self, source: DownloadSource<'_, '_>) -> Result<ObjectReport> {
         match source {
-            DownloadSource::Tree(comparison, obstacles) => self.walk(comparison, obstacles).await?,
-            DownloadSource::File(file) => self.start(file).await?,
+            DownloadSource::Tree(comparison, obstacles, failed) => self.walk(comparison, obstacles, failed).await?,
+            DownloadSource::File(file) => self.start(*file).await?,
         }
         self.finish_tasks().await?;
         Ok(self.report)
     }
 
-    async fn walk(&mut self, mut comparison: ListingComparison<'_>, obstacles: ObstaclePolicy) -> Result<()> {
+    async fn walk(
+        &mut self,
+        comparison: &mut ListingComparison<'_>,
+        obstacles: ObstaclePolicy,
+        failed: Option<&FailedUrls>,
+    ) -> Result<()> {
+        let is_protected = |there: &ClusterEntry| failed.is_some_and(|failed| failed.protects(&there.path));
         let (mut open, mut slots) = (vec![TARGET_PARENT], TARGET_PARENT);
         // What is deleted after the listing, and the files that replace directories then.
         let (mut extra, mut postponed) = (Vec::new(), Vec::new());
@@ -272,6 +334,7 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
             let compared = match comparison.next().await {
                 Ok(Some(compared)) => compared,
                 Ok(None) => break,
+                Err(_) if comparison.is_unsorted() => return Ok(()),
                 Err(error) => return self.finish_tasks().await.and(Err(error)),
             };
             let parent = open.last().copied().unwrap_or(TARGET_PARENT);
@@ -284,14 +347,17 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
                             self.pass(WalkEvent::Kept { slot: slots, ino: there.entry.attr.ino }).await?;
                             continue;
                         }
-                        Some(there) if obstacles == ObstaclePolicy::Remove => self.remove(vec![there.into()]).await?,
+                        Some(there) if obstacles == ObstaclePolicy::Remove && !is_protected(&there) => {
+                            self.remove(vec![there.into()]).await?
+                        }
                         _ => {}
                     }
                     self.create_directory(path, parent, name, slots).await?;
                 }
                 ComparedName::Leave => drop(open.pop()),
                 ComparedName::Object { name, object, there: Some(there) } if there.is_directory() => {
-                    if obstacles == ObstaclePolicy::Remove && (self.options.is_delete || there.is_empty_directory()) {
+                    let may_go = (self.options.is_delete && !is_protected(&there)) || there.is_empty_directory();
+                    if obstacles == ObstaclePolicy::Remove && may_go {
                         extra.push(there.into());
                         postponed.push(ObjectFile { parent, name, object, there: None });
                     } else {
@@ -301,10 +367,13 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
                 ComparedName::Object { name, object, there } => {
                     self.start(ObjectFile { parent, name, object, there: there.map(|there| there.entry) }).await?;
                 }
+                ComparedName::OnlyInCluster(there) if is_protected(&there) => {}
                 ComparedName::OnlyInCluster(there) if self.options.is_delete => extra.push(there.into()),
                 ComparedName::OnlyInCluster(_) => self.report.sync.only_in_target += 1,
                 ComparedName::Marker(object) => {
-                    self.report.skipped.push((object.key.into(), SkipReason::DirectoryMarker))
+                    let reason =
+                        if object.size == 0 { SkipReason::DirectoryMarker } else { SkipReason::DirectoryPlaceholder };
+                    self.report.skipped.push((object.key.into(), reason));
                 }
                 ComparedName::Refused(object, error) => self.report.sync.copied.failed.push((object.key.into(), error)),
             }
@@ -360,13 +429,15 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
                 report.planned.push((PlannedAction::Copy, object.key.into()));
             }
             FileOutcome::Failed(path, error) => {
-                if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) {
-                    self.failures.count(&error)?;
+                if let (Some(failures), ErrorKind::Unavailable | ErrorKind::Timeout) =
+                    (&mut self.failures, error.kind())
+                {
+                    failures.count(&error)?;
                 }
                 report.copied.failed.push((path, error));
             }
             FileOutcome::Made(entry) => {
-                self.failures.reset();
+                self.failures.iter_mut().for_each(FailureStreak::reset);
                 self.packed_files += u64::from(matches!(entry.what, EntryContent::Memory(_)));
                 self.pass(WalkEvent::Entry(entry)).await?;
                 if self.packed_files == PACKED_FILES_MAX {

@@ -6,7 +6,9 @@ use super::download::FileMaker;
 use crate::options::{Progress, TreeOptions};
 use crate::stream::store;
 use crate::walk::EntryContent;
-use futures::TryStreamExt;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::io::StreamReader;
@@ -34,7 +36,7 @@ impl ObjectFetcher {
         self.progress.bytes_total.fetch_add(object.size, Relaxed);
         let fetched = match object.size {
             ..=PACK_BYTES_MAX => self.source.read(object, 0..object.size).await.map(EntryContent::Memory),
-            _ => Box::pin(self.store(object, profile)).await?,
+            _ => Box::pin(self.store(self.source.stream(object, 0..object.size), profile)).await?,
         };
         if fetched.is_err() {
             self.progress.bytes_total.fetch_sub(object.size, Relaxed);
@@ -42,9 +44,44 @@ impl ObjectFetcher {
         Ok(fetched)
     }
 
-    async fn store(&self, object: &ObjectInfo, profile: Profile) -> Result<Result<EntryContent>> {
+    /// Fetches a file of a web server from one answer, and makes `object` the version of that answer. Generated files
+    /// have another time in each answer, and mirrors have their own ETags.
+    async fn fetch_at_once(
+        &self,
+        object: &mut ObjectInfo,
+        size: Option<u64>,
+        profile: Profile,
+    ) -> Result<Result<EntryContent>> {
+        let begin = async {
+            let (version, mut rest) = self.source.read_at_once(&object.key, size).await?;
+            let mut start = Vec::new();
+            while start.len() as u64 <= PACK_BYTES_MAX
+                && let Some(chunk) = rest.try_next().await?
+            {
+                start.extend_from_slice(&chunk);
+            }
+            Ok((version, Bytes::from(start), rest))
+        };
+        let (version, start, rest) = match begin.await {
+            Ok(begun) => begun,
+            Err(error) => return Ok(Err(error)),
+        };
+        *object = version;
+        object.size = start.len() as u64;
+        let fetched = if object.size <= PACK_BYTES_MAX {
+            Ok(EntryContent::Memory(start))
+        } else {
+            let rest = rest.inspect_ok(|chunk| object.size += chunk.len() as u64);
+            Box::pin(self.store(stream::iter([Ok(start)]).chain(rest).boxed(), profile)).await?
+        };
+        Ok(fetched.inspect(|_| {
+            self.progress.bytes_total.fetch_add(object.size, Relaxed);
+        }))
+    }
+
+    async fn store(&self, pieces: BoxStream<'_, Result<Bytes>>, profile: Profile) -> Result<Result<EntryContent>> {
         let (mut bytes, mut failure) = (0, None);
-        let pieces = self.source.stream(object, 0..object.size).inspect_ok(|piece| {
+        let pieces = pieces.inspect_ok(|piece| {
             bytes += piece.len() as u64;
             self.progress.bytes.fetch_add(piece.len() as u64, Relaxed);
         });
@@ -73,16 +110,25 @@ impl FileMaker for ObjectFetcher {
             Err(error) if error.kind() == ErrorKind::Stale => {}
             fetched => return Ok(fetched),
         }
+        let (listed_size, listed_etag) = (object.size, object.etag.clone());
         match self.source.head(&object.key).await {
             Ok(newer) => *object = newer,
             Err(error) => return Ok(Err(error)),
         }
-        Ok(self.fetch(object, profile).await?.map_err(|error| match error.kind() {
-            ErrorKind::Stale => Error::new(
+        match self.fetch(object, profile).await? {
+            Err(error) if error.kind() == ErrorKind::Stale && self.source.is_on_web() => {
+                // A size that the server has stated twice tells the file from a page with an error.
+                let size = (object.size == listed_size).then_some(listed_size);
+                Box::pin(self.fetch_at_once(object, size, profile)).await
+            }
+            Err(error) if error.kind() == ErrorKind::Stale && object.etag == listed_etag => {
+                Ok(Err(error.with_kind(ErrorKind::Conflict)))
+            }
+            Err(error) if error.kind() == ErrorKind::Stale => Ok(Err(Error::new(
                 ErrorKind::Conflict,
                 "the object changes while it is read: stop the program that writes it, and copy it again",
-            ),
-            _ => error,
-        }))
+            ))),
+            fetched => Ok(fetched),
+        }
     }
 }

@@ -9,6 +9,9 @@ use torchfs_core::meta::Name;
 use torchfs_core::{Error, ErrorKind, Result};
 use torchfs_objects::ObjectInfo;
 
+/// Tools put a word into the object of a directory: the console of Google has written "placeholder".
+const PLACEHOLDER_BYTES_MAX: u64 = 64;
+
 /// A step of the walk. In a directory, a name is followed only by greater names and by its own prefixes.
 #[derive(Debug)]
 pub enum KeyStep {
@@ -18,7 +21,7 @@ pub enum KeyStep {
     Leave,
     /// An object in the current directory.
     File(Name, ObjectInfo),
-    /// An empty object with the name of a directory.
+    /// An object with the name of a directory, which is empty or has a placeholder.
     Marker(ObjectInfo),
     /// An object that cannot be a file.
     Refused(ObjectInfo, Error),
@@ -72,6 +75,8 @@ impl KeyTree {
         if let Some(name) = file {
             self.decide_before(Some(&name));
             self.undecided.push((self.path.len(), name, object));
+        } else if object.size > 0 {
+            self.steps.push_back(KeyStep::Marker(object));
         }
         Ok(())
     }
@@ -83,10 +88,15 @@ impl KeyTree {
         }
     }
 
+    /// Whether `push` has failed.
+    pub fn is_unsorted(&self) -> bool {
+        self.breaks_byte_order && self.breaks_path_order
+    }
+
     fn check_order(&mut self, last: &str, key: &str) -> Result<()> {
         self.breaks_byte_order |= key < last;
         self.breaks_path_order |= key.split('/').lt(last.split('/'));
-        if self.breaks_byte_order && self.breaks_path_order {
+        if self.is_unsorted() {
             let message = format!("the server does not list keys in sorted order: {key:?} follows {last:?}");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
@@ -125,8 +135,10 @@ fn names_of(object: &ObjectInfo) -> Result<(Vec<Name>, Option<Name>)> {
     };
     let mut parts = object.key.split('/');
     let file = match parts.next_back().unwrap_or_default() {
-        "" if object.size > 0 => {
-            return Err(refusal("a key that ends with '/' is a directory, but this one has content"));
+        "" if object.size > PLACEHOLDER_BYTES_MAX => {
+            return Err(refusal(
+                "a key that ends with '/' is a directory, but this one has content; rename the object",
+            ));
         }
         "" => None,
         last => Some(name(last)?),
@@ -146,7 +158,8 @@ mod tests {
     fn steps(keys: &[&str]) -> Result<String> {
         let mut tree = KeyTree::default();
         for key in keys {
-            let (key, size) = key.strip_prefix("0:").map_or((*key, 1), |key| (key, 0));
+            let (key, size) =
+                key.strip_prefix("0:").map_or((*key, if *key == "full/" { 65 } else { 11 }), |key| (key, 0));
             tree.push(ObjectInfo::new(key, size, "etag"))?;
         }
         tree.finish();
@@ -164,13 +177,13 @@ mod tests {
     fn a_directory_wins_over_an_object_with_its_name() {
         let walk = steps(&["a", "a.d/x", "a.txt", "a/b", "a0", "b", "b.txt"]).unwrap();
         assert_eq!(walk, "a.d( x ) a.txt refused:a a( b ) a0 b.txt b )");
-        assert_eq!(steps(&["0:", "0:a", "a/b", "0:c/", "d/"]).unwrap(), "marker:a a( b ) c( refused:d/ ) )");
+        assert_eq!(steps(&["0:", "0:a", "a/b", "0:c/", "d/"]).unwrap(), "marker:a a( b ) c( ) d( marker:d/ ) )");
     }
 
     #[test]
     fn no_key_leads_out_of_the_tree() {
         let long = format!("c/{}", "x".repeat(256));
-        for key in ["../x", "/x", "a//b", "a/./b", "a/../../x", "a/..", "0:a//", "a/\0", &long] {
+        for key in ["../x", "/x", "a//b", "a/./b", "a/../../x", "a/..", "0:a//", "a/\0", "full/", &long] {
             assert_eq!(steps(&[key]).unwrap(), format!("refused:{} )", key.trim_start_matches("0:")));
         }
         assert_eq!(steps(&["a", "a"]).unwrap(), "refused:a a )");

@@ -430,6 +430,7 @@ async fn keys_that_cannot_be_names_are_reported_and_stay_inside_the_target() {
     let mut files: Files =
         refused.iter().chain(&["a.txt", "a/b", "m/n"]).map(|key| ((*key).to_owned(), vec![1])).collect();
     files.extend(["", "m", "marker/"].map(|key| (key.to_owned(), Vec::new())));
+    files.insert("f/".to_owned(), vec![1; 65]);
     bucket.fill("bad", &files).await;
     let report = bucket.import("bad", deleting()).await.unwrap();
     assert_eq!(failed_paths(&report), refused);

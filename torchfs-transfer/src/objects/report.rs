@@ -14,6 +14,10 @@ pub struct ObjectReport {
     pub copied_at_once: u64,
     /// Entries without content that the other side cannot have.
     pub skipped: Vec<(PathBuf, SkipReason)>,
+    /// A list with the URLs that have failed, for another run. See `Access::reports_failed_urls`.
+    pub failed_urls_file: Option<PathBuf>,
+    /// Nothing was deleted, because the list of URLs is part of another one, or has lines that are no URLs.
+    pub is_deletion_skipped: bool,
 }
 
 /// Why an entry has no copy.
@@ -28,6 +32,8 @@ pub enum SkipReason {
     SymbolicLink,
     /// A pipe, socket or device node of the cluster.
     SpecialFile,
+    /// The few bytes in an object whose key ends with `/`. The directory is created.
+    DirectoryPlaceholder,
 }
 
 impl fmt::Display for SkipReason {
@@ -37,6 +43,7 @@ impl fmt::Display for SkipReason {
             SkipReason::EmptyDirectory => "a bucket has no empty directories",
             SkipReason::SymbolicLink => "a bucket has no symbolic links",
             SkipReason::SpecialFile => "a bucket has no pipes, sockets or devices",
+            SkipReason::DirectoryPlaceholder => "the placeholder text in the object of a directory",
         })
     }
 }

@@ -27,6 +27,17 @@ fn a_repository_and_files_of_a_web_server_are_imported() {
     torchfs(0, &["put", &hub.web_url("labels.csv"), "/"]);
     assert_eq!(fixture.ok(["cat", "/hub/train/cat.png", "/labels.csv"]), "catlabels");
 
+    let directory = tempfile::tempdir().expect("a directory");
+    let list = directory.path().join("list");
+    std::fs::write(&list, ["labels.csv", "train/dog.png"].map(|path| hub.web_url(path)).join("\r")).expect("writes");
+    let (list, failed) = (format!("urls://{}", list.display()), format!("urls://{}.failed", list.display()));
+    assert!(torchfs(3, &["sync", &list, "/listed"]).stderr.contains(&failed));
+    let again: Value = serde_json::from_slice(&torchfs(3, &["sync", "--json", &list, "/listed"]).stdout).expect("JSON");
+    assert_eq!(again["failed_urls_file"], failed["urls://".len()..]);
+    hub.put("train/dog.png", "dog");
+    assert!(torchfs(0, &["sync", "--delete", &failed, "/listed"]).stderr.contains("nothing was deleted"));
+    assert_eq!(fixture.ok(["cat", "/listed/train/dog.png", "/listed/labels.csv"]), "doglabels");
+
     for (code, words, reason) in [
         (10, &["put", &url, "/x"][..], "add -r"),
         (2, &["sync", &url, "local"], "must be in TorchFS"),
