@@ -6,7 +6,7 @@ use super::ChangeQueue;
 use super::state::QueuedChange;
 use crate::client::small::{SmallWriteLocation, write_group};
 use crate::content::FileContent;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ErrorKind, Result};
 use crate::layout::{Profile, Stripe};
 use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
 use crate::waits::WaitCause;
