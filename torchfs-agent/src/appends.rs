@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_core::client::QueueMarkGuard;
 use torchfs_core::meta::Attr;
 use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, Result, Upload, UploadOptions};
 
@@ -45,6 +46,8 @@ struct AppendTable {
     pending_bytes: usize,
     /// Whether the latest commit has failed. Nothing is gathered then, so further appends get the error.
     has_failed: bool,
+    /// Held while bytes are pending, so that the next agent knows of their loss.
+    mark: Option<QueueMarkGuard>,
 }
 
 /// The gathered bytes of one file, with those that are being committed.
@@ -92,6 +95,8 @@ impl GatheredAppends {
         if latest.is_none_or(|latest| latest.elapsed() >= FREQUENT_INTERVAL) {
             return false;
         }
+        // A commit of its own reports an unsettled queue.
+        let Ok(Some(mark)) = client.hold_queue_mark(None).await else { return false };
         let (state, len) = (&mut *self.state.lock(), upload.buffered_bytes());
         let has_room = state.pending_bytes + len as usize <= GATHERED_BYTES_MAX && state.pending.len() < FILES_MAX;
         let is_other_name = state.pending.get(&file.ino).is_some_and(|pending| pending.path != path);
@@ -106,6 +111,7 @@ impl GatheredAppends {
         pending.end += len;
         state.pending_bytes += len as usize;
         state.recent.insert(file.ino, Instant::now());
+        state.mark = Some(mark);
         self.commit_needed.notify_one();
         true
     }
@@ -154,7 +160,12 @@ impl GatheredAppends {
 
     /// The last commit of an agent. After a failure, `torchfs recover` lists the loss.
     pub async fn close(&self) -> Result<()> {
-        self.commit().await
+        let Err(error) = self.commit().await else { return Ok(()) };
+        let mark = self.state.lock().mark.take();
+        if let Some(mark) = mark {
+            mark.lose(&error).await;
+        }
+        Err(error)
     }
 
     async fn commit_pending(&self) -> Result<()> {
@@ -231,6 +242,9 @@ impl AppendTable {
         if pending.bytes.is_empty() {
             self.pending.remove(&ino);
         }
+        if self.pending.is_empty() {
+            self.mark = None;
+        }
     }
 }
 
@@ -295,6 +309,15 @@ mod tests {
         assert!(!appends.gather(&client, &upload(&client, "third").await).await);
         appends.commit().await.unwrap();
         assert_eq!(stored(&client).await, "first second ");
+    }
+
+    #[tokio::test]
+    async fn a_failure_at_the_end_fails_later_syncs() {
+        let (appends, client, _directory) = start().await;
+        client.unlink("/log").await.unwrap();
+        client.mkdir("/log").await.unwrap();
+        appends.close().await.unwrap_err();
+        client.sync().await.unwrap_err();
     }
 
     #[tokio::test]
