@@ -176,7 +176,10 @@ impl HttpTransport {
             request.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
         }
         let result = Box::pin(self.send_to(&server, &request, budget)).await;
-        server.record_end(result.as_ref().err());
+        // After an error of the server for HEAD, the operation goes on with GET.
+        if !matches!(&result, Ok(Err(refusal)) if self.error(refusal).kind().is_transient()) {
+            server.record_end(result.as_ref().err());
+        }
         result
     }
 
