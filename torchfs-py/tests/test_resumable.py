@@ -166,6 +166,8 @@ def test_a_state_of_other_content_indices_length_or_order_is_refused(tmp_path):
     for saved, loading, reason in [
         (ResumableSampler(tokens[0]), ResumableSampler(tokens[1]), "other samples"),
         (ResumableSampler(Subset(range(9), [1, 2])), ResumableSampler(Subset(range(9), [2, 1])), "another order"),
+        (ResumableSampler(range(9)), ResumableSampler(range(1, 10)), "other samples"),
+        (ResumableSampler([1, 2]), ResumableSampler([1, 3]), "other samples"),
         (ResumableSampler(range(9)), ResumableSampler(range(10)), "of 9 samples, and the dataset has 10"),
         (ResumableSampler(range(9)), ResumableSampler(range(9), shuffle=False), "shuffle=True"),
     ]:

@@ -12,8 +12,8 @@ from operator import index
 from typing import Any, NamedTuple
 
 from torchfs._agent import Agent, agent_for
-from torchfs.file_formats import START_BYTES, foreign_format, foreign_to_tokens
-from torchfs.indexed_files import IndexedFile, read_indexed
+from torchfs._file_formats import START_BYTES, foreign_format, foreign_to_tokens
+from torchfs._indexed_files import IndexedFile, read_indexed
 from torchfs.record_files import Files, indexed_files
 from torchfs.records import RECORD_BYTES_MAX, Range, RecordIndex
 

@@ -7,9 +7,9 @@ from itertools import chain
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from torchfs._agent import Agent, agent_for, contents
+from torchfs._file_formats import is_of_macos
 from torchfs._urls import is_url, path_of, url_of
 from torchfs.batches import ReadsBatches, read
-from torchfs.file_formats import is_of_macos
 from torchfs.mount import Mount, PathLike, find_mount
 
 Transform = Callable[[bytes, str], Any]

@@ -14,9 +14,9 @@ from PIL import Image
 from torchvision.datasets import folder
 
 from torchfs._agent import Agent, agent_for, contents
+from torchfs._file_formats import is_of_macos
 from torchfs._urls import is_url, path_of, url_of
 from torchfs.batches import ReadsBatches, read
-from torchfs.file_formats import is_of_macos
 from torchfs.mount import PathLike
 
 

@@ -10,9 +10,9 @@ from fnmatch import fnmatchcase
 from typing import Union
 
 from torchfs._agent import Agent
+from torchfs._file_formats import is_of_macos
+from torchfs._indexed_files import IndexedFile, add_checksums, current_version, file_version, listed_versions, read_indexed
 from torchfs._urls import is_url, path_of
-from torchfs.file_formats import is_of_macos
-from torchfs.indexed_files import IndexedFile, add_checksums, current_version, listed_versions, read_indexed
 from torchfs.mount import PathLike
 from torchfs.records import absolute
 
@@ -50,15 +50,31 @@ def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list
     return [(path, versions[path]) for path, _ in found]
 
 
+def sized_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, int]]:
+    """Deprecated: the paths and sizes of `indexed_files`."""
+    return [(path, version.size) for path, version in indexed_files(agent, files, suffixes)]
+
+
 class HeaderReader:
     """Reads the headers of one version of a file. It reads ahead only while the gaps between them are small."""
 
-    def __init__(self, agent: Agent, path: str, version: IndexedFile) -> None:
-        self._agent, self._path, self._version = agent, path, version
-        self._last_end = self._window_start = 0
+    def __init__(self, agent: Agent, path: str, version: IndexedFile | None = None) -> None:
+        self._agent, self._path, self._version = agent, path, version or file_version(agent, path)
+        self._position = self._last_end = self._window_start = 0
         self._window = b""
 
-    def read(self, offset: int, length: int) -> bytes:
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, position: int) -> None:
+        self._position = position
+
+    def read(self, length: int) -> bytes:
+        data = self.read_at(self._position, length)
+        self._position += len(data)
+        return data
+
+    def read_at(self, offset: int, length: int) -> bytes:
         start = offset - self._window_start
         if start < 0 or start + length > len(self._window):
             is_near = offset - self._last_end <= _GAP_BYTES_MAX

@@ -10,9 +10,9 @@ from operator import index
 from typing import Any, NamedTuple
 
 from torchfs._agent import agent_for
+from torchfs._indexed_files import IndexedFile, add_checksums, file_version, listed_versions, read_indexed
 from torchfs._urls import is_url, url_of
 from torchfs.batches import ReadsBatches
-from torchfs.indexed_files import IndexedFile, add_checksums, current_version, listed_versions, read_indexed
 from torchfs.mount import PathLike
 from torchfs.notices import warn
 
@@ -74,7 +74,7 @@ class RecordIndex(Sequence[Record]):
             listed = listed_versions(self._agent, (file for _, file in others))
             for number, file in others:
                 try:
-                    self._versions[number] = listed.get(file) or self._version_now(number)
+                    self._versions[number] = listed.get(file) or file_version(self._agent, file)
                 except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
                     failure = failure or error
         except OSError as error:
@@ -82,11 +82,6 @@ class RecordIndex(Sequence[Record]):
         add_checksums([(file, self._versions[number]) for number, file in others if number in self._versions])
         if failure:
             warn(f"the index takes the versions of {len(self.files) - len(self._versions)} files at their first read: {failure}")
-
-    def _version_now(self, number: int) -> IndexedFile:
-        if found := current_version(self._agent, self.files[number]):
-            return found
-        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), self.files[number])
 
     def __len__(self) -> int:
         return len(self._numbers)
@@ -115,7 +110,7 @@ class RecordIndex(Sequence[Record]):
         numbers, offsets, lengths = zip(*ranges)
         if len(self._versions) < len(self.files):
             for number in set(numbers).difference(self._versions):
-                self._versions.setdefault(number, self._version_now(number))
+                self._versions.setdefault(number, file_version(self._agent, self.files[number]))
         files = list(map(self.files.__getitem__, numbers))
         found = read_indexed(self._agent, files, list(map(self._versions.__getitem__, numbers)), offsets, lengths)
         if tuple(map(len, found)) != lengths:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
-from torchfs.fingerprints import fingerprint
+from torchfs._fingerprints import fingerprint
 
 # The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()

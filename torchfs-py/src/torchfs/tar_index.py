@@ -7,13 +7,13 @@ from itertools import groupby
 from typing import Any
 
 from torchfs._agent import agent_for
-from torchfs.file_formats import is_of_macos
+from torchfs._file_formats import is_of_macos
+from torchfs._indexed_files import IndexedFile
+from torchfs._tar_members import TarFormatError, TarMember, padded, tar_members
 from torchfs.files import Suffixes, lower_suffixes
-from torchfs.indexed_files import IndexedFile
 from torchfs.notices import warn
 from torchfs.record_files import Files, HeaderReader, indexed_files
 from torchfs.records import RecordIndex
-from torchfs.tar_members import TarFormatError, TarMember, padded, tar_members
 
 
 class TarIndex(RecordIndex):
@@ -108,7 +108,7 @@ def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
 
 def _members(file: str, version: IndexedFile, meta: str | None) -> Iterator[TarMember]:
     try:
-        yield from tar_members(HeaderReader(agent_for(meta), file, version).read, version.size)
+        yield from tar_members(HeaderReader(agent_for(meta), file, version).read_at, version.size)
     except TarFormatError as error:
         raise ValueError(f"{file} {error}") from None
 

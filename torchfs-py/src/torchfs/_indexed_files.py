@@ -92,6 +92,12 @@ def current_version(agent: Agent, path: str) -> IndexedFile | None:
     return IndexedFile(found.st_ino, found.st_size, found.st_mtime_ns, ctime_ns=found.st_ctime_ns)
 
 
+def file_version(agent: Agent, path: str) -> IndexedFile:
+    if found := current_version(agent, path):
+        return found
+    raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+
+
 def listed_versions(agent: Agent, paths: Iterable[str]) -> dict[str, IndexedFile]:
     """The versions of those regular files in the cluster that are cheaper to get from the listings of their directories."""
     directories: dict[str, set[str]] = {}

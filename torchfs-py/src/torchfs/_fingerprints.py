@@ -37,6 +37,8 @@ def _description(dataset: Any) -> Iterator[bytes]:
         elif _is_concatenated(dataset):
             for part in dataset.datasets:
                 yield from _description(part)
+        elif isinstance(dataset, (list, tuple, range)) and all(type(each) is int for each in dataset):
+            yield repr(list(dataset)).encode()
         else:
             yield _relative_names(paths_of(dataset))
     except TypeError:

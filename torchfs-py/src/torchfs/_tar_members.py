@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from torchfs.file_formats import foreign_format
+from torchfs._file_formats import foreign_format
 
 BLOCK_BYTES = 512
 _EXTENSION_BYTES_MAX = 16 << 20
