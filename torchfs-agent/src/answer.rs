@@ -51,6 +51,11 @@ pub fn with_queued(header: &str) -> String {
     format!(r#"{{"queued":true{separator}{fields}"#)
 }
 
+/// Whether [`with_queued`] has made a header.
+pub fn has_queued(header: &str) -> bool {
+    header.starts_with(r#"{"queued":true"#)
+}
+
 /// The errors of the entries of a request.
 #[derive(Debug, Default, Serialize)]
 pub struct EntryErrors {

@@ -4,6 +4,7 @@ use crate::request::PROTOCOL;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -32,6 +33,12 @@ pub struct AgentInfo {
     pub metadata_addrs: Vec<String>,
     /// The directory of its cache.
     pub cache_dir: Option<String>,
+    /// A random text that no other agent has, whatever its process id. Empty for agents of earlier releases.
+    #[serde(default)]
+    pub instance: String,
+    /// The settings with which it was started, by the names of their environment variables.
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
 }
 
 /// A connection to an agent of this user.
@@ -91,6 +98,13 @@ impl AgentConnection {
     #[must_use]
     pub fn info(&self) -> &AgentInfo {
         &self.info
+    }
+
+    /// The agent's process as the caller sees it. In a container, the agent knows itself by another number.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        let seen = self.socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|&pid| pid > 0);
+        seen.map_or(self.info.pid, i32::cast_unsigned)
     }
 
     /// The statistics of the agent, such as a [`MountReport`](torchfs_core::control::MountReport).

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 /// How long the peer may take to send a request that it has begun, or to make room for more of an answer.
 const STALL_DEADLINE: Duration = Duration::from_secs(60);
@@ -31,7 +32,13 @@ impl FrameStream {
     }
 
     /// Waits for the next request, and returns the lengths of its header and payload. `None` at the end.
-    pub async fn next_lengths(&mut self) -> io::Result<Option<(usize, usize)>> {
+    ///
+    /// After `closing`, only requests that were sent already arrive. Sending another fails, so the peer knows that it
+    /// may send it to the next agent.
+    pub async fn next_lengths(&mut self, closing: &CancellationToken) -> io::Result<Option<(usize, usize)>> {
+        if closing.run_until_cancelled(self.socket.fill_buf()).await.transpose()?.is_none() {
+            rustix::net::shutdown(self.socket.get_ref(), rustix::net::Shutdown::Read)?;
+        }
         if self.socket.fill_buf().await?.is_empty() {
             return Ok(None);
         }

@@ -13,6 +13,7 @@ mod location;
 mod names;
 mod orders;
 mod reads;
+mod receipt;
 mod request;
 mod server;
 mod session;

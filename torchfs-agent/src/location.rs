@@ -113,7 +113,53 @@ fn is_private(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == uid && found.mode() & 0o077 == 0)
 }
 
+/// The files of the agent that has this descriptor open, if it is its lock.
+fn files_with_lock(process: &Path, descriptor: &Path) -> Option<AgentFiles> {
+    let target = std::fs::read_link(descriptor).ok()?;
+    let name = target.file_name()?.to_str()?;
+    let lock = target.with_file_name(name.strip_suffix(" (deleted)").unwrap_or(name));
+    let is_in_directory = lock.parent()?.file_name()?.to_str()?.starts_with("torchfs-");
+    if !is_in_directory || lock.extension()? != "lock" {
+        return None;
+    }
+    // A job may have a /tmp of its own.
+    let through_process = process.join("root").join(lock.strip_prefix("/").ok()?);
+    let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    let lock = if id(&through_process) == id(&lock) { lock } else { through_process };
+    Some(AgentFiles { socket: lock.with_extension("sock") })
+}
+
 impl AgentFiles {
+    /// The files of this user's agent processes, whatever their directories. One that starts or ends has no socket.
+    #[must_use]
+    pub fn of_processes() -> Vec<AgentFiles> {
+        let list = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_agent = |process: &PathBuf| {
+            let is_own = process
+                .symlink_metadata()
+                .is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw());
+            let arguments = || std::fs::read(process.join("cmdline")).unwrap_or_default();
+            let has = |arguments: &[u8], word: &[u8]| arguments.split(|&byte| byte == 0).any(|each| each == word);
+            is_own && ["agent", "run"].iter().all(|word| has(&arguments(), word.as_bytes()))
+        };
+        let files = |process: PathBuf| list(&process.join("fd")).find_map(|open| files_with_lock(&process, &open));
+        list(Path::new("/proc")).filter(is_agent).filter_map(files).collect()
+    }
+
+    /// Makes the directory again after it was removed, and takes the lock of the running agent in it.
+    pub(crate) fn restore(&self) -> io::Result<Option<AgentLock>> {
+        let directory = self.socket.parent().ok_or(io::ErrorKind::NotFound)?;
+        directory.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        // If it exists, the next check decides.
+        DirBuilder::new().mode(0o700).create(directory).ok();
+        if !is_private(directory) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let file = File::options().create(true).append(true).mode(0o600).open(self.socket.with_extension("lock"))?;
+        // If only the socket was removed, this process still holds the lock.
+        Ok(file.try_lock().ok().map(|()| AgentLock(file)))
+    }
+
     /// The path of the socket.
     #[must_use]
     pub fn socket(&self) -> &Path {

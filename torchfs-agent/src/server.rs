@@ -4,26 +4,39 @@ use crate::answer::RequestError;
 use crate::connection::AgentInfo;
 use crate::frame::FrameStream;
 use crate::location::{AgentFiles, AgentLock};
+use crate::receipt::Receipt;
 use crate::request::PROTOCOL;
 use crate::session::serve_connection;
 use crate::state::AgentState;
 use rustix::io::Errno;
+use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, interval, sleep, timeout};
 use torchfs_core::{Client, IoContext, Result};
 
 /// Most connections. With a low limit on open files, they get a half of it.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// Time between two checks of the idle time and the socket.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time between two looks at a queue with changes. A kill within it makes programs report a loss that is none.
+const RECEIPT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// After a signal, open uploads are given up when nothing was written for this time.
+const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// After a signal, open uploads are given up after this time.
+const UPLOADS_DEADLINE: Duration = Duration::from_secs(600);
+
+/// How long an agent that ends waits for the requests that it has received.
+const REQUESTS_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Pause after a connection could not be accepted, as without descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -36,17 +49,20 @@ pub struct AgentSettings {
     pub idle: Duration,
     /// The metadata nodes of the client, by which commands find the agent while the cluster does not answer.
     pub metadata_addrs: Vec<String>,
+    /// The agent reports these as [`AgentInfo::settings`].
+    pub shown: BTreeMap<String, String>,
 }
 
 impl Default for AgentSettings {
     fn default() -> Self {
-        AgentSettings { idle: Duration::from_secs(300), metadata_addrs: Vec::new() }
+        AgentSettings { idle: Duration::from_secs(300), metadata_addrs: Vec::new(), shown: BTreeMap::new() }
     }
 }
 
 /// Serves a client on the socket of `files`, until the agent is idle, a peer stops it, or `stop` is ready. `_running` is
 /// the result of [`AgentFiles::lock_running`], so a socket that exists is stale. The client gets
-/// [write-back](Client::allow_write_back), and its queue is committed before this returns.
+/// [write-back](Client::allow_write_back), and its queue is committed before this returns. After `stop`, it serves on
+/// while uploads are open, for a limited time.
 ///
 /// # Errors
 /// If the socket cannot be created, or if queued changes could not be committed: see [`Client::sync`].
@@ -64,21 +80,51 @@ pub async fn serve(
         cluster: client.namespace().cluster_id().await?.to_string(),
         metadata_addrs: settings.metadata_addrs,
         cache_dir: client.cache_dir().map(|dir| dir.display().to_string()),
+        instance: format!("{:016x}", rand::random::<u64>()),
+        settings: settings.shown,
     };
-    let mut socket = BoundSocket::bind(files.socket())?;
+    let mut socket = BoundSocket::bind(files)?;
     tracing::info!("process {} serves cluster {} on {}", info.pid, info.cluster, files.socket().display());
-    let (agent, mut connections) = (Arc::new(AgentState::new(client, info)), JoinSet::new());
+    let receipt = Receipt::new(files.socket(), &info.instance);
+    let (agent, mut connections) = (Arc::new(AgentState::new(client, info, receipt)), JoinSet::new());
     let reason = tokio::select! {
         reason = accept_while_used(&agent, &mut socket, &mut connections, settings.idle) => reason,
         () = agent.stop.cancelled() => "a program has stopped it",
-        () = pin!(stop) => "a signal has stopped it",
+        reason = finish_uploads(&agent, stop) => reason,
     };
     tracing::info!("the agent ends: {reason}");
+    let _lock = socket.lock.take();
     drop(socket);
+    agent.closing.cancel();
+    // The rest is cancelled below.
+    timeout(REQUESTS_DEADLINE, async { while connections.join_next().await.is_some() {} }).await.ok();
     connections.shutdown().await;
     agent.handles.clear();
+    let appended = agent.appends.close().await;
     tokio::join!(agent.release_discarded(), agent.client.namespace().leave());
-    agent.client.sync().await
+    let synced = agent.client.sync().await;
+    // Appends that were given up are no longer counted.
+    synced.and(appended.inspect(|()| agent.confirm_stored()))
+}
+
+/// Waits for `stop`, and then for the open uploads. A job that is told to end often saves a last checkpoint.
+async fn finish_uploads(agent: &AgentState, stop: impl Future<Output = ()>) -> &'static str {
+    stop.await;
+    let (began, mut progress) = (Instant::now(), (0, Instant::now()));
+    loop {
+        if let Ok(_no_upload) = agent.writing.try_write() {
+            agent.closing.cancel();
+            return "a signal has stopped it";
+        }
+        let written = agent.counters.bytes_written.load(Relaxed);
+        if written != progress.0 {
+            progress = (written, Instant::now());
+        }
+        if progress.1.elapsed() > UPLOAD_PAUSE_MAX || began.elapsed() > UPLOADS_DEADLINE {
+            return "a signal has stopped it, and its open uploads were not finished in time";
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
 }
 
 /// Returns why no more connections are expected.
@@ -105,12 +151,21 @@ async fn accept_while_used(
                     sleep(ACCEPT_PAUSE).await;
                 }
             },
-            _ = checks.tick() => match (socket.restore(), connections.is_empty()) {
-                (Err(_), true) => return "its socket was removed",
-                (_, true) if used.elapsed() >= idle => return "it is idle",
-                _ => {}
-            },
+            () = sleep(RECEIPT_INTERVAL), if agent.receipt.is_pending() => {}
+            _ = checks.tick() => {
+                let may_end = connections.is_empty();
+                // A directory that was removed after its job must stay removed.
+                if may_end && !socket.files.socket().parent().is_some_and(Path::exists) {
+                    return "its directory was removed";
+                }
+                match socket.restore() {
+                    Err(_) if may_end => return "its socket was removed",
+                    _ if may_end && used.elapsed() >= idle && !agent.has_only_copy() => return "it is idle",
+                    _ => agent.receipt.restore(),
+                }
+            }
         }
+        agent.confirm_stored();
         agent.counters.connections.store(connections.len() as u64, Relaxed);
     }
 }
@@ -124,34 +179,39 @@ async fn refuse(stream: UnixStream, limit: usize) {
 
 /// A listening socket. Dropping it removes its name.
 struct BoundSocket<'a> {
-    path: &'a Path,
+    files: &'a AgentFiles,
     inode: u64,
     listener: UnixListener,
+    /// Replaces the lock of the running agent, if that has lost its name.
+    lock: Option<AgentLock>,
 }
 
 impl<'a> BoundSocket<'a> {
-    fn bind(path: &'a Path) -> Result<Self> {
+    fn bind(files: &'a AgentFiles) -> Result<Self> {
+        let path = files.socket();
         // If a stale socket stays, binding reports it.
         std::fs::remove_file(path).ok();
         let bind = || -> std::io::Result<Self> {
             let listener = UnixListener::bind(path)?;
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-            Ok(BoundSocket { path, inode: path.metadata()?.ino(), listener })
+            Ok(BoundSocket { files, inode: path.metadata()?.ino(), listener, lock: None })
         };
         bind().io(|| format!("listen on {}", path.display()))
     }
 
     fn has_name(&self) -> bool {
-        self.path.metadata().is_ok_and(|found| found.ino() == self.inode)
+        self.files.socket().metadata().is_ok_and(|found| found.ino() == self.inode)
     }
 
-    /// Binds again after the name was removed, as cleaners of /tmp do. Fails if another socket has the name.
+    /// Binds again after the name or its directory was removed, as cleaners of /tmp do. Fails if another socket has the
+    /// name.
     fn restore(&mut self) -> std::io::Result<()> {
-        match self.path.try_exists()? {
-            true if self.has_name() => return Ok(()),
-            true => return Err(std::io::ErrorKind::AlreadyExists.into()),
-            false => *self = BoundSocket::bind(self.path)?,
+        if self.files.socket().try_exists()? {
+            return if self.has_name() { Ok(()) } else { Err(std::io::ErrorKind::AlreadyExists.into()) };
         }
+        let lock = self.files.restore()?.or(self.lock.take());
+        *self = BoundSocket::bind(self.files)?;
+        self.lock = lock;
         Ok(())
     }
 }
@@ -160,7 +220,7 @@ impl Drop for BoundSocket<'_> {
     fn drop(&mut self) {
         if self.has_name() {
             // The next agent removes a socket that stays.
-            std::fs::remove_file(self.path).ok();
+            std::fs::remove_file(self.files.socket()).ok();
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Serves one connection: checks the peer, then answers one request after the other.
 
-use crate::answer::{EntryErrors, RequestError, RequestResult, done, with_queued};
+use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, with_queued};
 use crate::frame::FrameStream;
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState, reserve};
@@ -66,7 +66,7 @@ pub async fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connec
 impl AgentSession {
     async fn run(&mut self) -> io::Result<()> {
         let agent = self.peer.agent.clone();
-        while let Some((header_bytes, payload_bytes)) = self.stream.next_lengths().await? {
+        while let Some((header_bytes, payload_bytes)) = self.stream.next_lengths(&agent.closing).await? {
             let _memory = match admit(&agent, header_bytes, payload_bytes).await {
                 Ok(memory) => memory,
                 // The next request cannot be found without reading this one.
@@ -106,6 +106,17 @@ impl AgentSession {
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
             _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
             _ => Box::pin(execute(peer, request, payload)).await,
+        };
+        let agent = &self.peer.agent;
+        let header = match (op, header) {
+            // Without an answer, the peer begins its upload in the next agent.
+            (AgentOp::Create, _) if agent.closing.is_cancelled() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            (AgentOp::Sync, header) => header.inspect(|_| agent.confirm_stored()),
+            (_, Ok(header)) if has_queued(&header) => match agent.receipt.note_queued() {
+                Ok(()) => Ok(header),
+                Err(error) => Err(RequestError::new(Errno::IO, format!("cannot update the agent's receipt: {error}"))),
+            },
+            (_, header) => header,
         };
         let is_stopped = op == AgentOp::Stop && header.is_ok();
         let sent = self.stream.answer(header.unwrap_or_else(|error| error.header())).await;

@@ -7,6 +7,7 @@ use crate::answer::{RequestError, RequestResult};
 use crate::appends::GatheredAppends;
 use crate::connection::AgentInfo;
 use crate::handles::{AgentHandle, HandleTable};
+use crate::receipt::Receipt;
 use rustix::io::Errno;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::Client;
+use torchfs_core::client::unsaved_writes;
 use torchfs_core::control::{self, ControlFile, OrderInput, ScheduleFile};
 use torchfs_core::latency::Latency;
 
@@ -59,6 +61,9 @@ pub struct AgentState {
     _append_committer: AbortOnDropHandle<()>,
     pub counters: AgentCounters,
     pub stop: CancellationToken,
+    /// The agent ends, and takes no further requests.
+    pub closing: CancellationToken,
+    pub receipt: Receipt,
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +89,7 @@ pub struct AgentPeer {
 }
 
 impl AgentState {
-    pub fn new(client: Client, info: AgentInfo) -> Self {
+    pub fn new(client: Client, info: AgentInfo, receipt: Receipt) -> Self {
         let (schedule, control) = control::files(Path::new("/"));
         let pool = |bytes| Arc::new(Semaphore::new(bytes));
         let writing = Arc::<RwLock<()>>::default();
@@ -105,7 +110,30 @@ impl AgentState {
             _append_committer,
             counters: AgentCounters::default(),
             stop: CancellationToken::new(),
+            closing: CancellationToken::new(),
+            receipt,
         }
+    }
+
+    /// Updates the receipt, if no change is queued or refused.
+    pub fn confirm_stored(&self) {
+        self.receipt.confirm_if(|| {
+            // In this order, because a commit may move appends into the queue.
+            let has_appends = !self.appends.is_empty();
+            let queue = self.client.write_back_stats().unwrap_or_default();
+            !has_appends && queue.queued_changes == 0 && queue.refusal.is_none()
+        });
+    }
+
+    /// Whether it has changes that neither the cluster nor the cache directory has taken.
+    pub fn has_only_copy(&self) -> bool {
+        let queue = self.client.write_back_stats().unwrap_or_default();
+        let is_saved = |dir: &Path| {
+            let entries = unsaved_writes(dir).unwrap_or_default();
+            entries.iter().any(|entry| entry.is_queue() && entry.pid() == self.info.pid)
+        };
+        let has_refused = queue.refused_changes > 0 && queue.refusal.is_some();
+        !self.appends.is_empty() || (has_refused && !self.client.cache_dir().is_some_and(is_saved))
     }
 
     /// Closes handles that were removed from the table.

@@ -48,6 +48,19 @@ impl StopSignals {
     }
 }
 
+/// Keeps this process alive when a scheduler warns all processes of a job, or when their terminal is closed.
+///
+/// # Errors
+/// If the handlers cannot be installed.
+pub fn ignore_warning_signals() -> CommandResult {
+    use libc::{SIGALRM, SIGHUP, SIGUSR1, SIGUSR2, SIGXCPU};
+    for number in [SIGUSR1, SIGUSR2, SIGHUP, SIGXCPU, SIGALRM] {
+        // The handler outlives its stream. Unlike SIG_IGN, child processes do not inherit it.
+        drop(signal(SignalKind::from_raw(number)).io(|| format!("install a handler for signal {number}"))?);
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

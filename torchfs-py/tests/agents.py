@@ -32,7 +32,8 @@ def private_agent(cluster, cache_size="256MiB"):
         try:
             yield agent_for()
         finally:
-            subprocess.run([BINARY, "agent", "stop", "--all"], env=environment, capture_output=True, timeout=120, check=True)
+            # `--all` would also stop the agents of other tests.
+            subprocess.run([BINARY, "agent", "stop"], env=environment, capture_output=True, timeout=120, check=True)
             shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -42,8 +43,12 @@ def pid_of(agent):
 
 def kill(agent):
     """Kills the agent with SIGKILL, and waits until it has ended."""
-    pid = pid_of(agent)
-    os.kill(pid, signal.SIGKILL)
+    end(pid_of(agent), signal.SIGKILL)
+
+
+def end(pid, number):
+    """Sends a signal to a process, and waits until it has ended."""
+    os.kill(pid, number)
     deadline = time.monotonic() + 60
     while not has_ended(pid):
         assert time.monotonic() < deadline

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 use torchfs_tests::{Cluster, CommandOutput, command, exit, run, wait_until, write_small_files};
@@ -36,11 +36,19 @@ impl AgentHost {
     fn json(&self, args: &[&str]) -> Value {
         serde_json::from_str(&self.torchfs(&[args, &["--json"]].concat()).ok()).expect("JSON")
     }
+
+    /// `agent status` would list the agents of other tests too, and keep them from being idle.
+    fn sockets(&self) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(self.directory.path().join(format!("torchfs-{}", geteuid().as_raw())));
+        let paths = entries.expect("exists").map(|entry| entry.expect("is listed").path());
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "sock")).collect()
+    }
 }
 
 impl Drop for AgentHost {
     fn drop(&mut self) {
-        self.torchfs(&["agent", "stop", "--all"]);
+        // `--all` would also stop the agents of other tests.
+        self.torchfs(&["agent", "stop"]);
     }
 }
 
@@ -97,7 +105,7 @@ fn concurrent_starts_share_one_agent_and_a_killed_one_is_replaced() {
     assert_eq!(second["cache_dir"], first["cache_dir"]);
     assert_eq!(call(&mut connect(&second), json!({"op": "read", "count": 1}), b"f").0[8..], *b"old");
     host.torchfs(&["agent", "stop"]).ok();
-    assert!(host.json(&["agent", "status"]) == json!([]) && !socket_of(first).exists());
+    assert!(host.sockets().is_empty() && !socket_of(first).exists());
 }
 
 #[test]
@@ -108,7 +116,7 @@ fn an_idle_agent_ends_and_holds_no_pipe_of_its_caller() {
     let (start, mut shell) = (host.command(&[]), Command::new("sh"));
     shell.args(["-c", r#""$0" agent start --idle 1h 7>&1"#]).arg(start.get_program());
     run(shell.envs(start.get_envs().filter_map(|(name, value)| Some((name, value?))))).ok();
-    let agent = host.json(&["agent", "status"])[0].take();
+    let agent = host.json(&["agent", "start"]);
     std::fs::remove_file(socket_of(&agent)).expect("exists");
     wait_until("the agent has its socket again", || UnixStream::connect(socket_of(&agent)).is_ok());
     host.torchfs(&["agent", "stop"]).ok();
@@ -199,7 +207,7 @@ fn recover_finds_the_refused_queue_of_an_agent_that_has_ended() {
     });
     // It fails, because the queue is not stored.
     host.torchfs(&["agent", "stop"]);
-    wait_until("the agent has ended", || host.json(&["agent", "status"]) == json!([]));
+    wait_until("the agent has ended", || host.sockets().is_empty());
     let id = saved[0].as_str().expect("an id");
     // Other tests may have records in the directories that this searches too.
     assert!(String::from_utf8_lossy(&host.torchfs(&["recover"]).stdout).contains(id));

@@ -3,6 +3,7 @@
 use super::units::{CacheSize, TimeSpan};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use std::time::Duration;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -12,8 +13,8 @@ Examples:
   torchfs stats torchfs:// --epochs      what its cache has done
   torchfs agent stop
 
-The agent is a mount without FUSE: one process for each user, cluster and machine has the cache for all programs that \
-use torchfs:// URLs. Python starts it when it is needed, and it ends when it is idle.
+The agent is a mount without FUSE: one process has the cache for all programs of a user on this machine that use \
+torchfs:// URLs with the same credentials. Python starts it when it is needed, and it ends when it is idle.
 
 Sockets and logs are in a private directory below TORCHFS_AGENT_DIR, by default /tmp. See docs/agent.md.")]
 pub struct AgentArgs {
@@ -31,7 +32,7 @@ pub enum AgentAction {
         #[arg(long)]
         json: bool,
     },
-    /// List the agents of this user on this machine
+    /// List all agents of this user on this machine, whatever their directory
     Status {
         /// Print a JSON array
         #[arg(long)]
@@ -40,7 +41,7 @@ pub enum AgentAction {
     /// End the agent of the cluster. Its write-back queue is committed, open uploads are discarded, and its cache
     /// stays
     Stop {
-        /// End the agents of all clusters
+        /// End all agents of this user on this machine, also those of other jobs and clusters
         #[arg(long)]
         all: bool,
     },
@@ -70,6 +71,13 @@ pub struct AgentOptions {
     /// How long a request waits for a cluster that does not answer
     #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_TIMEOUT", default_value = "60s")]
     pub timeout: TimeSpan,
+}
+
+impl Default for AgentOptions {
+    fn default() -> Self {
+        let (idle, timeout) = (TimeSpan(Duration::from_secs(300)), TimeSpan(Duration::from_secs(60)));
+        AgentOptions { cache_dir: None, cache_size: CacheSize::Bytes(10 << 30), idle, timeout }
+    }
 }
 
 impl AgentArgs {

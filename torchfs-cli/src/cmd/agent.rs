@@ -1,14 +1,18 @@
 //! `torchfs agent`: starts, runs, lists and stops the agents of this user (docs/agent.md).
 
+mod identity;
 mod launch;
+mod status;
 
 use super::unsaved::check_unsaved_writes;
 use super::{cannot_connect, disk_bytes, make_files_private, metas};
 use crate::args::{AgentAction, AgentArgs, AgentOptions, GlobalArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, counted, json, size_text};
-use crate::signal::StopSignals;
+use crate::output::{self, json};
+use crate::signal::{StopSignals, ignore_warning_signals};
+use futures::future::join_all;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -44,9 +48,10 @@ pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -
     make_files_private();
     match args.action.unwrap_or(AgentAction::Status { json: false }) {
         AgentAction::Start { options, json } => stop.or_interrupted(Box::pin(start(global, &options, json))).await,
-        AgentAction::Status { json } => stop.or_interrupted(status(json)).await,
+        AgentAction::Status { json } => stop.or_interrupted(status::status(json)).await,
         AgentAction::Stop { all } => stop.or_interrupted(stop_agents(global, all)).await,
         AgentAction::Run { options, background_log } => {
+            ignore_warning_signals()?;
             if background_log.is_some() {
                 // This fails only if the process already leads its group.
                 let _ = rustix::process::setsid();
@@ -62,9 +67,9 @@ async fn locate(global: &GlobalArgs) -> CommandResult<(ClusterId, AgentFiles)> {
     let credentials = ClientCredentials::new(metas.clone(), Keyring::of_user()?, global.encryption);
     let connected = credentials.connect(None).await.context(|| format!("connect to {}", metas.join(", ")));
     let meta = connected.map_err(|error| cannot_connect(global, error))?;
-    // A job with read-only credentials, or one that insists on encryption, must not use an agent with other ones.
+    // A job must not use an agent with other credentials, or with less encryption. The id of the cluster salts the hash.
     let role = meta.endpoint().role().map(|role| role.to_string()).unwrap_or_default();
-    let identity = format!("{} {role} {:?}", meta.cluster(), global.encryption);
+    let identity = format!("{} {role} {:?} {}", meta.cluster(), global.encryption, identity::of_job()?);
     Ok((meta.cluster(), AgentDirectory::of_user()?.files(&identity)?))
 }
 
@@ -80,6 +85,20 @@ impl RunningAgent {
         Ok(connection.map(|connection| RunningAgent { files: files.clone(), connection }))
     }
 
+    /// The agents in all directories, those of this job's first, or why they do not answer.
+    async fn of_machine() -> CommandResult<Vec<(AgentFiles, CommandResult<RunningAgent>)>> {
+        let mut all = AgentDirectory::of_user()?.all_files()?;
+        for files in AgentFiles::of_processes() {
+            let real = |files: &AgentFiles| files.socket().canonicalize().ok();
+            if !all.iter().any(|known| real(known) == real(&files)) {
+                all.push(files);
+            }
+        }
+        let found = join_all(all.iter().map(RunningAgent::at)).await;
+        Ok(all.into_iter().zip(found).filter_map(|(files, found)| Some((files, found.transpose()?))).collect())
+    }
+
+    /// The agents below this job's `TORCHFS_AGENT_DIR`.
     async fn all() -> CommandResult<Vec<RunningAgent>> {
         let mut agents = Vec::new();
         for files in AgentDirectory::of_user()?.all_files()? {
@@ -88,8 +107,19 @@ impl RunningAgent {
         Ok(agents)
     }
 
-    /// The agents of the command's cluster. The cluster need not answer if they were started with the same address.
+    /// The agents of the command's cluster. The one with the command's credentials is the last.
     pub async fn of_cluster(global: &GlobalArgs) -> CommandResult<Vec<RunningAgent>> {
+        let mut agents = RunningAgent::with_any_credentials(global).await?;
+        if agents.len() > 1
+            && let Ok((_, own)) = Box::pin(locate(global)).await
+        {
+            agents.sort_by_key(|agent| agent.files == own);
+        }
+        Ok(agents)
+    }
+
+    /// The agents of the command's cluster. The cluster need not answer if they were started with the same address.
+    async fn with_any_credentials(global: &GlobalArgs) -> CommandResult<Vec<RunningAgent>> {
         let agents = RunningAgent::all().await?;
         if agents.is_empty() {
             return Ok(agents);
@@ -103,7 +133,7 @@ impl RunningAgent {
         Ok(agents.into_iter().filter(|agent| agent.info().cluster == cluster).collect())
     }
 
-    /// The cache directories of all agents of this user.
+    /// The cache directories of the agents below this job's `TORCHFS_AGENT_DIR`.
     pub async fn cache_dirs() -> CommandResult<Vec<PathBuf>> {
         let agents = RunningAgent::all().await?;
         Ok(agents.iter().filter_map(|agent| agent.info().cache_dir.as_deref()).map(PathBuf::from).collect())
@@ -120,60 +150,83 @@ impl RunningAgent {
 
     fn json(&self) -> impl Serialize {
         let (socket, log) = (self.files.socket().display().to_string(), self.files.log().display().to_string());
-        json::object! { socket: socket, log: log, #[serde(flatten)] info: self.info() }
+        let mut info = self.info().clone();
+        info.pid = self.connection.pid();
+        json::object! { socket: socket, log: log, #[serde(flatten)] info: info }
     }
 }
 
 async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> CommandResult {
     let agent = launch::ensure_running(global, &locate(global).await?.1, Some(options)).await?;
     let mut out = output::stdout();
+    let warnings = unapplied_settings(options, &agent);
     if as_json {
-        writeln!(out, "{}", serde_json::json!(agent.json()))?;
+        let started = json::object! { #[serde(flatten)] agent: agent.json(), warnings: warnings };
+        writeln!(out, "{}", serde_json::json!(started))?;
     } else {
+        warnings.iter().for_each(|warning| note!("torchfs: warning: {warning}"));
         writeln!(out, "{}", agent.files.socket().display())?;
     }
     Ok(out.flush()?)
 }
 
-async fn status(as_json: bool) -> CommandResult {
-    let (mut agents, mut out) = (RunningAgent::all().await?, output::stdout());
-    if as_json {
-        json::write(&mut out, &agents.iter().map(RunningAgent::json).collect::<Vec<_>>())?;
-        return Ok(out.flush()?);
-    }
-    if agents.is_empty() {
-        writeln!(out, "no agent of this user runs on this machine; Python starts one when it needs it")?;
-    }
-    for agent in &mut agents {
-        let stats: serde_json::Value = agent.connection.stats().await?;
-        let number = |part: &str, field: &str| stats[part][field].as_u64().unwrap_or(0);
-        let (socket, log, info) = (agent.files.socket().display(), agent.files.log(), agent.info());
-        let others = counted(number("agent", "connections").saturating_sub(1), "connection", "connections");
-        writeln!(out, "process {} (torchfs {}) has {others}", info.pid, info.version)?;
-        writeln!(out, "  cluster  {} at {}", info.cluster, info.metadata_addrs.join(","))?;
-        let (used, limit) = (size_text(number("cache", "used_bytes")), size_text(number("cache", "limit_bytes")));
-        writeln!(out, "  cache    {used} of {limit} in {}", info.cache_dir.as_deref().unwrap_or_default())?;
-        writeln!(out, "  socket   {socket}\n  log      {}", log.display())?;
-    }
-    Ok(out.flush()?)
+/// The settings that count only when an agent starts, by the names of their variables.
+fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
+    let AgentOptions { cache_dir, cache_size, idle, timeout } = options;
+    let cache_dir = cache_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
+    let cache_dir = cache_dir.map(|dir| dir.components().collect::<PathBuf>().display().to_string());
+    let settings = [
+        ("TORCHFS_CACHE_DIR", cache_dir.unwrap_or_else(|| "the default".to_owned())),
+        ("TORCHFS_CACHE_SIZE", cache_size.to_string()),
+        ("TORCHFS_AGENT_IDLE", format!("{}s", idle.0.as_secs())),
+        ("TORCHFS_AGENT_TIMEOUT", format!("{}s", timeout.0.as_secs())),
+    ];
+    settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// A warning for each setting that the caller has chosen, and that the agent does not have.
+fn unapplied_settings(options: &AgentOptions, agent: &RunningAgent) -> Vec<String> {
+    let defaults = shown_settings(&AgentOptions::default());
+    let warning = |(name, wanted): (String, String)| {
+        let is_chosen = std::env::var_os(&name).is_some() || defaults.get(&name) != Some(&wanted);
+        let used = agent.info().settings.get(&name).filter(|used| is_chosen && **used != wanted)?;
+        Some(format!(
+            "{name}={wanted} does not apply: the agent in process {} already runs with {used}. Give this job a \
+             TORCHFS_AGENT_DIR of its own, or run `torchfs agent stop` first",
+            agent.connection.pid()
+        ))
+    };
+    shown_settings(options).into_iter().filter_map(warning).collect()
 }
 
 async fn stop_agents(global: &GlobalArgs, all: bool) -> CommandResult {
-    let agents = if all { RunningAgent::all().await? } else { RunningAgent::of_cluster(global).await? };
+    let agents: Vec<_> = if all {
+        RunningAgent::of_machine().await?.into_iter().map(|(_, found)| found).collect()
+    } else {
+        RunningAgent::with_any_credentials(global).await?.into_iter().map(Ok).collect()
+    };
     if agents.is_empty() && !global.quiet {
         note!("no agent runs");
     }
     let mut results = BatchResult::new("agent");
-    for RunningAgent { files, connection } in agents {
-        let (pid, cache_dir) = (connection.info().pid, connection.info().cache_dir.clone());
-        // Programs that still use the agent start the next one only after this one has ended.
-        let _starting = files.lock_starting(launch::START_DEADLINE).await?;
-        connection.stop().await?;
-        files.lock_running(END_DEADLINE).await.context(|| format!("process {pid} does not end"))?;
-        remark!(global, "stopped the agent in process {pid}");
-        results.note(cache_dir.map_or(Ok(()), |dir| check_unsaved_writes(Path::new(&dir), pid)))?;
+    for agent in agents {
+        results.note(async { stop_agent(global, agent?).await }.await)?;
     }
     results.finish()
+}
+
+async fn stop_agent(global: &GlobalArgs, RunningAgent { files, connection }: RunningAgent) -> CommandResult {
+    let (pid, info) = (connection.pid(), connection.info().clone());
+    // Programs that still use the agent start the next one only after this one has ended.
+    let _starting = files.lock_starting(launch::START_DEADLINE).await?;
+    connection.stop().await?;
+    let ended = files.lock_running(END_DEADLINE).await;
+    // A directory that only the agent's own mount namespace has is gone with it.
+    if files.socket().parent().is_some_and(Path::exists) {
+        ended.context(|| format!("process {pid} does not end"))?;
+    }
+    remark!(global, "stopped the agent in process {pid}");
+    info.cache_dir.map_or(Ok(()), |dir| check_unsaved_writes(Path::new(&dir), info.pid))
 }
 
 async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSignals) -> CommandResult {
@@ -195,6 +248,7 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
     let (client, files, running) = connected?;
     let mut settings = AgentSettings::default();
     (settings.idle, settings.metadata_addrs) = (options.idle.0, metas(global)?);
+    settings.shown = shown_settings(options);
     let served = torchfs_agent::serve(client.clone(), (&files, &running), settings, stop.next()).await;
     stop.before(super::finish_filling(&client, super::FILL_DEADLINE)).await;
     // The next agent must not begin before this process has left the cache directory.

@@ -18,7 +18,7 @@ pub const CREDENTIALS_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The credentials with which a client connects to a cluster. They are in a keyring, which several processes share.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ClientCredentials {
     addrs: Vec<String>,
     keyring: Keyring,
@@ -107,7 +107,8 @@ impl ClientCredentials {
     }
 
     /// Uses the credentials in the keyring, which another process may have replaced.
-    fn reload(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn reload(&self) -> Result<()> {
         self.known()?.map_or(Ok(()), |known| self.install(known.credentials))
     }
 

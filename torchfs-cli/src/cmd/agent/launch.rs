@@ -1,6 +1,6 @@
 //! Starts an agent in the background. Of any number of concurrent callers, one starts it and the others wait.
 
-use super::RunningAgent;
+use super::{RunningAgent, identity};
 use crate::args::{AgentOptions, GlobalArgs};
 use crate::cmd::metas;
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -20,8 +20,8 @@ pub const START_DEADLINE: Duration = Duration::from_secs(120);
 /// Time between two attempts to reach a new agent.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Variables with paths that the agent uses. They may be relative, and the agent has another working directory.
-const PATH_VARIABLES: [&str; 3] = ["TORCHFS_AGENT_DIR", "TORCHFS_CACHE_DIR", "TORCHFS_CREDENTIALS"];
+/// How long an agent that has lost its socket may take to make it again, or to end.
+const RESTORE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Connects to an agent, and starts it first if necessary. Without options, it takes them from the environment.
 pub async fn ensure_running(
@@ -33,8 +33,15 @@ pub async fn ensure_running(
         return Ok(agent);
     }
     let _starting = files.lock_starting(START_DEADLINE).await?;
-    if let Some(agent) = RunningAgent::at(files).await? {
-        return Ok(agent);
+    // After the loss of the directory, no lock keeps a second agent from starting beside the first.
+    let waiting = Instant::now();
+    loop {
+        let is_nameless = AgentFiles::of_processes().contains(files);
+        match RunningAgent::at(files).await? {
+            Some(agent) => return Ok(agent),
+            None if is_nameless && waiting.elapsed() < RESTORE_DEADLINE => sleep(10 * ATTEMPT_INTERVAL).await,
+            None => break,
+        }
     }
     let (log, began) = (files.log(), Instant::now());
     let logged_bytes = log.metadata().map_or(0, |found| found.len());
@@ -68,9 +75,12 @@ fn spawn(global: &GlobalArgs, options: Option<&AgentOptions>, log: &Path) -> Com
             command.arg("--cache-dir").arg(absolute(dir).io(|| dir.display().to_string())?);
         }
     }
-    command.envs(PATH_VARIABLES.iter().filter_map(|name| Some((name, absolute(std::env::var_os(name)?).ok()?))));
+    command.envs(identity::absolute_paths());
     let opened = File::options().create(true).append(true).mode(0o600).open(log);
-    let log = opened.io(|| format!("open {}", log.display()))?;
+    let log = opened.map(Stdio::from).unwrap_or_else(|error| {
+        note!("torchfs: warning: the agent runs without a log: open {}: {error}", log.display());
+        Stdio::null()
+    });
     close_inherited_on_exec();
     let command = command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     Ok(command.spawn().io(|| "start the agent")?)
@@ -94,8 +104,11 @@ fn start_failure(status: ExitStatus, log: &Path, logged_bytes: u64) -> CommandEr
     let text = std::fs::read(log).unwrap_or_default();
     let said = String::from_utf8_lossy(text.get(logged_bytes as usize..).unwrap_or(&text)).into_owned();
     let reason = said.lines().find_map(|line| line.strip_prefix("torchfs: agent").or(line.strip_prefix("error")));
+    let hint = match reason {
+        Some(_) => format!("its log is {}", log.display()),
+        None => format!("see {}; if that is empty, `torchfs agent run` shows the reason", log.display()),
+    };
     let reason = reason.map_or_else(|| status.to_string(), |reason| reason.trim_start_matches([':', ' ']).to_owned());
     let exit = status.code().and_then(|code| Exit::from_code(code.try_into().ok()?)).filter(|&exit| exit != Exit::Ok);
-    CommandError::new(exit.unwrap_or(Exit::Failed), format!("it did not start: {reason}"))
-        .hint(format!("its log is {}", log.display()))
+    CommandError::new(exit.unwrap_or(Exit::Failed), format!("it did not start: {reason}")).hint(hint)
 }
