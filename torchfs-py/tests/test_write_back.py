@@ -1,6 +1,5 @@
 """Directories with write-back, by URL: what is queued, and what makes it durable."""
 
-import errno
 import os
 import signal
 import subprocess
@@ -15,7 +14,6 @@ from cluster import BINARY
 from urls import counted, new_directory, run_python
 
 import torchfs
-from torchfs._agent import Agent
 from torchfs.checkpoint import CheckpointWriter
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -69,8 +67,7 @@ def test_small_files_are_queued_and_durable_after_a_sync(fs, own, directory):
 @pytest.mark.parametrize("end", ["stop", "SIGTERM"])
 def test_an_agent_commits_its_queue_before_it_ends(nodes, own, directory, end):
     pid = pid_of(own)
-    # Not through `own`, whose next sync would report the end.
-    Agent(own.meta).request({"op": "put", "files": [[f"{directory}/last", 4]]}, [b"last"])
+    own.request({"op": "put", "files": [[f"{directory}/last", 4]]}, [b"last"])
     if end == "stop":
         subprocess.run([BINARY, "agent", "stop"], timeout=120, check=True)
     else:
@@ -80,15 +77,7 @@ def test_an_agent_commits_its_queue_before_it_ends(nodes, own, directory, end):
         assert time.monotonic() < deadline
         time.sleep(0.01)
     assert nodes.run("cat", f"{directory}/last") == "last"
-
-
-def test_a_sync_reports_once_that_the_agent_with_the_queue_has_ended(fs, own, directory):
-    write_files(fs, directory)
-    kill(own)
-    with pytest.raises(OSError, match="ended before a sync") as raised:
-        fs.sync()
-    assert raised.value.errno == errno.EIO
-    fs.sync()
+    torchfs.sync()
 
 
 def test_transactions_checkpoints_and_programs_end_with_an_empty_queue(fs, own, directory):

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import atexit
 import errno
 import os
 import struct
-import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from itertools import count as counter
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar, Union
 
+from torchfs import _queues
 from torchfs._connection import AgentLostError, Connection, Header, os_error, timeout_seconds
-from torchfs._program import start_agent
+from torchfs._job import fail_exit, process
+from torchfs._program import agent_variables, start_agent
 from torchfs._urls import url_of
 
 _Result = TypeVar("_Result")
@@ -32,8 +31,7 @@ _IDLE_CONNECTIONS_MAX = 32
 _LONG_OPERATIONS = frozenset({"commit", "control", "copy", "remove", "seal", "sync"})
 _LONG_FACTOR = 12
 
-# Orders the queued changes and syncs of all threads.
-_ticks = counter(1)
+_CHANGES = frozenset({"commit", "copy", "mkdir", "put", "remove", "rename", "rmdir", "touch"})
 
 
 class Entry(NamedTuple):
@@ -59,11 +57,8 @@ class Agent:
         self._idle: list[Connection] = []
         # Handles end with the connection that made them. These carry only the short requests that make handles.
         self._idle_owners: list[Connection] = []
-        # For each process of an agent: the tick of its latest answer with `queued`, and of the start of its latest sync.
-        self._queued: dict[int, int] = {}
-        self._synced: dict[int, int] = {}
-        # `sync` has reported the losses before this tick.
-        self._reported = 0
+        # That of the latest connection.
+        self._instance = ""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _shared, (self.meta,)
@@ -129,39 +124,31 @@ class Agent:
         return results
 
     def sync(self) -> None:
-        """Makes all changes durable that the agent has queued, also those of other programs."""
-        began = next(_ticks)
-        has_lost = self._sync(self._reported)
-        self._reported = began
-        if has_lost:
-            raise _loss()
+        """Makes all changes durable that the agent has queued, also those of other programs, and those of this job elsewhere."""
+        self._sync(acknowledges=True)
 
     @contextmanager
     def durable(self) -> Iterator[None]:
         """The changes of the block are durable at its end. That takes no request unless one of them was queued."""
-        began = next(_ticks)
+        began = next(_queues.ticks)
         yield
-        if self._has_unsynced(began) and self._sync(began):
-            raise _loss()
+        if _queues.has_unsynced(began):
+            self._sync(acknowledges=False)
 
-    def _sync(self, since: int) -> bool:
-        """Returns whether an agent has ended with changes that this process made after the tick `since`."""
-        began = next(_ticks)
+    def _sync(self, *, acknowledges: bool) -> None:
+        began = next(_queues.ticks)
         answer, connection = self._exchange({"op": "sync"}, (), Connection.receive, None, repeatable=True)
-        _check_sync(answer)
-        self._synced[connection.agent_pid] = max(began, self._synced.get(connection.agent_pid, 0))
-        return self._has_unsynced(since, besides=connection.agent_pid)
+        _queues.finish_sync(connection, began, _queues.refusal_in(answer), acknowledges=acknowledges)
 
-    def _has_unsynced(self, since: int, *, besides: int | None = None) -> bool:
-        return any(tick > max(since, self._synced.get(pid, 0)) for pid, tick in self._queued.copy().items() if pid != besides)
-
-    def _sync_at_exit(self) -> None:
-        """The end of a job or container kills the agent. This starts none."""
-        if self._socket is not None and self._has_unsynced(self._reported):
-            with suppress(AgentLostError):
-                connection = Connection(self._socket)
-                connection.send({"op": "sync"}, (), timeout_seconds())
-                _check_sync(connection.receive())
+    def _sync_change(self, path: str | None) -> None:
+        """Makes a change durable for which no process would sync later."""
+        try:
+            self._sync(acknowledges=False)
+        except OSError as error:
+            # Python ignores exceptions in `atexit` and `__del__`.
+            if process.is_ending:
+                fail_exit(f"a change at the end of the program may not be stored: {error.strerror}")
+            raise error if path is None else _about(path, error) from None
 
     def stats(self) -> Header:
         return self.request({"op": "stats"}, repeatable=True)
@@ -171,8 +158,8 @@ class Agent:
     ) -> Header:
         """The answer to any request. Errors name `path`. A `repeatable` request is sent again if the agent ends meanwhile."""
         answer, connection = self._exchange(header, payload, Connection.receive, path, repeatable=repeatable)
-        if answer.get("queued") is True:
-            self._queued[connection.agent_pid] = next(_ticks)
+        if answer.get("queued") is True and not _queues.note_queued(connection):
+            self._sync_change(path)
         return _check(answer, path)
 
     def request_handle(self, header: Header, path: str) -> tuple[Header, Connection]:
@@ -190,6 +177,17 @@ class Agent:
 
     def connect(self) -> Connection:
         """A new connection. Starts the agent if none answers."""
+        connection = self._new_connection()
+        if connection.instance != self._instance:
+            self._instance = connection.instance
+            self._forget_connections()
+        return connection
+
+    def _forget_connections(self) -> None:
+        self._idle.clear()
+        self._idle_owners.clear()
+
+    def _new_connection(self) -> Connection:
         if self._socket is not None:
             try:
                 return Connection(self._socket)
@@ -226,9 +224,13 @@ class Agent:
         attempts = 0
         while True:
             attempts += 1
-            connection = None
+            connection, is_sent = None, False
             try:
-                connection = _pop(idle) or self.connect()
+                connection = self._pop(idle) or self.connect()
+                # A `commit` without handles changes nothing.
+                if header["op"] in _CHANGES and header.get("handles") != []:
+                    _queues.admit_change(connection)
+                is_sent = True
                 connection.send(header, payload, seconds)
                 result = receive(connection)
             except BaseException as error:
@@ -237,14 +239,24 @@ class Agent:
                     connection.close()
                 if isinstance(error, AgentLostError):
                     idle.clear()
-                    if attempts < _ATTEMPTS and (repeatable or not error.delivered):
+                    if attempts < _ATTEMPTS and (repeatable or not is_sent or not error.delivered):
                         continue
                 if isinstance(error, OSError) and error.errno and path is not None:
-                    raise OSError(error.errno, error.strerror, url_of(path)) from None
+                    raise _about(path, error) from None
                 raise
             if len(idle) < _IDLE_CONNECTIONS_MAX:
                 idle.append(connection)
             return result, connection
+
+    def _pop(self, idle: list[Connection]) -> Connection | None:
+        """A connection to the latest agent. An earlier one may still run, and knows neither its handles nor its queue."""
+        while True:
+            try:
+                connection = idle.pop()
+            except IndexError:
+                return None
+            if connection.instance == self._instance:
+                return connection
 
 
 def agent_for(meta: str | None = None) -> Agent:
@@ -300,44 +312,28 @@ def _check(answer: Header, path: str | None) -> Header:
     return answer
 
 
-def _check_sync(answer: Header) -> None:
-    # An agent without this request queues nothing.
-    if answer.get("error", {}).get("errno") != errno.EOPNOTSUPP:
-        _check(answer, None)
+def _about(path: str, error: OSError) -> OSError:
+    if isinstance(error, _queues.LostChangesError):
+        error.filename = url_of(path)
+        return error
+    return OSError(error.errno, error.strerror, url_of(path))
 
 
-def _loss() -> OSError:
-    return OSError(errno.EIO, "the agent ended before a sync: if it was killed, its last second of changes (write-back) is lost")
-
-
-def _pop(idle: list[Connection]) -> Connection | None:
-    try:
-        return idle.pop()
-    except IndexError:
-        return None
-
-
-_agents: dict[tuple[str | None, ...], Agent] = {}
+_agents: dict[tuple[str | None, tuple[tuple[str, str], ...]], Agent] = {}
 
 
 def _shared(meta: str | None) -> Agent:
-    key = meta, os.environ.get("TORCHFS_AGENT_DIR"), os.environ.get("TORCHFS_CREDENTIALS")
-    return _agents.get(key) or _agents.setdefault(key, Agent(meta))
-
-
-@atexit.register
-def _sync_agents() -> None:
-    for agent in list(_agents.values()):
-        try:
-            agent._sync_at_exit()
-        except OSError as error:
-            warnings.warn(f"torchfs: {error.strerror}", RuntimeWarning, stacklevel=1)
+    key = meta, agent_variables()
+    if agent := _agents.get(key):
+        return agent
+    # The agents for earlier keys of buckets end when they are idle.
+    _forget_connections()
+    return _agents.setdefault(key, Agent(meta))
 
 
 def _forget_connections() -> None:
-    for agent in _agents.values():
-        agent._idle.clear()
-        agent._idle_owners.clear()
+    for agent in list(_agents.values()):
+        agent._forget_connections()
 
 
 if hasattr(os, "register_at_fork"):

@@ -45,6 +45,7 @@ class Connection:
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._seconds = 0.0
+        self.path = path
         _connections.add(self)
         try:
             self._greet(path)
@@ -125,6 +126,9 @@ class Connection:
         if "error" in answer:
             raise OSError(answer["error"]["errno"], answer["error"]["message"])
         self.agent_pid: int = answer.get("pid", 0)
+        self.cluster: str = answer.get("cluster", "")
+        # Agents of earlier releases have only their process id.
+        self.instance: str = answer.get("instance") or f"{self.cluster}-{self.agent_pid}"
 
     def _set_timeout(self, seconds: float) -> None:
         if seconds != self._seconds:

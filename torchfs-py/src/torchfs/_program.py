@@ -5,9 +5,13 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 import shutil
 import subprocess
 import sysconfig
+from typing import Any
+
+from torchfs.notices import warn
 
 _START_SECONDS = 120
 
@@ -15,6 +19,31 @@ _START_SECONDS = 120
 _ERRNOS = {2: errno.EINVAL, 5: errno.EACCES, 6: errno.ECONNREFUSED, 8: errno.ENOSPC, 9: errno.EPROTO}
 
 _INSTALL = "install the wheel torchfs-bin with pip, or set TORCHFS_BIN to the path of the program"
+
+# The variables that choose an agent or its settings. The program has the same list in `identity.rs`.
+_AGENT_VARIABLE = re.compile(
+    r"(?!AWS_BATCH_|AWS_OFI_)(AWS_|AZURE_|CLOUDSDK_|GOOGLE_|HF_ENDPOINT|HF_HOME|HF_TOKEN|HUGGING_FACE_HUB_TOKEN"
+    r"|STORAGE_EMULATOR_HOST|TORCHFS_(AGENT_|CACHE_|CREDENTIALS|INSTANCE_CREDENTIALS)"
+    r"|(?i:HOME|XDG_(CACHE|CONFIG)_HOME|(ALL|HTTPS?|NO)_PROXY|SSL_CERT_(DIR|FILE))$)"
+)
+_latest_variables: tuple[Any, tuple[tuple[str, str], ...]] = None, ()
+
+# The exit code of the program after SIGINT or SIGTERM.
+_INTERRUPTED = 130
+_START_ATTEMPTS = 3
+
+
+def agent_variables() -> tuple[tuple[str, str], ...]:
+    """The names and values of the variables that matter to an agent."""
+    global _latest_variables
+    # Comparing the encoded variables takes a microsecond, and decoding them a hundred.
+    encoded, (known, variables) = getattr(os.environ, "_data", os.environ), _latest_variables
+    if encoded != known:
+        known = dict(encoded)
+        decoded = ((os.fsdecode(name), os.fsdecode(value)) for name, value in known.items())
+        variables = tuple(sorted(pair for pair in decoded if _AGENT_VARIABLE.match(pair[0])))
+        _latest_variables = known, variables
+    return variables
 
 
 def find_program() -> str:
@@ -40,13 +69,22 @@ def start_agent(meta: str | None) -> str:
     command = [program, "agent", "start", "--json", *([f"--meta={meta}"] if meta else [])]
     # TORCHFS_META may have been set since the default cluster was chosen.
     environment = {name: value for name, value in os.environ.items() if name != "TORCHFS_META"}
-    code, printed, errors = _run(command, environment)
+    for _ in range(_START_ATTEMPTS):
+        code, printed, errors = _run(command, environment)
+        # A scheduler signals all processes of a job.
+        if code >= 0 and code != _INTERRUPTED:
+            break
     reason = errors.decode(errors="replace").strip()
     if code == 0:
         try:
-            return json.loads(printed)["socket"]
+            started = json.loads(printed)
+            socket = started["socket"]
         except (ValueError, LookupError, TypeError):
             reason = reason or f"{program} printed {printed[:200]!r}"
+        else:
+            for warning in started.get("warnings", ()):
+                warn(warning)
+            return socket
     if "unrecognized subcommand" in reason:
         reason = f"{program} is too old: {_INSTALL}"
     raise OSError(_ERRNOS.get(code, errno.EIO), f"cannot start the agent: {reason or f'{program} ended with code {code}'}")

@@ -7,6 +7,7 @@ import os
 from itertools import islice
 from typing import Any, Dict, Iterable, Optional, Union
 
+from torchfs import _mounts_at_exit
 from torchfs._agent import agent_for
 from torchfs._urls import is_url
 
@@ -115,6 +116,7 @@ def find_mount(path: PathLike) -> Optional[Mount]:
     folder = os.path.realpath(path)
     while True:
         if _is_mount(folder):
+            _mounts_at_exit.points.add(folder)
             return Mount(folder)
         parent = os.path.dirname(folder)
         if parent == folder:

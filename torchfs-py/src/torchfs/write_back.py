@@ -10,10 +10,10 @@ from torchfs.mount import PathLike
 
 
 def sync(path: PathLike = PREFIX, *, meta: str | None = None) -> None:
-    """Returns when all earlier changes by URL are durable, or with a path on a mount, all that this mount has queued.
+    """Returns when all earlier changes by URL are durable, also those of workers. With a path on a mount: all its changes.
 
     Only directories with write-back need it (`torchfs policy set DIR --write-back`). `meta` names the metadata nodes for a URL.
-    Raises OSError if the cluster has refused queued changes, or if the agent that had them has ended since.
+    Raises OSError if the cluster has refused queued changes, or if an agent was killed with them.
     """
     if is_url(path):
         agent_for(meta).sync()

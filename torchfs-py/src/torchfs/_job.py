@@ -1,0 +1,177 @@
+"""The processes of a job: which of them sync when they end, and how the others tell them where changes are queued.
+
+Workers are terminated, or end without `atexit`. So the program that has started them syncs for them. It has a journal: a file
+without a name, which its descendants find through /proc.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+_JOURNAL_PREFIX = "torchfs-journal-"
+_ANCESTORS_MAX = 64
+
+# In the flags of /proc/PID/stat: the process was forked, and has not called exec.
+_FORKED_FLAG = 0x40
+# The workers and fork servers of multiprocessing, and of its relatives multiprocess, billiard and loky.
+_WORKER_COMMAND = re.compile(rb"\0--(multiprocessing|billiard)-fork\0|\0from \w+\.forkserver import |\0[\w.]*loky\.backend\.")
+
+
+class Journal:
+    """Lines of JSON. Its owner makes it read-only before its last sync."""
+
+    def __init__(self, path: str) -> None:
+        self._path, self._identity, self._position = path, _identity(os.stat(path)), 0
+
+    def is_open(self) -> bool:
+        """Whether its owner runs, and will still read it."""
+        found = self._status()
+        return found is not None and bool(found.st_mode & 0o200)
+
+    def add(self, entry: dict[str, Any]) -> bool:
+        """Returns whether the journal has the entry now."""
+        # The first line break ends what a full disk has left of another entry.
+        line = f"\n{json.dumps(entry)}\n".encode()
+        with suppress(OSError):
+            if self.is_open():
+                with open(self._path, "rb") as known, open(self._path, "ab", buffering=0) as file:
+                    return line in known.read() or file.write(line) == len(line)
+        return False
+
+    def new_entries(self) -> Iterator[dict[str, Any]]:
+        """Concurrent callers may get the same entries."""
+        found, start = self._status(), self._position
+        if found is None or found.st_size <= start:
+            return
+        text = b""
+        with suppress(FileNotFoundError, ProcessLookupError), open(self._path, "rb") as file:
+            file.seek(start)
+            text = file.read()
+        whole = text[: text.rfind(b"\n") + 1]
+        for line in whole.splitlines():
+            with suppress(ValueError):
+                yield json.loads(line)
+        self._position = start + len(whole)
+
+    def close(self) -> None:
+        if self.is_open():
+            os.chmod(self._path, 0o400)
+
+    def _status(self) -> os.stat_result | None:
+        """None if the owner has ended, or has closed the descriptor."""
+        try:
+            found = os.stat(self._path)
+        except OSError:
+            return None
+        return found if _identity(found) == self._identity else None
+
+
+class Process:
+    """This process as a part of its job."""
+
+    def __init__(self) -> None:
+        self.is_worker = _describe("self")[1]
+        # A handler of `atexit` may be the first to import this package.
+        self.is_ending = not threading.main_thread().is_alive()
+        self._own = None if self.is_worker or self.is_ending else _new_journal()
+        self._inherited: tuple[Journal | None, list[Journal]] | None = None
+
+    def become_worker(self) -> None:
+        self.is_worker, self._own, self._inherited = True, None, None
+
+    def end(self) -> None:
+        """From now on, this process and its workers sync each change."""
+        self.is_ending = True
+        if self._own:
+            self._own.close()
+
+    def journal(self) -> Journal | None:
+        """That of the program: this process, or the nearest ancestor that is no worker."""
+        return self._ancestors()[0] if self.is_worker else self._own
+
+    def outer_journals(self) -> list[Journal]:
+        """Those of the programs that have started this program."""
+        return self._ancestors()[1]
+
+    def _ancestors(self) -> tuple[Journal | None, list[Journal]]:
+        if self._inherited is None:
+            found: list[Journal | None] = [] if self.is_worker else [None]
+            pid = _describe("self")[0]
+            for _ in range(_ANCESTORS_MAX):
+                if not pid:
+                    break
+                parent, is_worker = _describe(str(pid))
+                if not is_worker:
+                    found.append(_journal_of(pid))
+                pid = parent
+            self._inherited = next(iter(found), None), [journal for journal in found[1:] if journal]
+        return self._inherited
+
+
+def fail_exit(message: str) -> None:
+    """Prints an error, and makes the exit code 1. A handler of `atexit` can do that neither by raising nor by `sys.exit`."""
+    with suppress(OSError):
+        os.write(2, f"torchfs: error: {message}\n".encode(errors="backslashreplace"))
+    try:
+        import ctypes
+
+        # exit(3) calls it after Python has run its other handlers and flushed its files.
+        library = ctypes.CDLL(None)
+        if library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(1), None) == 0:
+            return
+    except (ImportError, OSError, AttributeError):
+        pass
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):
+            stream.flush()
+    os._exit(1)
+
+
+def _identity(found: os.stat_result) -> tuple[int, int]:
+    return found.st_dev, found.st_ino
+
+
+def _describe(pid: str) -> tuple[int, bool]:
+    """The parent of a process, or 0, and whether the process is a worker."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as status, open(f"/proc/{pid}/cmdline", "rb") as command:
+            fields = status.read().rpartition(b")")[2].split()
+            return int(fields[1]), bool(int(fields[6]) & _FORKED_FLAG or _WORKER_COMMAND.search(command.read()))
+    except (OSError, IndexError):
+        # Nobody is known to sync for it.
+        return 0, True
+
+
+def _new_journal() -> Journal | None:
+    for directory in ("/dev/shm", "/tmp", os.environ.get("TORCHFS_AGENT_DIR")):
+        with suppress(OSError):
+            if directory:
+                path = os.path.join(directory, _JOURNAL_PREFIX + os.urandom(8).hex())
+                descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+                os.unlink(path)
+                return Journal(f"/proc/self/fd/{descriptor}")
+    return None
+
+
+def _journal_of(pid: int) -> Journal | None:
+    with suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            path = f"/proc/{pid}/fd/{name}"
+            # A process also opens the journals of others for a moment. Only its own is open for both reading and writing.
+            with suppress(OSError):
+                if f"/{_JOURNAL_PREFIX}" in os.readlink(path) and os.lstat(path).st_mode & 0o600 == 0o600:
+                    return Journal(path)
+    return None
+
+
+process = Process()
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=process.become_worker)

@@ -1,0 +1,183 @@
+"""Exit code 0 and `torchfs.sync()` mean that all is stored which a job has closed, also in its workers."""
+
+import json
+import os
+import subprocess
+import sys
+import uuid
+
+import pytest
+from agents import private_agent
+from urls import TESTS
+
+# `write` returns whether the change has stayed queued.
+PRELUDE = """
+import atexit, json, multiprocessing, os, shutil, signal, subprocess, sys, threading, time
+from concurrent.futures import ProcessPoolExecutor
+DIRECTORY = sys.argv[1]
+
+def agent():
+    from torchfs._agent import agent_for
+    return agent_for()
+
+def write(name):
+    from torchfs._handles import put
+    assert put(agent(), [(name if str(name).startswith("/") else f"{DIRECTORY}/{name}", b"data")]) == [None]
+    return agent().stats()["write_back"]["queued_changes"] > 0
+
+def queue(name):
+    # The agent needs its lease first.
+    assert any(write(f"{name}-{attempt}") for attempt in range(500))
+
+def end_agent(number=signal.SIGKILL):
+    connection = agent().connect()
+    os.kill(connection.agent_pid, number)
+    while not connection.has_ended():
+        time.sleep(0.01)
+
+def lose(name):
+    # The agent may commit before it is killed.
+    for attempt in range(20):
+        queue(f"{name}-{attempt}")
+        connection = agent().connect()
+        end_agent()
+        if not os.path.getsize(f"{os.path.dirname(connection.path)}/{connection.instance}.receipt"):
+            return
+
+def error_of(call, *arguments):
+    try:
+        call(*arguments)
+    except OSError as error:
+        return error.strerror
+"""
+
+
+@pytest.fixture
+def job(nodes, agent, tmp_path):
+    """Runs a program in a new directory with write-back, with an agent of its own."""
+    directory = f"/job-{uuid.uuid4().hex}"
+    nodes.run("mkdir", directory)
+    nodes.run("policy", "set", directory, "--write-back")
+
+    def run(body, imports=""):
+        main = "".join(f"    {line}\n" for line in body.strip().splitlines())
+        (tmp_path / "job.py").write_text(f"{imports}\n{PRELUDE}\nif __name__ == '__main__':\n{main}")
+        environment = {**os.environ, "PYTHONPATH": str(TESTS.parent / "src")}
+        command = [sys.executable, tmp_path / "job.py", directory]
+        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
+
+    with private_agent(nodes) as run.agent:
+        run.directory = directory
+        yield run
+
+
+def queued_changes(job):
+    return job.agent.stats()["write_back"]["queued_changes"]
+
+
+POOL = "with multiprocessing.get_context({!r}).Pool(2) as pool:\n    print(any(pool.map(write, range(100))))"
+WORKERS = {
+    **{method: POOL.format(method) for method in ("fork", "spawn", "forkserver")},
+    "executor": "with ProcessPoolExecutor(2) as pool:\n    print(any(list(pool.map(write, range(100)))))",
+    "os.fork": "if not os.fork():\n    print(any(list(map(write, range(100)))), flush=True)\n    os._exit(0)\nos.wait()",
+}
+
+
+def test_a_program_syncs_for_its_workers(job):
+    assert job("queue('first')").returncode == 0
+    for name, body in WORKERS.items():
+        done = job(body.replace("range(100)", names(name)), "import torchfs")
+        assert (done.returncode, done.stdout, done.stderr, queued_changes(job)) == (0, "True\n", "", 0), name
+
+
+def names(prefix, count=20):
+    return repr([f"{prefix}-{number}" for number in range(count)])
+
+
+def test_workers_sync_each_change_if_their_program_has_not_imported_the_package(job):
+    assert job("queue('first')").returncode == 0
+    for name, body in WORKERS.items():
+        done = job(body.replace("range(100)", names(name, 4)).replace("(2)", "(1)"))
+        assert (done.returncode, done.stdout, done.stderr) == (0, "False\n", ""), name
+
+
+LATE = {
+    "handler": "atexit.register(write, 'handler')\nqueue('before')",
+    "thread": "threading.Timer(0.1, queue, ['thread']).start()",
+    "first import": "atexit.register(write, 'import')",
+    "finalizer": "class Late:\n    def __del__(self):\n        write('finalizer')\nqueue('early')\nlate = Late()",
+    "terminated": """
+import torchfs
+if len(sys.argv) > 2:
+    queue('terminated')
+    os.kill(os.getpid(), signal.SIGTERM)
+subprocess.run([sys.executable, *sys.argv, 'child'])""",
+}
+
+
+def test_late_changes_and_those_of_terminated_subprocesses_are_stored(job, nodes):
+    for name, body in LATE.items():
+        done = job(body)
+        assert (done.returncode, done.stderr, queued_changes(job)) == (0, "", 0), name
+    assert {"handler", "import", "finalizer"} <= set(nodes.run("ls", job.directory).split())
+
+
+def test_a_job_that_writes_nothing_starts_no_agent(job):
+    assert job("import torchfs").returncode == 0
+    assert not os.path.exists(os.environ["TORCHFS_AGENT_DIR"])
+
+
+IN_WORKER = "with multiprocessing.get_context('spawn').Pool(1) as pool:\n    pool.apply(lose, ['data'])\n"
+
+
+@pytest.mark.parametrize("losing", ["lose('data')\n", IN_WORKER], ids=["program", "worker"])
+def test_a_loss_fails_the_exit_after_all_other_handlers(job, losing):
+    done = job(losing, "import atexit; atexit.register(print, 'last handler'); import torchfs")
+    assert (done.returncode, done.stdout) == (1, "last handler\n")
+    assert "torchfs: error: files that this job has closed may not be stored" in done.stderr
+
+
+@pytest.mark.parametrize("losing", ["lose('data')\n", IN_WORKER], ids=["program", "worker"])
+def test_no_marker_follows_a_loss_until_a_sync_has_reported_it_even_without_the_cache(job, nodes, losing):
+    body = """
+shutil.rmtree(os.environ['TORCHFS_CACHE_DIR'])
+marker = f'{DIRECTORY}-marker'
+with multiprocessing.get_context('spawn').Pool(1) as pool:
+    errors = [error_of(write, marker), error_of(write, marker), error_of(pool.apply, write, [marker])]
+    errors += [error_of(agent().stat, marker), error_of(torchfs.sync)]
+    print(json.dumps([errors, [error_of(torchfs.sync), error_of(write, 'again'), error_of(pool.apply, write, ['more'])]]))"""
+    done = job(losing + body, "import torchfs")
+    assert done.returncode == 0, done.stderr
+    before, after = json.loads(done.stdout)
+    assert ["may be lost" in error for error in before] == [True, True, True, False, True], before
+    assert after == [None] * 3
+
+
+def test_an_agent_that_ends_with_all_stored_causes_no_error(job):
+    body = """
+queue('stopped')
+end_agent(signal.SIGTERM)
+queue('committed')
+while agent().stats()['write_back']['queued_changes']:
+    time.sleep(0.05)
+end_agent()
+queue('removed')
+subprocess.run([os.environ['TORCHFS_BIN'], '--quiet', 'agent', 'stop'], check=True)
+shutil.rmtree(os.environ['TORCHFS_AGENT_DIR'])"""
+    done = job(body)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_the_end_of_a_program_syncs_the_mounts_that_it_has_used(job, cluster):
+    import torchfs
+
+    with cluster.mount() as point:
+        body = f"""
+mount = torchfs.find_mount({point!r})
+for number in range(500):
+    open(f'{point}{{DIRECTORY}}/{{number}}', 'w').close()
+    if mount.stats()['write_back']['queued_changes']:
+        sys.exit()
+sys.exit('nothing is queued')"""
+        done = job(body, "import torchfs")
+        assert (done.returncode, done.stderr, torchfs.stats(point)["write_back"]["queued_changes"]) == (0, "", 0)
