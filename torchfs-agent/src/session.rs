@@ -93,7 +93,7 @@ impl AgentSession {
         };
         let (op, peer, stream) = (request.op, &self.peer, &mut self.stream);
         let header = match op {
-            AgentOp::Hello => self.hello(&request),
+            AgentOp::Hello => self.hello(&request).await,
             AgentOp::Read => match open_with_appends(peer, request, &payload).await {
                 Ok(batch) => return reads::send_batch(&peer.agent, batch, stream).await,
                 Err(error) => Err(error),
@@ -146,7 +146,7 @@ impl AgentSession {
         Ok((request, reserve(&self.peer.agent.work_pool, bytes).await?))
     }
 
-    fn hello(&mut self, request: &AgentRequest) -> RequestResult {
+    async fn hello(&mut self, request: &AgentRequest) -> RequestResult {
         let info = &self.peer.agent.info;
         if request.protocol != Some(PROTOCOL) {
             let message = format!(
@@ -157,6 +157,8 @@ impl AgentSession {
             return Err(RequestError::new(Errno::PROTO, message));
         }
         let client = &self.peer.client;
+        // The peer may be a new job, whose token has just replaced a revoked one.
+        client.reload_credentials().await;
         self.peer.client = client.with_creator(client.owner(), request.umask.unwrap_or(client.umask()));
         self.has_greeted = true;
         serde_json::to_string(info).map_err(|error| RequestError::invalid(error.to_string()))

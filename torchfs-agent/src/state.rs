@@ -130,7 +130,7 @@ impl AgentState {
         let queue = self.client.write_back_stats().unwrap_or_default();
         let is_saved = |dir: &Path| {
             let entries = unsaved_writes(dir).unwrap_or_default();
-            entries.iter().any(|entry| entry.is_queue() && entry.pid() == self.info.pid)
+            entries.iter().any(|entry| entry.is_queue() && !entry.is_lost() && entry.pid() == self.info.pid)
         };
         let has_refused = queue.refused_changes > 0 && queue.refusal.is_some();
         !self.appends.is_empty() || (has_refused && !self.client.cache_dir().is_some_and(is_saved))

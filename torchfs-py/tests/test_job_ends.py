@@ -26,11 +26,12 @@ def write(name):
     return agent().stats()["write_back"]["queued_changes"] > 0
 
 def queue(name):
-    # The agent needs its lease first.
-    assert any(write(f"{name}-{attempt}") for attempt in range(500))
+    # The agent needs its lease first, and the delegation of a killed one must end.
+    deadline = time.monotonic() + 120
+    while not write(f"{name}-{time.monotonic_ns()}"):
+        assert time.monotonic() < deadline
 
-def end_agent(number=signal.SIGKILL):
-    connection = agent().connect()
+def end_agent(connection, number=signal.SIGKILL):
     os.kill(connection.agent_pid, number)
     while not connection.has_ended():
         time.sleep(0.01)
@@ -38,9 +39,9 @@ def end_agent(number=signal.SIGKILL):
 def lose(name):
     # The agent may commit before it is killed.
     for attempt in range(20):
-        queue(f"{name}-{attempt}")
         connection = agent().connect()
-        end_agent()
+        queue(name)
+        end_agent(connection)
         if not os.path.getsize(f"{os.path.dirname(connection.path)}/{connection.instance}.receipt"):
             return
 
@@ -103,7 +104,7 @@ def test_workers_sync_each_change_if_their_program_has_not_imported_the_package(
 
 LATE = {
     "handler": "atexit.register(write, 'handler')\nqueue('before')",
-    "thread": "threading.Timer(0.1, queue, ['thread']).start()",
+    "thread": "import torchfs\nthreading.Timer(0.1, queue, ['thread']).start()",
     "first import": "atexit.register(write, 'import')",
     "finalizer": "class Late:\n    def __del__(self):\n        write('finalizer')\nqueue('early')\nlate = Late()",
     "terminated": """
@@ -155,15 +156,15 @@ with multiprocessing.get_context('spawn').Pool(1) as pool:
 
 def test_an_agent_that_ends_with_all_stored_causes_no_error(job):
     body = """
+queue('terminated')
+end_agent(agent().connect(), signal.SIGTERM)
 queue('stopped')
-end_agent(signal.SIGTERM)
+subprocess.run([os.environ['TORCHFS_BIN'], '--quiet', 'agent', 'stop'], check=True)
+shutil.rmtree(os.environ['TORCHFS_AGENT_DIR'])
 queue('committed')
 while agent().stats()['write_back']['queued_changes']:
     time.sleep(0.05)
-end_agent()
-queue('removed')
-subprocess.run([os.environ['TORCHFS_BIN'], '--quiet', 'agent', 'stop'], check=True)
-shutil.rmtree(os.environ['TORCHFS_AGENT_DIR'])"""
+end_agent(agent().connect())"""
     done = job(body)
     assert (done.returncode, done.stderr) == (0, "")
 

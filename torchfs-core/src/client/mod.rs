@@ -171,12 +171,14 @@ struct Inner {
     queue: OnceLock<(Arc<ChangeQueue>, DropGuard)>,
     /// The settings of connections to nodes. `None` for a client without a network.
     endpoint: Option<Endpoint>,
+    credentials: Option<ClientCredentials>,
     /// Renews the client's certificate, follows the metadata nodes, and reports its unfinished writes.
     _connection_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 /// What a client over the network has besides its stores.
 struct ClusterConnection {
+    credentials: ClientCredentials,
     renewal: AbortOnDropHandle<()>,
     members: AbortOnDropHandle<()>,
     meta: Arc<MetaClient>,
@@ -382,9 +384,9 @@ impl ClientBuilder {
         }
         let meta = Arc::new(meta.with_patience(self.patience.clone()));
         let members = meta.follow_members(credentials.saved_addrs(meta.cluster())).await;
-        let renewal = credentials.keep_current(CREDENTIALS_CHECK_INTERVAL).await;
+        let renewal = credentials.clone().keep_current(CREDENTIALS_CHECK_INTERVAL).await;
         let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
-        let connection = ClusterConnection { renewal, members, meta: meta.clone() };
+        let connection = ClusterConnection { credentials, renewal, members, meta: meta.clone() };
         self.build(meta, stores, Some(connection)).await
     }
 
@@ -463,9 +465,13 @@ impl ClientBuilder {
             queue: OnceLock::new(),
             reporter: OpenFileReporter::start(client.clone(), interval),
             endpoint: connection.as_ref().map(|connection| connection.meta.endpoint().introducing(None)),
-            _connection_tasks: connection.map_or_else(Vec::new, |ClusterConnection { renewal, members, meta }| {
-                vec![renewal, members, introduction::report_unfinished_writes(client.clone(), meta)]
-            }),
+            credentials: connection.as_ref().map(|connection| connection.credentials.clone()),
+            _connection_tasks: connection.map_or_else(
+                Vec::new,
+                |ClusterConnection { renewal, members, meta, .. }| {
+                    vec![renewal, members, introduction::report_unfinished_writes(client.clone(), meta)]
+                },
+            ),
         });
         Ok(Client::of(inner))
     }
@@ -607,6 +613,15 @@ impl Client {
     /// Writes that they could not commit are [saved for recovery](unsaved_writes).
     pub fn stop_waiting(&self) {
         self.inner.patience.end();
+    }
+
+    /// Uses the credentials that the keyring has now. Otherwise a client notices new ones within some seconds.
+    #[doc(hidden)]
+    pub async fn reload_credentials(&self) {
+        let Some(credentials) = self.inner.credentials.clone() else { return };
+        let reload = crate::blocking::blocking(move || credentials.reload());
+        // The keyring may be on a network file system. The client keeps trying, and logs failures.
+        tokio::time::timeout(Duration::from_secs(1), reload).await.ok();
     }
 
     fn of(inner: Arc<Inner>) -> Client {
