@@ -455,9 +455,10 @@ If the file has changed since, its unsaved writes can only be appended (--append
 has zeros where the previous content is missing.
 
 In a directory with write-back, a mount or agent queues changes. If the cluster refuses them, the whole queue is one \
-entry here. `put ID` repeats its changes in place, up to one that would replace a file that was stored later. `put ID \
-/DIR` stores its files below /DIR, in subdirectories directory-INODE. Until `put` or `drop` has removed the entry, that \
-mount or agent refuses all changes but removals in directories with write-back.")]
+entry here. `put ID` repeats its changes in place, up to one that would replace a file that was stored later; the next \
+run continues there. `put ID /DIR` stores its files below /DIR, in subdirectories directory-INODE. The queue of a killed \
+process is listed as lost, and can only be dropped. Until the entry is gone, that mount or agent refuses all changes, and \
+so does the next one with its cache directory.")]
 pub struct RecoverArgs {
     /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
     /// or ~/.cache/torchfs, and below $TORCHFS_CACHE_DIR]

@@ -235,7 +235,7 @@ fn not_stored(error: Error, aside: &UnsavedWrite, path: Option<&RemotePath>) -> 
              `torchfs recover drop {id}` gives up the rest"
         )),
         ErrorKind::Conflict if aside.is_queue() => failure.hint(format!(
-            "move away what is in the way, and `torchfs recover put {id}` continues; \
+            "`torchfs recover put {id}` continues once `torchfs mv` has cleared the way; \
              `torchfs recover put {id} /DIR` stores all saved files below a new directory; \
              `torchfs recover drop {id}` gives up the rest"
         )),

@@ -289,6 +289,7 @@ fn read_unlocked(path: &Path) -> Result<Option<Vec<u8>>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use torchfs_corpus::Corpus;
 
     fn open(directory: &Path) -> Arc<QueueMark> {
         Arc::new(QueueMark::open(directory, ClusterId(1)).expect("opens"))
@@ -316,6 +317,14 @@ mod tests {
         drop((hold, mark));
         let _next = open(dir.path());
         assert_eq!(lost(dir.path())[0].directories, [InodeId(6), InodeId(7)]);
+    }
+
+    #[test]
+    fn no_bytes_of_a_mark_crash_a_process_or_name_another_loss() {
+        let (since, directories, cause) = (Timestamp::default(), vec![InodeId(7)], Some("no space".to_owned()));
+        let record = MarkRecord { cluster: ClusterId(1), pid: 2, since, directories, cause };
+        let corpus = Corpus::of("queue_mark", [record_frame::encode(MAGIC, &record).expect("encodes")]);
+        corpus.fuzz_checksummed(|bytes| record_frame::decode::<MarkRecord>(MAGIC, bytes).ok().map(|(mark, _)| mark));
     }
 
     #[tokio::test]
