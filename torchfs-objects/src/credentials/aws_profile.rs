@@ -76,7 +76,9 @@ fn section(text: &str, wanted: &str) -> Option<BTreeMap<String, String>> {
         } else if let (true, Some(settings), Some((name, value))) =
             (is_inside, &mut settings, line.split_once(['=', ':']))
         {
-            let (mut name, value) = (name.trim().to_ascii_lowercase(), value.trim());
+            let mut name = name.trim().to_ascii_lowercase();
+            // The shell reads quotes and comments itself.
+            let value = if name == "credential_process" { value.trim() } else { bare_value(value.trim()) };
             match &parent {
                 Some((parent, outer)) if indentation > *outer => name = format!("{parent}.{name}"),
                 _ => parent = value.is_empty().then(|| (name.clone(), indentation)),
@@ -85,6 +87,16 @@ fn section(text: &str, wanted: &str) -> Option<BTreeMap<String, String>> {
         }
     }
     settings
+}
+
+/// A value without quotes around it and without a comment after it.
+fn bare_value(text: &str) -> &str {
+    let quoted = |quote: char| text.strip_prefix(quote)?.split_once(quote);
+    let is_comment = |rest: &str| rest.starts_with(char::is_whitespace) && rest.trim_start().starts_with(['#', ';']);
+    match quoted('"').or_else(|| quoted('\'')) {
+        Some((value, rest)) if rest.is_empty() || is_comment(rest) => value,
+        _ => text.char_indices().find(|(at, _)| is_comment(&text[*at..])).map_or(text, |(at, _)| &text[..at]),
+    }
 }
 
 pub(super) fn checked_keys(key_id: &str, secret_key: &str, token: Option<String>) -> Result<AwsCredential> {

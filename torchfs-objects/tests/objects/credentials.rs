@@ -233,9 +233,10 @@ async fn passwords_and_signatures_of_web_urls_are_sent_and_never_shown() {
 }
 
 #[tokio::test]
-async fn aws_files_may_have_any_encoding_and_colons() {
+async fn aws_files_may_have_any_encoding_colons_quotes_and_comments() {
     let rig = CredentialRig::new();
-    let text = "[work]\r\naws_access_key_id: WORK\raws_secret_access_key : SECRET-=\naws_security_token=SECRET-t:1\n";
+    let text = "[work]\r\naws_access_key_id: 'WORK' ; new\raws_secret_access_key : SECRET-=\n\
+                aws_security_token=SECRET-t:1  # until noon\n";
     let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let path = rig.write(".aws/credentials", "");
     for bytes in [format!("\u{feff}{text}").into_bytes(), utf16, [b"# caf\xe9\n", text.as_bytes()].concat()] {
