@@ -113,9 +113,9 @@ fn warn_of_collisions(args: &UnpackArgs, archives: &[ArchiveSource], report: &Un
 fn warn_of_guessed_names(report: &UnpackReport) {
     let Some(first) = &report.first_guessed_name else { return };
     let (names, first) =
-        (counted(report.guessed_names, "name is", "names are"), printable(first.as_os_str().as_bytes()));
+        (counted(report.guessed_names, "name has", "names have"), printable(first.as_os_str().as_bytes()));
     note!(
-        "torchfs: unpack: warning: {names} not UTF-8, and read as code page 437, such as '{first}'\n  hint: if that is \
+        "torchfs: unpack: warning: {names} no stated encoding, such as '{first}'\n  hint: if that is \
          garbled, name the code page: --zip-encoding cp932 (Japanese), cp936 (Chinese), cp949 (Korean), cp866 (Russian), cp850"
     );
 }

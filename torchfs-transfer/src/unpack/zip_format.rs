@@ -121,14 +121,16 @@ fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Resul
     let is_utf8 = str::from_utf8(raw).is_ok();
     // macOS and zip(1) write UTF-8 without marking it.
     let is_marked = is_utf8 && (is_of_unix || entry.flags().matching(ZipFlags::LanguageEncoding));
-    let (name, decoding) = match encoding.filter(|_| !is_marked).and_then(|encoding| encoding.decode(raw)) {
-        Some(name) => (name, NameDecoding::Known),
-        None => {
-            let fallback = if encoding.is_some() { NameDecoding::Failed } else { NameDecoding::Guessed };
-            // UTF-8 if it is valid, else code page 437.
-            (entry.name().map_err(io_error)?.into_owned(), if is_utf8 { NameDecoding::Known } else { fallback })
-        }
+    let decoded = encoding.filter(|_| !is_marked).and_then(|encoding| encoding.decode(raw));
+    let is_of_unknown_page = decoded.is_none() && !is_utf8;
+    let decoding = match encoding {
+        Some(_) if is_of_unknown_page => NameDecoding::Failed,
+        // Short names in GBK often are valid UTF-8.
+        None if !is_marked && !raw.is_ascii() => NameDecoding::Guessed,
+        _ => NameDecoding::Known,
     };
+    // UTF-8 if it is valid, else code page 437.
+    let name = decoded.map_or_else(|| entry.name().map(String::from), Ok).map_err(io_error)?;
     // Programs on Windows write backslashes, against the specification. On Unix, they are part of a name.
     if entry.system() == System::Unix {
         return Ok((name, decoding));
@@ -137,7 +139,7 @@ fn name_of(entry: &ZipFileEntry<'_>, encoding: Option<ZipEncoding>) -> io::Resul
     let mut is_second_byte = false;
     let separated = name.chars().map(|letter| {
         let is_separator = letter == '\\' && !is_second_byte;
-        is_second_byte = decoding != NameDecoding::Known && !is_second_byte && !letter.is_ascii();
+        is_second_byte = is_of_unknown_page && !is_second_byte && !letter.is_ascii();
         if is_separator { '/' } else { letter }
     });
     Ok((separated.collect(), decoding))
