@@ -8,6 +8,7 @@ import uuid
 
 import pytest
 from agents import private_agent
+from cluster import BINARY
 from urls import TESTS
 
 # `write` returns whether the change has stayed queued.
@@ -106,7 +107,15 @@ LATE = {
     "handler": "atexit.register(write, 'handler')\nqueue('before')",
     "thread": "import torchfs\nthreading.Timer(0.1, queue, ['thread']).start()",
     "first import": "atexit.register(write, 'import')",
-    "finalizer": "class Late:\n    def __del__(self):\n        write('finalizer')\nqueue('early')\nlate = Late()",
+    "finalizer": """
+from torchfs.filesystem import TorchFileSystem
+class Late:
+    def __del__(self):
+        self.file.close()
+queue('early')
+late = Late()
+late.file = TorchFileSystem().open(f'{DIRECTORY}/finalizer', 'wb')
+late.file.write(b'data')""",
     "terminated": """
 import torchfs
 if len(sys.argv) > 2:
@@ -182,3 +191,20 @@ for number in range(500):
 sys.exit('nothing is queued')"""
         done = job(body, "import torchfs")
         assert (done.returncode, done.stderr, torchfs.stats(point)["write_back"]["queued_changes"]) == (0, "", 0)
+
+
+def test_a_loss_fails_later_jobs_and_shows_in_the_status_until_it_is_dropped(job):
+    def command(*arguments):
+        return subprocess.run([BINARY, *arguments], capture_output=True, text=True, timeout=120, check=True).stdout
+
+    # The error is handled, but the files are still missing.
+    done = job("lose('data')\nprint(error_of(write, '_SUCCESS'))")
+    assert (done.returncode, "torchfs recover" in done.stdout) == (1, True), done
+    with pytest.raises(OSError, match="torchfs recover"):
+        job.agent.sync()
+    cache = os.environ["TORCHFS_CACHE_DIR"]
+    (own,) = [each for each in json.loads(command("agent", "status", "--json")) if each["cache_dir"].startswith(cache)]
+    command("agent", "stop")
+    assert f"torchfs recover --cache-dir {cache}" in command("agent", "status")
+    command("recover", "drop", *own["write_back"]["unsettled"])
+    assert job("write(DIRECTORY + '-next')").returncode == 0

@@ -1,6 +1,6 @@
 """The processes of a job: which of them sync when they end, and how the others tell them where changes are queued.
 
-Workers are terminated, or end without `atexit`. So the program that has started them syncs for them. It has a journal: a file
+Workers are terminated, or end without `atexit`. So the program that has started them syncs for them. It has a registry: a file
 without a name, which its descendants find through /proc.
 """
 
@@ -15,16 +15,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-_JOURNAL_PREFIX = "torchfs-journal-"
+_REGISTRY_PREFIX = "torchfs-registry-"
 _ANCESTORS_MAX = 64
 
 # In the flags of /proc/PID/stat: the process was forked, and has not called exec.
 _FORKED_FLAG = 0x40
 # The workers and fork servers of multiprocessing, and of its relatives multiprocess, billiard and loky.
-_WORKER_COMMAND = re.compile(rb"\0--(multiprocessing|billiard)-fork\0|\0from \w+\.forkserver import |\0[\w.]*loky\.backend\.")
+_WORKER_COMMAND = re.compile(rb"\0--(multiprocessing|billiard)-fork\0|\bfrom \w+\.forkserver import |\0[\w.]*loky\.backend\.")
 
 
-class Journal:
+class QueueRegistry:
     """Lines of JSON. Its owner makes it read-only before its last sync."""
 
     def __init__(self, path: str) -> None:
@@ -36,7 +36,7 @@ class Journal:
         return found is not None and bool(found.st_mode & 0o200)
 
     def add(self, entry: dict[str, Any]) -> bool:
-        """Returns whether the journal has the entry now."""
+        """Returns whether the registry has the entry now."""
         # The first line break ends what a full disk has left of another entry.
         line = f"\n{json.dumps(entry)}\n".encode()
         with suppress(OSError):
@@ -80,8 +80,8 @@ class Process:
         self.is_worker = _describe("self")[1]
         # A handler of `atexit` may be the first to import this package.
         self.is_ending = not threading.main_thread().is_alive()
-        self._own = None if self.is_worker or self.is_ending else _new_journal()
-        self._inherited: tuple[Journal | None, list[Journal]] | None = None
+        self._own = None if self.is_worker or self.is_ending else _new_registry()
+        self._inherited: tuple[QueueRegistry | None, list[QueueRegistry]] | None = None
 
     def become_worker(self) -> None:
         self.is_worker, self._own, self._inherited = True, None, None
@@ -92,26 +92,26 @@ class Process:
         if self._own:
             self._own.close()
 
-    def journal(self) -> Journal | None:
+    def registry(self) -> QueueRegistry | None:
         """That of the program: this process, or the nearest ancestor that is no worker."""
         return self._ancestors()[0] if self.is_worker else self._own
 
-    def outer_journals(self) -> list[Journal]:
+    def outer_registries(self) -> list[QueueRegistry]:
         """Those of the programs that have started this program."""
         return self._ancestors()[1]
 
-    def _ancestors(self) -> tuple[Journal | None, list[Journal]]:
+    def _ancestors(self) -> tuple[QueueRegistry | None, list[QueueRegistry]]:
         if self._inherited is None:
-            found: list[Journal | None] = [] if self.is_worker else [None]
+            found: list[QueueRegistry | None] = [] if self.is_worker else [None]
             pid = _describe("self")[0]
             for _ in range(_ANCESTORS_MAX):
                 if not pid:
                     break
                 parent, is_worker = _describe(str(pid))
                 if not is_worker:
-                    found.append(_journal_of(pid))
+                    found.append(_registry_of(pid))
                 pid = parent
-            self._inherited = next(iter(found), None), [journal for journal in found[1:] if journal]
+            self._inherited = next(iter(found), None), [registry for registry in found[1:] if registry]
         return self._inherited
 
 
@@ -149,25 +149,25 @@ def _describe(pid: str) -> tuple[int, bool]:
         return 0, True
 
 
-def _new_journal() -> Journal | None:
+def _new_registry() -> QueueRegistry | None:
     for directory in ("/dev/shm", "/tmp", os.environ.get("TORCHFS_AGENT_DIR")):
         with suppress(OSError):
             if directory:
-                path = os.path.join(directory, _JOURNAL_PREFIX + os.urandom(8).hex())
+                path = os.path.join(directory, _REGISTRY_PREFIX + os.urandom(8).hex())
                 descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
                 os.unlink(path)
-                return Journal(f"/proc/self/fd/{descriptor}")
+                return QueueRegistry(f"/proc/self/fd/{descriptor}")
     return None
 
 
-def _journal_of(pid: int) -> Journal | None:
+def _registry_of(pid: int) -> QueueRegistry | None:
     with suppress(OSError):
         for name in os.listdir(f"/proc/{pid}/fd"):
             path = f"/proc/{pid}/fd/{name}"
-            # A process also opens the journals of others for a moment. Only its own is open for both reading and writing.
+            # A process also opens the registries of others for a moment. Only its own is open for both reading and writing.
             with suppress(OSError):
-                if f"/{_JOURNAL_PREFIX}" in os.readlink(path) and os.lstat(path).st_mode & 0o600 == 0o600:
-                    return Journal(path)
+                if f"/{_REGISTRY_PREFIX}" in os.readlink(path) and os.lstat(path).st_mode & 0o600 == 0o600:
+                    return QueueRegistry(path)
     return None
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import errno
-import fcntl
 import os
 import time
 from contextlib import suppress
@@ -17,11 +16,15 @@ from typing import Any
 from torchfs._connection import AgentLostError, Connection, timeout_seconds
 from torchfs._job import fail_exit, process
 
+# Windows lacks it, and uses this package only for local files.
+with suppress(ImportError):
+    import fcntl
+
 _POLL_SECONDS = 0.05
 
 _LOSS = "the agent ended before a sync, and the last changes that it had queued (write-back) may be lost"
 
-# The kinds of entries in a journal. All but one say who has queued changes.
+# The kinds of entries in a registry. All but one say who has queued changes.
 _READ_BY_WORKERS = "program", "worker", "acknowledged"
 _READ_BY_PROGRAMS = "worker", "subprocess"
 
@@ -48,7 +51,7 @@ class AgentQueue:
         self.queued = self.synced = 0
         # Whether other processes of the program, or other programs that it has started, queue changes there.
         self.is_shared = self.has_subprocess = False
-        # The process that has entered it in the journals, if its program will sync for it.
+        # The process that has entered it in the registries, if its program will sync for it.
         self.entered_by = 0
         self.is_lost = False
         # Whether the program has got an error about it. After one from a sync, the agent alone decides about changes.
@@ -91,8 +94,8 @@ class AgentQueue:
 
     def acknowledge(self) -> None:
         self.is_told = self.is_acknowledged = True
-        if self.is_lost and not process.is_worker and (journal := process.journal()):
-            journal.add(self.entry("acknowledged"))
+        if self.is_lost and not process.is_worker and (registry := process.registry()):
+            registry.add(self.entry("acknowledged"))
 
     def error(self, advice: str) -> LostChangesError:
         self.is_told = True
@@ -112,7 +115,7 @@ class AgentQueue:
 
 
 _queues: dict[str, AgentQueue] = {}
-# The instances that need no further attention, although a journal names them.
+# The instances that need no further attention, although a registry names them.
 _forgotten: set[str] = set()
 
 
@@ -123,16 +126,16 @@ def note_queued(connection: Connection) -> bool:
     queue.is_told = queue.is_acknowledged = False
     if queue.receipt is None:
         return False
-    journal = process.journal()
+    registry = process.registry()
     if queue.entered_by != os.getpid():
-        for outer in process.outer_journals():
+        for outer in process.outer_registries():
             outer.add(queue.entry("subprocess"))
-        is_entered = journal is not None and journal.add(queue.entry("worker" if process.is_worker else "program"))
+        is_entered = registry is not None and registry.add(queue.entry("worker" if process.is_worker else "program"))
         if process.is_worker and not is_entered:
             return False
         queue.entered_by = os.getpid()
-    # Looked at last: a program that ends closes its journal, and then reads it.
-    return journal is not None and journal.is_open() if process.is_worker else not process.is_ending
+    # Looked at last: a program that ends closes its registry, and then reads it.
+    return registry is not None and registry.is_open() if process.is_worker else not process.is_ending
 
 
 def has_unsynced(since: int) -> bool:
@@ -212,9 +215,9 @@ def _forget(queue: AgentQueue) -> None:
 
 
 def _all() -> list[AgentQueue]:
-    """The queues of this process, and those in the journal of its program."""
-    journal = process.journal()
-    for entry in journal.new_entries() if journal else ():
+    """The queues of this process, and those in the registry of its program."""
+    registry = process.registry()
+    for entry in registry.new_entries() if registry else ():
         kind = entry["kind"]
         if entry["instance"] not in _forgotten and kind in (_READ_BY_WORKERS if process.is_worker else _READ_BY_PROGRAMS):
             queue = _queue(entry["cluster"], entry["socket"], entry["instance"])
