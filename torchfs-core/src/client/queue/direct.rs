@@ -69,7 +69,8 @@ impl ChangeQueue {
         self.drain().await?;
         // It may be the commit of an fsync(2), after which a kill loses nothing.
         self.settle_mark().await;
-        if ops().any(may_be_marker) && !is_recovering() {
+        let passing = self.state.lock().recovering_op.take_if(|op| request.ops().contains(op));
+        if ops().any(|op| may_be_marker(op) && passing.as_ref() != Some(op)) && !is_recovering() {
             self.check_settled().await?;
         }
         let mut exposed: Vec<InodeId> =

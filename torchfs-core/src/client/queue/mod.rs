@@ -247,6 +247,9 @@ impl SessionLayer for ChangeQueue {
     }
 
     async fn accept(&self, op: &MetaOp) -> Option<OpReply> {
+        if is_recovering() {
+            self.state.lock().recovering_op = Some(op.clone());
+        }
         // Content that is stored already comes with a request of its own.
         if op.content().is_some() { None } else { self.enqueue(op, &FirstContent::default()).await }
     }

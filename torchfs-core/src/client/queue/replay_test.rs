@@ -251,6 +251,7 @@ impl QueueModel {
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn interrupted_runs_in_place_store_a_prefix_and_keep_the_files_of_others() {
     let mut conflicts = 0;
     for seed in 0..40 {
@@ -285,6 +286,7 @@ async fn interrupted_runs_in_place_store_a_prefix_and_keep_the_files_of_others()
 }
 
 #[tokio::test]
+#[ignore = "long tier"]
 async fn interrupted_runs_to_another_directory_store_each_file_and_name_the_rest() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..40 {

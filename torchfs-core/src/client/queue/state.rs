@@ -291,6 +291,8 @@ pub(super) struct QueueState {
     pub direct: BTreeMap<u64, DirectRequest>,
     /// The oldest first.
     pub refusals: Vec<QueueRefusal>,
+    /// The next operation of `recover`, which unsettled queues do not stop. Another task may send it.
+    pub recovering_op: Option<MetaOp>,
     pub is_closed: bool,
     /// The counters; the other fields are not kept up to date.
     pub totals: WriteBackStats,
@@ -310,6 +312,7 @@ impl QueueState {
             denials,
             direct,
             refusals,
+            recovering_op: None,
             is_closed: false,
             totals,
         }
