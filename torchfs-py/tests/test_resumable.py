@@ -8,6 +8,8 @@ from collections import Counter
 from itertools import chain, islice
 
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -179,6 +181,44 @@ def test_a_state_of_other_content_indices_length_or_order_is_refused(tmp_path):
     longer.load_state_dict(loader.state_dict())
     with pytest.raises(ValueError, match="of 50 samples"):
         next(iter(longer))
+
+
+def as_earlier_release(state):
+    if not isinstance(state, dict):
+        return state
+    return {key: as_earlier_release(value) for key, value in state.items() if key not in ("samples", "shuffle", "fingerprint")}
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize("form", ["sampler", "template", "loader", "template of a loader", "loader with workers"])
+def test_a_distributed_checkpoint_of_an_earlier_release_loads_and_a_new_one_is_checked(form, tmp_path):
+    def made(data):
+        sampler, workers = ResumableSampler(data), int("workers" in form)
+        return StatefulDataLoader(data, None, sampler=sampler, num_workers=workers) if "loader" in form else sampler
+
+    def rest(data, checkpoint):
+        resumed = made(data)
+        state = {"data": resumed.state_dict() if "template" in form else resumed}
+        dcp.load(state, checkpoint_id=tmp_path / checkpoint)
+        if "template" in form:
+            resumed.load_state_dict(state["data"])
+        return list(resumed)
+
+    saved = made(range(9))
+    samples = iter(saved)
+    next(samples)
+    dcp.save({"data": saved}, checkpoint_id=tmp_path / "new")
+    dcp.save({"data": as_earlier_release(saved.state_dict())}, checkpoint_id=tmp_path / "old")
+    assert rest(range(9), "old") == rest(range(9), "new") == list(ResumableSampler(range(9)))[1:]
+    with pytest.raises(ValueError, match="other samples"):
+        rest(range(1, 10), "new")
+
+
+def test_a_first_state_is_saved_whole(tmp_path):
+    state = ResumableSampler(range(9)).state_dict()
+    torch.save(state, tmp_path / "state.pt")
+    assert torch.load(tmp_path / "state.pt", weights_only=True) == json.loads(json.dumps(state)) == state
+    assert "fingerprint" in state
 
 
 def test_batches_out_of_order_are_refused():

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
 from torchfs._fingerprints import fingerprint
+from torchfs._state_template import loadable
 
 # The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -147,7 +148,7 @@ class ResumableSampler(DistributedSampler):
         consumed = min(self._start + own_samples * self.num_replicas, len(self.dataset))
         if not self._is_identified():
             self._identity = self._identify()
-        return {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
+        return loadable({"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity})
 
     def _begin(self) -> Iterator[int]:
         """Begins a pass, and returns the samples of this rank."""
@@ -194,7 +195,7 @@ class _SamplerPass:
     def state_dict(self) -> dict[str, int]:
         sampler = self._sampler
         state = sampler._state(sampler._drawn)
-        return state if self._samples is not None or sampler._resumes else {**state, "consumed": 0}
+        return state if self._samples is not None or sampler._resumes else loadable({**state, "consumed": 0})
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         sampler = self._sampler
