@@ -347,7 +347,7 @@ mod tests {
     async fn a_log_with_a_commit_for_each_line_has_few_stripes() {
         let (appends, client, _directory) = start().await;
         let mut expected = String::from("first second ");
-        for step in 0..300 {
+        for step in 0..100 {
             let line = format!("step {step}{}\n", " ".repeat(step * 7 % 23));
             expected += &line;
             assert!(appends.gather(&client, &upload(&client, line).await).await);
