@@ -147,6 +147,12 @@ impl StripeIo {
         }
     }
 
+    /// Whether bytes have moved to or from any storage node during the last `time`.
+    pub(crate) async fn has_moved_bytes_within(&self, time: Duration) -> bool {
+        let Ok(map) = self.shared.meta.map().await else { return false };
+        map.nodes.iter().filter_map(|node| self.shared.stores.last_progress(node.id)).any(|at| at.elapsed() < time)
+    }
+
     /// Allocates a stripe and its nodes. If metadata offers too few nodes, nodes that it considers down are added and
     /// tried directly.
     async fn spread(&self, shape: StripeShape) -> Result<(StripeId, StripePlacement)> {
