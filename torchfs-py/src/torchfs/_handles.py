@@ -36,8 +36,14 @@ class _Handle:
                 with suppress(OSError):
                     agent.request({"op": "close", "handles": [number]})
 
-        self.close = weakref.finalize(self, close)
-        self.close.atexit = False
+        self.finalizer = weakref.finalize(self, close)
+        self.finalizer.atexit = False
+        # When Python shuts down, the finalizer ends before the `__del__` of an object that still closes its file.
+        self.is_open, self._owner = True, owner
+
+    def close(self) -> None:
+        self.is_open = False
+        self.finalizer()
 
 
 class OpenFile:
@@ -135,7 +141,7 @@ class Upload:
     def _refusal(self) -> OSError | None:
         if self._handle.process != os.getpid():
             return OSError(errno.EBADF, "only the process that opened the file can write it", url_of(self.path))
-        if not self._handle.close.alive:
+        if not self._handle.is_open:
             return OSError(errno.EBADF, "the write has failed or ended before", url_of(self.path))
         return None
 
@@ -183,7 +189,8 @@ def commit(uploads: Sequence[Upload], *, gather: bool = False) -> list[OSError |
         if gather and answer.get("queued"):
             _note_gathered(uploads[0].agent)
         for index, handle, error in zip(indices, handles, errors_of(answer, paths)):
-            handle.close.detach()
+            handle.finalizer.detach()
+            handle.close()
             results[index] = error and _explained(error)
     return results
 
