@@ -15,6 +15,8 @@ use torchfs_core::client::QueueMarkGuard;
 use torchfs_core::meta::Attr;
 use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, Result, Upload, UploadOptions};
 
+const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up";
+
 /// How long appends wait for further ones.
 const GATHER_TIME: Duration = Duration::from_secs(1);
 
@@ -155,7 +157,7 @@ impl GatheredAppends {
         let _writing = self.writing.read().await;
         let committed = Box::pin(self.commit_pending()).await;
         self.state.lock().has_failed = committed.is_err();
-        committed.map_err(|error| error.context("earlier appends are not stored"))
+        committed.map_err(|error| error.context(format!("earlier appends are not stored ({REMEDY})")))
     }
 
     /// The last commit of an agent. After a failure, `torchfs recover` lists the loss.

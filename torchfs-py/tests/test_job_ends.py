@@ -193,6 +193,28 @@ sys.exit('nothing is queued')"""
         assert (done.returncode, done.stderr, torchfs.stats(point)["write_back"]["queued_changes"]) == (0, "", 0)
 
 
+def test_a_killed_mount_fails_the_exit(job, cluster, tmp_path):
+    (point := tmp_path / "point").mkdir()
+    mount = subprocess.Popen([BINARY, "mount", "--cache-dir", tmp_path / "cache", point], env=cluster.environment)
+    try:
+        body = f"""
+while not os.path.ismount({str(point)!r}):
+    time.sleep(0.05)
+path = f'{point}{{DIRECTORY}}/tokens'
+with open(path, 'wb') as file:
+    file.write(bytes(8))
+torchfs.token_records(path, 2, 'uint8')
+os.kill({mount.pid}, signal.SIGKILL)
+while not error_of(os.statvfs, {str(point)!r}):
+    time.sleep(0.05)"""
+        done = job(body, "import torchfs")
+        assert (done.returncode, "may not have stored" in done.stderr) == (1, True), done
+    finally:
+        mount.kill()
+        mount.wait()
+        subprocess.run(["umount", "-l", point], check=False)
+
+
 def test_a_loss_fails_later_jobs_and_shows_in_the_status_until_it_is_dropped(job):
     def command(*arguments):
         return subprocess.run([BINARY, *arguments], capture_output=True, text=True, timeout=120, check=True).stdout

@@ -70,6 +70,7 @@ def local(tmp_path_factory):
     (root / "bad/cut-between.tar").write_bytes(whole[:1536])
     write_tar(root / "bad/fields.tar", {"0.jpg": 1, "0.JPG": 2})
     numpy.savez(root / "bad/tokens.npz", TOKENS[0])
+    (root / "bad/page.bin").write_text("<!DOCTYPE html>\n")
     torch.save(torch.arange(9), root / "bad/tokens.pt")
     torch.save(torch.arange(9), root / "bad/old.pt", _use_new_zipfile_serialization=False)
     (root / "bad/tokens.gz").write_bytes(gzip.compress(TOKENS[0].tobytes()))
@@ -195,6 +196,7 @@ def test_the_index_of_large_members_reads_only_their_headers(agent, url):
     (torchfs.webdataset_records, "bad/fields.tar", "0.jpg and 0.JPG are the same field"),
     (torchfs.npy_records, "bad/tokens.npz", "zip archive"),
     (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/tokens.npz", "numpy.savez"),
+    (lambda path: torchfs.token_records(path, 2, "uint16"), "bad/page.bin", "a web page"),
     (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/tokens.pt", "torch.save"),
     (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/old.pt", "pickle"),
     (lambda path: torchfs.token_records(path, 2, "uint8"), "bad/tokens.gz", "gzip"),

@@ -34,13 +34,20 @@ const PATHS_DEADLINE: Duration = Duration::from_secs(3);
 
 pub async fn run(global: &GlobalArgs, args: RecoverArgs) -> CommandResult {
     let of_agents = if args.cache_dir.is_some() { Vec::new() } else { agent_cache_dirs(global).await };
+    let is_elsewhere = args.cache_dir.is_some();
     let search = move || match args.cache_dir {
         Some(dir) => UnsavedWrites::in_directory(dir),
         None => UnsavedWrites::of_user([cache_dirs()?, of_agents].concat()),
     };
     let found = blocking(search).await?;
     match args.action.unwrap_or(RecoverAction::List { json: false }) {
-        RecoverAction::List { json } => list(global, &found, json).await,
+        RecoverAction::List { json } => {
+            let listed = list(global, &found, json).await;
+            if is_elsewhere && !json && !global.quiet && !found.whole.is_empty() {
+                note!("  hint: `put` and `drop` need the same --cache-dir");
+            }
+            listed
+        }
         RecoverAction::Put { append: true, id, .. } => append(global, one(&found, &id)?).await,
         RecoverAction::Put { id, path, .. } => put(global, one(&found, &id)?, path.as_deref()).await,
         RecoverAction::Drop { ids } => drop_all(&found, &ids),

@@ -26,6 +26,7 @@ _WITH_HEADER = {
     "in the format Parquet": rb"PAR1\x15",
     "in the format Arrow": rb"ARROW1\x00\x00",
     "an index of Megatron, whose tokens are in the .bin file": rb"MMIDIDX\x00\x00",
+    "a web page, as a failed download leaves it": rb"\s*(?i:<!doctype html|<html[ >])",
 }
 # Too short to tell it from tokens.
 _COMPRESS = {"compressed with compress (.Z)": rb"\x1f\x9d"}

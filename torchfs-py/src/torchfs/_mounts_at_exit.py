@@ -16,15 +16,18 @@ from torchfs._job import fail_exit, process
 
 # A mount that does not tell within five seconds what it has queued is left alone.
 _SYNC = """
-import json, os, signal, sys
+import errno, json, os, signal, sys
 signal.alarm(5)
-with open(sys.argv[1] + "/.torchfs/stats", "rb") as file:
-    queue = json.load(file).get("write_back") or {}
-signal.alarm(0)
-if queue.get("queued_changes"):
-    try:
+queue = {}
+try:
+    with open(sys.argv[1] + "/.torchfs/stats", "rb") as file:
+        queue = json.load(file).get("write_back") or {}
+    signal.alarm(0)
+    if queue.get("queued_changes") or queue.get("refusal"):
         os.fsync(os.open(sys.argv[1], os.O_RDONLY))
-    except OSError as error:
+except OSError as error:
+    # The mount was killed.
+    if queue or error.errno == errno.ENOTCONN:
         print(error.strerror)
 """
 
@@ -49,4 +52,4 @@ def _sync_mounts() -> None:
         except subprocess.TimeoutExpired:
             reason = "its cluster does not answer"
         if reason:
-            fail_exit(f"the mount {point} has not stored its queued changes (write-back): {reason}; see `torchfs recover`")
+            fail_exit(f"the mount {point} may not have stored its queued changes (write-back): {reason}; see `torchfs recover`")

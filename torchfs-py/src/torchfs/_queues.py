@@ -146,9 +146,8 @@ def has_unsynced(since: int) -> bool:
 def admit_change(connection: Connection) -> None:
     """Raises unless the job's changes in earlier agents are stored. Otherwise a marker could overtake its data."""
     for queue in _others(connection):
-        is_earlier = queue.socket == connection.path or queue.queued > queue.synced
         is_near = os.path.dirname(queue.socket) == os.path.dirname(connection.path)
-        if not (is_earlier and is_near and queue.concerns_program()) or _settle(queue):
+        if not (is_near and queue.concerns_program()) or _settle(queue):
             continue
         if refusal := _refusal(connection):
             queue.acknowledge()
