@@ -21,11 +21,22 @@ pub struct ObjectInfo {
     pub version: Option<String>,
     /// Whether it was listed in a storage class from which it must be restored.
     pub(crate) is_archived: bool,
+    /// Whether its size is that of an answer whose end looks like a cut connection.
+    #[doc(hidden)]
+    pub is_size_unconfirmed: bool,
 }
 
 impl ObjectInfo {
     /// Describes an object with all that a read needs.
     pub fn new(key: impl Into<String>, size: u64, etag: impl Into<String>) -> Self {
-        ObjectInfo { key: key.into(), size, modified: None, etag: etag.into(), version: None, is_archived: false }
+        ObjectInfo {
+            key: key.into(),
+            size,
+            modified: None,
+            etag: etag.into(),
+            version: None,
+            is_archived: false,
+            is_size_unconfirmed: false,
+        }
     }
 }

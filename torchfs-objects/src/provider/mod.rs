@@ -67,6 +67,9 @@ pub(crate) struct ObjectPage {
     pub(crate) next: Option<String>,
 }
 
+/// The suffixes of URLs whose content may be a web page.
+const PAGE_SUFFIXES: [&str; 9] = ["html", "htm", "xhtml", "shtml", "php", "asp", "aspx", "jsp", "cgi"];
+
 /// Asks for the size and version of an object.
 pub(crate) async fn head(provider: &dyn ObjectProvider, key: &str) -> Result<ObjectInfo> {
     let (headers, size) = object_headers(provider, key).await?;
@@ -76,7 +79,12 @@ pub(crate) async fn head(provider: &dyn ObjectProvider, key: &str) -> Result<Obj
 /// The version that an answer names.
 pub(crate) fn describe_object(provider: &dyn ObjectProvider, key: &str, headers: &HeaderMap, size: u64) -> ObjectInfo {
     let modified = header(headers, "last-modified").and_then(http_time);
-    ObjectInfo { modified, ..ObjectInfo::new(key, size, provider.etag(headers).unwrap_or_default()) }
+    let is_size_unconfirmed = provider.web().is_some() && !has_framing(headers) && content_range(headers).is_err();
+    ObjectInfo {
+        modified,
+        is_size_unconfirmed,
+        ..ObjectInfo::new(key, size, provider.etag(headers).unwrap_or_default())
+    }
 }
 
 /// Asks for the label of an object.
@@ -139,13 +147,37 @@ pub(crate) async fn send_for_object(
         header(headers, "content-encoding") == Some("gzip")
             && (has_other_size || (!is_stored && (is_weak || content_length(headers).is_none())))
     };
+    let asked = request.uri().path().to_owned();
+    let checked = |answer: Answered<HttpAnswer>| {
+        answer.as_ref().map_or(Ok(()), |answer| check_content(&asked, &answer.response)).map(|()| answer)
+    };
     let allows_gzip = header(request.headers(), "accept-encoding") == Some("gzip");
     match Box::pin(transport.send(request, budget)).await? {
         Ok(answer) if allows_gzip && is_compressed_in_transit(&answer.response) => drop(answer),
-        answer => return Ok(answer),
+        answer => return checked(answer),
     }
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-    Box::pin(transport.send(request, budget)).await
+    checked(Box::pin(transport.send(request, budget)).await?)
+}
+
+/// Refuses a successful answer to a request for `path` whose bytes are not those of the file.
+fn check_content(path: &str, response: &reqwest::Response) -> Result<()> {
+    let lowercase = |name| header(response.headers(), name).unwrap_or_default().to_ascii_lowercase();
+    if !["", "chunked", "identity"].contains(&lowercase("transfer-encoding").as_str()) {
+        return Err(Error::new(ErrorKind::Unsupported, "the server uses another Transfer-Encoding than chunked"));
+    }
+    let name = |path: &str| path.rsplit('/').find(|name| !name.is_empty()).unwrap_or_default().to_ascii_lowercase();
+    let asked = name(path);
+    let is_of_data =
+        |suffix: &str| suffix.contains(|it: char| it.is_ascii_alphabetic()) && !PAGE_SUFFIXES.contains(&suffix);
+    if lowercase("content-type").starts_with("text/html")
+        && asked.rsplit_once('.').is_some_and(|(_, suffix)| is_of_data(suffix))
+        && name(response.url().path()) != asked
+    {
+        let message = "the server redirects to a web page, and does not send the file; it may need a login";
+        return Err(Error::new(ErrorKind::PermissionDenied, message));
+    }
+    Ok(())
 }
 
 /// Warns that a file has compressed bytes, unless its name says so.

@@ -188,6 +188,6 @@ impl ObjectProvider for WebProvider {
 }
 
 pub(crate) fn no_listing() -> Error {
-    let message = "a web server has no listing; name one file, or write the URLs into a file and pass urls://FILE";
+    let message = "a web server has no listing; `torchfs put` copies one file, or write the URLs into a file and pass urls://FILE";
     Error::new(ErrorKind::Unsupported, message)
 }

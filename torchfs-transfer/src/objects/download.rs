@@ -6,7 +6,7 @@
 
 use super::cluster_entry::ClusterEntry;
 use super::comparison::{ComparedName, ListingComparison, check_options, sorted_in_memory, sorted_listing};
-use super::etag::{etag_xattr, is_copy_of, mtime_of};
+use super::etag::{etag_xattr, is_better_copy, is_copy_of, mtime_of};
 use super::failed_urls::FailedUrls;
 use super::report::{ObjectReport, SkipReason};
 use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
@@ -269,6 +269,14 @@ impl<M: FileMaker> FileStep<M> {
             if is_copy && self.maker.accepts(there, &object).await? {
                 return Ok(FileOutcome::Unchanged);
             }
+            if is_better_copy(self.client.namespace(), &there.attr, &object).await? {
+                let (sent, kept) = (object.size, there.attr.size);
+                let message = format!(
+                    "the server sends {sent} bytes, which may not be all, and names no new version; the copy with \
+                     {kept} bytes stays until you remove it"
+                );
+                return Ok(FileOutcome::Failed(object.key.into(), Error::new(ErrorKind::Protocol, message)));
+            }
         }
         if self.is_dry_run {
             return Ok(FileOutcome::Planned(object));
@@ -327,6 +335,7 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
         failed: Option<&FailedUrls>,
     ) -> Result<()> {
         let is_protected = |there: &ClusterEntry| failed.is_some_and(|failed| failed.protects(&there.path));
+        let may_be_failed = |there: &ClusterEntry| failed.is_some_and(|failed| failed.may_have_copy_in(there));
         let (mut open, mut slots) = (vec![TARGET_PARENT], TARGET_PARENT);
         // What is deleted after the listing, and the files that replace directories then.
         let (mut extra, mut postponed) = (Vec::new(), Vec::new());
@@ -368,7 +377,9 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
                     self.start(ObjectFile { parent, name, object, there: there.map(|there| there.entry) }).await?;
                 }
                 ComparedName::OnlyInCluster(there) if is_protected(&there) => {}
-                ComparedName::OnlyInCluster(there) if self.options.is_delete => extra.push(there.into()),
+                ComparedName::OnlyInCluster(there) if self.options.is_delete && !may_be_failed(&there) => {
+                    extra.push(there.into())
+                }
                 ComparedName::OnlyInCluster(_) => self.report.sync.only_in_target += 1,
                 ComparedName::Marker(object) => {
                     let reason =

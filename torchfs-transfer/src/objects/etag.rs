@@ -45,3 +45,19 @@ pub async fn is_copy_of(namespace: &Namespace, file: &Attr, object: &ObjectInfo)
         value => Ok(value? == expected),
     }
 }
+
+/// Whether a file is a copy of an object whose server now sends less, without a sign that the object has changed.
+///
+/// # Errors
+/// Errors of metadata.
+pub async fn is_better_copy(namespace: &Namespace, file: &Attr, object: &ObjectInfo) -> Result<bool> {
+    let is_blank = object.size == 0 && object.etag.is_empty();
+    if !(is_blank || object.is_size_unconfirmed) || file.kind != FileKind::File || file.size <= object.size {
+        return Ok(false);
+    }
+    let (name, of_same_version) = etag_xattr(object, file.mtime)?;
+    match namespace.xattr(file.ino, name).await {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute) => Ok(false),
+        value => Ok(value? == of_same_version || object.etag.is_empty()),
+    }
+}

@@ -1,9 +1,11 @@
 //! [`FailedUrls`]: the URLs of a list that have no object. Their copies are never deleted, and a file lists them for the
 //! next run.
 
+use super::cluster_entry::ClusterEntry;
 use super::comparison::is_excluded;
 use super::report::ObjectReport;
 use crate::sync::options::SyncOptions;
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -17,6 +19,8 @@ const SUFFIX: &str = "failed";
 pub struct FailedUrls {
     /// Sorted by name.
     failures: Vec<(String, Error)>,
+    /// The last parts of their names.
+    file_names: HashSet<Vec<u8>>,
     /// Whether the target may have files of the list whose names are unknown.
     is_partial: bool,
     is_reported: bool,
@@ -39,7 +43,9 @@ impl FailedUrls {
             return Err(Error::new(ErrorKind::NotFound, format!("{}: the list has no URLs", source.url())));
         }
         let (is_partial, is_reported) = (listing.is_partial, listing.reports_failed_urls);
-        Ok(Some((listing.objects, FailedUrls { failures: listing.failures, is_partial, is_reported })))
+        let file_names =
+            listing.failures.iter().filter_map(|(name, _)| name.rsplit('/').next()).map(Vec::from).collect();
+        Ok(Some((listing.objects, FailedUrls { failures: listing.failures, file_names, is_partial, is_reported })))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -60,6 +66,12 @@ impl FailedUrls {
         };
         let directory = format!("{path}/");
         first_from(path) == path || first_from(&directory).starts_with(&directory)
+    }
+
+    /// Whether an entry that the list does not name may hold the copy of a failed URL. All names change with the servers and
+    /// the common directory of a list.
+    pub fn may_have_copy_in(&self, there: &ClusterEntry) -> bool {
+        (there.is_directory() && !self.is_empty()) || self.file_names.contains(there.entry.name.as_bytes())
     }
 
     /// Adds the failures to the report of the copy, and saves all that have failed.

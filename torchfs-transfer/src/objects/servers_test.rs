@@ -71,6 +71,37 @@ async fn failed_urls_keep_their_copies_and_go_into_a_list_for_the_next_run() {
 }
 
 #[tokio::test]
+async fn a_good_copy_outlasts_login_pages_empty_answers_and_new_names() {
+    let (rig, is_broken) = (TransferRig::new().await, Arc::new(AtomicBool::new(false)));
+    let broken = is_broken.clone();
+    let server = MockServer::start(move |request| match (broken.load(Relaxed), request.target.as_str()) {
+        (true, "/a/login.bin") => MockResponse::new(302, "").header("location", "/signin"),
+        (true, "/signin") => MockResponse::new(200, "<html>").header("content-type", "text/html; charset=utf-8"),
+        (true, "/a/empty.bin") => MockResponse::new(200, ""),
+        _ => MockResponse::new(200, "content").header("etag", "\"1\""),
+    });
+    let list = tempfile::tempdir().unwrap();
+    let write = |paths: &[&str]| {
+        let (file, lines) =
+            (list.path().join("list"), paths.iter().map(|path| format!("http://{}/{path}\n", server.address())));
+        std::fs::write(&file, lines.collect::<String>()).map(|()| file).unwrap()
+    };
+    let all = write(&["a/login.bin", "a/empty.bin", "a/fine", "b/fine"]);
+    assert_eq!(rig.mirror_list(&all).await.sync.copied.files, 4);
+    is_broken.store(true, Relaxed);
+    let report = rig.mirror_list(&all).await;
+    let reasons: Vec<_> = report.sync.copied.failed.iter().map(|(_, error)| error.to_string()).collect();
+    assert!(
+        matches!(&reasons[..], [page, empty] if page.contains("a web page") && empty.contains("0 bytes")),
+        "{reasons:?}"
+    );
+    assert_eq!(rig.mirror_list(&write(&["a/login.bin", "a/fine"])).await.sync.deleted, 0);
+    for path in ["/d/a/login.bin", "/d/a/empty.bin"] {
+        assert_eq!(rig.client.read_file(path).await.unwrap(), "content");
+    }
+}
+
+#[tokio::test]
 async fn dead_hosts_and_bad_lines_fail_alone() {
     let (rig, live) = (TransferRig::new().await, MockServer::start(|_| MockResponse::new(200, "content")));
     // The port is taken, and accepts no connections.
