@@ -16,6 +16,7 @@ from itertools import groupby
 from torchfs._agent import Agent, Content, path_column, range_columns
 from torchfs._handles import OpenFile
 from torchfs._urls import PREFIX, is_url, path_of
+from torchfs.mount import find_mount
 from torchfs.notices import warn
 
 _ROOT = PREFIX + "/"
@@ -111,6 +112,12 @@ def listed_versions(agent: Agent, paths: Iterable[str]) -> dict[str, IndexedFile
                 if its.type == "file" and its.path in names:
                     found[f"{directory}/{its.path}"] = IndexedFile(its.inode, its.size, its.mtime_ns, version=its.version)
     return found
+
+
+def note_mount(files: Iterable[str]) -> None:
+    """Makes the end of the program sync the mount that holds the first local one of `files`."""
+    if local := next((file for file in files if not is_url(file)), None):
+        find_mount(local)
 
 
 def add_checksums(files: Sequence[tuple[str, IndexedFile]]) -> None:

@@ -11,7 +11,15 @@ from typing import Union
 
 from torchfs._agent import Agent
 from torchfs._file_formats import is_of_macos
-from torchfs._indexed_files import IndexedFile, add_checksums, current_version, file_version, listed_versions, read_indexed
+from torchfs._indexed_files import (
+    IndexedFile,
+    add_checksums,
+    current_version,
+    file_version,
+    listed_versions,
+    note_mount,
+    read_indexed,
+)
 from torchfs._urls import is_url, path_of
 from torchfs.mount import PathLike
 from torchfs.records import absolute
@@ -47,6 +55,7 @@ def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list
     # A file that is named twice has one version.
     versions = dict(found)
     add_checksums(list(versions.items()))
+    note_mount(versions)
     return [(path, versions[path]) for path, _ in found]
 
 

@@ -10,10 +10,10 @@ from operator import index
 from typing import Any, NamedTuple
 
 from torchfs._agent import agent_for
-from torchfs._indexed_files import IndexedFile, add_checksums, file_version, listed_versions, read_indexed
+from torchfs._indexed_files import IndexedFile, add_checksums, file_version, listed_versions, note_mount, read_indexed
 from torchfs._urls import is_url, url_of
 from torchfs.batches import ReadsBatches
-from torchfs.mount import PathLike, find_mount
+from torchfs.mount import PathLike
 from torchfs.notices import warn
 
 # The number of a file in its index, an offset and a length.
@@ -66,9 +66,7 @@ class RecordIndex(Sequence[Record]):
 
     def _take_versions(self, known: dict[str, IndexedFile]) -> None:
         """Files that are not `known` count as they are now. An index may be made before its files, or on another machine."""
-        if self.files and not is_url(self.files[0]):
-            # The end of the program syncs the mounts that it has found.
-            find_mount(self.files[0])
+        note_mount(self.files)
         # By the numbers of the files.
         self._versions = {number: known[file] for number, file in enumerate(self.files) if file in known}
         others = [(number, file) for number, file in enumerate(self.files) if file not in known]
