@@ -4,18 +4,13 @@ use crate::cluster::{Cluster, run, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-/// Returns whether this machine can mount, and prints a line if not. If `TORCHFS_REQUIRE_FUSE` is set, as in CI, that
-/// is a failure instead.
-///
-/// # Panics
-/// If /dev/fuse is missing and required.
+/// Returns whether this machine can mount. If not, the test is [skipped](torchfs_skip::skip).
 #[must_use]
 pub fn fuse_or_skip() -> bool {
     if Path::new("/dev/fuse").exists() {
         return true;
     }
-    assert!(std::env::var_os("TORCHFS_REQUIRE_FUSE").is_none(), "/dev/fuse is required here and missing");
-    println!("skipped: no /dev/fuse");
+    torchfs_skip::skip("no /dev/fuse");
     false
 }
 

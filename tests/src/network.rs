@@ -58,17 +58,17 @@ impl NodeNetwork {
     #[must_use]
     pub fn create(nodes: &[ClusterNode]) -> Option<NodeNetwork> {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: network namespaces need root");
+            torchfs_skip::skip("network namespaces need root");
             return None;
         }
         let mut programs = ["ip", "nft", "nsenter"].into_iter();
         if let Some(program) = programs.find(|program| Command::new(program).arg("-V").output().is_err()) {
-            println!("skipped: {program} is not installed");
+            torchfs_skip::skip(&format!("{program} is not installed"));
             return None;
         }
         let name = format!("torchfs-{}-{}", std::process::id(), NEXT_NETWORK.fetch_add(1, Ordering::Relaxed));
         if !is_done(Command::new("ip").args(["netns", "add", &name])) {
-            println!("skipped: network namespaces are not permitted");
+            torchfs_skip::skip("network namespaces are not permitted");
             return None;
         }
         let mut network = NodeNetwork { name, nodes: Vec::new() };

@@ -19,7 +19,7 @@ impl SmallDisk {
     #[must_use]
     pub fn mount(dir: &Path, megabytes: u64) -> Option<SmallDisk> {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: mounting a small disk needs root");
+            torchfs_skip::skip("mounting a small disk needs root");
             return None;
         }
         let image = dir.with_extension("img");
@@ -34,7 +34,7 @@ impl SmallDisk {
             let _ = std::fs::remove_dir(dir.join("lost+found"));
             return Some(SmallDisk(dir.to_owned()));
         }
-        println!("skipped: no small disk can be mounted");
+        torchfs_skip::skip("no small disk can be mounted");
         None
     }
 
@@ -86,7 +86,7 @@ impl SmallDisk {
     pub fn fail(&self) -> bool {
         let is_done = run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.0)).code == Some(0);
         if !is_done {
-            println!("skipped: xfs_io cannot shut this file system down");
+            torchfs_skip::skip("xfs_io cannot shut this file system down");
         }
         is_done
     }
@@ -97,7 +97,7 @@ impl SmallDisk {
     pub fn hang(&self) -> Option<HangingDisk> {
         let is_done = run(Command::new("fsfreeze").arg("--freeze").arg(&self.0)).code == Some(0);
         if !is_done {
-            println!("skipped: fsfreeze cannot stop this file system");
+            torchfs_skip::skip("fsfreeze cannot stop this file system");
         }
         is_done.then(|| HangingDisk(self.0.clone()))
     }

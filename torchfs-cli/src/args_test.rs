@@ -276,8 +276,12 @@ fn plots_must_be_svg_files() {
 }
 
 #[test]
-fn the_command_lines_of_the_last_release_are_accepted() {
-    for line in include_str!("../../tests/compatibility/d3f96c7/commands.txt").lines() {
+fn the_command_lines_of_the_releases_are_accepted() {
+    let lists = [
+        include_str!("../../tests/compatibility/d3f96c7/commands.txt"),
+        include_str!("../../tests/compatibility/babc8cd3/commands.txt"),
+    ];
+    for line in lists.into_iter().flat_map(str::lines) {
         let words: Vec<&str> = line.split(' ').collect();
         parse(&words).unwrap_or_else(|error| panic!("torchfs {line}: {error}"));
     }

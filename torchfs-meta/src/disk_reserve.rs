@@ -194,7 +194,7 @@ mod tests {
         let reserve = DiskReserve::new(directory.path());
         let before = reserve.usage().expect("measures");
         if before.available_bytes == 0 {
-            println!("skipped: this disk is nearly full");
+            torchfs_skip::skip("this disk is nearly full");
             return;
         }
         reserve.refill().expect("allocates");

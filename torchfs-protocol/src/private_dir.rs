@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn a_directory_that_another_user_prepared_is_refused() {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: only root may give files to another user");
+            torchfs_skip::skip("only root may give files to another user");
             return;
         }
         let directory = tempfile::tempdir().expect("directory");
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn a_directory_that_every_user_can_replace_is_refused() {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: ordinary users may use such a directory");
+            torchfs_skip::skip("ordinary users may use such a directory");
             return;
         }
         let directory = tempfile::tempdir().expect("a directory");
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn a_link_that_another_user_left_in_a_directory_is_not_followed_after_chown() {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: only root may give files to another user");
+            torchfs_skip::skip("only root may give files to another user");
             return;
         }
         let directory = tempfile::tempdir().expect("directory");

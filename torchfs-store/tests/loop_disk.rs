@@ -34,7 +34,7 @@ impl LoopDisk {
         let disk = LoopDisk { temp_dir, mount_point };
         let is_there = run("mkfs.ext4", &["-q", "-F", "-m", "0", text(&image)]) && disk.mount();
         if !is_there {
-            eprintln!("skipped: no ext4 on a loop device can be mounted here (needs root and /dev/loop*)");
+            torchfs_skip::skip("no ext4 on a loop device can be mounted here (needs root and /dev/loop*)");
         }
         is_there.then_some(disk)
     }
@@ -121,7 +121,7 @@ async fn after_a_power_cut_acknowledged_shards_are_there_and_others_whole_or_abs
         tokio::time::sleep(Duration::from_millis(150 + 100 * round)).await;
         if !disk.cut_power() {
             stop.store(true, Ordering::SeqCst);
-            eprintln!("skipped: xfs_io cannot shut the file system down here");
+            torchfs_skip::skip("xfs_io cannot shut the file system down here");
             return;
         }
         let mut acknowledged = BTreeMap::new();
@@ -173,7 +173,7 @@ async fn after_a_power_cut_acknowledged_small_shards_are_there() {
         assert!(futures::future::join_all(puts).await.iter().all(Result::is_ok));
     }
     if !disk.cut_power() {
-        eprintln!("skipped: xfs_io cannot shut the file system down here");
+        torchfs_skip::skip("xfs_io cannot shut the file system down here");
         return;
     }
     store.close().await;

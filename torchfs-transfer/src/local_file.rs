@@ -536,7 +536,7 @@ mod tests {
         let (opened, _) =
             LocalTree::new(directory.path()).and_then(|tree| tree.locate(directory.path())).expect("opens");
         if create_unnamed_file(&opened).is_none() {
-            println!("skipped: no unnamed files in {}", directory.path().display());
+            torchfs_skip::skip(&format!("no unnamed files in {}", directory.path().display()));
             return;
         }
         for content in ["ab", "cd"] {

@@ -135,7 +135,7 @@ async fn user_attributes_are_copied() {
         write(source.join(name), if name == "empty" { "" } else { name });
     }
     if !set_xattr(&source.join("labelled"), "user.label", b"cat\0dog") {
-        println!("skipped: no attributes in {}", source.display());
+        torchfs_skip::skip(&format!("no attributes in {}", source.display()));
         return;
     }
     set_xattr(&source.join("labelled"), "user.empty", b"");

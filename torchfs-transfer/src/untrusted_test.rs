@@ -212,7 +212,7 @@ async fn get_restores_setuid_programs_and_devices_only_if_asked() {
     assert!(std::fs::symlink_metadata(safe.join("pipe")).unwrap().file_type().is_fifo());
 
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may make devices");
+        torchfs_skip::skip("only root may make devices");
         return;
     }
     let (all, report) = get("all", exact()).await;
@@ -323,7 +323,7 @@ async fn a_private_file_that_a_copy_replaces_stays_private() {
 #[test]
 fn a_file_that_another_user_prepared_in_a_shared_directory_does_not_get_the_copy() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may give files to another user");
+        torchfs_skip::skip("only root may give files to another user");
         return;
     }
     let fixture = AttackFixture::new();

@@ -1,6 +1,6 @@
-"""json_fields.py PROGRAM [LIST]: the JSON fields of all commands and control files, with their types.
+"""json_fields.py PROGRAM [LIST...]: the JSON fields of all commands and control files, with their types.
 
-Without LIST, it prints them, a line for each source. With LIST, it fails if a field of that list is missing or has another
+Without lists, it prints them, a line for each source. With lists, it fails if one of their fields is missing or has another
 type. It needs /dev/fuse.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -43,11 +44,11 @@ def fields(value: Any, path: str = "") -> Iterator[str]:
 class Observer:
     """Prints fields, or compares them with a list."""
 
-    def __init__(self, cluster: Cluster, listed: str | None) -> None:
-        self.cluster = cluster
-        lines = Path(listed).read_text().splitlines() if listed else []
-        self.expected = {source: set(names.split()) for source, names in (line.split(": ") for line in lines)}
-        self.is_recording = listed is None
+    def __init__(self, cluster: Cluster, lists: tuple[str, ...]) -> None:
+        self.cluster, self.is_recording = cluster, not lists
+        self.expected: dict[str, set[str]] = {}
+        for source, names in (line.split(": ") for path in lists for line in Path(path).read_text().splitlines()):
+            self.expected.setdefault(source, set()).update(names.split())
 
     def observe(self, source: str, read: Callable[[], list[Any]]) -> None:
         """Repeats `read` while fields are missing, because the cluster reports some things a moment later."""
@@ -103,6 +104,23 @@ def observe_files(cluster: Cluster, observer: Observer) -> None:
         observer.command(words)
 
 
+def observe_sources(cluster: Cluster, observer: Observer) -> None:
+    archive = shutil.make_archive(str(cluster.directory / "archive"), "tar", cluster.directory / "source")
+    cluster.run("put", archive, "/archive.tar")
+    observer.command("unpack", "/archive.tar", "/unpacked")
+    observer.command("import --lazy", cluster.start_origin(f"{cluster.host}:7300"), "/lazy")
+    observer.command("stat", "/lazy/object", when="of a lazy file")
+    observer.command("import --fill", "/lazy")
+
+
+def observe_agent(cluster: Cluster, observer: Observer) -> None:
+    try:
+        observer.command("agent start", "--cache-dir", cluster.directory / "agent-cache")
+        observer.command("agent status")
+    finally:
+        cluster.run("agent", "stop")
+
+
 def observe_mount(cluster: Cluster, observer: Observer) -> None:
     point, trace = cluster.mountpoint, cluster.directory / "trace"
     (point / ".torchfs/schedule").write_text('{"epoch": 0}\ndata/a\ndata/b\ndata/a\ndata/missing\n')
@@ -122,6 +140,10 @@ def observe_mount(cluster: Cluster, observer: Observer) -> None:
     observer.command("trace replay --speed max", trace, point)
 
     (point / "written").write_text("content")
+    cluster.run("mkdir", "/queued")
+    cluster.run("policy", "set", "/queued", "--write-back")
+    (point / "queued/file").write_text("content")
+    subprocess.run(["sync", point / "queued"], check=True)
     observer.file(".torchfs/stats")
     for words in ["stats", "stats --epochs"]:
         observer.command(words, point)
@@ -153,11 +175,13 @@ def observe_failures(cluster: Cluster, observer: Observer) -> None:
         observer.command("recover list", "--cache-dir", cluster.cache)
 
 
-def main(program: str, listed: str | None = None) -> None:
+def main(program: str, *lists: str) -> None:
     with tempfile.TemporaryDirectory() as directory, Cluster(program, Path(directory), metas=1, stores=3) as cluster:
-        observer = Observer(cluster, listed)
+        observer = Observer(cluster, lists)
         cluster.start()
         observe_files(cluster, observer)
+        observe_sources(cluster, observer)
+        observe_agent(cluster, observer)
         cluster.mount()
         observe_mount(cluster, observer)
         observe_failures(cluster, observer)

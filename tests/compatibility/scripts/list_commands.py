@@ -41,11 +41,14 @@ MOUNT_OPTIONS = """rw allow_other noallow_other exec noexec remount hard soft ti
     local_lock=none cache_dir=/cache cache_size=1G eviction=lru prefetch=none metrics=127.0.0.1:9100 user_id=0 group_id=0
     max_read=4096 blksize=4096 defaults auto noauto user nouser users owner group nofail _netdev dev nodev suid nosuid async
     dirsync atime noatime relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime iversion
-    noiversion silent loud default_permissions passthrough nopassthrough awake noawake x-systemd.automount"""
+    noiversion silent loud default_permissions passthrough nopassthrough awake noawake x-systemd.automount
+    read_buffers=64M instance_credentials"""
 
 # What the help does not list.
 HIDDEN = ["ls -A", "meta rm 1", "mount /a --fake", "mount /a --serve-background"]
 HIDDEN += [f"mount /a -o {','.join(MOUNT_OPTIONS.split())}", "policy set /a --ec 2+1 --keep-deleted 7d"]
+HIDDEN += [f"policy set /a --write-back{value}" for value in ["=true", "=yes", "=false", "=no", " on", " off"]]
+HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b"}

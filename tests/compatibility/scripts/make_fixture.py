@@ -16,6 +16,9 @@ from pathlib import Path
 
 from processes import Cluster, wait_until
 
+# upgrade.rs serves the same address.
+ORIGIN_ADDR = "127.252.0.1:7300"
+
 KINDS = {stat.S_IFREG: "File", stat.S_IFDIR: "Directory", stat.S_IFLNK: "Symlink", stat.S_IFIFO: "Fifo"}
 
 
@@ -95,6 +98,24 @@ def write_files(cluster: Cluster) -> None:
     (root / "kept/below/deleted").unlink()
 
 
+def write_shared_and_queued_files(cluster: Cluster) -> None:
+    members = cluster.directory / "members"
+    members.mkdir()
+    for number in range(3):
+        (members / f"{number}.bin").write_bytes(content("member", 700 * number))
+    archive = shutil.make_archive(str(members), "tar", members)
+    cluster.run("put", archive, "/data/archive.tar")
+    cluster.run("unpack", "/data/archive.tar", "/data/unpacked")
+    shutil.rmtree(members)
+    os.unlink(archive)
+
+    cluster.run("mkdir", "/queued")
+    cluster.run("policy", "set", "/queued", "--write-back")
+    for number in range(3):
+        (cluster.mountpoint / f"queued/{number}").write_bytes(content("queued", 100 + number))
+    subprocess.run(["sync", cluster.mountpoint / "queued"], check=True)
+
+
 def main(program: str, stem: str) -> None:
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary)
@@ -102,11 +123,14 @@ def main(program: str, stem: str) -> None:
             cluster.start()
             cluster.mount("-o", "soft,timeo=2")
             write_files(cluster)
+            write_shared_and_queued_files(cluster)
             cluster.run("pin", cluster.mountpoint / "data/images")
             cluster.run("warm", cluster.mountpoint / "data/large.bin")
             # Listed while it is closed: a mount shows times of open files that it has not stored.
             (cluster.mountpoint / "scratch/unsaved").touch()
             Path(f"{stem}.txt").write_text(listing(cluster.mountpoint))
+            # Not in the list, which would have fetched it.
+            cluster.run("import", "--lazy", cluster.start_origin(ORIGIN_ADDR), "/lazy")
             with contextlib.suppress(OSError), open(cluster.mountpoint / "scratch/unsaved", "a") as unsaved:
                 cluster.kill(*(f"store-{number}" for number in range(4)))
                 unsaved.write("not stored anywhere" * 1000)

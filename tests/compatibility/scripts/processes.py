@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -31,6 +32,7 @@ class Cluster:
         self.host = f"127.251.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
         addrs = ",".join(f"{self.host}:{7100 + number}" for number in range(metas))
         self.env = {**os.environ, "TORCHFS_META": addrs, "TORCHFS_CREDENTIALS": str(directory / "credentials")}
+        self.env |= {"TORCHFS_AGENT_DIR": str(directory / "agent"), "TORCHFS_AGENT_IDLE": "1m"}
         self.mountpoint.mkdir()
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -51,6 +53,13 @@ class Cluster:
             name = f"store-{number}"
             self.spawn(name, "store", "--listen", f"{self.host}:{7200 + number}", "--data", self.directory / name)
         wait_until("all storage nodes are up", lambda: self.stores_in("up") == self.stores)
+
+    def start_origin(self, addr: str) -> str:
+        """Starts origin.py, and returns the URL of its object."""
+        command = [sys.executable, str(Path(__file__).with_name("origin.py")), addr]
+        self.processes["origin"] = subprocess.Popen(command, stdout=subprocess.PIPE)
+        assert self.processes["origin"].stdout is not None
+        return self.processes["origin"].stdout.readline().decode().strip()
 
     def stores_in(self, state: str) -> int:
         return sum(store["state"] == state for status in self.json("status") for store in status["stores"])

@@ -1,6 +1,12 @@
-//! Uses every public item of the release d3f96c7, so this crate compiles only while programs of that release do.
+//! Uses every public item of each release, so this crate compiles only while programs of those releases do.
 //! `README.md` describes the other checks of this directory.
 
 #![allow(warnings, clippy::all, reason = "the code is generated, and never runs")]
 
-include!("../d3f96c7/rust.rs");
+mod release_0_1 {
+    include!("../d3f96c7/rust.rs");
+}
+
+mod release_0_2 {
+    include!("../babc8cd3/rust.rs");
+}

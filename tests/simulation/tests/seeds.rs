@@ -124,6 +124,10 @@ fn limited_links_are_filled_with_useful_bytes() {
 #[test]
 #[ignore = "long tier"]
 fn a_planted_bug_is_found() {
-    let is_found = |seed| !simulate(seed, &["--operations", "100", "--bug"]).status.success();
+    // A simulation that crashes prints no summary.
+    let is_found = |seed| {
+        let text = text(&simulate(seed, &["--operations", "100", "--bug"]));
+        text.contains(" violations, ") && !text.contains(": 0 violations, ")
+    };
     assert!((1..=BUG_SEEDS).any(is_found), "queries that miss the latest change are not noticed");
 }

@@ -129,7 +129,7 @@ fn an_idle_agent_ends_and_holds_no_pipe_of_its_caller() {
 #[ignore = "long tier"]
 fn another_user_cannot_use_the_agent() {
     if !geteuid().is_root() {
-        return eprintln!("skipped: needs root");
+        return torchfs_skip::skip("needs root");
     }
     let host = AgentHost::new();
     let agent = host.json(&["agent", "start"]);

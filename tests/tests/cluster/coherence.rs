@@ -21,9 +21,7 @@ struct TwoMounts {
 
 impl TwoMounts {
     fn start() -> Option<TwoMounts> {
-        if !Path::new("/dev/fuse").exists() {
-            assert!(std::env::var_os("TORCHFS_REQUIRE_FUSE").is_none(), "/dev/fuse is required here and missing");
-            println!("skipped: no /dev/fuse");
+        if !torchfs_tests::fuse_or_skip() {
             return None;
         }
         let directory = tempfile::tempdir().expect("a directory");

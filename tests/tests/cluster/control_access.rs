@@ -14,7 +14,7 @@ const BERT: u32 = 4002;
 /// Both users may read `/data/both`, and Anna also `/data/anna`. Only root may search `/private` and read `/data/root`.
 fn mounted_for_all() -> Option<(Cluster, Mount)> {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: not root");
+        torchfs_skip::skip("not root");
         return None;
     }
     if !fuse_or_skip() {

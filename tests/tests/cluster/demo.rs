@@ -79,7 +79,7 @@ fn the_demo_reads_through_the_library_where_there_is_no_fuse() {
     // An empty /dev in a mount namespace of its own.
     let hide = ["unshare", "-m", "sh", "-c", "mount -t tmpfs tmpfs /dev && exec \"$@\"", "sh"];
     if run(Command::new(hide[0]).args(&hide[1..]).arg("true")).code != Some(0) {
-        println!("skipped: hiding /dev/fuse needs root");
+        torchfs_skip::skip("hiding /dev/fuse needs root");
         return;
     }
     let fixture = DemoFixture::new();

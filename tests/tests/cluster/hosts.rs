@@ -12,7 +12,7 @@ use torchfs_tests::{
 fn installed_or_skip(program: &str) -> bool {
     let is_installed = Command::new(program).arg("--version").output().is_ok();
     if !is_installed {
-        println!("skipped: {program} is not installed");
+        torchfs_skip::skip(&format!("{program} is not installed"));
     }
     is_installed
 }

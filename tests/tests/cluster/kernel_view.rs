@@ -181,7 +181,7 @@ fn tail_shows_lines_that_are_appended_to_a_large_file_at_rest() {
 #[ignore = "long tier"]
 fn a_file_that_is_mounted_elsewhere_stays_the_file() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may mount a file");
+        torchfs_skip::skip("only root may mount a file");
         return;
     }
     let Some((cluster, one)) = small_mounted_or_skip() else { return };

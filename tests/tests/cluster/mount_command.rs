@@ -27,7 +27,7 @@ fn sh(cluster: &Cluster, script: &str) -> String {
 
 fn cluster_or_skip() -> Option<Cluster> {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: not root");
+        torchfs_skip::skip("not root");
         return None;
     }
     fuse_or_skip().then(|| {
@@ -61,7 +61,7 @@ fn an_entry_of_fstab_is_mounted_once_and_found_by_its_type() {
 #[ignore = "long tier"]
 fn an_entry_of_fstab_is_mounted_without_a_helper_of_its_own() {
     if !Path::new("/sbin/mount.fuse3").exists() {
-        println!("skipped: no mount.fuse3");
+        torchfs_skip::skip("no mount.fuse3");
         return;
     }
     let Some(cluster) = cluster_or_skip() else { return };

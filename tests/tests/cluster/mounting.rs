@@ -88,7 +88,7 @@ fn the_kernel_reads_far_ahead_only_while_files_are_read_in_sequence() {
         let device = run(Command::new("mountpoint").arg("-d").arg(mount.path())).ok();
         let setting = format!("/sys/class/bdi/{}/read_ahead_kb", device.trim());
         if fs::File::options().write(true).open(&setting).is_err() {
-            return println!("skipped: no right to write {setting}");
+            return torchfs_skip::skip(&format!("no right to write {setting}"));
         }
         let kibibytes = || fs::read_to_string(&setting).expect("reads");
         wait_until("it is raised", || kibibytes() == "1024\n");

@@ -15,7 +15,7 @@ const SIDECAR: &[&str] = &["unshare", "--pid", "--fork", "--kill-child"];
 
 fn cluster_or_skip() -> Option<Cluster> {
     if run(Command::new("unshare").args(["--pid", "--mount", "--fork", "true"])).code != Some(0) {
-        println!("skipped: no right to make namespaces");
+        torchfs_skip::skip("no right to make namespaces");
         return None;
     }
     let cluster = fuse_or_skip().then(Cluster::start_small)?;

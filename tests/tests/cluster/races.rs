@@ -74,9 +74,7 @@ impl MetaStore for SlowMeta {
 
 /// A mount of a cluster in memory.
 async fn mounted() -> Option<(Arc<SlowMeta>, MountSession, tempfile::TempDir)> {
-    if !Path::new("/dev/fuse").exists() {
-        assert!(std::env::var_os("TORCHFS_REQUIRE_FUSE").is_none(), "/dev/fuse is required here and missing");
-        println!("skipped: no /dev/fuse");
+    if !torchfs_tests::fuse_or_skip() {
         return None;
     }
     let meta = Arc::new(SlowMeta {
@@ -135,7 +133,7 @@ async fn a_file_can_be_mapped_while_another_process_of_this_machine_commits_it()
 #[ignore = "long tier"]
 async fn o_creat_does_not_open_a_private_file_that_root_has_just_created_elsewhere() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: not root");
+        torchfs_skip::skip("not root");
         return;
     }
     let Some((_, mount, directory)) = mounted().await else { return };

@@ -442,9 +442,7 @@ fn the_library_behaves_like_a_local_directory() {
 #[test]
 #[ignore = "long tier"]
 fn two_mounts_behave_like_one_local_directory() {
-    if !Path::new("/dev/fuse").exists() {
-        assert!(std::env::var_os("TORCHFS_REQUIRE_FUSE").is_none(), "/dev/fuse is required here and missing");
-        println!("skipped: no /dev/fuse");
+    if !torchfs_tests::fuse_or_skip() {
         return;
     }
     let cluster = TestCluster::start();

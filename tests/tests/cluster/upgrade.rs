@@ -5,7 +5,8 @@
 //! archive lists its contents. `tests/compatibility` has the script that makes one.
 
 use std::fmt::Write as _;
-use std::process::Command;
+use std::io::Read;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::Client;
@@ -15,8 +16,34 @@ use torchfs_tests::{Cluster, ClusterOptions, Mount, binary, fuse_or_skip, run, w
 /// A cluster of the first format level.
 const FIXTURE: &str = "format-1-d9b5c61.tar.gz";
 
-/// A cluster with certificates. Its cache has all its files.
-const LAST_RELEASE: &str = "format-7-d3f96c7.tar.gz";
+/// A cluster with certificates. Its cache has all listed files.
+struct RecordedRelease {
+    archive: &'static str,
+    listing: &'static str,
+    cached_files: u64,
+}
+
+const RELEASE_0_1: RecordedRelease = RecordedRelease {
+    archive: "format-7-d3f96c7.tar.gz",
+    listing: include_str!("../../fixtures/format-7-d3f96c7.txt"),
+    cached_files: 18,
+};
+
+/// Also has an unpacked archive, a directory with write-back, and a lazy file that is not in the list.
+const RELEASE_0_2: RecordedRelease = RecordedRelease {
+    archive: "format-8-babc8cd3.tar.gz",
+    listing: include_str!("../../fixtures/format-8-babc8cd3.txt"),
+    cached_files: 24,
+};
+
+/// As in `make_fixture.py`.
+const ORIGIN_ADDR: &str = "127.252.0.1:7300";
+
+fn script(name: &str) -> Command {
+    let mut python = Command::new("python3");
+    python.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/compatibility")).arg("-B").arg(format!("scripts/{name}"));
+    python
+}
 
 fn cluster(fixture: &'static str) -> Cluster {
     let fixture = Some(fixture);
@@ -90,9 +117,29 @@ async fn everything_an_earlier_release_stored_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_the_last_release_stored_is_there() {
-    let mut cluster = cluster(LAST_RELEASE);
-    assert_whole(&mut cluster, include_str!("../../fixtures/format-7-d3f96c7.txt"), "mount-cache").await;
+#[ignore = "long tier"]
+async fn everything_that_0_1_stored_is_there() {
+    assert_release_is_whole(&mut cluster(RELEASE_0_1.archive), &RELEASE_0_1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_that_0_2_stored_is_there() {
+    let mut cluster = cluster(RELEASE_0_2.archive);
+    let mut origin = script("origin.py").arg(ORIGIN_ADDR).stdout(Stdio::piped()).spawn().expect("starts");
+    let listens = origin.stdout.as_mut().expect("a pipe").read_exact(&mut [0]);
+    let lazy = cluster.torchfs(["cat", "/lazy/object"]);
+    origin.kill().and_then(|()| origin.wait()).expect("ends");
+    listens.expect("the origin prints its URL");
+    assert_eq!(lazy.ok(), "at its origin");
+    cluster.torchfs(["rm", "-r", "/lazy"]).ok();
+
+    assert_release_is_whole(&mut cluster, &RELEASE_0_2).await;
+    let policy = cluster.torchfs(["policy", "get", "/queued"]).ok();
+    assert!(policy.contains("write-back is on"), "{policy}");
+}
+
+async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedRelease) {
+    assert_whole(cluster, release.listing, "mount-cache").await;
 
     let output = |args: &[&str]| cluster.torchfs(args).ok();
     assert!(output(&["stat", "--json", "/wide/below"]).contains("\"2+2\""));
@@ -106,19 +153,25 @@ async fn everything_the_last_release_stored_is_there() {
 
 #[test]
 #[ignore = "long tier"]
-fn the_cache_of_the_last_release_has_its_files_and_pins() {
-    if !fuse_or_skip() {
-        return;
+fn the_caches_of_the_releases_have_their_files_and_pins() {
+    if fuse_or_skip() {
+        [RELEASE_0_1, RELEASE_0_2].iter().for_each(assert_cache_is_whole);
     }
-    let cluster = cluster(LAST_RELEASE);
+}
+
+fn assert_cache_is_whole(release: &RecordedRelease) {
+    let cluster = cluster(release.archive);
     let mount = Mount::start(&cluster, "mount");
-    let listed = include_str!("../../fixtures/format-7-d3f96c7.txt").lines();
-    for (path, attributes) in listed.filter_map(|line| line[1..].split_once(": File ")) {
+    for (path, attributes) in release.listing.lines().filter_map(|line| line[1..].split_once(": File ")) {
         let content = std::fs::read(mount.join(path)).expect("reads");
         assert!(attributes.contains(&format!(" {:08x}", crc32c::crc32c(&content))), "{path}");
     }
     let cache = &mount.stats()["cache"];
-    assert_eq!((cache["files"].as_u64(), cache["storage_bytes"].as_u64()), (Some(18), Some(0)), "{cache}");
+    assert_eq!(
+        (cache["files"].as_u64(), cache["storage_bytes"].as_u64()),
+        (Some(release.cached_files), Some(0)),
+        "{cache}"
+    );
     wait_until("the pin covers the images", || {
         let pins = run(cluster.command(["pin", "--list", "--json"]).arg(mount.path())).ok();
         let pins: serde_json::Value = serde_json::from_str(&pins).expect("JSON");
@@ -128,11 +181,9 @@ fn the_cache_of_the_last_release_has_its_files_and_pins() {
 
 #[test]
 #[ignore = "long tier"]
-fn the_json_fields_of_the_last_release_are_there() {
+fn the_json_fields_of_the_releases_are_there() {
     if fuse_or_skip() {
-        let mut python = Command::new("python3");
-        python.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/compatibility"));
-        run(python.args(["-B", "scripts/json_fields.py"]).arg(binary()).arg("d3f96c7/json.txt")).ok();
+        run(script("json_fields.py").arg(binary()).args(["d3f96c7/json.txt", "babc8cd3/json.txt"])).ok();
     }
 }
 

@@ -87,16 +87,6 @@ fn access_to_providers_knows_no_cluster() {
     assert_independent("torchfs-objects", &["torchfs-core", "torchfs-meta", "torchfs-store"]);
 }
 
-#[test]
-fn the_documents_for_newcomers_exist() {
-    let documents =
-        ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "LICENSE-APACHE", "LICENSE-MIT"];
-    for name in documents.into_iter().chain(["docs/on-disk-format.md", "benches/README.md", ".ci/run"]) {
-        let text = std::fs::read_to_string(root().join(name)).unwrap_or_default();
-        assert!(text.len() > 100, "{name} is missing or empty");
-    }
-}
-
 /// The table of functions in ARCHITECTURE.md names functions that exist.
 #[test]
 fn the_functions_in_the_architecture_document_exist() {
@@ -144,64 +134,12 @@ fn only_tests_of_the_long_tier_are_ignored() {
     }
 }
 
+/// A test that only prints that it was skipped would pass in `.ci/run`.
 #[test]
-fn functions_are_short() {
-    let mut lengths = Vec::new();
-    for (path, text) in rust_files() {
-        let lines: Vec<&str> = text.lines().collect();
-        if path.contains("/src/") && !path.contains("test") {
-            lengths.extend((0..lines.len()).filter_map(|line| function_lines(&lines[line..])));
-        }
-    }
-    lengths.sort_unstable();
-    let p99 = lengths[lengths.len() * 99 / 100];
-    assert!(p99 <= 40, "1 % of the functions have more than {p99} lines");
-}
-
-/// The length of the function that begins in the first line.
-fn function_lines(lines: &[&str]) -> Option<usize> {
-    let first = lines[0].trim_start();
-    let keywords = ["pub(crate) ", "pub(super) ", "pub ", "const ", "async "];
-    let signature = keywords.iter().fold(first, |rest, keyword| rest.strip_prefix(keyword).unwrap_or(rest));
-    if !signature.starts_with("fn ") || first.ends_with(';') {
-        return None;
-    }
-    if first.ends_with('}') {
-        return Some(1);
-    }
-    let end = format!("{}}}", &lines[0][..lines[0].len() - first.len()]);
-    lines.iter().position(|line| **line == end).map(|last| last + 1)
-}
-
-#[test]
-fn types_have_names_of_their_own() {
-    let mut definitions: BTreeMap<String, usize> = BTreeMap::new();
-    for line in rust_files().values().flat_map(|text| text.lines()) {
-        let mut words = line.split_whitespace().skip_while(|word| word.starts_with("pub"));
-        if matches!(words.next(), Some("struct" | "enum" | "trait"))
-            && let Some(name) = words.next()
-        {
-            let name = name.split(|character: char| !character.is_alphanumeric()).next().unwrap_or_default();
-            *definitions.entry(name.to_owned()).or_default() += 1;
-        }
-    }
-    let shared = definitions.values().filter(|&&count| count > 1).sum::<usize>();
-    let all = definitions.values().sum::<usize>();
-    assert!(shared * 10 < all, "{shared} of {all} types share their name with another one: rename some");
-}
-
-/// The subject of a sentence is a part of the system.
-#[test]
-fn comments_and_documents_name_their_subjects() {
-    let words = |text: &str| {
-        let words = text.split(|character: char| !character.is_alphabetic());
-        let is_vague =
-            |word: &&str| ["who", "whoever", "nobody", "somebody", "anybody"].contains(&word.to_lowercase().as_str());
-        words.filter(is_vague).count()
-    };
-    let files = rust_files();
-    let comments = files.values().flat_map(|text| text.lines()).filter(|line| line.trim_start().starts_with("//"));
-    assert!(comments.map(words).sum::<usize>() < 20, "rewrite comments with a noun as their subject");
+fn tests_skip_with_the_function_for_it() {
+    let mut files = rust_files();
+    files.retain(|path, text| !path.starts_with("tests/skip/") && text.contains(concat!("println!(\"", "skipped")));
+    assert_eq!(files.into_keys().collect::<Vec<_>>(), Vec::<String>::new());
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn other_users_cannot_read_cluster_and_cache_files() {
 #[ignore = "long tier"]
 fn a_directory_of_another_user_is_refused_unless_they_called_sudo() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may give files to another user");
+        torchfs_skip::skip("only root may give files to another user");
         return;
     }
     let directory = tempfile::tempdir().expect("temporary directory");
@@ -145,7 +145,7 @@ fn put_mkdir_and_get_follow_the_umask() {
 #[test]
 fn get_reports_omitted_setuid_bits_and_devices() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may make devices");
+        torchfs_skip::skip("only root may make devices");
         return;
     }
     let fixture = CliFixture::start();
@@ -171,7 +171,7 @@ fn get_reports_omitted_setuid_bits_and_devices() {
 #[test]
 fn get_follows_no_device_links_of_other_users() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may give links to another user");
+        torchfs_skip::skip("only root may give links to another user");
         return;
     }
     let fixture = CliFixture::start();

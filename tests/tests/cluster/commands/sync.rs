@@ -217,7 +217,7 @@ fn a_dry_run_fails_where_the_real_one_would() {
 #[ignore = "long tier"]
 fn an_ordinary_user_updates_directories_that_are_read_only() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: not root");
+        torchfs_skip::skip("not root");
         return;
     }
     let fixture = CliFixture::start();
