@@ -241,7 +241,7 @@ fn write_advice(out: &mut impl Write, owner: &CacheOwner, small: &LatencyStats) 
     writeln!(
         out,
         "After `torchfs policy set DIR --write-back`, new small files wait only if a program syncs them. A crash then \
-         loses the last second of changes there: see docs/semantics.md"
+         loses the last second of changes there: see docs/write-back.md"
     )
 }
 

@@ -44,7 +44,7 @@ impl PeerLevels {
         self.missing.notified().await;
     }
 
-    /// Checks that a process of a peer supports the active level. Nodes of the first release report none.
+    /// Checks that a process of a peer supports the active level. Nodes of d9b5c61 report none.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] until the peer reports a sufficient level.

@@ -20,7 +20,7 @@ pub const COLLECT_INODES_MAX: usize = 256;
 const COLLECT_EXTENTS_MAX: usize = 2048;
 
 /// Maximum number of extents for [`InternalOp::Collect`](torchfs_protocol::meta::InternalOp::Collect). This operation
-/// removes each inode as a whole, as the first release did.
+/// removes each inode as a whole, as d9b5c61 did.
 const COLLECT_WHOLE_EXTENTS_MAX: usize = 16 * 1024;
 
 /// Commits a change. If a version is given, the file must have it.

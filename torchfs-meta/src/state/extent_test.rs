@@ -125,7 +125,7 @@ fn a_commit_at_both_ends_of_a_fragmented_file_rewrites_two_chunks() {
         tx.into_batch().changes.len()
     };
     assert!(records_written(2) <= 4, "{}", records_written(2));
-    // Nodes of the first release write the same records, and the state must not differ.
+    // Nodes of d9b5c61 write the same records, and the state must not differ.
     assert!(records_written(1) >= 20, "{}", records_written(1));
 }
 

@@ -92,7 +92,7 @@ impl MemoryStore {
         self.sends_proofs.store(sends_proofs, Ordering::Relaxed);
     }
 
-    /// Removes all block hashes and ends proofs, as if the node were of the first release.
+    /// Removes all block hashes and ends proofs, as if the node were of d9b5c61.
     pub fn remove_block_hashes(&self) {
         self.set_sends_proofs(false);
         self.shards.lock().values_mut().for_each(|held| held.block_hashes = Bytes::new());
