@@ -32,8 +32,8 @@ impl Consensus {
         &self.reports
     }
 
-    /// The highest format level that every metadata node supports. A node that does not answer counts as one of the
-    /// first release.
+    /// The highest format level that every metadata node supports. A node that does not answer counts as one of
+    /// d9b5c61.
     #[must_use]
     pub fn common_format_level(&self) -> u32 {
         self.reports.common_format_level(self.peers.others())
