@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,25 @@ class RecordedMount(Mount):
     def final(self):
         """The order of each epoch that counts in the end: the last one announced for it."""
         return {header["epoch"]: entries for header, entries in self.orders}
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    return refuse_skip((yield))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report():
+    return refuse_skip((yield))
+
+
+def refuse_skip(report):
+    """With TORCHFS_REQUIRE_ALL=1, a test or module fails instead of being skipped."""
+    if report.skipped and os.environ.get("TORCHFS_REQUIRE_ALL") == "1":
+        # pytest reports an expected failure as a skip, and would not count it with this attribute.
+        reason = vars(report).pop("wasxfail") if hasattr(report, "wasxfail") else report.longrepr[2]
+        report.outcome, report.longrepr = "failed", f"TORCHFS_REQUIRE_ALL=1 allows no skip: {reason}"
+    return report
 
 
 @pytest.fixture(autouse=True)

@@ -35,8 +35,7 @@ def point(cluster, tmp_path_factory):
 @pytest.fixture
 def mount(point):
     """A mount that takes orders."""
-    if not os.path.exists(os.path.join(point, ".torchfs", "schedule")):
-        pytest.skip("this TorchFS takes no orders: .torchfs/schedule is missing")
+    assert os.path.exists(os.path.join(point, ".torchfs", "schedule"))
     found = torchfs.find_mount(point)
     found.forget()
     # As in a new process, which knows nothing of what was announced.
