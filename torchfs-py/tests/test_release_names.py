@@ -1,15 +1,16 @@
-"""The public names of the last release exist, and accept the calls that they accepted."""
+"""The public names of all releases exist, and accept the calls that they accepted."""
 
 import functools
 import importlib
 import inspect
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-LISTED = Path(__file__).parents[2] / "tests/compatibility/d3f96c7/python.jsonl"
-NAMES = [json.loads(line) for line in LISTED.read_text().splitlines()]
+LISTS = [Path(__file__).parents[2] / f"tests/compatibility/{release}/python.jsonl" for release in ("d3f96c7", "babc8cd3")]
+NAMES = [json.loads(line) for line in sorted({line for listed in LISTS for line in listed.read_text().splitlines()})]
 
 
 @pytest.mark.parametrize(("module", "name", "parameters"), NAMES, ids=[f"{module}.{name}" for module, name, _ in NAMES])
@@ -20,14 +21,17 @@ def test_name_works(module, name, parameters):
     signature = inspect.signature(value)
     positional = [name for name, kind, _ in parameters if kind == "POSITIONAL_OR_KEYWORD"]
     keywords = {name: name for name, kind, _ in parameters if kind == "KEYWORD_ONLY"}
+    # Further arguments are still accepted.
+    variadic = {kind for _, kind, _ in parameters if kind.startswith("VAR_")}
+    assert variadic <= {parameter.kind.name for parameter in signature.parameters.values()}
     # Each argument reaches the parameter of its name, by position and by keyword.
     everything = {**{name: name for name in positional}, **keywords}
     assert signature.bind(*positional, **keywords).arguments == everything
     assert signature.bind(**everything).arguments == everything
     # No further argument is required, and the others have the same default.
-    signature.bind(**{name: name for name, _, default in parameters if default is None})
+    signature.bind(**{name: name for name, _, default in parameters if default is None and name in everything})
     defaults = {name: default for name, _, default in parameters if default is not None}
-    assert {name: repr(signature.parameters[name].default) for name in defaults} == defaults
+    assert {name: re.sub(r" at 0x\w+", "", repr(signature.parameters[name].default)) for name in defaults} == defaults
 
 
 def test_attributes_of_instances(mount, train):

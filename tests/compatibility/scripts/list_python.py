@@ -10,6 +10,7 @@ import importlib
 import inspect
 import json
 import pkgutil
+import re
 from collections.abc import Iterator
 from types import ModuleType
 
@@ -24,21 +25,30 @@ def defined_names(module: ModuleType) -> Iterator[str]:
             yield node.name
         elif isinstance(node, ast.Assign):
             yield from (target.id for target in node.targets if isinstance(target, ast.Name))
+        elif isinstance(node, ast.If):
+            # `from module import name as name` exports a name that is imported at its first use.
+            yield from (each.name for each in ast.walk(node) if isinstance(each, ast.alias) and each.name == each.asname)
 
 
 def is_public(name: str) -> bool:
     return not name.startswith("_") or name in ("__version__", "__len__", "__iter__", "__getitem__", "__enter__", "__exit__")
 
 
+def default_text(parameter: inspect.Parameter) -> str | None:
+    """Without addresses, which differ in each run."""
+    return None if parameter.default is parameter.empty else re.sub(r" at 0x\w+", "", repr(parameter.default))
+
+
 def describe(module: str, name: str, value: object) -> None:
-    has_signature = inspect.isroutine(value) or inspect.isclass(value) and not issubclass(value, BaseException)
+    is_function = inspect.isfunction(value) or inspect.ismethod(value)
+    has_signature = is_function or inspect.isclass(value) and not issubclass(value, BaseException)
     parameters = inspect.signature(value).parameters.values() if has_signature else None
-    listed = parameters and [[p.name, p.kind.name, None if p.default is p.empty else repr(p.default)] for p in parameters]
+    listed = parameters and [[p.name, p.kind.name, default_text(p)] for p in parameters]
     print(json.dumps([module, name, list(listed) if has_signature else None]))
 
 
 def main() -> None:
-    names = ["torchfs", *(f"torchfs.{found.name}" for found in pkgutil.iter_modules(torchfs.__path__))]
+    names = ["torchfs", *(f"torchfs.{found.name}" for found in pkgutil.iter_modules(torchfs.__path__) if is_public(found.name))]
     for module in map(importlib.import_module, names):
         for name in sorted(filter(is_public, set(defined_names(module)))):
             value = getattr(module, name)
@@ -46,6 +56,9 @@ def main() -> None:
             if inspect.isclass(value) and value.__module__ == module.__name__:
                 for member in sorted(filter(is_public, vars(value))):
                     describe(module.__name__, f"{name}.{member}", getattr(value, member))
+                # A metaclass hides the parameters of the class.
+                if "__call__" in vars(type(value)) and type(value) is not type and "__init__" in vars(value):
+                    describe(module.__name__, f"{name}.__init__", value.__init__)
 
 
 if __name__ == "__main__":
