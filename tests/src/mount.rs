@@ -231,8 +231,12 @@ impl Mount {
     pub fn resident_bytes_peak(&self) -> u64 {
         let id = self.process.as_ref().expect("it runs").id();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("it runs");
-        let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-        kilobytes.and_then(|number| number.trim().parse::<u64>().ok()).expect("the kernel says") * 1024
+        let bytes = |field| {
+            let kilobytes = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
+            kilobytes.and_then(|number| number.trim().parse::<u64>().ok()).expect("the kernel says") * 1024
+        };
+        // The pages of the program itself, 50 MiB in a debug build, say nothing about its buffers.
+        bytes("VmHWM:") - bytes("RssFile:")
     }
 
     /// Unmounts with umount(8), and waits until the process ends successfully. Other tests start processes at the same
