@@ -68,7 +68,8 @@ class Crate:
             use = item["inner"].get("use")
             if use and use["is_glob"]:
                 yield from self.members(self.item(use["id"]))
-            elif use or item["name"]:
+            # An exported item that is hidden at its definition has no path.
+            elif str(use["id"]) in self.doc["paths"] if use else item["name"]:
                 yield (use["name"], use["id"]) if use else (item["name"], item["id"])
 
     def path(self, path: Json) -> str:

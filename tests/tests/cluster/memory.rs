@@ -11,8 +11,8 @@ const FILE_BYTES: usize = 256 << 20;
 
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Stripes in transit, 24 MiB of readahead, and a margin. A mount takes 55 to 110 MiB, and up to 250 MiB with an
-/// allocator that keeps freed memory.
+/// Stripes in transit, 24 MiB of readahead, and a margin. A mount takes 55 to 110 MiB, the more the busier the
+/// machine.
 const RESIDENT_BYTES_MAX: u64 = 128 << 20;
 
 #[test]
