@@ -26,6 +26,7 @@ UNCHECKED_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClon
 FOREIGN_PATHS = {
     "BoxStream": "futures::stream::BoxStream",
     "Deserialize": "serde::Deserialize",
+    "DeserializeOwned": "serde::de::DeserializeOwned",
     "JoinHandle": "tokio::task::JoinHandle",
     "Serialize": "serde::Serialize",
     "Stream": "futures::Stream",
@@ -34,7 +35,7 @@ MODULAR_CRATES = {"core": "std", "alloc": "std", "std": "std", "tokio": "tokio",
 NESTED_MODULES = {"atomic", "mpsc", "watch", "oneshot"}
 
 # Libraries that single modules of the workspace wrap. Of items with their types, only the names are checked.
-WRAPPED_CRATES = {"openraft", "rcgen", "rustls", "rustls_pki_types", "tarpc"}
+WRAPPED_CRATES = {"http", "openraft", "rcgen", "rustls", "rustls_pki_types", "tarpc"}
 
 
 def inner(item: Json) -> tuple[str, Json]:
@@ -68,8 +69,7 @@ class Crate:
             use = item["inner"].get("use")
             if use and use["is_glob"]:
                 yield from self.members(self.item(use["id"]))
-            # An exported item that is hidden at its definition has no path.
-            elif str(use["id"]) in self.doc["paths"] if use else item["name"]:
+            elif use or item["name"]:
                 yield (use["name"], use["id"]) if use else (item["name"], item["id"])
 
     def path(self, path: Json) -> str:
@@ -336,6 +336,9 @@ def main(files: list[str]) -> None:
         members = sorted(set(crate.members(module)))
         print(f"const _: () = {{ use {path}::{{{listed(sorted({name for name, _ in members}))}}}; }};")
         for name, id in members:
+            # The JSON has only the name of an item that is exported from a hidden module.
+            if str(id) not in crate.doc["paths"]:
+                continue
             origin = crate.origin(id)
             is_module = crate.doc["paths"][str(id)]["kind"] == "module"
             owner, item = definitions.get((*origin, is_module), (None, None))
