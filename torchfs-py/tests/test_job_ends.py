@@ -142,7 +142,8 @@ IN_WORKER = "with multiprocessing.get_context('spawn').Pool(1) as pool:\n    poo
 
 @pytest.mark.parametrize("losing", ["lose('data')\n", IN_WORKER], ids=["program", "worker"])
 def test_a_loss_fails_the_exit_after_all_other_handlers(job, losing):
-    done = job(losing, "import atexit; atexit.register(print, 'last handler'); import torchfs")
+    # A spawned worker runs these lines too.
+    done = job(losing, "import atexit\nif __name__ == '__main__': atexit.register(print, 'last handler')\nimport torchfs")
     assert (done.returncode, done.stdout) == (1, "last handler\n")
     assert "torchfs: error: files that this job has closed may not be stored" in done.stderr
 
