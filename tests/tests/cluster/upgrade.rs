@@ -21,12 +21,15 @@ struct RecordedRelease {
     archive: &'static str,
     listing: &'static str,
     cached_files: u64,
+    /// What `torchfs recover` shows before the inode of the unsaved write. Empty if the mount saved no name.
+    unsaved_name: &'static str,
 }
 
 const RELEASE_0_1: RecordedRelease = RecordedRelease {
     archive: "format-7-d3f96c7.tar.gz",
     listing: include_str!("../../fixtures/format-7-d3f96c7.txt"),
     cached_files: 18,
+    unsaved_name: "unsaved (",
 };
 
 /// Also has an unpacked archive, a directory with write-back, and a lazy file that is not in the list.
@@ -34,6 +37,7 @@ const RELEASE_0_2: RecordedRelease = RecordedRelease {
     archive: "format-8-babc8cd3.tar.gz",
     listing: include_str!("../../fixtures/format-8-babc8cd3.txt"),
     cached_files: 24,
+    unsaved_name: "",
 };
 
 /// As in `make_fixture.py`.
@@ -89,14 +93,14 @@ async fn label(client: &Client, attr: &Attr) -> String {
 }
 
 /// Compares all files with the list, stores the unsaved write of the cache, and restarts all nodes.
-async fn assert_whole(cluster: &mut Cluster, expected: &str, cache: &str) {
+async fn assert_whole(cluster: &mut Cluster, expected: &str, cache: &str, unsaved_name: &str) {
     let client = cluster.client_builder().connect().await.expect("connects");
     assert_eq!(list_tree(&client).await, expected);
 
     let in_cache = |args: &[&str]| run(cluster.command(args).arg("--cache-dir").arg(cluster.dir().join(cache))).ok();
     let unsaved = in_cache(&["recover"]);
     let ino = client.open("/scratch/unsaved").await.expect("opens").ino();
-    assert!(unsaved.contains(&format!("unsaved (inode {ino})")), "{unsaved}");
+    assert!(unsaved.contains(&format!("{unsaved_name}inode {ino}")), "{unsaved}");
     let id = unsaved.lines().nth(1).and_then(|line| line.split_whitespace().next()).expect("an id");
     in_cache(&["recover", "put", id]);
     assert_eq!(client.read_file("/scratch/unsaved").await.expect("reads"), "not stored anywhere".repeat(1000));
@@ -113,7 +117,8 @@ async fn assert_whole(cluster: &mut Cluster, expected: &str, cache: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
 async fn everything_an_earlier_release_stored_is_there() {
-    assert_whole(&mut cluster(FIXTURE), include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache").await;
+    assert_whole(&mut cluster(FIXTURE), include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache", "unsaved (")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,7 +144,7 @@ async fn everything_that_0_2_stored_is_there() {
 }
 
 async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedRelease) {
-    assert_whole(cluster, release.listing, "mount-cache").await;
+    assert_whole(cluster, release.listing, "mount-cache", release.unsaved_name).await;
 
     let output = |args: &[&str]| cluster.torchfs(args).ok();
     assert!(output(&["stat", "--json", "/wide/below"]).contains("\"2+2\""));
