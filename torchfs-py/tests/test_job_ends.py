@@ -194,7 +194,9 @@ sys.exit('nothing is queued')"""
         assert (done.returncode, done.stderr, torchfs.stats(point)["write_back"]["queued_changes"]) == (0, "", 0)
 
 
-def test_a_killed_mount_fails_the_exit(job, cluster, tmp_path):
+@pytest.mark.parametrize("local_first", [False, True])
+def test_a_killed_mount_fails_the_exit(job, cluster, tmp_path, local_first):
+    (local := tmp_path / "local").write_bytes(bytes(8))
     (point := tmp_path / "point").mkdir()
     mount = subprocess.Popen([BINARY, "mount", "--cache-dir", tmp_path / "cache", point], env=cluster.environment)
     try:
@@ -204,7 +206,7 @@ while not os.path.ismount({str(point)!r}):
 path = f'{point}{{DIRECTORY}}/tokens'
 with open(path, 'wb') as file:
     file.write(bytes(8))
-torchfs.token_records(path, 2, 'uint8')
+torchfs.token_records({[str(local)] * local_first} + [path], 2, 'uint8')
 os.kill({mount.pid}, signal.SIGKILL)
 while not error_of(os.statvfs, {str(point)!r}):
     time.sleep(0.05)"""

@@ -114,10 +114,11 @@ def listed_versions(agent: Agent, paths: Iterable[str]) -> dict[str, IndexedFile
     return found
 
 
-def note_mount(files: Iterable[str]) -> None:
-    """Makes the end of the program sync the mount that holds the first local one of `files`."""
-    if local := next((file for file in files if not is_url(file)), None):
-        find_mount(local)
+def note_mounts(files: Iterable[str]) -> None:
+    """Makes the end of the program sync the mounts that hold `files`. One file stands for its directory."""
+    for file in {file.rpartition("/")[0]: file for file in files}.values():
+        if not is_url(file):
+            find_mount(file)
 
 
 def add_checksums(files: Sequence[tuple[str, IndexedFile]]) -> None:

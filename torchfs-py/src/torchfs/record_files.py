@@ -17,7 +17,7 @@ from torchfs._indexed_files import (
     current_version,
     file_version,
     listed_versions,
-    note_mount,
+    note_mounts,
     read_indexed,
 )
 from torchfs._urls import is_url, path_of
@@ -55,7 +55,7 @@ def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list
     # A file that is named twice has one version.
     versions = dict(found)
     add_checksums(list(versions.items()))
-    note_mount(versions)
+    note_mounts(versions)
     return [(path, versions[path]) for path, _ in found]
 
 

@@ -10,7 +10,7 @@ from operator import index
 from typing import Any, NamedTuple
 
 from torchfs._agent import agent_for
-from torchfs._indexed_files import IndexedFile, add_checksums, file_version, listed_versions, note_mount, read_indexed
+from torchfs._indexed_files import IndexedFile, add_checksums, file_version, listed_versions, note_mounts, read_indexed
 from torchfs._urls import is_url, url_of
 from torchfs.batches import ReadsBatches
 from torchfs.mount import PathLike
@@ -66,7 +66,7 @@ class RecordIndex(Sequence[Record]):
 
     def _take_versions(self, known: dict[str, IndexedFile]) -> None:
         """Files that are not `known` count as they are now. An index may be made before its files, or on another machine."""
-        note_mount(self.files)
+        note_mounts(self.files)
         # By the numbers of the files.
         self._versions = {number: known[file] for number, file in enumerate(self.files) if file in known}
         others = [(number, file) for number, file in enumerate(self.files) if file not in known]
