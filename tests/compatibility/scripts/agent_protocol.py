@@ -152,7 +152,7 @@ def check(client: AgentClient, listed: str) -> None:
 def main(program: str, listed: str | None = None) -> None:
     # The path of a socket has at most 107 bytes.
     with tempfile.TemporaryDirectory(dir="/tmp") as directory, Cluster(program, Path(directory), metas=1, stores=3) as cluster:
-        cluster.env.update(TORCHFS_AGENT_DIR=directory, TORCHFS_CACHE_DIR=str(cluster.cache), TORCHFS_AGENT_IDLE="60s")
+        cluster.env["TORCHFS_CACHE_DIR"] = str(cluster.cache)
         cluster.start()
         source = cluster.directory / "source"
         source.mkdir()

@@ -49,7 +49,6 @@ def run_job(cluster: Cluster, python: str, *, package: Release, agent: Release, 
         "TORCHFS_BIN": installed.program,
         "TORCHFS_AGENT_DIR": str(directory),
         "TORCHFS_CACHE_DIR": str(directory / "cache"),
-        "TORCHFS_AGENT_IDLE": "60s",
         "PYTHONPATH": f"{package.package}/src:{package.package}/tests/metadata",
     }
 
