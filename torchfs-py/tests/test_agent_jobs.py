@@ -46,7 +46,8 @@ def test_jobs_share_an_agent_only_if_they_have_the_same_keys(own):
 
 def test_the_next_job_works_at_once_after_the_token_of_the_last_was_revoked(own, tmp_path):
     def tokens():
-        return {token["id"] for token in json.loads(command("token", "ls", "--json"))["tokens"]}
+        # The tokens of the storage nodes appear when those renew their first certificates.
+        return {token["id"] for token in json.loads(command("token", "ls", "--json"))["tokens"] if token["grant"] == "client"}
 
     def job(credentials):
         before = tokens()
