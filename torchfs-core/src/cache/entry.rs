@@ -34,7 +34,7 @@ pub(super) struct CacheEntry {
 pub(super) struct EntryState {
     /// Whether there is a file on the disk, with content or without.
     pub has_file: bool,
-    /// Whether fetched bytes first stay in [memory](super::write_back).
+    /// Whether fetched bytes first stay in [memory](super::delayed_writes).
     pub is_written_later: bool,
     /// The tick of the latest open.
     pub opened: u64,

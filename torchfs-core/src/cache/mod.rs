@@ -52,6 +52,7 @@ mod budget;
 mod builder;
 mod cached_file;
 mod chunks;
+mod delayed_writes;
 mod descriptors;
 mod disk;
 mod entry;
@@ -73,7 +74,6 @@ mod reading;
 mod room;
 mod stream;
 mod warm;
-mod write_back;
 mod writers;
 
 #[doc(hidden)]
@@ -103,6 +103,7 @@ use crate::policy::prefetch::{FORESEEN_BYTES_MAX, Prefetch};
 use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident};
 use async_trait::async_trait;
 use bytes::Bytes;
+use delayed_writes::DelayedWrites;
 use descriptors::Descriptors;
 use disk::Disk;
 use entry::CacheEntry;
@@ -122,7 +123,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tokio::sync::Semaphore;
 use warm::Warmings;
-use write_back::WriteBack;
 use writers::Writers;
 
 /// Unit of eviction and of checksums. Part of the index format.
@@ -225,7 +225,7 @@ struct Shared {
     /// Bounds the bytes that readers have received and that are not on the disk yet.
     unwritten: Arc<Semaphore>,
     writers: Arc<Writers>,
-    write_back: WriteBack,
+    delayed_writes: DelayedWrites,
     /// Held while disk space is reserved.
     making_room: Mutex<()>,
     /// When a writer last found the disk full.
@@ -341,7 +341,7 @@ impl Cache {
             counters: Counters::default(),
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
             writers: Arc::default(),
-            write_back: WriteBack::new(limit_bytes, buffers.budget.clone()),
+            delayed_writes: DelayedWrites::new(limit_bytes, buffers.budget.clone()),
             buffers,
             making_room: Mutex::default(),
             writer_starved: Mutex::default(),

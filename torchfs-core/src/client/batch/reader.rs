@@ -4,8 +4,8 @@
 
 use crate::cache::{ByteSource, CachedFile};
 use crate::client::Client;
-use crate::client::records::PrefetchedRecord;
-use crate::client::source_file::{BatchFile, fetch_ranges};
+use crate::client::batch::file::{BatchFile, fetch_ranges};
+use crate::client::orders::records::PrefetchedRecord;
 use crate::content::StoredVersion;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -198,7 +198,7 @@ impl LocatedEntry {
         let (cache, file) = (client.inner.cache.as_ref(), self.file.file);
         let cached = match self.source {
             EntrySource::WholeFile => cache.and_then(|cache| {
-                client.inner.catalogs.note_version(file.key);
+                client.inner.orders.catalogs.note_version(file.key);
                 cache.opened(file)
             }),
             EntrySource::Range if self.range.is_empty() => None,

@@ -2,7 +2,7 @@
 
 use super::{ClientRig, open_or_create, pattern};
 use crate::cache::Cache;
-use crate::client::recovery_store::RangeLocation;
+use crate::client::recovery::record::RangeLocation;
 use crate::client::{Client, UnsavedWrite, damaged_records, unsaved_writes};
 use crate::error::ErrorKind;
 use crate::ids::{InodeId, StripeId};

@@ -2,7 +2,7 @@
 
 use super::{ClientRig, pattern};
 use crate::cache::Cache;
-use crate::client::overlay::PieceSource;
+use crate::client::writing::overlay::PieceSource;
 use crate::client::{Client, File, unsaved_writes};
 use crate::error::ErrorKind;
 use crate::shard::fault::Fault;
@@ -40,7 +40,7 @@ async fn a_writer_that_is_faster_than_the_cluster_needs_no_staging_file() {
     write(&file, &data, 0..data.len(), 700_001).await;
     assert!(file.read_at(0, data.len()).await.expect("read") == data);
     file.commit().await.expect("committed");
-    assert!(!client.inner.staging.has_file());
+    assert!(!client.inner.writing.staging.has_file());
     assert!(!file.open.state().sequential.has_block(), "an idle file holds no memory");
     assert_eq!(client.meta().open(file.ino()).await.expect("opened").1.extents.len(), 7);
     assert!(rig.client().await.read_file("/a").await.expect("read") == data);
@@ -90,9 +90,9 @@ async fn files_that_are_written_at_once_spill_when_memory_is_short() {
     for number in 0..5 {
         files.push(client.create(format!("/{number}")).await.expect("created"));
         write(&files[number], &data, 0..15 * MIB, MIB).await;
-        assert!(number > 2 || !client.inner.staging.has_file(), "{number} files fit");
+        assert!(number > 2 || !client.inner.writing.staging.has_file(), "{number} files fit");
     }
-    assert!(client.inner.staging.has_file());
+    assert!(client.inner.writing.staging.has_file());
     for (number, file) in files.iter().enumerate() {
         write(file, &data, 15 * MIB..data.len(), MIB).await;
         file.commit().await.expect("committed");

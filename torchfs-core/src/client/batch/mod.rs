@@ -1,0 +1,196 @@
+//! Reads many files or byte ranges at once: [`Client::read_batch`], [`Client::open_batch`], [`FileSnapshot`].
+//!
+//! All paths are resolved first, each to one version. Whole files pass through the cache and count for announced orders.
+//! Ranges come from prefetched records or the cache if they are there. Otherwise exactly their bytes are fetched.
+
+pub(super) mod file;
+mod reader;
+mod resolver;
+
+pub use reader::{BatchPart, BatchReader};
+
+use super::{Client, File};
+use crate::cache::CachedFile;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::FileKey;
+use crate::meta::Attr;
+use crate::namespace::shown;
+use crate::policy::DataFile;
+use crate::waits::note_read;
+use bytes::Bytes;
+use file::{BatchFile, LOOKUPS_AT_A_TIME};
+use futures::{FutureExt, StreamExt, stream};
+use reader::{EntrySource, LocatedEntry};
+use resolver::BatchResolver;
+use rustc_hash::FxHashMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+/// A file, or a byte range of one, in a batch.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchEntry<'a> {
+    path: &'a [u8],
+    offset: i64,
+    len: u64,
+    expected: Option<DataFile>,
+}
+
+impl<'a> BatchEntry<'a> {
+    /// A whole file.
+    #[must_use]
+    pub fn file(path: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        BatchEntry::range(path, 0, u64::MAX)
+    }
+
+    /// Up to `len` bytes at `offset`. A negative offset counts from the end. The range is cut at the end of the file.
+    #[must_use]
+    pub fn range(path: &'a (impl AsRef<[u8]> + ?Sized), offset: i64, len: u64) -> Self {
+        BatchEntry { path: path.as_ref(), offset, len, expected: None }
+    }
+
+    /// Fails the entry with `Stale` unless its path names this version of a file, which has `size` bytes. An index of
+    /// ranges needs that. The size guards against equal numbers in another cluster.
+    #[must_use]
+    pub fn of_version(self, key: FileKey, size: u64) -> Self {
+        BatchEntry { expected: Some(DataFile { key, bytes: size }), ..self }
+    }
+}
+
+/// The part of a requested range that lies within a file of `size` bytes.
+fn within(size: u64, offset: i64, len: u64) -> Range<u64> {
+    let start = u64::try_from(offset).map_or_else(|_| size.saturating_sub(offset.unsigned_abs()), |at| at.min(size));
+    start..start.saturating_add(len).min(size)
+}
+
+impl Client {
+    /// Reads many files or byte ranges, with a result for each. All ranges of one path are of one version. Uncommitted
+    /// writes are not read.
+    ///
+    /// Files of an [announced order](Client::announce) and [announced records](Client::announce_records) usually need no
+    /// request. Other ranges share a few requests for each storage node.
+    ///
+    /// ```
+    /// use torchfs_core::{BatchEntry, Client, ErrorKind};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> torchfs_core::Result<()> {
+    /// # let client = Client::in_memory().await?;
+    /// client.write_file("/labels", "cat dog cow").await?;
+    /// let entries = [BatchEntry::file("/labels"), BatchEntry::range("/labels", 4, 3), BatchEntry::file("/missing")];
+    /// let results = client.read_batch(&entries).await;
+    /// assert_eq!(results[0].clone()?, "cat dog cow");
+    /// assert_eq!(results[1].clone()?, "dog");
+    /// assert!(results[2].as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn read_batch(&self, entries: &[BatchEntry<'_>]) -> Vec<Result<Bytes>> {
+        self.open_batch(entries).await.read_to_end().await
+    }
+
+    /// As [`Client::read_batch`], for batches of any size: the result knows all lengths, and returns the bytes in parts.
+    pub async fn open_batch(&self, entries: &[BatchEntry<'_>]) -> BatchReader {
+        note_read();
+        let (mut numbers, mut paths) = (FxHashMap::default(), Vec::new());
+        let mut number_of = |path| {
+            *numbers.entry(path).or_insert_with(|| {
+                paths.push(path);
+                paths.len() - 1
+            })
+        };
+        let numbers: Vec<usize> = entries.iter().map(|entry| number_of(entry.path)).collect();
+        let files = self.find_sources(&paths).await;
+        if let Some(cache) = &self.inner.cache {
+            cache.note_traffic(self.traffic());
+        }
+        let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
+            let file = files[number].clone()?;
+            if entry.expected.is_some_and(|expected| expected != file.file) {
+                return Err(Error::new(ErrorKind::Stale, "the file has another version now")).context(|| file.shown());
+            }
+            let range = within(file.file.bytes, entry.offset, entry.len);
+            let source = match self.inner.orders.records.take(file.file.key, &range) {
+                Some(record) => EntrySource::Record(record),
+                None if range == (0..file.file.bytes) => EntrySource::WholeFile,
+                None => EntrySource::Range,
+            };
+            Ok(LocatedEntry { file, range, source })
+        };
+        let located = entries.iter().zip(numbers).map(locate).collect();
+        self.inner.orders.records.prefetch();
+        BatchReader::new(self.clone(), located)
+    }
+
+    async fn find_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
+        // While metadata does not answer, each path would wait for its own deadline.
+        let outage = OnceLock::<Error>::new();
+        let resolver = BatchResolver::new(self.namespace(), paths);
+        let find = |path| {
+            let (outage, resolver) = (&outage, &resolver);
+            async move {
+                let found = match outage.get() {
+                    Some(error) => Err(error.clone()),
+                    None => self.find_source(resolver, path).await,
+                };
+                if let Some(error) = found.as_ref().err().filter(|error| error.kind().is_transient()) {
+                    outage.get_or_init(|| error.clone());
+                }
+                found.context(|| shown(path))
+            }
+        };
+        let finding: Vec<_> = paths.iter().map(|&path| find(path).boxed()).collect();
+        stream::iter(finding).buffered(LOOKUPS_AT_A_TIME).collect().await
+    }
+
+    async fn find_source(&self, resolver: &BatchResolver<'_>, path: &[u8]) -> Result<Arc<BatchFile>> {
+        let found = BatchFile::found(path, resolver.resolve(path).await?)?;
+        // The extents of a large file are long, and an order of records has them already.
+        match self.inner.orders.records.source(found.file) {
+            Some(known) => Ok(known),
+            None => Ok(Arc::new(found.open(self.content()).await?)),
+        }
+    }
+
+    /// Opens the current version of a file for reading. Unlike a [`File`], the result never moves to a newer version.
+    ///
+    /// # Errors
+    /// As [`Client::open`].
+    pub async fn open_snapshot(&self, path: impl AsRef<[u8]>) -> Result<FileSnapshot> {
+        let path = path.as_ref();
+        let open = self.open(path).await?;
+        let content = open.latest();
+        let (attr, cached) = (content.attr.clone(), open.cache_entry(&content));
+        Ok(FileSnapshot { attr, cached, file: Arc::new(BatchFile::with_content(path.into(), content)), open })
+    }
+}
+
+/// One version of a file, open for reading. After the file was replaced, the version stays readable for at least ten
+/// minutes. Then reads may fail with `Stale`.
+#[derive(Clone, Debug)]
+pub struct FileSnapshot {
+    attr: Attr,
+    file: Arc<BatchFile>,
+    cached: Option<Arc<CachedFile>>,
+    /// Keeps a removed file in the cluster.
+    open: File,
+}
+
+impl FileSnapshot {
+    /// The attributes of this version.
+    #[must_use]
+    pub fn attr(&self) -> &Attr {
+        &self.attr
+    }
+
+    /// Reads ranges, each with an offset and a length as in [`BatchEntry::range`]. A single range passes through the cache,
+    /// which reads ahead of a sequential reader. Of several ranges, only their own bytes are fetched.
+    #[must_use]
+    pub fn open_batch(&self, ranges: &[(i64, u64)]) -> BatchReader {
+        note_read();
+        let cached = self.cached.clone().filter(|_| ranges.len() == 1);
+        let locate = |&(offset, len): &(i64, u64)| {
+            let source = cached.clone().map_or(EntrySource::Range, EntrySource::Cache);
+            Ok(LocatedEntry { file: self.file.clone(), range: within(self.attr.size, offset, len), source })
+        };
+        BatchReader::new(self.open.client.clone(), ranges.iter().map(locate).collect())
+    }
+}

@@ -1,0 +1,280 @@
+//! [`ClientBuilder`]: the settings of a client, and the assembly of its parts.
+
+use super::connection::{ClusterConnection, introduction};
+use super::files::reporter::OpenFileReporter;
+use super::lazy::filler::Filler;
+use super::orders::Orders;
+use super::orders::catalog::Catalogs;
+use super::orders::pins::PinManager;
+use super::recovery::store::RecoveryStore;
+use super::writing::Writing;
+use super::writing::staging::{self, Staging};
+use super::{Client, FileCreator, Inner};
+use crate::cache::{Cache, CacheBuilder, PinnedPath, READ_BUFFER_BYTES_DEFAULT, ReadBuffers};
+use crate::content::{FillPolicy, OriginParts, RangeReader};
+use crate::error::{Context, Result};
+use crate::ids::{ClusterId, InodeId};
+use crate::meta::{MetaStore, Subdirectory};
+use crate::namespace::{Namespace, shown};
+use crate::observe::{Observed, RequestCounters};
+use crate::patience::Patience;
+use crate::rpc::{ClientCredentials, PeerKind, StorePool};
+use crate::security::{Encryption, Keyring};
+use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
+use crate::shard::ShardStores;
+use crate::stripe::StripeIo;
+use crate::waits::WaitCause;
+use parking_lot::Mutex;
+use std::sync::{Arc, Once, OnceLock};
+use std::time::Duration;
+use torchfs_objects::Access;
+
+/// Default umask: only the owner may write.
+const UMASK_DEFAULT: u32 = 0o022;
+
+/// Settings of a connection. Only the metadata addresses are required.
+#[derive(Debug, Default)]
+pub struct ClientBuilder {
+    metas: Vec<String>,
+    directory: Option<Vec<u8>>,
+    cache: Option<CacheBuilder>,
+    read_buffer_bytes: Option<u64>,
+    owner: Option<(u32, u32)>,
+    report_interval: Option<Duration>,
+    umask: Option<u32>,
+    patience: Patience,
+    keyring: Option<Keyring>,
+    encryption: Encryption,
+    kind: Option<PeerKind>,
+    is_unlisted: bool,
+    is_without_metadata_cache: bool,
+    origin_access: Access,
+}
+
+impl ClientBuilder {
+    /// Addresses of metadata nodes, `host:port`. One reachable node is enough.
+    #[must_use]
+    pub fn metadata_addrs<S: Into<String>>(mut self, addrs: impl IntoIterator<Item = S>) -> Self {
+        self.metas.extend(addrs.into_iter().map(Into::into));
+        self
+    }
+
+    /// Uses this directory as the root: paths begin there, and nothing outside it can be reached.
+    #[must_use]
+    pub fn directory(mut self, path: impl Into<Vec<u8>>) -> Self {
+        self.directory = Some(path.into());
+        self
+    }
+
+    /// Caches what was read, and saves writes that could not be committed (see [`unsaved_writes`](super::unsaved_writes)). The
+    /// limit of the cache applies to each of the two.
+    ///
+    /// Several clients may share a cache directory. Each keeps to its own limit, and copies files that another client
+    /// has instead of fetching them.
+    ///
+    /// Without a cache, writes are staged in the system's temporary directory, and none is saved.
+    #[must_use]
+    pub fn cache(mut self, cache: CacheBuilder) -> Self {
+        self.cache = Some(cache);
+        self
+    }
+
+    /// Limits the memory for the readahead of all files, with or without a cache: see
+    /// [`CacheBuilder::read_buffer_bytes`]. Default: 256 MiB.
+    #[must_use]
+    pub fn read_buffer_bytes(mut self, bytes: u64) -> Self {
+        self.read_buffer_bytes = Some(bytes);
+        self
+    }
+
+    /// Owner of files and directories that this client creates by path. Default: the effective ids of the process.
+    #[must_use]
+    pub fn owner(mut self, uid: u32, gid: u32) -> Self {
+        self.owner = Some((uid, gid));
+        self
+    }
+
+    /// Interval between reports of open files to metadata. A reported file survives the removal of its last name.
+    /// Default: one minute.
+    #[must_use]
+    pub fn report_interval(mut self, interval: Duration) -> Self {
+        self.report_interval = Some(interval);
+        self
+    }
+
+    /// Time that operations wait for a cluster that does not answer; [`Duration::MAX`] waits without limit. By default
+    /// each request fails at its own deadline, the longest of which is 30 seconds.
+    #[must_use]
+    pub fn patience(mut self, limit: Duration) -> Self {
+        self.patience = Patience::new(limit);
+        self
+    }
+
+    /// Permission bits that new files and directories do not get, like umask(2). Default: 022. It applies to creation
+    /// by path and to copies of trees, not to [`Vfs::create_inode`](super::Vfs::create_inode).
+    #[must_use]
+    pub fn umask(mut self, umask: u32) -> Self {
+        self.umask = Some(umask);
+        self
+    }
+
+    /// Sets where to find the credentials for the cluster. Default: [`Keyring::of_user`].
+    #[must_use]
+    pub fn keyring(mut self, keyring: Keyring) -> Self {
+        self.keyring = Some(keyring);
+        self
+    }
+
+    /// Sets which connections are encrypted. By default the nodes decide: they encrypt connections between machines.
+    #[must_use]
+    pub fn encryption(mut self, encryption: Encryption) -> Self {
+        self.encryption = encryption;
+        self
+    }
+
+    /// Sets what `torchfs status` calls this client. Default: the name of the program.
+    #[must_use]
+    pub fn listed_as(mut self, kind: PeerKind) -> Self {
+        self.kind = Some(kind);
+        self.is_unlisted = false;
+        self
+    }
+
+    /// Leaves this client out of `torchfs status`.
+    #[must_use]
+    pub fn unlisted(mut self) -> Self {
+        self.is_unlisted = true;
+        self
+    }
+
+    /// Keeps [`Client::announce`] from [caching metadata](Namespace::cache_metadata). Other clients then never wait for
+    /// this one, and it shows no outdated files while no metadata leader answers. Each open costs two requests.
+    #[must_use]
+    pub fn without_metadata_cache(mut self) -> Self {
+        self.is_without_metadata_cache = true;
+        self
+    }
+
+    /// Sets the credentials for the origins of lazily imported files. The endpoint, region and account are those of
+    /// the import. Default: the environment variables and profiles of this process, but not the role of its instance.
+    #[must_use]
+    pub fn origin_access(mut self, access: Access) -> Self {
+        self.origin_access = access;
+        self
+    }
+
+    /// Connects.
+    ///
+    /// # Errors
+    /// - `PermissionDenied` without credentials for the cluster
+    /// - `InvalidInput` for missing or malformed addresses
+    /// - `Protocol` if the peer is not TorchFS
+    /// - `Unavailable` if no node answers or no leader is found within the deadline
+    /// - `NotFound` or `NotDirectory` for [`ClientBuilder::directory`]
+    pub async fn connect(mut self) -> Result<Client> {
+        let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
+        let logged = Once::new();
+        let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
+        let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
+        let connect = || async {
+            let connected = credentials.connect(introduction.clone()).await;
+            connected.inspect_err(|error| {
+                if self.patience.repeats_after(error) {
+                    logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
+                }
+            })
+        };
+        let meta = self.patience.repeat(WaitCause::Metadata, connect).await;
+        let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
+        if logged.is_completed() {
+            tracing::warn!("the cluster answers now");
+        }
+        let meta = Arc::new(meta.with_patience(self.patience.clone()));
+        let connection = ClusterConnection::start(meta.clone(), credentials).await;
+        let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
+        self.build(meta, stores, Some(connection)).await
+    }
+
+    /// Builds a client over the given stores instead of a network, for tests, simulations and other back ends.
+    ///
+    /// # Errors
+    /// If the cache directory cannot be used.
+    pub async fn build_with(self, meta: Arc<dyn MetaStore>, stores: Arc<dyn ShardStores>) -> Result<Client> {
+        self.build(meta, stores, None).await
+    }
+
+    async fn build(
+        self,
+        meta: Arc<dyn MetaStore>,
+        stores: Arc<dyn ShardStores>,
+        connection: Option<ClusterConnection>,
+    ) -> Result<Client> {
+        let requests = Arc::new(RequestCounters::of_client());
+        let (meta, root) = match &self.directory {
+            Some(path) => {
+                let directory = Subdirectory::open(meta, path).await.context(|| shown(path))?;
+                let ino = directory.ino();
+                (Arc::new(directory) as Arc<dyn MetaStore>, ino)
+            }
+            None => (meta, InodeId::ROOT),
+        };
+        let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
+        let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
+        let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
+        let stripes = StripeIo::new(namespace.session().clone(), stores);
+        let catalogs = Arc::<Catalogs>::default();
+        let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
+        let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy);
+        let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
+        let content = RangeReader::new(namespace.clone(), stripes.clone(), origins);
+        let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let (cache, recovery, pins) = match self.cache {
+            Some(cache) => {
+                let cache = self.read_buffer_bytes.into_iter().fold(cache, CacheBuilder::read_buffer_bytes);
+                let (cache, recovery, pins) = open_cache(cache, namespace.cluster_id().await?).await?;
+                (Some(cache), Some(Arc::new(recovery)), pins)
+            }
+            None => (None, None, Vec::new()),
+        };
+        let staging = Staging::open(cache.clone()).await;
+        let without_cache = || ReadBuffers::new(self.read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
+        let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
+        let read_buffers = cache.as_ref().map_or_else(without_cache, Cache::read_buffers);
+        let umask = self.umask.unwrap_or(UMASK_DEFAULT) & 0o777;
+        let caches_metadata = !self.is_without_metadata_cache;
+        let pins = cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
+        let inner = Arc::new_cyclic(|client| Inner {
+            orders: Orders::start(&content, cache.as_ref(), read_buffers.clone(), catalogs, pins, caches_metadata),
+            writing: Writing::new(stripes.clone(), staging),
+            namespace,
+            content,
+            root,
+            stripes,
+            creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
+            read_buffers,
+            open: Mutex::default(),
+            filler,
+            cache,
+            recovery,
+            requests,
+            patience: self.patience,
+            queue: OnceLock::new(),
+            reporter: OpenFileReporter::start(client.clone(), interval),
+            connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
+        });
+        Ok(Client::of(inner))
+    }
+}
+
+/// Opens the cache, and what lies in its directory: writes saved for recovery, and pins.
+async fn open_cache(cache: CacheBuilder, cluster: ClusterId) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
+    let open = move || {
+        let cache = cache.source_id(cluster.0).open()?;
+        // `CacheBuilder::open` chooses the directory that belongs to this process.
+        staging::remove_leftovers(&cache.dir().join("staging"))?;
+        let recovery = RecoveryStore::open(cache.dir(), cache.stats().limit_bytes, cluster)?;
+        let pins = cache.pins();
+        Ok((cache, recovery, pins))
+    };
+    crate::blocking::blocking(open).await
+}

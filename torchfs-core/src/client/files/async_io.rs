@@ -1,0 +1,224 @@
+//! [`FileReader`] and [`FileWriter`]: open files with the I/O traits of tokio.
+
+use crate::client::{File, OpenMode};
+use crate::error::{Error, ErrorKind, Result};
+use bytes::{Buf, Bytes, BytesMut};
+use std::io::{self, SeekFrom};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
+use tokio_util::sync::ReusableBoxFuture;
+
+/// Bytes that are read or written at a time, however small the caller's buffers are.
+const BUFFER_BYTES: usize = 1024 * 1024;
+
+type Operation<T> = ReusableBoxFuture<'static, Result<T>>;
+
+/// Reads a file from its beginning. Buffered, so small reads are fast.
+#[derive(Debug)]
+pub struct FileReader {
+    file: File,
+    /// Offset of the first byte in the buffer.
+    position: u64,
+    buffer: Bytes,
+    read: Option<Operation<Bytes>>,
+}
+
+/// Writes to a file. `flush` shows the written bytes to other clones of the [`File`]; `shutdown` flushes and
+/// [commits](File::commit).
+///
+/// After a drop without `shutdown`, the written bytes are uncommitted writes of the file, as after [`File::write_at`].
+#[derive(Debug)]
+pub struct FileWriter {
+    file: File,
+    /// Offset of the first byte in the buffer.
+    position: u64,
+    buffer: BytesMut,
+    write: Option<RunningWrite>,
+    commit: Option<Operation<()>>,
+}
+
+#[derive(Debug)]
+struct RunningWrite {
+    offset: u64,
+    data: Bytes,
+    done: Operation<()>,
+}
+
+impl File {
+    /// A reader that begins at offset 0.
+    ///
+    /// ```
+    /// # async fn example(client: &torchfs_core::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut reader = client.open("/photo.jpg").await?.reader();
+    /// let mut target = tokio::fs::File::create("photo.jpg").await?;
+    /// tokio::io::copy_buf(&mut reader, &mut target).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn reader(&self) -> FileReader {
+        FileReader { file: self.clone(), position: 0, buffer: Bytes::new(), read: None }
+    }
+
+    /// A writer that begins at offset 0, or at the end of the file if it was opened with
+    /// [`append`](crate::client::OpenOptions::append).
+    ///
+    /// ```
+    /// use tokio::io::AsyncWriteExt;
+    /// # async fn example(client: &torchfs_core::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut source = tokio::fs::File::open("photo.jpg").await?;
+    /// let mut writer = client.create("/photo.jpg").await?.writer();
+    /// tokio::io::copy(&mut source, &mut writer).await?;
+    /// writer.shutdown().await?; // Commits.
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn writer(&self) -> FileWriter {
+        let position = if self.mode == OpenMode::Append { self.attr().size } else { 0 };
+        FileWriter { file: self.clone(), position, buffer: BytesMut::new(), write: None, commit: None }
+    }
+
+    /// The offset to which a seek from `position` leads.
+    fn seek_target(&self, position: u64, to: SeekFrom) -> Result<u64> {
+        let (base, distance) = match to {
+            SeekFrom::Start(offset) => return Ok(offset),
+            SeekFrom::Current(distance) => (position, distance),
+            SeekFrom::End(distance) => (self.attr().size, distance),
+        };
+        let outside = || Error::new(ErrorKind::InvalidInput, format!("no offset is {distance} bytes from {base}"));
+        base.checked_add_signed(distance).ok_or_else(outside)
+    }
+}
+
+impl AsyncBufRead for FileReader {
+    fn poll_fill_buf(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
+        let FileReader { file, position, buffer, read } = self.get_mut();
+        if buffer.is_empty() {
+            let read_next = || {
+                let (file, offset) = (file.clone(), *position);
+                // The next read begins at a multiple of the length, as do the units of caches and readahead.
+                let len = BUFFER_BYTES - offset as usize % BUFFER_BYTES;
+                Operation::new(async move { file.read_at(offset, len).await })
+            };
+            let done = ready!(read.get_or_insert_with(read_next).poll(context));
+            *read = None;
+            *buffer = done?;
+        }
+        Poll::Ready(Ok(buffer))
+    }
+
+    fn consume(mut self: Pin<&mut Self>, bytes: usize) {
+        self.buffer.advance(bytes);
+        self.position += bytes as u64;
+    }
+}
+
+impl AsyncRead for FileReader {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let available = ready!(self.as_mut().poll_fill_buf(context))?;
+        let len = available.len().min(out.remaining());
+        out.put_slice(&available[..len]);
+        self.consume(len);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncSeek for FileReader {
+    fn start_seek(mut self: Pin<&mut Self>, to: SeekFrom) -> io::Result<()> {
+        self.position = self.file.seek_target(self.position, to)?;
+        (self.buffer, self.read) = (Bytes::new(), None);
+        Ok(())
+    }
+
+    fn poll_complete(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<u64>> {
+        Poll::Ready(Ok(self.position))
+    }
+}
+
+impl FileWriter {
+    /// Stages the buffer and waits until nothing is left to stage.
+    fn poll_stage(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        loop {
+            if let Some(write) = &mut self.write {
+                let done = ready!(write.done.poll(context));
+                self.write = None;
+                done?;
+            }
+            if self.buffer.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            let (file, offset, data) = (self.file.clone(), self.position, self.buffer.split().freeze());
+            self.position += data.len() as u64;
+            let staged = data.clone();
+            let done = Operation::new(async move {
+                // Without these bytes, a later commit would store a file with a gap.
+                file.stage(offset, staged).await.inspect_err(|error| file.write_lost(error.clone()))
+            });
+            self.write = Some(RunningWrite { offset, data, done });
+        }
+    }
+
+    /// Stages everything at once, on this thread.
+    fn stage_now(&mut self) -> Result<()> {
+        if let Some(write) = self.write.take() {
+            self.file.stage_now(write.offset, &write.data)?;
+        }
+        let data = self.buffer.split();
+        self.file.stage_now(self.position, &data)?;
+        self.position += data.len() as u64;
+        Ok(())
+    }
+}
+
+impl AsyncWrite for FileWriter {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        if self.buffer.len() >= BUFFER_BYTES {
+            ready!(self.poll_stage(context))?;
+        }
+        let data = &data[..data.len().min(BUFFER_BYTES - self.buffer.len())];
+        let begin = self.position + self.buffer.len() as u64;
+        self.file.check_change(begin.checked_add(data.len() as u64))?;
+        self.buffer.extend_from_slice(data);
+        Poll::Ready(Ok(data.len()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_stage(context).map_err(io::Error::from)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_stage(context))?;
+        let FileWriter { file, commit, .. } = self.get_mut();
+        let begin = || {
+            let file = file.clone();
+            Operation::new(async move { file.commit().await.map(drop) })
+        };
+        let committed = ready!(commit.get_or_insert_with(begin).poll(context));
+        *commit = None;
+        Poll::Ready(committed.map_err(io::Error::from))
+    }
+}
+
+impl AsyncSeek for FileWriter {
+    fn start_seek(mut self: Pin<&mut Self>, to: SeekFrom) -> io::Result<()> {
+        self.stage_now()?;
+        self.position = self.file.seek_target(self.position, to)?;
+        Ok(())
+    }
+
+    /// Callers of `start_seek` call this before, so that nothing is left to stage.
+    fn poll_complete(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<u64>> {
+        ready!(self.poll_stage(context))?;
+        Poll::Ready(Ok(self.position))
+    }
+}
+
+impl Drop for FileWriter {
+    fn drop(&mut self) {
+        if let Err(error) = self.stage_now() {
+            self.file.write_lost(error);
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! Committing: uploads staged data as stripes, then makes the new version visible with one metadata operation.
+
+use super::File;
+use super::shared::{BackgroundUploads, LastCommit, OpenFileState, SharedFile, SizeChange};
+use super::write::{gather, store};
+use crate::client::writing::extent_merge::{self, Append, CommitPlan};
+use crate::client::writing::overlay::{FilePiece, PieceSource};
+use crate::client::writing::small_writes::{SmallWriteLocation, SmallWrites};
+use crate::content::{FileContent, Provenance};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{StripeId, Version};
+use crate::layout::{Extent, ExtentMap, Profile, Stripe};
+use crate::meta::{Attr, ContentChange, MetaOp, SetTime, Timestamp};
+use crate::waits::{WaitCause, waiting_for};
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+/// Periodic commits are merged only this long after the last change. Metadata keeps the ctime of a file only if it is
+/// less than a minute old.
+const MERGE_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Stripes that one commit uploads at a time.
+const COMMIT_UPLOADS: usize = 2;
+
+/// The cause of a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CommitTrigger {
+    /// The application requested it. Everything is committed, even if other clients have committed in the meantime.
+    Request,
+    /// The timer of periodic commits. Only appended data is committed, and only to the version that it was appended to.
+    Timer,
+}
+
+/// The changes that a commit stores.
+struct CommitSnapshot {
+    number: u64,
+    pieces: Vec<FilePiece>,
+    change: SizeChange,
+    /// The version that the changes apply to.
+    base: Arc<FileContent>,
+    last_commit: LastCommit,
+    trigger: CommitTrigger,
+}
+
+/// Restores the state before the commit on drop, unless the commit succeeded. This covers cancelled futures.
+pub(in crate::client) struct CommitRollback<'a> {
+    pub open: Option<&'a SharedFile>,
+}
+
+impl Drop for CommitRollback<'_> {
+    fn drop(&mut self) {
+        if let Some(open) = self.open {
+            open.state().abort_commit();
+        }
+    }
+}
+
+/// The extents of a commit and the stripes that hold them.
+#[derive(Default)]
+struct CommitExtents {
+    extents: Vec<Extent>,
+    stripes: BTreeMap<StripeId, Stripe>,
+}
+
+impl CommitExtents {
+    /// Adds pieces that are stored contiguously in a stripe, starting at `at`.
+    fn add(&mut self, stripe: &Stripe, mut at: u32, pieces: &[FilePiece]) {
+        for piece in pieces {
+            let len = piece.len() as u32;
+            self.extents.push(Extent { offset: piece.range.start, len, stripe: stripe.id, stripe_offset: at });
+            at += len;
+        }
+        self.stripes.insert(stripe.id, stripe.clone());
+    }
+}
+
+impl File {
+    /// Commits like [`File::commit`]. Returns `None` if no new version was made.
+    ///
+    /// # Errors
+    /// See [`File::commit`].
+    pub async fn commit_changes(&self) -> Result<Option<Attr>> {
+        let turn = self.open.commit_turn.acquire().await;
+        let _turn = turn.map_err(|error| Error::caused(ErrorKind::Cancelled, "wait for another commit", error))?;
+        {
+            let mut state = self.open.state();
+            state.reported_changes = state.changes;
+            if let Some(lost) = &state.lost {
+                return Err(lost.clone());
+            }
+        }
+        if !self.open.state().is_dirty() {
+            self.client.vfs().sync_inode(self.ino()).await?;
+            return Ok(self.merge_periodic_commits().await);
+        }
+        let is_all_new = self.open.state().change.keep == Some(0);
+        let committed = self.commit_once(CommitTrigger::Request).await;
+        match &committed {
+            Ok(_) => self.discard_recovery_copy(is_all_new).await,
+            Err(error) => {
+                self.open.state().last_commit = LastCommit::Failed;
+                self.save_for_recovery(error).await;
+                if !error.kind().is_transient() {
+                    Box::pin(self.open.send_deferred(self.client.namespace())).await;
+                }
+            }
+        }
+        committed.map(Some)
+    }
+
+    /// Runs a periodic commit. If it fails, all data stays staged for the next commit. `committed` is called before
+    /// another commit can begin.
+    ///
+    /// # Errors
+    /// `Conflict` if another commit is running. `Stale` if there are changes other than appended data, or another
+    /// client has committed. Otherwise as [`File::commit`].
+    pub(in crate::client) async fn commit_appended(&self, committed: impl FnOnce(&Attr)) -> Result<()> {
+        let busy = |_| Error::new(ErrorKind::Conflict, "another commit is running");
+        let _turn = self.open.commit_turn.try_acquire().map_err(busy)?;
+        committed(&self.commit_once(CommitTrigger::Timer).await?);
+        Ok(())
+    }
+
+    /// Merges the small extents of periodic commits. A failure is harmless: all data is committed.
+    async fn merge_periodic_commits(&self) -> Option<Attr> {
+        let (last_commit, base) = {
+            let mut state = self.open.state();
+            (std::mem::take(&mut state.last_commit), state.latest.clone())
+        };
+        let LastCommit::Periodic { from } = last_commit else { return None };
+        let age = Timestamp::from(SystemTime::now()).since(base.attr.ctime);
+        if age > MERGE_AGE_MAX || base.provenance == Provenance::Guess {
+            return None;
+        }
+        let nothing = Append { offset: base.attr.size, bytes: 0, replaces_from: from };
+        let tail = extent_merge::tail(base.extents(), &nothing, self.open.profile().ok()?.stripe_bytes_max())?;
+        let merge = async {
+            let extents = self.store_pieces(CommitPlan::with_spans(&base, None, &[], &[tail])).await?;
+            let change = SizeChange { mtime: Some(SetTime::At(base.attr.mtime)), ..SizeChange::default() };
+            let (change, attr) = self.publish(&change, Vec::new(), extents, Some(base.attr.version)).await?;
+            Ok::<_, Error>(self.new_base(&change, attr).await)
+        };
+        let merged = merge.await;
+        let merged = merged.inspect_err(|error| tracing::debug!(%error, "periodic commits are not merged")).ok()?;
+        self.open.state().update_latest(&Arc::new(merged.clone()));
+        Some(merged.attr)
+    }
+
+    async fn commit_once(&self, trigger: CommitTrigger) -> Result<Attr> {
+        let mut rollback = CommitRollback { open: Some(&self.open) };
+        let snapshot = self.take_snapshot(trigger).await?;
+        let (change, attr) = self.store_and_publish(&snapshot).await?;
+        rollback.open = None;
+        let base = self.new_base(&change, attr).await;
+        let attr = base.attr.clone();
+        let mut state = self.open.state();
+        state.finish_commit(snapshot.number, Arc::new(base));
+        state.last_commit = match (trigger, snapshot.last_commit, change.extents.first()) {
+            (CommitTrigger::Timer, LastCommit::Periodic { from }, Some(first)) => {
+                LastCommit::Periodic { from: from.min(first.offset) }
+            }
+            (CommitTrigger::Timer, _, Some(first)) => LastCommit::Periodic { from: first.offset },
+            _ => LastCommit::Requested,
+        };
+        Ok(attr)
+    }
+
+    /// Pauses uploads and waits for them first, unless a periodic commit finds stored stripes.
+    async fn take_snapshot(&self, trigger: CommitTrigger) -> Result<CommitSnapshot> {
+        let mut tasks = {
+            let mut state = self.open.state();
+            if trigger == CommitTrigger::Timer && state.has_sent_prefix() {
+                return Self::snapshot_of(&mut state, trigger);
+            }
+            state.background_uploads = BackgroundUploads::Paused;
+            std::mem::take(&mut state.tasks)
+        };
+        while tasks.join_next().await.is_some() {}
+        Self::snapshot_of(&mut self.open.state(), trigger)
+    }
+
+    fn snapshot_of(state: &mut OpenFileState, trigger: CommitTrigger) -> Result<CommitSnapshot> {
+        let end = match trigger {
+            CommitTrigger::Request => u64::MAX,
+            CommitTrigger::Timer => {
+                let more = || Error::new(ErrorKind::Stale, "there are uncommitted changes other than appended data");
+                state.periodic_end().ok_or_else(more)?
+            }
+        };
+        let (base, last_commit) = (state.latest.clone(), state.last_commit);
+        let (number, pieces, change) = state.begin_commit(end);
+        Ok(CommitSnapshot { number, pieces, change, base, last_commit, trigger })
+    }
+
+    async fn store_and_publish(&self, snapshot: &CommitSnapshot) -> Result<(ContentChange, Attr)> {
+        let only_over = (snapshot.trigger == CommitTrigger::Timer).then_some(snapshot.base.attr.version);
+        let publish = |extents, version| self.publish(&snapshot.change, snapshot.holes(), extents, version);
+        if let Some((version, plan)) = self.plan_merge(snapshot).await {
+            match self.store_pieces(plan).await {
+                Ok(extents) => match publish(extents, only_over.or(Some(version))).await {
+                    // Another client has committed in the meantime, and the plan lacks its bytes. A later commit can
+                    // merge the extents.
+                    Err(error) if !error.kind().is_transient() => {
+                        tracing::debug!(%error, "extents are not merged this time")
+                    }
+                    done => return done,
+                },
+                // Previously committed data cannot be read now. This must not prevent new data from being stored.
+                Err(error) => tracing::debug!(%error, "extents are not merged this time"),
+            }
+        }
+        let extents = self.store_pieces(CommitPlan::unsent(&snapshot.pieces)).await?;
+        match publish(extents, only_over).await {
+            // The cluster has discarded the stripes that were uploaded in the background.
+            Err(error) if error.kind() == ErrorKind::Stale && self.has_version(only_over).await => {
+                let extents = self.store_pieces(CommitPlan::all(&snapshot.pieces)).await?;
+                publish(extents, only_over).await
+            }
+            done => done,
+        }
+    }
+
+    /// Whether the file still has this version. `None` matches any version.
+    async fn has_version(&self, version: Option<Version>) -> bool {
+        let Some(version) = version else { return true };
+        self.client.namespace().attr(self.ino()).await.is_ok_and(|attr| attr.version == version)
+    }
+
+    /// Makes a new version of the file from stored extents. With `version`, this succeeds only if the file still has
+    /// that version.
+    async fn publish(
+        &self,
+        change: &SizeChange,
+        holes: Vec<(u64, u64)>,
+        extents: CommitExtents,
+        version: Option<Version>,
+    ) -> Result<(ContentChange, Attr)> {
+        let change = ContentChange {
+            keep_bytes: change.keep,
+            extents: ExtentMap::new(extents.extents).extents().to_vec(),
+            holes,
+            stripes: extents.stripes.into_values().collect(),
+            size_min: change.size_min,
+            mtime: change.mtime.unwrap_or(SetTime::Now),
+        };
+        let (ino, made) = (self.ino(), change.clone());
+        let commit = match version {
+            Some(version) => MetaOp::CommitIfVersion { ino, version, change },
+            None => MetaOp::Commit { ino, change },
+        };
+        let attr = Box::pin(self.apply_commit(commit)).await?;
+        Ok((made, attr))
+    }
+
+    async fn store_pieces(&self, CommitPlan { reuse, write }: CommitPlan) -> Result<CommitExtents> {
+        let mut extents = CommitExtents::default();
+        for piece in &reuse {
+            if let PieceSource::Sent { stripe, at, .. } = &piece.source {
+                extents.add(stripe, *at, std::slice::from_ref(piece));
+            }
+        }
+        if write.is_empty() {
+            return Ok(extents);
+        }
+        let profile = self.open.profile()?;
+        let bytes = write.iter().map(FilePiece::len).sum();
+        if SmallWrites::takes(bytes) {
+            let store = || async {
+                let _permit = self.client.upload_permit(bytes).await;
+                let data = gather(self.client.stripes(), &write).await?;
+                self.client.inner.writing.small.write(profile, data).await
+            };
+            let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
+            let SmallWriteLocation { stripe, offset } = waiting_for(WaitCause::Storage, stored).await?;
+            extents.add(&stripe, offset, &write);
+            return Ok(extents);
+        }
+        let uploads: Vec<BoxFuture<'_, _>> =
+            chunks(profile, write).into_iter().map(|chunk| self.store_chunk(profile, chunk).boxed()).collect();
+        let mut uploads = stream::iter(uploads).buffer_unordered(COMMIT_UPLOADS);
+        let mut uploaded = Vec::new();
+        while let Some(done) = uploads.next().await {
+            match done {
+                Ok((stripe, chunk)) => {
+                    extents.add(&stripe, 0, &chunk);
+                    uploaded.push(stripe);
+                }
+                Err(error) => {
+                    // The next commit uploads all of it again.
+                    self.client.stripes().discard(&uploaded);
+                    return Err(error);
+                }
+            }
+        }
+        Ok(extents)
+    }
+
+    /// Plans which spans to rewrite as larger extents. Returns the plan and the version that it is based on.
+    async fn plan_merge(&self, snapshot: &CommitSnapshot) -> Option<(Version, CommitPlan)> {
+        let keep = snapshot.change.keep;
+        let spans = match snapshot.append() {
+            Some(append) => {
+                let stripe_bytes = self.open.profile().ok()?.stripe_bytes_max();
+                extent_merge::tail(snapshot.base.extents(), &append, stripe_bytes).into_iter().collect()
+            }
+            None => extent_merge::crowded(&snapshot.base, keep, &snapshot.pieces),
+        };
+        if spans.is_empty() {
+            return None;
+        }
+        let newest = self.client.content().open(self.ino()).await.ok()?;
+        Some((newest.attr.version, CommitPlan::with_spans(&newest, keep, &snapshot.pieces, &spans)))
+    }
+
+    async fn store_chunk(&self, profile: Profile, chunk: Vec<FilePiece>) -> Result<(Stripe, Vec<FilePiece>)> {
+        let bytes = chunk.iter().map(FilePiece::len).sum();
+        let store = || async {
+            let _permit = self.client.upload_permit(bytes).await;
+            store(self.client.stripes(), profile, &chunk).await
+        };
+        let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
+        let stripe = waiting_for(WaitCause::Storage, stored).await?;
+        Ok((stripe, chunk))
+    }
+
+    /// Returns the committed version. Asks metadata only if another client has committed in between.
+    async fn new_base(&self, change: &ContentChange, attr: Attr) -> FileContent {
+        let latest = self.open.state().latest.clone();
+        let base = latest.changed(change, attr);
+        if base.provenance == Provenance::Cluster {
+            return base;
+        }
+        // The commit itself has succeeded, whatever the answer.
+        self.client.content().open(self.ino()).await.unwrap_or(base)
+    }
+}
+
+impl CommitSnapshot {
+    /// Returns the append, if the commit does nothing else and no appended data has been uploaded.
+    fn append(&self) -> Option<Append> {
+        let size = self.base.attr.size;
+        let continues = |end: u64, piece: &FilePiece| {
+            let is_next = piece.range.start == end && matches!(piece.source, PieceSource::Sending { .. });
+            is_next.then_some(piece.range.end)
+        };
+        let end = self.pieces.iter().try_fold(size, continues)?;
+        let replaces_from = match (self.trigger, self.last_commit) {
+            (CommitTrigger::Request, LastCommit::Periodic { from }) => from,
+            _ => size,
+        };
+        let append = Append { offset: size, bytes: end - size, replaces_from };
+        (end > size && self.change.visible(size) == size).then_some(append)
+    }
+
+    fn holes(&self) -> Vec<(u64, u64)> {
+        let holes = self.pieces.iter().filter(|piece| piece.is_hole());
+        holes.map(|piece| (piece.range.start, piece.len())).collect()
+    }
+}
+
+/// Groups pieces in order into chunks of at most one stripe, so that many small ranges share a stripe.
+fn chunks(profile: Profile, pieces: Vec<FilePiece>) -> Vec<Vec<FilePiece>> {
+    let stripe_bytes = profile.stripe_bytes_max();
+    let mut chunks: Vec<Vec<FilePiece>> = Vec::new();
+    let mut room = 0;
+    for piece in pieces {
+        let mut rest = piece.range.clone();
+        while !rest.is_empty() {
+            if room == 0 {
+                chunks.push(Vec::new());
+                room = stripe_bytes;
+            }
+            let end = rest.end.min(rest.start.saturating_add(room));
+            room -= end - rest.start;
+            if let Some(chunk) = chunks.last_mut() {
+                chunk.push(piece.slice(&(rest.start..end)));
+            }
+            rest.start = end;
+        }
+    }
+    chunks
+}

@@ -1,0 +1,121 @@
+//! Copies ranges between open files without moving their bytes. The copy shares the stripes of the original, and the
+//! staging space of uncommitted data.
+//!
+//! The cluster deletes a stripe some time after the last file that refers to it has released it. A copy that is
+//! committed before then has its own reference. A copy that stays open longer gets its own stripes.
+
+use super::shared::{OpenFileState, SharedFile};
+use super::write::store;
+use crate::client::writing::overlay::{FilePiece, PieceSource};
+use crate::client::{Client, File};
+use crate::content::Location;
+use crate::error::{Error, ErrorKind, Result};
+use crate::settings::GARBAGE_GRACE;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum time that an open file relies on stripes of another file. It leaves enough time to copy many gigabytes.
+pub(super) const BORROWED_AGE_MAX: Duration = Duration::from_secs(GARBAGE_GRACE.as_secs() / 4);
+
+impl File {
+    /// Copies up to `len` bytes from `offset` of this file to `target_offset` of `target`. Returns the number of bytes,
+    /// which is smaller at the end of this file. No data is moved.
+    ///
+    /// The result is the same as reading and writing the bytes, except that holes stay holes. Later changes of one file
+    /// do not affect the other. Other clients see the copy when `target` is committed.
+    ///
+    /// If this file has been open for minutes, call [`Client::refresh`] first. Its content may have been replaced or
+    /// compacted meanwhile, and the commit of `target` would then fail with `Stale`.
+    ///
+    /// # Errors
+    /// `FileTooLarge`, `NotPermitted` if `target` was opened for reading, `InvalidInput` for overlapping ranges of one
+    /// file. `Unsupported` for bytes that are only at the origin of a lazy import: call [`File::fill`] first.
+    pub fn copy_range(&self, offset: u64, target: &File, target_offset: u64, len: u64) -> Result<u64> {
+        let pieces = {
+            let state = self.open.state();
+            let end = state.size().min(offset.saturating_add(len));
+            shared(&state, offset..end.max(offset))?
+        };
+        let len: u64 = pieces.iter().map(FilePiece::len).sum();
+        target.check_change(target_offset.checked_add(len))?;
+        if self.ino() == target.ino() && offset.abs_diff(target_offset) < len {
+            return Err(Error::new(ErrorKind::InvalidInput, "a range cannot be copied over a part of itself"));
+        }
+        if len > 0 {
+            // If the copy were committed first, deleting it would delete the stripes of this file as well. So this file
+            // must treat them as borrowed too.
+            self.open.state().record_borrowed(&pieces);
+            target.open.state().insert_shared(pieces, offset, target_offset);
+        }
+        Ok(len)
+    }
+}
+
+impl SharedFile {
+    /// Copies borrowed stripes to new ones, if they are uncommitted and were borrowed at least `age` ago.
+    ///
+    /// # Errors
+    /// If the data cannot be read or stored now. Stripes that were already copied stay copied.
+    pub async fn copy_borrowed(&self, client: &Client, age: Duration) -> Result<()> {
+        loop {
+            let turn = self.commit_turn.acquire().await;
+            let _turn = turn.map_err(|error| Error::caused(ErrorKind::Cancelled, "wait for a commit", error))?;
+            let profile = self.profile()?;
+            let pieces = {
+                let mut state = self.state();
+                let due = |since: Instant| since.elapsed() >= age;
+                let pieces = state.overlay.in_stripes(
+                    |stripe| state.borrowed.get(&stripe).is_some_and(|since| due(*since)),
+                    profile.stripe_bytes_max(),
+                );
+                if pieces.is_empty() {
+                    state.borrowed.retain(|_, since| !due(*since));
+                    return Ok(());
+                }
+                pieces
+            };
+            let _permit = client.upload_permit(pieces.iter().map(FilePiece::len).sum()).await;
+            let stripe = store(client.stripes(), profile, &pieces).await?;
+            self.state().overlay.relocate(&pieces, &Arc::new(stripe));
+        }
+    }
+}
+
+/// The content of a range as contiguous pieces that another file can share.
+fn shared(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>> {
+    let mut pieces = Vec::new();
+    let mut at = range.start;
+    for piece in state.overlay.within(range.clone()) {
+        pieces.extend(underneath(state, at..piece.range.start)?);
+        at = piece.range.end;
+        let source = match piece.source {
+            PieceSource::Sending { block, at, .. } => PieceSource::Staged { block, at },
+            PieceSource::Hole { .. } => PieceSource::Hole { upload: None },
+            PieceSource::Sent { stripe, at, .. } => PieceSource::Sent { stripe, at, upload: None },
+            source @ PieceSource::Staged { .. } => source,
+        };
+        pieces.push(FilePiece { range: piece.range, source });
+    }
+    pieces.extend(underneath(state, at..range.end)?);
+    Ok(pieces)
+}
+
+/// The committed content of a range: its extents, with holes between them.
+fn underneath(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>> {
+    let hole = |range: Range<u64>| FilePiece { range, source: PieceSource::Hole { upload: None } };
+    let seen = range.start..range.end.min(state.visible()).max(range.start);
+    let piece = |(range, location)| match location {
+        Location::Hole => Ok(hole(range)),
+        Location::Stripe { stripe, at } => {
+            Ok(FilePiece { range, source: PieceSource::Sent { stripe, at, upload: None } })
+        }
+        Location::Origin(_) => Err(Error::new(
+            ErrorKind::Unsupported,
+            "bytes that are only at their origin cannot be shared: fill the file",
+        )),
+    };
+    let unseen = (seen.end < range.end).then(|| Ok(hole(seen.end..range.end)));
+    state.latest.locate(seen)?.into_iter().map(piece).chain(unseen).collect()
+}

@@ -1,0 +1,237 @@
+//! [`File`]: an open file. All opens of an inode share one state (`shared`), which the client finds in its `table`.
+//!
+//! `read` combines uncommitted writes with the committed version, `write` stages bytes and uploads full stripes, and
+//! `commit` makes them visible.
+
+pub(super) mod async_io;
+pub(super) mod commit;
+mod copy;
+mod deferred_attrs;
+mod holes;
+mod lock;
+pub(super) mod options;
+pub(super) mod periodic;
+mod read;
+pub(super) mod reporter;
+pub(super) mod shared;
+mod staging_room;
+pub(super) mod table;
+pub(super) mod write;
+
+use super::Client;
+use crate::cache::{CachedFile, UncachedFile};
+use crate::content::{FileContent, Provenance};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{FileKey, InodeId, Version};
+use crate::meta::Attr;
+use crate::policy::DataFile;
+use crate::settings::FILE_BYTES_MAX;
+use crate::waits::note_read;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use shared::{OpenLock, SharedFile};
+use std::sync::{Arc, OnceLock};
+
+/// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
+/// version that the client knows, with its uncommitted writes. A later open or [`Client::refresh`] may find a newer
+/// version. Each read returns data of one version.
+///
+/// Call [`File::close`] after writing. Dropping a `File` does not commit: uncommitted changes are lost with the last
+/// clone or open, and a warning is logged.
+#[derive(Clone, Debug)]
+pub struct File {
+    pub(super) client: Client,
+    pub(super) open: Arc<SharedFile>,
+    pub(super) reader: Arc<ReaderState>,
+    pub(super) mode: OpenMode,
+}
+
+/// The operations that an open file allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenMode {
+    /// Reading.
+    Read,
+    /// Reading and writing.
+    ReadWrite,
+    /// Reading and writing. [`File::writer`] begins at the end of the file.
+    Append,
+}
+
+/// Names the content of a version of one file.
+type ContentId = (Version, Provenance);
+
+/// State of one open: readahead, cache entry and lock.
+#[derive(Debug, Default)]
+pub(super) struct ReaderState {
+    /// The version that was read last without a cache entry.
+    pub uncached: Mutex<Option<(ContentId, Arc<UncachedFile>)>>,
+    /// The cache entry of the version that was read last.
+    cache_entry: Mutex<Option<(FileKey, Option<Arc<CachedFile>>)>>,
+    pub lock: OnceLock<Arc<OpenLock>>,
+}
+
+impl File {
+    pub(super) fn new(client: Client, open: Arc<SharedFile>, mode: OpenMode) -> Self {
+        File { client, open, reader: Arc::default(), mode }
+    }
+
+    /// The inode number.
+    #[must_use]
+    pub fn ino(&self) -> InodeId {
+        self.open.ino
+    }
+
+    /// The mode in which the file was opened.
+    #[must_use]
+    pub fn mode(&self) -> OpenMode {
+        self.mode
+    }
+
+    /// The attributes, including this client's uncommitted size and mtime.
+    #[must_use]
+    pub fn attr(&self) -> Attr {
+        self.open.state().attr()
+    }
+
+    /// Tells the cache that this open is for reading. The open counts for its epoch, and the cache may fetch the files
+    /// that follow in an announced order. [`Client::open`] calls it. Callers that open a file by inode for reading must
+    /// call it once, before the first read.
+    pub fn begin_reading(&self) {
+        note_read();
+        let base = self.latest();
+        if let Some(cache) = &self.client.inner.cache
+            && base.provenance == Provenance::Cluster
+        {
+            let key = base.key();
+            self.client.inner.orders.catalogs.note_version(key);
+            let file = DataFile { key, bytes: base.attr.size };
+            cache.note_traffic(self.client.traffic());
+            self.reader.cache_entry(key, || cache.opened(file).map(Arc::new));
+        }
+    }
+
+    /// Lets the cache evict the file while it is open. Later reads do not count as another open.
+    pub fn release_cache_entry(&self) {
+        self.reader.release_cache_entry();
+    }
+
+    /// Writes at `offset`. Full stripes of sequential data are encoded and sent in the background. If that fails, the
+    /// next [`File::commit`] sends them again and reports any failure.
+    ///
+    /// # Errors
+    /// `NoSpace` if other data fills the disk of the staging directory, `FileTooLarge`, `NotPermitted` if the file was opened for reading.
+    pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
+        self.check_change(offset.checked_add(data.len() as u64))?;
+        self.stage(offset, data).await
+    }
+
+    /// Records that written bytes are lost: the kernel drops pages of a memory mapping that it cannot write back. A
+    /// commit would mix old and new pages. Therefore each commit fails with `error` until the file is truncated to 0
+    /// bytes or all its handles are closed.
+    pub fn write_lost(&self, error: Error) {
+        self.open.state().lost = Some(error);
+    }
+
+    /// Truncates or extends the file to `size` bytes.
+    ///
+    /// # Errors
+    /// `FileTooLarge`, `NotPermitted` if the file was opened for reading.
+    pub async fn truncate(&self, size: u64) -> Result<()> {
+        self.check_change(Some(size))?;
+        self.open.state().truncate(size);
+        Ok(())
+    }
+
+    /// Combines attributes from metadata with the size and times of the content that this file reads.
+    #[must_use]
+    pub fn with_uncommitted(&self, attr: Attr) -> Attr {
+        self.open.state().with_uncommitted(attr)
+    }
+
+    /// The newest known version.
+    pub(super) fn latest(&self) -> Arc<FileContent> {
+        self.open.state().latest.clone()
+    }
+
+    pub(super) fn check_change(&self, end: Option<u64>) -> Result<()> {
+        if self.mode == OpenMode::Read {
+            return Err(Error::new(ErrorKind::NotPermitted, "the file was opened for reading only"));
+        }
+        match end {
+            Some(end) if end <= FILE_BYTES_MAX => Ok(()),
+            _ => Err(Error::new(ErrorKind::FileTooLarge, format!("a file has at most {FILE_BYTES_MAX} bytes"))),
+        }
+    }
+
+    /// Whether an announced order contained the file when [reading began](File::begin_reading).
+    #[must_use]
+    pub fn is_announced(&self) -> bool {
+        self.cache_entry(&self.latest()).is_some_and(|place| place.is_announced())
+    }
+
+    /// The file that follows this one in an announced order.
+    #[must_use]
+    pub fn next_announced(&self) -> Option<DataFile> {
+        self.cache_entry(&self.latest())?.next_announced()
+    }
+
+    /// Calls `use_content` with the whole content of a file of at most 1 MiB. This works only if the cache can return
+    /// the content at once and there are no uncommitted changes. Otherwise returns `None`; use [`File::read_at`] then.
+    #[must_use]
+    pub fn with_content<T>(&self, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        let base = {
+            let state = self.open.state();
+            if state.is_dirty() {
+                return None;
+            }
+            state.latest.clone()
+        };
+        self.cache_entry(&base)?.with_content(use_content).inspect(|_| self.client.stripes().note_used(base.attr.size))
+    }
+
+    /// Whether there are uncommitted changes.
+    #[must_use]
+    pub fn is_dirty(&self) -> bool {
+        self.open.state().is_dirty()
+    }
+
+    /// Makes all writes durable in the cluster and visible to other clients, as one new version. Does nothing without
+    /// changes.
+    ///
+    /// # Errors
+    /// If any data could not be stored. Other clients then still see the old version. The staged bytes are kept, so a
+    /// later commit may succeed.
+    pub async fn commit(&self) -> Result<Attr> {
+        Ok(self.commit_changes().await?.unwrap_or_else(|| self.attr()))
+    }
+
+    /// Commits all writes unless the file was opened for reading only, releases its [lock](File::lock), and closes it.
+    /// With [write-back](Client::allow_write_back), the commit may only be queued.
+    ///
+    /// # Errors
+    /// See [`File::commit`], which leaves the file open for another attempt. After a failed `close`, the writes are lost
+    /// unless there is another clone or open.
+    pub async fn close(self) -> Result<Attr> {
+        let committed = if self.mode == OpenMode::Read { Ok(None) } else { self.commit_or_queue().await };
+        let committed = committed.map(|attr| attr.unwrap_or_else(|| self.attr()));
+        let released = Box::pin(self.release_lock()).await;
+        committed.and_then(|attr| released.map(|()| attr))
+    }
+}
+
+impl ReaderState {
+    /// The cache entry of a version. `pin` is called once per version.
+    pub fn cache_entry(&self, key: FileKey, pin: impl FnOnce() -> Option<Arc<CachedFile>>) -> Option<Arc<CachedFile>> {
+        let mut cache_entry = self.cache_entry.lock();
+        match &*cache_entry {
+            Some((known, place)) if *known == key => place.clone(),
+            _ => cache_entry.insert((key, pin())).1.clone(),
+        }
+    }
+
+    fn release_cache_entry(&self) {
+        // Dropped after the lock is released.
+        let released = self.cache_entry.lock().take();
+        drop(released);
+    }
+}

@@ -1,0 +1,129 @@
+//! [`OpenFileReporter`]: reports open files and uncommitted stripes to metadata. Metadata then does not delete these
+//! files when they lose their last name, nor the stripes.
+//!
+//! A client that opens files only briefly, like `torchfs put`, sends no reports. A file without a name may be dropped
+//! at any time, so it is reported twice a second.
+
+use super::copy::BORROWED_AGE_MAX;
+use crate::blocking::blocking;
+use crate::client::{Client, Inner};
+use crate::ids::InodeId;
+use crate::meta::{MetaSession, OpenFilesReport};
+use crate::settings::UNLINKED_REPORT_DEADLINE;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Sends reports until it is dropped.
+#[derive(Debug)]
+pub(in crate::client) struct OpenFileReporter {
+    _reports: AbortOnDropHandle<()>,
+    /// Copies stripes that open files share with other files, before the cluster may delete them.
+    _copies: AbortOnDropHandle<()>,
+    unlinked: Arc<UnlinkedFiles>,
+    _unlinked_reports: AbortOnDropHandle<()>,
+}
+
+/// Open files that have lost a name.
+#[derive(Debug, Default)]
+struct UnlinkedFiles {
+    inodes: Mutex<BTreeSet<InodeId>>,
+    added: Notify,
+}
+
+impl OpenFileReporter {
+    pub fn start(client: Weak<Inner>, interval: Duration) -> Self {
+        let unlinked = Arc::<UnlinkedFiles>::default();
+        OpenFileReporter {
+            _reports: repeat(client.clone(), interval, report),
+            _copies: repeat(client.clone(), interval, copy_borrowed),
+            _unlinked_reports: AbortOnDropHandle::new(tokio::spawn(report_unlinked(client, unlinked.clone()))),
+            unlinked,
+        }
+    }
+
+    /// Reports an open file soon, because it may have no name.
+    pub fn note_unlinked(&self, ino: InodeId) {
+        self.unlinked.inodes.lock().insert(ino);
+        self.unlinked.added.notify_one();
+    }
+}
+
+/// Reports the files until they are closed: a report may be lost, and a metadata node that starts again knows none.
+async fn report_unlinked(client: Weak<Inner>, unlinked: Arc<UnlinkedFiles>) {
+    loop {
+        if unlinked.inodes.lock().is_empty() {
+            unlinked.added.notified().await;
+        }
+        // Most files are closed meanwhile. A report would keep their space for minutes.
+        tokio::time::sleep(UNLINKED_REPORT_DEADLINE / 4).await;
+        let Some(client) = client.upgrade() else { return };
+        let open: Vec<InodeId> = {
+            let mut inodes = unlinked.inodes.lock();
+            inodes.retain(|ino| client.open.lock().get(*ino).is_some());
+            inodes.iter().copied().collect()
+        };
+        let meta = client.namespace.session().clone();
+        drop(client);
+        // All nodes are asked at once. One that hangs must not delay the next report.
+        let _ =
+            tokio::time::timeout(UNLINKED_REPORT_DEADLINE / 4, send(&meta, OpenFilesReport::split(&open, None))).await;
+    }
+}
+
+pub(in crate::client) fn repeat<F: Future<Output = ()> + Send>(
+    client: Weak<Inner>,
+    interval: Duration,
+    work: impl Fn(Arc<Inner>) -> F + Send + Sync + 'static,
+) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(interval).await;
+            let Some(client) = client.upgrade() else { return };
+            work(client).await;
+        }
+    }))
+}
+
+async fn copy_borrowed(inner: Arc<Inner>) {
+    let files = inner.open.lock().all();
+    let client = Client::of(inner);
+    for file in files {
+        if let Err(error) = file.copy_borrowed(&client, BORROWED_AGE_MAX).await {
+            tracing::debug!("stripes that file {} shares with other files are not copied yet: {error}", file.ino);
+        }
+    }
+}
+
+async fn report(client: Arc<Inner>) {
+    let meta = client.namespace.session().clone();
+    // There may be thousands of open files, each with many written pieces.
+    let reports = blocking(move || Ok(client.open_files_reports())).await;
+    send(&meta, reports.unwrap_or_default()).await;
+}
+
+async fn send(meta: &MetaSession, reports: Vec<OpenFilesReport>) {
+    for report in reports {
+        if let Err(error) = meta.store().report_open_files(report).await {
+            tracing::debug!("open files are not reported to metadata until the next attempt: {error}");
+            return;
+        }
+    }
+}
+
+impl Inner {
+    fn open_files_reports(&self) -> Vec<OpenFilesReport> {
+        let files = self.open.lock().all();
+        let inodes: Vec<InodeId> = files.iter().map(|file| file.ino).collect();
+        let written = files.iter().filter_map(|file| file.state().overlay.oldest_stripe());
+        let retained = if Arc::strong_count(&self.writing.retentions) > 1 {
+            self.namespace.session().uncommitted().oldest()
+        } else {
+            None
+        };
+        OpenFilesReport::split(&inodes, written.chain(retained).min())
+    }
+}

@@ -1,0 +1,166 @@
+//! [`Filler`]: stores what a client has fetched from origins. Files keep their versions, so caches stay valid.
+
+use crate::client::orders::catalog::Catalogs;
+use crate::client::writing::small_writes::{SmallWrites, write_group};
+use crate::content::{FetchedParts, FillMessage, UnstoredPart};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{FileKey, StripeId};
+use crate::layout::{Extent, Stripe};
+use crate::meta::{ContentChange, MetaOp};
+use crate::namespace::Namespace;
+use crate::stripe::StripeIo;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{RwLock, RwLockWriteGuard};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Small parts are stored when they have this [weight](UnstoredPart::weight). With one more part and with padding,
+/// they still fit into one stripe of the default profile, and their commits into one batch.
+const GROUP_BYTES: u64 = 12 << 20;
+
+/// A small part waits this long for others to share its stripe.
+const GROUP_WAIT: Duration = Duration::from_secs(1);
+
+/// Groups of small parts, and large parts, that are stored at a time.
+const STORES_MAX: usize = 4;
+
+/// Stores fetched parts while it exists.
+#[derive(Debug)]
+pub(in crate::client) struct Filler {
+    writer: Arc<PartWriter>,
+    _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug)]
+struct PartWriter {
+    namespace: Namespace,
+    stripes: StripeIo,
+    catalogs: Arc<Catalogs>,
+    /// Read from the first write of a group to its commit.
+    uncommitted: RwLock<()>,
+}
+
+impl Filler {
+    pub fn start(fetched: FetchedParts, namespace: Namespace, stripes: StripeIo, catalogs: Arc<Catalogs>) -> Self {
+        let writer = Arc::new(PartWriter { namespace, stripes, catalogs, uncommitted: RwLock::default() });
+        Filler { _task: AbortOnDropHandle::new(tokio::spawn(run(fetched, writer.clone()))), writer }
+    }
+
+    /// Waits until the filler has no uncommitted stripes. It writes none until the result is dropped.
+    pub async fn hold(&self) -> RwLockWriteGuard<'_, ()> {
+        self.writer.uncommitted.write().await
+    }
+}
+
+async fn run(mut fetched: FetchedParts, writer: Arc<PartWriter>) {
+    let (mut small, mut weight, mut due, mut stores) = (Vec::new(), 0, None, JoinSet::new());
+    loop {
+        let message = match due {
+            Some(due) => timeout_at(due, fetched.recv()).await.unwrap_or(Some(FillMessage::Flush)),
+            None => fetched.recv().await,
+        };
+        let group = match message {
+            None => return,
+            Some(FillMessage::Part(large)) if !SmallWrites::takes(large.part.bytes()) => vec![large],
+            Some(message) => {
+                if let FillMessage::Part(part) = message {
+                    weight += part.weight();
+                    small.push(part);
+                    due.get_or_insert_with(|| Instant::now() + GROUP_WAIT);
+                    if weight < GROUP_BYTES {
+                        continue;
+                    }
+                }
+                (weight, due) = (0, None);
+                std::mem::take(&mut small)
+            }
+        };
+        while stores.try_join_next().is_some() {}
+        if stores.len() >= STORES_MAX {
+            stores.join_next().await;
+        }
+        stores.spawn(writer.clone().store(group));
+    }
+}
+
+impl PartWriter {
+    /// Stores one large part, or any number of small ones.
+    async fn store(self: Arc<Self>, group: Vec<UnstoredPart>) {
+        let mut parts = Vec::with_capacity(group.len());
+        for part in group {
+            match part.recent_failure() {
+                Some(error) => part.finish(Err(error)),
+                None => parts.push(part),
+            }
+        }
+        let _uncommitted = self.uncommitted.read().await;
+        let written = match &parts[..] {
+            [] => return,
+            [only] => vec![self.write_alone(only).await],
+            several => self.write_packed(several).await,
+        };
+        let mut commits = Vec::with_capacity(parts.len());
+        for (part, written) in parts.into_iter().zip(written) {
+            match written {
+                Ok(change) => commits.push((part, change)),
+                Err(error) => part.finish(Err(error)),
+            }
+        }
+        if !commits.is_empty() {
+            self.commit(commits).await;
+        }
+    }
+
+    async fn write_alone(&self, part: &UnstoredPart) -> Result<ContentChange> {
+        let stripes = self.stripes.write_all(part.part.file.profile, part.bytes.clone()).await?;
+        let mut offset = part.part.range.start;
+        let extent = |stripe: &Stripe| {
+            let extent = Extent { offset, len: stripe.shape.data_bytes, stripe: stripe.id, stripe_offset: 0 };
+            offset = extent.end();
+            extent
+        };
+        Ok(ContentChange { extents: stripes.iter().map(extent).collect(), stripes, ..ContentChange::nothing() })
+    }
+
+    async fn write_packed(&self, parts: &[UnstoredPart]) -> Vec<Result<ContentChange>> {
+        let contents = parts.iter().map(|part| (part.part.file.profile, part.bytes.clone())).collect();
+        let mut changes = Vec::with_capacity(parts.len());
+        for (part, written) in parts.iter().zip(write_group(&self.stripes, contents).await) {
+            changes.push(written.map(|place| {
+                let (offset, len) = (part.part.range.start, part.bytes.len() as u32);
+                let extents = vec![Extent { offset, len, stripe: place.stripe.id, stripe_offset: place.offset }];
+                ContentChange { extents, stripes: vec![place.stripe], ..ContentChange::nothing() }
+            }));
+        }
+        changes
+    }
+
+    /// Replaces the parts by their copies. If another client was first, its copy becomes garbage.
+    async fn commit(&self, commits: Vec<(UnstoredPart, ContentChange)>) {
+        let stripes = commits.iter().flat_map(|(_, change)| &change.stripes);
+        let mut unused: BTreeMap<StripeId, Stripe> = stripes.map(|stripe| (stripe.id, stripe.clone())).collect();
+        let op = |(part, change): &(UnstoredPart, ContentChange)| {
+            let FileKey { ino, version } = part.part.file.key;
+            MetaOp::MoveExtents { ino, version, change: change.clone() }
+        };
+        let answers = self.namespace.batch(commits.iter().map(op).collect()).await;
+        let answers = answers.unwrap_or_else(|error| vec![Err(error); commits.len()]);
+        for ((part, change), answer) in commits.into_iter().zip(answers) {
+            match answer {
+                Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => {
+                    part.finish(Err(Error::new(ErrorKind::Stale, "the file changed while it was filled")));
+                }
+                // After other errors, the commit may still have been applied.
+                answer => {
+                    unused.retain(|id, _| change.stripes.iter().all(|stripe| stripe.id != *id));
+                    self.catalogs.note_moved(part.part.file.key);
+                    part.finish(answer.map(drop));
+                }
+            }
+        }
+        self.stripes.discard(&Vec::from_iter(unused.into_values()));
+    }
+}

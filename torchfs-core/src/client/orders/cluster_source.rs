@@ -1,0 +1,181 @@
+//! [`ClusterSource`]: prefetches files from the cluster, a batch with few requests per storage node.
+
+use super::catalog::Catalogs;
+use crate::cache::{BatchSource, ByteSource, PendingFetch};
+use crate::content::{FileContent, FileRange, RangeReader, StoredVersion};
+use crate::error::{Error, ErrorKind, Result};
+use crate::settings::LEADER_SILENCE_MAX;
+use crate::waits::ReadPriority;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesOrdered, FuturesUnordered};
+use futures::{FutureExt, StreamExt, stream};
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::time::timeout;
+
+/// Concurrent metadata requests per batch.
+const METADATA_REQUESTS_MAX: usize = 16;
+
+/// Larger files are fetched individually.
+const SMALL_BYTES_MAX: u64 = 4 << 20;
+
+/// Large files that are fetched at a time, in parts.
+const LARGE_FILES_MAX: usize = 2;
+
+/// Fetches files from the cluster into a cache.
+#[derive(Debug)]
+pub(in crate::client) struct ClusterSource {
+    reader: RangeReader,
+    catalogs: Arc<Catalogs>,
+    /// Each large file in flight holds a clone.
+    large_files: Arc<()>,
+}
+
+/// The location of a file's bytes.
+enum FileLocation {
+    /// All bytes of a small file.
+    Range(FileRange),
+    Version(FileContent),
+}
+
+#[async_trait]
+impl BatchSource for ClusterSource {
+    async fn fetch_batch(&self, batch: Vec<PendingFetch>) {
+        ReadPriority::prefetch().scope(self.fetch_files(batch)).await;
+    }
+
+    fn window_bytes(&self) -> u64 {
+        self.reader.window_bytes()
+    }
+}
+
+impl ClusterSource {
+    pub fn new(reader: RangeReader, catalogs: Arc<Catalogs>) -> Self {
+        ClusterSource { reader, catalogs, large_files: Arc::default() }
+    }
+
+    async fn fetch_files(&self, batch: Vec<PendingFetch>) {
+        // Boxed with explicit types: unnamed closure types in here would keep this future from being spawned.
+        let finding: Vec<BoxFuture<'_, Option<(PendingFetch, FileLocation)>>> =
+            batch.into_iter().map(|coming| self.find(coming).boxed()).collect();
+        let mut finding = stream::iter(finding).buffered(METADATA_REQUESTS_MAX);
+        let (mut small, mut large) = (Vec::new(), Vec::<BoxFuture<'_, ()>>::new());
+        while let Some(found) = finding.next().await {
+            match found {
+                Some((coming, FileLocation::Range(range))) => small.push((coming, range)),
+                Some((coming, FileLocation::Version(base))) => large.push(self.large(coming, base).boxed()),
+                None => {}
+            }
+        }
+        let mut large = stream::iter(large).buffer_unordered(LARGE_FILES_MAX);
+        tokio::join!(self.small(small), async { while large.next().await.is_some() {} });
+    }
+
+    /// Locates a file that no cache of this machine has. On failure its readers fetch it themselves.
+    async fn find(&self, mut coming: PendingFetch) -> Option<(PendingFetch, FileLocation)> {
+        if !coming.copy_from_peers().await {
+            return None;
+        }
+        let is_small = coming.size() <= SMALL_BYTES_MAX && coming.is_untouched();
+        if is_small && let Some(range) = self.catalogs.read(coming.key()) {
+            return Some((coming, FileLocation::Range(range)));
+        }
+        let found = self.base(&coming).await.and_then(|base| match is_small && coming.size() > 0 {
+            true => base.range(0..coming.size()).map(FileLocation::Range),
+            false => Ok(FileLocation::Version(base)),
+        });
+        match found {
+            Ok(found) => Some((coming, found)),
+            Err(error) => {
+                self.not_fetched(&mut coming, &error);
+                None
+            }
+        }
+    }
+
+    /// The requested version of the file.
+    async fn base(&self, coming: &PendingFetch) -> Result<FileContent> {
+        // Readers of the file wait for this answer, although they may already know the location.
+        let asked = timeout(LEADER_SILENCE_MAX, self.reader.open(coming.key().ino)).await;
+        let late = |_| Error::new(ErrorKind::Timeout, "metadata does not answer");
+        let file = asked.map_err(late)??;
+        if file.key() != coming.key() || file.attr.size != coming.size() {
+            return Err(Error::new(ErrorKind::Stale, "the file changed after its order was announced"));
+        }
+        Ok(file)
+    }
+
+    /// Gives up a prefetch. Readers of the file try again and get the error.
+    fn not_fetched(&self, coming: &mut PendingFetch, error: &Error) {
+        tracing::debug!(%error, ino = %coming.key().ino, "not prefetched");
+        coming.give_up(error);
+        if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound | ErrorKind::DataLoss) {
+            self.catalogs.note_moved(coming.key());
+        }
+    }
+
+    async fn large(&self, mut coming: PendingFetch, base: FileContent) {
+        let delivered = self.deliver_parts(&mut coming, base).await;
+        self.finish(coming, delivered).await;
+    }
+
+    /// Delivers the remaining parts of a file. The large files in flight share the window.
+    async fn deliver_parts(&self, coming: &mut PendingFetch, base: FileContent) -> Result<()> {
+        let _in_flight = self.large_files.clone();
+        let version = StoredVersion { file: Arc::new(base), reader: self.reader.clone() };
+        let (mut parts, mut requested_end) = (FuturesOrdered::new(), 0);
+        // The parts of a whole file follow each other and have equal lengths, except for the last.
+        let is_whole = coming.is_untouched();
+        while let Some(next) = coming.next_range().filter(|_| is_whole) {
+            let share = self.window_bytes() / (Arc::strong_count(&self.large_files) as u64 - 1);
+            while requested_end < coming.size().min(next.start + share).max(next.end) {
+                let part = requested_end..coming.size().min(requested_end + (next.end - next.start));
+                requested_end = part.end;
+                parts.push_back(version.fetch(part));
+            }
+            let Some(part) = parts.next().await.transpose()? else { break };
+            coming.deliver(part).await?;
+        }
+        coming.deliver_from(&version).await
+    }
+
+    /// Ends a prefetch. If its stripe was deleted, tries once more: compaction may have moved the file.
+    async fn finish(&self, mut coming: PendingFetch, mut delivered: Result<()>) {
+        if delivered.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
+            self.catalogs.note_moved(coming.key());
+            delivered = match Box::pin(self.base(&coming)).await {
+                Ok(base) => self.deliver_parts(&mut coming, base).await,
+                Err(error) => Err(error),
+            };
+        }
+        if let Err(error) = delivered {
+            self.not_fetched(&mut coming, &error);
+        }
+    }
+
+    /// Fetches all files with few requests. Each file is delivered as soon as all of its parts have arrived.
+    async fn small(&self, files: Vec<(PendingFetch, FileRange)>) {
+        let (mut waiting, ranges): (Vec<_>, _) = files.into_iter().map(|(coming, range)| (Some(coming), range)).unzip();
+        let mut answers = pin!(self.reader.fetch_each(ranges).fuse());
+        let mut delivering = FuturesUnordered::<BoxFuture<'_, ()>>::new();
+        loop {
+            tokio::select! {
+                Some((number, bytes)) = answers.next() => {
+                    delivering.extend(waiting[number].take().map(|coming| self.deliver(coming, bytes).boxed()));
+                }
+                Some(()) = delivering.next() => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn deliver(&self, mut coming: PendingFetch, bytes: Result<Bytes>) {
+        let delivered = match bytes {
+            Ok(data) => coming.deliver(data).await,
+            Err(error) => Err(error),
+        };
+        self.finish(coming, delivered).await;
+    }
+}

@@ -1,0 +1,417 @@
+//! Announces the read order of an epoch: [`EpochOrder`], [`Client::announce`].
+//!
+//! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
+
+use super::catalog::{Catalog, Named, Scope};
+use crate::blocking::blocking;
+use crate::cache::Cache;
+use crate::client::Client;
+use crate::credentials::UserCredentials;
+use crate::error::{Error, ErrorKind, Result};
+use crate::namespace::{plain, shown};
+use crate::policy::prefetch::PREDICTED_EPOCHS;
+use crate::policy::{ENTRIES_MAX, EpochProgress, OrderName, Schedule};
+use crate::waits::note_announced;
+use rustc_hash::FxHashSet;
+use std::borrow::Cow;
+
+/// The order in which the files of an epoch will be read.
+///
+/// ```no_run
+/// # use torchfs_core::{Client, EpochOrder};
+/// # async fn run(client: &Client) -> torchfs_core::Result<()> {
+/// // A sampler's order of the files below /train. This process is the second of four ranks.
+/// let order = EpochOrder::indices(0, "/train", vec![3, 1, 2, 0]).with_rank(1, 4)?;
+/// let announced = client.announce(order).await?;
+/// println!("{} files will be fetched ahead", announced.entries);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct EpochOrder {
+    name: Option<OrderName>,
+    epoch: u64,
+    entries: OrderEntries,
+    rank: u32,
+    world_size: u32,
+    workers: usize,
+    batch_size: usize,
+    reader: UserCredentials,
+}
+
+#[derive(Clone, Debug)]
+enum OrderEntries {
+    Paths(PathList),
+    Indices { directory: Vec<u8>, indices: Vec<u32> },
+}
+
+/// A list of paths, stored contiguously in memory.
+#[derive(Clone, Debug, Default)]
+pub struct PathList {
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl PathList {
+    /// Appends a path.
+    pub fn push(&mut self, path: impl AsRef<[u8]>) {
+        self.bytes.extend_from_slice(path.as_ref());
+        self.ends.push(self.bytes.len());
+    }
+
+    /// Number of paths.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Whether the list is empty.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// The path at an index.
+    #[must_use]
+    pub fn get(&self, at: usize) -> Option<&[u8]> {
+        let start = if at == 0 { 0 } else { *self.ends.get(at - 1)? };
+        Some(&self.bytes[start..*self.ends.get(at)?])
+    }
+}
+
+impl<P: AsRef<[u8]>> FromIterator<P> for PathList {
+    fn from_iter<I: IntoIterator<Item = P>>(paths: I) -> Self {
+        let mut list = PathList::default();
+        paths.into_iter().for_each(|path| list.push(path));
+        list
+    }
+}
+
+/// The result of announcing an order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AnnouncedOrder {
+    /// Number of the epoch.
+    pub epoch: u64,
+    /// Number of valid entries that this client will read.
+    pub entries: u64,
+    /// Total size of these entries in bytes.
+    pub bytes: u64,
+    /// Number of skipped entries whose path or index does not exist.
+    pub unknown: u64,
+    /// The first such entry.
+    pub first_unknown: Option<String>,
+    /// Number of skipped entries that are directories, links or special files.
+    pub not_files: u64,
+    /// The first such entry.
+    pub first_not_file: Option<String>,
+    /// Number of entries whose file occurs earlier in the order. They are not skipped.
+    pub repeated: u64,
+    /// The first such entry.
+    pub first_repeated: Option<String>,
+}
+
+impl AnnouncedOrder {
+    /// Returns the result without example entries.
+    #[must_use]
+    pub fn without_names(self) -> AnnouncedOrder {
+        AnnouncedOrder { first_unknown: None, first_not_file: None, first_repeated: None, ..self }
+    }
+}
+
+impl EpochOrder {
+    /// An order of paths from the root of the file system, with or without a leading `/`. Symbolic links to directories
+    /// are followed, but the files themselves must not be links.
+    #[must_use]
+    pub fn paths(epoch: u64, paths: impl Into<PathList>) -> EpochOrder {
+        EpochOrder::of(epoch, OrderEntries::Paths(paths.into()))
+    }
+
+    /// An order of indices into the sorted list of a directory's regular files.
+    ///
+    /// The list contains all regular files below the directory, at any depth, sorted by the bytes of their relative
+    /// paths (like `LC_ALL=C sort`, or Python's `sorted` for byte strings). The first file has index 0. Links to files
+    /// and other entries are not counted. A file with several names is counted once per name.
+    #[must_use]
+    pub fn indices(epoch: u64, directory: impl Into<Vec<u8>>, indices: Vec<u32>) -> EpochOrder {
+        EpochOrder::of(epoch, OrderEntries::Indices { directory: directory.into(), indices })
+    }
+
+    fn of(epoch: u64, entries: OrderEntries) -> EpochOrder {
+        EpochOrder {
+            name: None,
+            epoch,
+            entries,
+            rank: 0,
+            world_size: 1,
+            workers: 1,
+            batch_size: 1,
+            reader: UserCredentials::ROOT,
+        }
+    }
+
+    /// Makes this an epoch of one of several readers of the client, such as one data loader of one rank. Each name has
+    /// its own epoch numbers and advances at its own pace. Its epochs stay until they are read or
+    /// [forgotten](Client::forget_named).
+    #[must_use]
+    pub fn with_name(mut self, name: OrderName) -> EpochOrder {
+        self.name = Some(name);
+        self
+    }
+
+    /// Declares that several clients share the order. This client reads the entries `rank`, `rank + world_size` and so
+    /// on. If the number of entries is not divisible, the first entries are read again at the end, like in torch's
+    /// `DistributedSampler`.
+    ///
+    /// # Errors
+    /// `InvalidInput` if `rank` is not below `world_size`.
+    pub fn with_rank(mut self, rank: u32, world_size: u32) -> Result<EpochOrder> {
+        check_rank(rank, world_size)?;
+        (self.rank, self.world_size) = (rank, world_size);
+        Ok(self)
+    }
+
+    /// Declares that the workers of a data loader read the order, each a whole batch in turn; see
+    /// [`Schedule::with_workers`]. With 0 workers, the loader itself reads.
+    #[must_use]
+    pub fn with_workers(mut self, workers: usize, batch_size: usize) -> EpochOrder {
+        (self.workers, self.batch_size) = (workers.max(1), batch_size.max(1));
+        self
+    }
+
+    /// Sets the user who announces the order. Entries that this user may not read count as missing.
+    #[must_use]
+    pub fn readable_by(mut self, reader: UserCredentials) -> EpochOrder {
+        self.reader = reader;
+        self
+    }
+
+    /// Number of the epoch.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Number of entries in the whole order.
+    fn all(&self) -> usize {
+        match &self.entries {
+            OrderEntries::Paths(paths) => paths.len(),
+            OrderEntries::Indices { indices, .. } => indices.len(),
+        }
+    }
+
+    /// Rejects orders with too many entries, and epoch numbers that are reserved for predicted epochs.
+    pub(in crate::client) fn check(&self) -> Result<()> {
+        if self.epoch >= PREDICTED_EPOCHS {
+            let message = format!("epoch {}: the highest number is {}", self.epoch, PREDICTED_EPOCHS - 1);
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        let entries = self.share().len();
+        if entries <= ENTRIES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "epoch {} has {entries} entries for this client, and at most {ENTRIES_MAX} are kept: announce a part at a time, as \
+             epochs of their own",
+            self.epoch,
+        );
+        Err(Error::new(ErrorKind::TooLarge, message))
+    }
+
+    /// The indices of the entries that this client reads.
+    fn share(&self) -> impl ExactSizeIterator<Item = usize> + use<> {
+        rank_share(self.all(), self.rank, self.world_size)
+    }
+
+    /// The directories that must be listed to resolve the order.
+    pub(super) fn scope(&self) -> Scope {
+        match &self.entries {
+            OrderEntries::Indices { directory, .. } => Scope::Tree(plain(directory).into_owned()),
+            OrderEntries::Paths(paths) => {
+                // A hash set is fast here, because most directories are already in it.
+                let mut directories = FxHashSet::default();
+                for (directory, _) in self.share().filter_map(|at| split(paths.get(at)?)) {
+                    if !directories.contains(&*directory) {
+                        directories.insert(directory.into_owned());
+                    }
+                }
+                Scope::Folders(directories.into_iter().collect())
+            }
+        }
+    }
+
+    fn named(&self, catalog: &Catalog, at: usize) -> Named {
+        match &self.entries {
+            OrderEntries::Indices { indices, .. } => catalog.at(indices[at]),
+            OrderEntries::Paths(paths) => {
+                let named = paths.get(at).and_then(split);
+                named.map_or(Named::Unknown, |(directory, name)| catalog.named(&directory, name))
+            }
+        }
+    }
+
+    fn shown(&self, catalog: &Catalog, at: usize) -> String {
+        match &self.entries {
+            OrderEntries::Paths(paths) => shown(paths.get(at).unwrap_or_default()),
+            OrderEntries::Indices { directory, indices } => {
+                format!("index {} of the {} files below {}", indices[at], catalog.len(), shown(directory))
+            }
+        }
+    }
+
+    /// Resolves the entries to files. Returns the result and the schedule.
+    pub(super) fn resolve(&self, catalog: &Catalog) -> Result<(AnnouncedOrder, Schedule)> {
+        let mut announced = AnnouncedOrder { epoch: self.epoch, ..AnnouncedOrder::default() };
+        let mut seen = vec![false; catalog.dataset().files().len()];
+        let mut order = Vec::new();
+        for at in self.share() {
+            match self.named(catalog, at) {
+                Named::File(file) => {
+                    if std::mem::replace(&mut seen[file as usize], true) {
+                        announced.repeated += 1;
+                        announced.first_repeated.get_or_insert_with(|| self.shown(catalog, at));
+                    }
+                    order.push(file);
+                }
+                Named::NotAFile => {
+                    announced.not_files += 1;
+                    announced.first_not_file.get_or_insert_with(|| self.shown(catalog, at));
+                }
+                Named::Unknown => {
+                    announced.unknown += 1;
+                    announced.first_unknown.get_or_insert_with(|| self.shown(catalog, at));
+                }
+            }
+        }
+        let first = announced.first_unknown.as_ref().or(announced.first_not_file.as_ref());
+        if let (true, Some(first)) = (order.is_empty(), first) {
+            let message = format!(
+                "epoch {}: none of its {} entries is a file here, the first is {first}: name files from the root of the file \
+                 system, or by indices into the sorted list of a directory's files",
+                self.epoch,
+                announced.unknown + announced.not_files,
+            );
+            return Err(Error::new(ErrorKind::NotFound, message));
+        }
+        let schedule = Schedule::new(self.epoch, catalog.dataset().clone(), order)?;
+        let schedule = schedule.with_workers(self.workers, self.batch_size);
+        (announced.entries, announced.bytes) = (schedule.order().len() as u64, schedule.bytes());
+        Ok((announced, schedule))
+    }
+}
+
+pub(super) fn check_rank(rank: u32, world_size: u32) -> Result<()> {
+    let message = || format!("rank {rank} of {world_size}: ranks are counted from 0");
+    if rank < world_size { Ok(()) } else { Err(Error::new(ErrorKind::InvalidInput, message())) }
+}
+
+/// The indices of the entries that a rank reads, of `all`.
+pub(super) fn rank_share(all: usize, rank: u32, world_size: u32) -> impl ExactSizeIterator<Item = usize> + use<> {
+    let (rank, world) = (rank as usize, world_size as usize);
+    (0..all.div_ceil(world)).map(move |entry| (entry * world + rank) % all)
+}
+
+impl From<Vec<String>> for PathList {
+    fn from(paths: Vec<String>) -> Self {
+        paths.into_iter().collect()
+    }
+}
+
+impl Client {
+    /// Announces the order in which this client will read files in an epoch. The cache then fetches the next files
+    /// ahead of their reads, and evicts the files that are needed last. An epoch can be announced before the previous
+    /// one ends. It replaces announced epochs with the same or a higher number, and the same
+    /// [name](EpochOrder::with_name) or none.
+    ///
+    /// Entries without a file are skipped and counted in the result. Directories are listed once, and again after
+    /// changes in them. Files that change after the listing are still read in their current version. From its
+    /// first order on, the client [caches metadata](crate::namespace::Namespace::cache_metadata), so that opens need no
+    /// requests.
+    ///
+    /// # Errors
+    /// - `Unsupported` without a cache
+    /// - `InvalidInput` for an empty order or an epoch of 2^63 or more
+    /// - `NotFound` if no entry leads to a file
+    /// - `TooLarge` for more than [`ENTRIES_MAX`] entries or files
+    /// - other errors of metadata
+    pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
+        let without =
+            || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
+        let cache = self.inner.cache.clone().ok_or_else(without)?;
+        note_announced();
+        order.check()?;
+        if self.inner.orders.caches_metadata {
+            self.namespace().cache_metadata().await;
+        }
+        let (order, scope) = blocking(move || {
+            let scope = order.scope();
+            Ok((order, scope))
+        })
+        .await?;
+        let catalog = self.inner.orders.catalogs.get(self.namespace(), scope, &order.reader).await?;
+        blocking(move || {
+            let (announced, schedule) = order.resolve(&catalog)?;
+            match &order.name {
+                Some(name) => cache.announce_named(name, schedule)?,
+                None => cache.announce(schedule)?,
+            }
+            Ok(announced)
+        })
+        .await
+    }
+
+    /// Progress of each epoch that was announced without a name, by number. A finished epoch is removed when the next
+    /// one begins.
+    #[must_use]
+    pub fn announced(&self) -> Vec<EpochProgress> {
+        self.inner.cache.as_ref().map(Cache::progress).unwrap_or_default()
+    }
+
+    /// Progress of each epoch of each [name](EpochOrder::with_name).
+    #[must_use]
+    pub fn announced_named(&self) -> Vec<(OrderName, EpochProgress)> {
+        let files = self.inner.cache.as_ref().map(Cache::named_progress).unwrap_or_default();
+        files.into_iter().chain(self.inner.orders.records.progress()).collect()
+    }
+
+    /// Tells the cache that the reader of a name begins an epoch. What it has left of earlier epochs is not prefetched
+    /// any more.
+    pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        self.inner.orders.records.begin_epoch(name, epoch);
+        if let Some(cache) = &self.inner.cache {
+            cache.begin_epoch(name, epoch);
+        }
+    }
+
+    /// Removes all epochs of a name. Cached files stay in the cache.
+    pub fn forget_named(&self, name: &OrderName) {
+        self.inner.orders.records.forget(name);
+        if let Some(cache) = &self.inner.cache {
+            cache.forget_named(name);
+        }
+    }
+
+    /// Removes all announced orders. Cached files stay in the cache.
+    pub fn forget_announced(&self) {
+        self.forget_epochs(|_| true);
+        let names: FxHashSet<OrderName> = self.announced_named().into_iter().map(|(name, _)| name).collect();
+        names.iter().for_each(|name| self.forget_named(name));
+    }
+
+    /// Like [`Client::forget_announced`], for epochs without a name whose numbers match.
+    pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
+        if let Some(cache) = &self.inner.cache {
+            cache.forget_epochs(is_forgotten);
+        }
+    }
+}
+
+/// Splits a path into directory and file name. `None` if it has no name.
+fn split(path: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+    let end = path.iter().rposition(|&byte| byte != b'/')? + 1;
+    let start = path[..end].iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
+    Some((plain(&path[..start]), &path[start..end]))
+}
+
+#[cfg(test)]
+#[path = "epochs_test.rs"]
+mod tests;

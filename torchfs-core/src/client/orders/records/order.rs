@@ -1,0 +1,84 @@
+//! [`RecordOrder`]: the byte ranges that a reader will read in an epoch.
+
+use crate::client::orders::epochs::{PathList, check_rank, rank_share};
+use crate::error::{Error, ErrorKind, Result};
+use crate::policy::OrderName;
+use crate::policy::prefetch::PREDICTED_EPOCHS;
+
+/// A byte range of one of the files of a [`RecordOrder`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordRange {
+    pub(super) offset: u64,
+    pub(super) file: u32,
+    pub(super) len: u32,
+}
+
+impl RecordRange {
+    /// `len` bytes at `offset` of the file with the index `file`.
+    #[must_use]
+    pub fn new(file: u32, offset: u64, len: u32) -> RecordRange {
+        RecordRange { offset, file, len }
+    }
+}
+
+/// The order in which one reader will read samples from large files in an epoch. It takes 16 bytes for each record.
+#[derive(Clone, Debug)]
+pub struct RecordOrder {
+    pub(super) name: OrderName,
+    pub(super) epoch: u64,
+    pub(super) paths: PathList,
+    pub(super) records: Vec<RecordRange>,
+    /// Records that all workers read in one turn.
+    pub(super) turn_records: u64,
+}
+
+impl RecordOrder {
+    /// Most files of all orders of a client.
+    pub const FILES_MAX: u64 = 1 << 20;
+
+    /// An epoch of the reader with this [name](crate::EpochOrder::with_name). The records refer to `paths`.
+    #[must_use]
+    pub fn new(name: OrderName, epoch: u64, paths: impl Into<PathList>, records: Vec<RecordRange>) -> RecordOrder {
+        RecordOrder { name, epoch, paths: paths.into(), records, turn_records: 1 }
+    }
+
+    /// Keeps the records of one rank, as [`EpochOrder::with_rank`](crate::EpochOrder::with_rank).
+    ///
+    /// # Errors
+    /// `InvalidInput` if `rank` is not below `world_size`.
+    pub fn with_rank(mut self, rank: u32, world_size: u32) -> Result<RecordOrder> {
+        check_rank(rank, world_size)?;
+        if world_size > 1 {
+            let share = rank_share(self.records.len(), rank, world_size);
+            self.records = share.map(|at| self.records[at]).collect();
+        }
+        Ok(self)
+    }
+
+    /// Declares that the workers of a data loader read the order, each a whole batch in turn.
+    #[must_use]
+    pub fn with_workers(mut self, workers: usize, batch_size: usize) -> RecordOrder {
+        self.turn_records = (workers.max(1) as u64).saturating_mul(batch_size.max(1) as u64);
+        self
+    }
+
+    /// The name of its reader.
+    #[must_use]
+    pub fn name(&self) -> &OrderName {
+        &self.name
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        let files = self.paths.len();
+        let message = if self.epoch >= PREDICTED_EPOCHS {
+            format!("epoch {}: the highest number is {}", self.epoch, PREDICTED_EPOCHS - 1)
+        } else if self.records.is_empty() {
+            format!("epoch {} has no records", self.epoch)
+        } else if let Some(record) = self.records.iter().find(|record| record.file as usize >= files) {
+            format!("a record is in file {}, but the order has {files} files, counted from 0", record.file)
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::InvalidInput, message))
+    }
+}

@@ -1,0 +1,244 @@
+//! Warming: [`Client::warm`] fetches files into the cache before they are read.
+
+use super::catalog::{Catalog, Catalogs, Scope};
+use super::epochs::EpochOrder;
+use crate::blocking::blocking;
+use crate::cache::{self, Cache, CacheCoverage};
+use crate::client::Client;
+use crate::credentials::UserCredentials;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::FileKey;
+use crate::meta::FileKind;
+use crate::namespace::{Namespace, plain, shown};
+use crate::policy::{DataFile, Dataset};
+use std::sync::Arc;
+
+/// The files to fetch into the cache, and their order.
+///
+/// ```no_run
+/// # use torchfs_core::{Client, WarmOrder};
+/// # async fn run(client: &Client) -> torchfs_core::Result<()> {
+/// let warming = client.warm(WarmOrder::below("/train")).await?;
+/// warming.ended().await;
+/// let warmth = warming.warmth();
+/// println!("{} of {} files are in the cache", warmth.cached_files, warmth.files);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct WarmOrder {
+    path: Vec<u8>,
+    order: Option<EpochOrder>,
+    reader: UserCredentials,
+}
+
+impl WarmOrder {
+    /// A file, or all files below a directory in the order of their paths.
+    #[must_use]
+    pub fn below(path: impl Into<Vec<u8>>) -> WarmOrder {
+        WarmOrder { path: path.into(), order: None, reader: UserCredentials::ROOT }
+    }
+
+    /// Restricts the request to the files of an epoch's order, and fetches them in that order.
+    #[must_use]
+    pub fn in_order_of(mut self, order: EpochOrder) -> WarmOrder {
+        self.order = Some(order);
+        self
+    }
+
+    /// Restricts the request to files that this user may read.
+    #[must_use]
+    pub fn readable_by(mut self, reader: UserCredentials) -> WarmOrder {
+        self.reader = reader;
+        self
+    }
+}
+
+/// A running request to fetch files into the cache. Dropping it stops the request; files that were fetched stay.
+#[derive(Debug)]
+pub struct Warming {
+    warming: cache::Warming,
+    selection: WarmSelection,
+}
+
+impl Warming {
+    /// The current progress.
+    #[must_use]
+    pub fn warmth(&self) -> CacheCoverage {
+        self.selection.add_to(self.warming.warmth())
+    }
+
+    /// Returns when the request is complete: all files are cached, or the rest does not fit or cannot be fetched.
+    pub async fn ended(&self) {
+        self.warming.ended().await;
+    }
+}
+
+/// The files of a request.
+#[derive(Clone, Debug)]
+struct WarmSelection {
+    files: Arc<Dataset>,
+    order: Option<Vec<u32>>,
+    unknown: u64,
+    first_unknown: Option<String>,
+}
+
+impl WarmSelection {
+    fn all(files: Arc<Dataset>) -> WarmSelection {
+        WarmSelection { files, order: None, unknown: 0, first_unknown: None }
+    }
+
+    fn add_to(&self, warmth: CacheCoverage) -> CacheCoverage {
+        CacheCoverage { unknown: self.unknown, first_unknown: self.first_unknown.clone(), ..warmth }
+    }
+}
+
+impl Client {
+    /// Fetches missing files into the cache. Each batch needs one request per storage node, and announced orders go
+    /// first. Warming does not evict files that an announced order still needs. Files are listed in their current
+    /// version.
+    ///
+    /// # Errors
+    /// - `Unsupported` without a cache
+    /// - `NotFound` if the path does not exist or the order contains no files
+    /// - `InvalidInput` if it is neither a file nor a directory
+    /// - `TooLarge` for more than [`ENTRIES_MAX`](crate::policy::ENTRIES_MAX) files
+    /// - other errors of metadata
+    pub async fn warm(&self, order: WarmOrder) -> Result<Warming> {
+        let cache = self.cache_to_warm()?;
+        let mut selection = self.files_of(order).await?;
+        blocking(move || {
+            let warming = cache.warm(&selection.files, selection.order.take());
+            Ok(Warming { warming, selection })
+        })
+        .await
+    }
+
+    /// Reports how much of some files is cached. Fetches nothing.
+    ///
+    /// # Errors
+    /// See [`Client::warm`].
+    pub async fn warmth(&self, order: WarmOrder) -> Result<CacheCoverage> {
+        let cache = self.cache_to_warm()?;
+        let mut selection = self.files_of(order).await?;
+        blocking(move || {
+            let warmth = cache.warmth(&selection.files, selection.order.take());
+            Ok(selection.add_to(warmth))
+        })
+        .await
+    }
+
+    fn cache_to_warm(&self) -> Result<Cache> {
+        let without = || Error::new(ErrorKind::Unsupported, "warming requires a cache: set a cache directory");
+        self.inner.cache.clone().ok_or_else(without)
+    }
+
+    async fn files_of(&self, WarmOrder { path, order, reader }: WarmOrder) -> Result<WarmSelection> {
+        let is_root = plain(&path).is_empty();
+        let below = || list(self.namespace(), &self.inner.orders.catalogs, &path, &reader);
+        let Some(order) = order else {
+            return Ok(WarmSelection::all(below().await?.files));
+        };
+        order.check()?;
+        let below = if is_root { None } else { Some(below().await?.files) };
+        let (order, scope) = blocking(move || {
+            let scope = order.scope();
+            Ok((order, scope))
+        })
+        .await?;
+        let catalog = self.inner.orders.catalogs.anew(self.namespace(), scope, &reader).await?;
+        blocking(move || {
+            let (announced, schedule) = order.resolve(&catalog)?;
+            let files = catalog.dataset().clone();
+            let is_below = |at: &u32| {
+                let key = files.files()[*at as usize].key;
+                below.as_ref().is_none_or(|below| below.as_listed(key).is_some())
+            };
+            let order: Vec<u32> = schedule.order().iter().copied().filter(is_below).collect();
+            if order.is_empty() {
+                let message =
+                    format!("the order has {} files, and none of them is below this path", schedule.order().len());
+                return Err(Error::new(ErrorKind::NotFound, message)).context(|| shown(&path));
+            }
+            Ok(WarmSelection {
+                files,
+                order: Some(order),
+                unknown: announced.unknown + announced.not_files,
+                first_unknown: announced.first_unknown.or(announced.first_not_file),
+            })
+        })
+        .await
+    }
+}
+
+/// The files at a path at the time of the listing.
+#[derive(Clone, Debug)]
+pub(super) struct FileListing {
+    pub files: Arc<Dataset>,
+    /// Set for a directory.
+    catalog: Option<Arc<Catalog>>,
+}
+
+/// Lists a file, or all files below a directory that `reader` may read, in their current versions.
+///
+/// # Errors
+/// `NotFound` if the path does not exist, `PermissionDenied`, `InvalidInput` if it is neither a file nor a directory,
+/// `TooLarge` for too many files, or other errors of metadata.
+pub(super) async fn list(
+    namespace: &Namespace,
+    catalogs: &Catalogs,
+    path: &[u8],
+    reader: &UserCredentials,
+) -> Result<FileListing> {
+    let attr = namespace.find(reader, path).await.context(|| shown(path))?;
+    match attr.kind {
+        FileKind::Directory => {
+            let catalog = catalogs.anew(namespace, Scope::Tree(plain(path).into_owned()), reader).await?;
+            Ok(FileListing { files: catalog.dataset().clone(), catalog: Some(catalog) })
+        }
+        FileKind::File if !reader.may_read(&attr) => {
+            Err(Error::new(ErrorKind::PermissionDenied, format!("{}: the file may not be read", shown(path))))
+        }
+        FileKind::File => {
+            let key = FileKey { ino: attr.ino, version: attr.version };
+            Ok(FileListing { files: Dataset::new(vec![DataFile { key, bytes: attr.size }])?, catalog: None })
+        }
+        _ => {
+            let message = format!("{} is neither a file nor a directory, so it cannot be cached", shown(path));
+            Err(Error::new(ErrorKind::InvalidInput, message))
+        }
+    }
+}
+
+impl FileListing {
+    /// An empty list.
+    ///
+    /// # Errors
+    /// None.
+    pub fn nothing() -> Result<FileListing> {
+        Ok(FileListing { files: Dataset::new(Vec::new())?, catalog: None })
+    }
+
+    /// Whether a directory still has the same content, as far as this is known without listing it. Always `false` for a
+    /// file.
+    pub async fn is_current(&self, namespace: &Namespace) -> bool {
+        match &self.catalog {
+            Some(catalog) => catalog.is_current(namespace).await,
+            None => false,
+        }
+    }
+
+    /// Makes the next check list the path again.
+    pub fn forget_source(&mut self) {
+        self.catalog = None;
+    }
+
+    /// Whether both lists contain the same files in the same versions.
+    pub fn is_same(&self, other: &FileListing) -> bool {
+        self.files.files() == other.files.files()
+    }
+}
+
+#[cfg(test)]
+#[path = "warm_test.rs"]
+mod tests;

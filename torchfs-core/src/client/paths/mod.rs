@@ -1,0 +1,435 @@
+//! Operations on paths. Every error message begins with the path: `/a/b: no such file`.
+//!
+//! Paths are byte strings from the root, with or without a leading `/`. Symbolic links on the way are followed.
+
+pub(super) mod tree;
+pub(super) mod versions;
+mod whole_files;
+
+use super::Client;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::layout::Profile;
+use crate::meta::{
+    Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, OpReply, RenameMode,
+    Resolved,
+};
+use crate::namespace::shown;
+use crate::settings::{BATCH_OPS_MAX, DIRECTORY_DEPTH_MAX};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
+
+/// Passes over a directory that remove nothing before [`Client::remove_all`] fails. Other clients may change entries
+/// between listing and removal.
+const FRUITLESS_PASSES_MAX: u32 = 8;
+
+/// What happens to removed files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disposal {
+    /// They stay for the retention of their directory.
+    Keep,
+    /// They are deleted at once.
+    Drop,
+}
+
+impl Client {
+    /// Attributes of the inode at a path. Symbolic links are followed.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn stat(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
+        let path = path.as_ref();
+        self.existing(path).await.context(|| shown(path))
+    }
+
+    /// Attributes of the inode at a path. A symbolic link at the end is not followed.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn lstat(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
+        let path = path.as_ref();
+        self.existing_no_follow(path).await.map(|(attr, _)| attr).context(|| shown(path))
+    }
+
+    /// Lists all entries of a directory, sorted by name.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`.
+    pub async fn list(&self, path: impl AsRef<[u8]>) -> Result<Vec<DirEntry>> {
+        self.read_dir(path).try_collect().await
+    }
+
+    /// The entries of a directory, sorted by name. They are fetched in pages of 4,096, so a directory of any size needs
+    /// little memory. Entries that are created or removed meanwhile may be missing or included.
+    ///
+    /// ```
+    /// use futures::TryStreamExt;
+    /// # async fn example(client: &torchfs_core::Client) -> torchfs_core::Result<()> {
+    /// let mut entries = client.read_dir("/data");
+    /// while let Some(entry) = entries.try_next().await? {
+    ///     println!("{} has {} bytes", entry.name, entry.attr.size);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The stream ends after an error: `NotFound`, `NotDirectory`, or another error of metadata.
+    pub fn read_dir(&self, path: impl AsRef<[u8]>) -> BoxStream<'static, Result<DirEntry>> {
+        let (client, path) = (self.clone(), path.as_ref().to_vec());
+        let name = shown(&path);
+        let entries = async move {
+            let ino = client.existing(&path).await?.ino;
+            let (pages, mut listed) = (client.namespace().list(ino).pages(), 0);
+            let entries = move |page: Listing| {
+                client.vfs().listed(listed, &page.entries);
+                listed += page.entries.len() as u64;
+                stream::iter(page.entries).map(Ok)
+            };
+            Ok(pages.map_ok(entries).try_flatten())
+        };
+        entries.try_flatten_stream().map_err(move |error: Error| error.context(&name)).boxed()
+    }
+
+    /// Creates a directory with mode 0777, reduced by the umask.
+    ///
+    /// # Errors
+    /// `Exists`, or `NotFound` for the parent directory.
+    pub async fn mkdir(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
+        let path = path.as_ref();
+        self.make(path, NewKind::Directory, IfExists::Fail).await.context(|| shown(path))
+    }
+
+    /// Creates a directory and its missing parents. Existing directories are accepted.
+    ///
+    /// # Errors
+    /// `NotDirectory` if a parent is not a directory, `Exists` if the path itself is something else. `NameTooLong`,
+    /// before anything is created, if a name is too long or the path too deep.
+    pub async fn mkdir_all(&self, path: impl AsRef<[u8]>) -> Result<Attr> {
+        let path = path.as_ref();
+        match self.existing(path).await {
+            Ok(attr) if attr.kind == FileKind::Directory => return Ok(attr),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.context(shown(path))),
+            _ => {}
+        }
+        check_limits(path).context(|| shown(path))?;
+        let mut attr = self.stat("/").await?;
+        let mut above = Vec::new();
+        for component in path.split(|&byte| byte == b'/').filter(|component| !component.is_empty()) {
+            above.push(b'/');
+            above.extend_from_slice(component);
+            attr = self.make(&above, NewKind::Directory, IfExists::Keep).await.context(|| shown(&above))?;
+        }
+        Ok(attr)
+    }
+
+    /// Renames an entry and replaces an existing target, like rename(2).
+    ///
+    /// # Errors
+    /// The errors of rename(2).
+    pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<()> {
+        let (from, to) = (from.as_ref(), to.as_ref());
+        let source = self.entry(from).await.context(|| shown(from))?;
+        let target = self.entry(to).await.context(|| shown(to))?;
+        let renamed = self.vfs().rename(source, target, RenameMode::Replace).await;
+        renamed.map(drop).context(|| format!("rename {} to {}", shown(from), shown(to)))
+    }
+
+    /// Removes a file, link or other entry that is not a directory.
+    ///
+    /// # Errors
+    /// `NotFound`, `IsDirectory`.
+    pub async fn unlink(&self, path: impl AsRef<[u8]>) -> Result<()> {
+        let path = path.as_ref();
+        let unlink = async {
+            let resolved = self.namespace().resolve_no_follow(path).await?;
+            let Some(name) = resolved.name else {
+                return Err(Error::new(ErrorKind::IsDirectory, "this is the root directory"));
+            };
+            self.vfs().unlink(resolved.parent, name).await.map(drop)
+        };
+        unlink.await.context(|| shown(path))
+    }
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`, `NotEmpty`.
+    pub async fn rmdir(&self, path: impl AsRef<[u8]>) -> Result<()> {
+        let path = path.as_ref();
+        let rmdir = async {
+            let (parent, name) = self.entry(path).await?;
+            self.namespace().rmdir(parent, name).await
+        };
+        rmdir.await.context(|| shown(path))
+    }
+
+    /// Removes a path and everything below it, in batches. Returns the number of removed names.
+    ///
+    /// # Errors
+    /// `NotFound`, or the first error that persists after retries.
+    pub async fn remove_all(&self, path: impl AsRef<[u8]>) -> Result<u64> {
+        let path = path.as_ref();
+        self.remove_tree(path, Disposal::Keep).await.context(|| shown(path))
+    }
+
+    /// [`Client::remove_all`], but the removed files cannot be restored. Their space is free within seconds, unless a
+    /// client reports them as open. [`Client::drop_versions`] deletes the directories, and what was removed before.
+    ///
+    /// # Errors
+    /// As [`Client::remove_all`].
+    pub async fn purge(&self, path: impl AsRef<[u8]>) -> Result<u64> {
+        let path = path.as_ref();
+        self.remove_tree(path, Disposal::Drop).await.context(|| shown(path))
+    }
+
+    async fn dispose(&self, files: Vec<InodeId>, disposal: Disposal) -> Result<()> {
+        if disposal == Disposal::Keep || files.is_empty() {
+            return Ok(());
+        }
+        match self.namespace().apply_for_done(MetaOp::DropVersions(files)).await {
+            // Lower format levels keep nothing, and free the space after the grace period.
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
+            dropped => dropped,
+        }
+    }
+
+    async fn remove_tree(&self, path: &[u8], disposal: Disposal) -> Result<u64> {
+        let (attr, resolved) = self.existing_no_follow(path).await?;
+        let (parent, name) = parent_and_name(resolved)?;
+        if attr.kind != FileKind::Directory {
+            let removed = self.vfs().unlink(parent, name).await?;
+            return self.dispose(vec![removed.ino], disposal).await.map(|()| 1);
+        }
+        let mut removed = 0;
+        let mut fruitless_passes = 0;
+        loop {
+            removed += self.remove_contents(attr.ino, disposal).await?;
+            match self.namespace().rmdir(parent, name.clone()).await {
+                Ok(()) => return Ok(removed + 1),
+                Err(error) if error.kind() == ErrorKind::NotEmpty && fruitless_passes < FRUITLESS_PASSES_MAX => {
+                    fruitless_passes += 1
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Removes everything below a directory, depth first. It uses an explicit stack, because trees may be deep.
+    async fn remove_contents(&self, root: InodeId, disposal: Disposal) -> Result<u64> {
+        let mut removed = 0;
+        let mut fruitless_passes = 0;
+        let mut stack = vec![root];
+        while let Some(&directory) = stack.last() {
+            let pass = match self.remove_page(directory, disposal).await {
+                Err(error) if error.kind() == ErrorKind::NotFound && directory != root => RemovalPass::default(),
+                pass => pass?,
+            };
+            removed += pass.removed;
+            if !pass.has_more {
+                stack.pop();
+                continue;
+            }
+            fruitless_passes = if pass.removed > 0 || !pass.directories.is_empty() { 0 } else { fruitless_passes + 1 };
+            if fruitless_passes > FRUITLESS_PASSES_MAX {
+                let failed = || Error::new(ErrorKind::Conflict, "entries keep changing while they are removed");
+                return Err(pass.error.unwrap_or_else(failed));
+            }
+            stack.extend(pass.directories);
+        }
+        Ok(removed)
+    }
+
+    async fn remove_page(&self, directory: InodeId, disposal: Disposal) -> Result<RemovalPass> {
+        let page = self.namespace().list(directory).with_page_entries(BATCH_OPS_MAX as u32).next_page().await?;
+        let Some(page) = page.filter(|page| !page.entries.is_empty()) else { return Ok(RemovalPass::default()) };
+        let op = |entry: &DirEntry| match entry.attr.kind {
+            FileKind::Directory => MetaOp::Rmdir { parent: directory, name: entry.name.clone() },
+            _ => MetaOp::Unlink { parent: directory, name: entry.name.clone() },
+        };
+        let replies = self.namespace().batch(page.entries.iter().map(op).collect()).await?;
+        let removed = replies.iter().flatten().filter_map(OpReply::attr);
+        let files: Vec<InodeId> =
+            removed.filter(|attr| attr.kind != FileKind::Directory).map(|attr| attr.ino).collect();
+        for &ino in &files {
+            self.vfs().name_removed(ino).await;
+        }
+        self.dispose(files, disposal).await?;
+        let mut pass = RemovalPass { has_more: page.more, ..RemovalPass::default() };
+        for (entry, reply) in page.entries.iter().zip(replies) {
+            match reply {
+                Ok(_) => pass.removed += 1,
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => {
+                    pass.has_more = true;
+                    if error.kind() == ErrorKind::NotEmpty {
+                        pass.directories.push(entry.attr.ino);
+                    } else {
+                        pass.error.get_or_insert(error.context(&entry.name));
+                    }
+                }
+            }
+        }
+        Ok(pass)
+    }
+
+    /// Creates a symbolic link.
+    ///
+    /// # Errors
+    /// `Exists`, or `NotFound` for the directory.
+    pub async fn symlink(&self, target: impl AsRef<[u8]>, path: impl AsRef<[u8]>) -> Result<Attr> {
+        let path = path.as_ref();
+        let kind = NewKind::Symlink(target.as_ref().to_vec());
+        let link = async {
+            let (parent, name) = self.entry(path).await?;
+            self.namespace().create(parent, name, self.new_inode(kind), IfExists::Fail).await
+        };
+        link.await.context(|| shown(path))
+    }
+
+    /// Adds a name to a file.
+    ///
+    /// # Errors
+    /// `NotFound`, `Exists`, or `NotPermitted` for a directory.
+    pub async fn link(&self, existing: impl AsRef<[u8]>, path: impl AsRef<[u8]>) -> Result<Attr> {
+        let path = path.as_ref();
+        let ino = self.lstat(existing).await?.ino;
+        let link = async {
+            let (parent, name) = self.entry(path).await?;
+            self.namespace().link(ino, parent, name).await
+        };
+        link.await.context(|| shown(path))
+    }
+
+    /// Returns the target of a symbolic link.
+    ///
+    /// # Errors
+    /// `InvalidInput` if the path is not a link.
+    pub async fn read_link(&self, path: impl AsRef<[u8]>) -> Result<Vec<u8>> {
+        let path = path.as_ref();
+        let read = async {
+            let (attr, _) = self.existing_no_follow(path).await?;
+            if attr.kind != FileKind::Symlink {
+                return Err(Error::new(ErrorKind::InvalidInput, "not a symbolic link"));
+            }
+            self.namespace().read_link(attr.ino).await
+        };
+        read.await.context(|| shown(path))
+    }
+
+    /// Changes attributes.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn set_attr(&self, path: impl AsRef<[u8]>, change: AttrChange) -> Result<Attr> {
+        let path = path.as_ref();
+        let set = async { self.vfs().set_attr_inode(self.existing(path).await?.ino, change).await };
+        set.await.context(|| shown(path))
+    }
+
+    /// The erasure-coding profile of a file, or of new files in a directory.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn profile(&self, path: impl AsRef<[u8]>) -> Result<Profile> {
+        let path = path.as_ref();
+        let profile = async { self.namespace().profile(self.existing(path).await?.ino).await };
+        profile.await.map(|(profile, _)| profile).context(|| shown(path))
+    }
+
+    /// Sets the erasure-coding profile of a directory.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`.
+    pub async fn set_profile(&self, path: impl AsRef<[u8]>, profile: Profile) -> Result<()> {
+        let path = path.as_ref();
+        let op = MetaOp::SetProfile { ino: self.stat(path).await?.ino, profile: Some(profile) };
+        self.namespace().apply_for_done(op).await.context(|| shown(path))
+    }
+
+    pub(super) async fn existing(&self, path: &[u8]) -> Result<Attr> {
+        self.namespace().resolve(path).await?.attr.ok_or_else(no_such_file)
+    }
+
+    /// The directory and the last name of a path, which need not exist.
+    pub(super) async fn entry(&self, path: &[u8]) -> Result<(InodeId, Name)> {
+        parent_and_name(self.namespace().resolve_no_follow(path).await?)
+    }
+
+    async fn existing_no_follow(&self, path: &[u8]) -> Result<(Attr, Resolved)> {
+        let mut resolved = self.namespace().resolve_no_follow(path).await?;
+        let attr = resolved.attr.take().ok_or_else(no_such_file)?;
+        Ok((attr, resolved))
+    }
+
+    async fn make(&self, path: &[u8], kind: NewKind, if_exists: IfExists) -> Result<Attr> {
+        // mkdir(2) does not create a directory at the target of a link. An existing directory may be behind a link.
+        let resolved = self.namespace().resolve_no_follow(path).await?;
+        let Some(found) = resolved.attr else {
+            let taken = || Error::new(ErrorKind::Exists, "this is the root directory");
+            let name = resolved.name.ok_or_else(taken)?;
+            return self.namespace().create(resolved.parent, name, self.new_inode(kind), if_exists).await;
+        };
+        if if_exists == IfExists::Keep {
+            let found = if found.kind == FileKind::Symlink { self.existing(path).await? } else { found };
+            if found.kind == kind.kind() {
+                return Ok(found);
+            }
+        }
+        Err(Error::new(ErrorKind::Exists, "the name is taken"))
+    }
+
+    /// A new inode with this client's owner and the permissions that its umask leaves.
+    pub(super) fn new_inode(&self, kind: NewKind) -> NewInode {
+        let (uid, gid) = self.owner();
+        let mode = match kind {
+            NewKind::Symlink(_) => 0o777,
+            NewKind::Directory => 0o777 & !self.umask(),
+            _ => 0o666 & !self.umask(),
+        };
+        NewInode { kind, mode, uid, gid, mtime: None }
+    }
+}
+
+/// The result of one pass over a page of a directory.
+#[derive(Debug, Default)]
+struct RemovalPass {
+    removed: u64,
+    /// Subdirectories that must be emptied first.
+    directories: Vec<InodeId>,
+    /// Whether the directory may contain more entries.
+    has_more: bool,
+    error: Option<Error>,
+}
+
+pub(super) fn no_such_file() -> Error {
+    Error::new(ErrorKind::NotFound, "no such file")
+}
+
+/// The parent directory and name of a path. The root has none.
+pub(super) fn parent_and_name(resolved: Resolved) -> Result<(InodeId, Name)> {
+    let root = || Error::new(ErrorKind::InvalidInput, "this is the root directory");
+    Ok((resolved.parent, resolved.name.ok_or_else(root)?))
+}
+
+/// Checks the names and the depth of a new directory's path. Metadata checks the depth again, with links resolved.
+fn check_limits(path: &[u8]) -> Result<()> {
+    let (mut depth, mut deepest) = (0usize, 0);
+    for component in path.split(|&byte| byte == b'/') {
+        match component {
+            b"" | b"." => {}
+            b".." => depth = depth.saturating_sub(1),
+            name => {
+                Name::new(name)?;
+                depth += 1;
+            }
+        }
+        deepest = deepest.max(depth);
+    }
+    if deepest <= DIRECTORY_DEPTH_MAX {
+        return Ok(());
+    }
+    let message =
+        format!("a directory cannot be {deepest} levels below the root; at most {DIRECTORY_DEPTH_MAX} are possible");
+    Err(Error::new(ErrorKind::NameTooLong, message))
+}

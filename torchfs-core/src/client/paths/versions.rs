@@ -1,0 +1,401 @@
+//! Earlier versions of files and directories: lists, restores and drops them.
+
+use crate::RemotePath;
+use crate::client::Client;
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
+use crate::ids::InodeId;
+use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
+use crate::namespace::shown;
+use crate::settings::BATCH_OPS_MAX;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use std::time::Duration;
+
+/// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
+/// another metadata node takes over.
+const DELETION_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Concurrent queries for the earlier contents of files.
+const CONCURRENT_QUERIES: usize = 64;
+
+/// What a restoration has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RestoredFiles {
+    /// Number of restored files and directories.
+    pub restored: u64,
+    /// Number of names that stay deleted, because they were deleted before the directory.
+    pub left: u64,
+}
+
+/// An earlier version and its path.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ListedVersion {
+    /// Where the file is, or was.
+    pub path: RemotePath,
+    /// The version.
+    pub version: FileVersion,
+}
+
+/// How far [`Client::list_versions`] looks below a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VersionDepth {
+    /// At the names in it.
+    Entries,
+    /// At everything below it, also in deleted directories.
+    Tree,
+}
+
+impl Client {
+    /// The earlier versions of the file or directory at a path, oldest first. The path itself may no longer exist, nor
+    /// the directories that lead to it. Versions are kept for a time that [`Client::set_retention`] sets, by default for an
+    /// hour.
+    ///
+    /// # Errors
+    /// `NotFound` if a directory on the way never existed or is no longer kept.
+    pub async fn versions(&self, path: impl AsRef<[u8]>) -> Result<Vec<FileVersion>> {
+        let path = path.as_ref();
+        let versions = async {
+            let mut places = self.resolve_deleted(path).await?;
+            match self.namespace().resolve_no_follow(path).await {
+                Err(error) if is_missing(&error) && !places.is_empty() => {}
+                resolved => places.push(resolved?),
+            }
+            let mut versions = Vec::new();
+            for place in &places {
+                versions.extend(self.versions_of(place).await?);
+            }
+            versions.sort_by_key(|version| (version.ended, version.attr.ino));
+            Ok(versions)
+        };
+        versions.await.context(|| shown(path))
+    }
+
+    /// Sets how long a directory, and those below it, keep deleted and replaced files. With `None`, it inherits the time.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`.
+    pub async fn set_retention(&self, path: impl AsRef<[u8]>, retention: Option<Duration>) -> Result<()> {
+        let path = path.as_ref();
+        let op = MetaOp::SetRetention { ino: self.stat(path).await?.ino, retention };
+        self.namespace().apply_for_done(op).await.context(|| shown(path))
+    }
+
+    /// Resolves a path through deleted directories. Several of them may have had the same name, and so may an existing one.
+    async fn resolve_deleted(&self, path: &[u8]) -> Result<Vec<Resolved>> {
+        let (mut places, mut start) = (Vec::new(), 0);
+        for component in path.split(|&byte| byte == b'/') {
+            let above = &path[..start.max(1) - 1];
+            start += component.len() + 1;
+            if component.is_empty() || above.is_empty() {
+                continue;
+            }
+            match self.namespace().resolve_no_follow(above).await {
+                Err(error) if is_missing(&error) => {}
+                resolved => places.push(resolved?),
+            }
+            for place in std::mem::take(&mut places) {
+                let deleted = self.versions_of(&place).await?.into_iter();
+                let deleted = deleted.filter(|version| version.attr.kind == FileKind::Directory);
+                let name = Name::new(component).ok();
+                places.extend(deleted.map(|version| Resolved {
+                    parent: version.attr.ino,
+                    name: name.clone(),
+                    attr: None,
+                }));
+            }
+        }
+        Ok(places)
+    }
+
+    async fn versions_of(&self, resolved: &Resolved) -> Result<Vec<FileVersion>> {
+        let Some(name) = &resolved.name else { return Ok(Vec::new()) };
+        let mut versions = self.namespace().versions(resolved.parent, Some(name.clone()), None).await?.versions;
+        // Each file that had the name may have earlier content.
+        let files = versions.iter().map(|version| &version.attr).chain(&resolved.attr);
+        let files: Vec<InodeId> = files.filter(|attr| attr.kind == FileKind::File).map(|attr| attr.ino).collect();
+        for ino in files {
+            versions.extend(self.earlier_contents(ino).await?);
+        }
+        Ok(versions)
+    }
+
+    /// What was deleted and replaced in a directory, sorted by name. The directory may itself be an earlier version.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn versions_in(&self, directory: InodeId) -> Result<Vec<FileVersion>> {
+        self.version_pages(directory).try_concat().await
+    }
+
+    /// [`Client::versions_in`], page by page. All versions of a name are on one page.
+    fn version_pages(&self, directory: InodeId) -> BoxStream<'_, Result<Vec<FileVersion>>> {
+        let pages = stream::try_unfold(Some(None), move |next| async move {
+            let Some(after) = next else { return Ok(None) };
+            let page = self.namespace().versions(directory, None, after).await?;
+            let next = page.more.then(|| page.versions.last().and_then(|last| last.name.clone()));
+            Ok(Some((page.versions, next)))
+        });
+        pages.boxed()
+    }
+
+    /// The [versions](Client::versions) of a path and of the files in it, each with its path, as `torchfs versions`
+    /// lists them.
+    ///
+    /// # Errors
+    /// `NotFound` if a directory on the way never existed or is no longer kept.
+    pub async fn list_versions(&self, path: &RemotePath, depth: VersionDepth) -> Result<Vec<ListedVersion>> {
+        let is_recursive = depth == VersionDepth::Tree;
+        let existing = self.stat(path.bytes()).await.if_found()?.filter(|attr| attr.kind == FileKind::Directory);
+        let listed = |version| ListedVersion { path: path.clone(), version };
+        let mut found: Vec<ListedVersion> = self.versions(path.bytes()).await?.into_iter().map(listed).collect();
+        let mut directories: Vec<_> = existing.map(|attr| (attr.ino, path.clone())).into_iter().collect();
+        let deleted = found.iter().filter(|found| is_recursive && found.version.attr.kind == FileKind::Directory);
+        directories.extend(deleted.map(|found| (found.version.attr.ino, path.clone())));
+        while let Some((directory, path)) = directories.pop() {
+            let deleted = self.versions_in(directory).await?.into_iter().filter_map(|version| {
+                Some(ListedVersion { path: path.join(version.name.as_ref()?.as_bytes()), version })
+            });
+            let mut below: Vec<ListedVersion> = deleted.collect();
+            // A deleted directory has no entries.
+            let entries = self.namespace().list(directory).entries().try_collect::<Vec<_>>().await.if_found()?;
+            let deleted = below.iter().map(|found| (&found.version.attr, found.path.clone()));
+            let existing = entries.iter().flatten().map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
+            let mut queries = Vec::new();
+            for (&Attr { ino, kind, .. }, path) in deleted.chain(existing) {
+                match kind {
+                    FileKind::File => queries.push(async move { (self.earlier_contents(ino).await, path) }),
+                    FileKind::Directory if is_recursive => directories.push((ino, path)),
+                    _ => {}
+                }
+            }
+            let mut answers = stream::iter(queries).buffered(CONCURRENT_QUERIES);
+            while let Some((versions, path)) = answers.next().await {
+                below.extend(versions?.into_iter().map(|version| ListedVersion { path: path.clone(), version }));
+            }
+            below.sort_by_cached_key(|found| (found.path.bytes().to_vec(), found.version.ended));
+            found.append(&mut below);
+        }
+        Ok(found)
+    }
+
+    /// The content that a file had before it was overwritten. It has none if it was deleted for good meanwhile.
+    async fn earlier_contents(&self, ino: InodeId) -> Result<Vec<FileVersion>> {
+        let listing = self.namespace().versions(ino, None, None).await.if_found()?;
+        Ok(listing.map(|listing| listing.versions).unwrap_or_default())
+    }
+
+    /// Gives an earlier version the name `path`. An existing file with this name becomes an earlier version. A directory
+    /// comes back as it was when its deletion began: files that were deleted earlier stay deleted.
+    ///
+    /// # Errors
+    /// `NotFound` if the version is no longer kept; `NotEmpty`, `IsDirectory` or `NotDirectory` if it cannot replace what
+    /// has the name; `Exists` if that would be lost, because the retention of its directory is zero.
+    pub async fn restore_version(&self, version: &FileVersion, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
+        let path = path.as_ref();
+        let restore = async {
+            let since = match version.attr.kind {
+                FileKind::Directory => self.deletion_start(version).await?,
+                _ => version.ended,
+            };
+            let (parent, name) = self.entry(path).await?;
+            let may_replace = !self.namespace().retention(parent).await?.0.is_zero();
+            let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
+            self.namespace().apply(op).await.map_err(|error| match error.kind() {
+                ErrorKind::Exists => {
+                    Error::new(ErrorKind::Exists, "would be lost: its directory keeps no replaced files")
+                }
+                _ => error,
+            })?;
+            let mut files = RestoredFiles { restored: 1, left: 0 };
+            if version.attr.kind == FileKind::Directory {
+                self.restore_below(version.attr.ino, since, &mut files).await?;
+            }
+            Ok(files)
+        };
+        restore.await.context(|| shown(path))
+    }
+
+    /// Restores everything that was deleted in an existing directory and below it. Names that exist are left alone.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn restore_contents(&self, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
+        let path = path.as_ref();
+        let restore = async {
+            let mut files = RestoredFiles::default();
+            self.restore_below(self.existing(path).await?.ino, Timestamp::default(), &mut files).await?;
+            Ok(files)
+        };
+        restore.await.context(|| shown(path))
+    }
+
+    /// When the deletion of a directory began: deletions below it belong together if there is no long pause between them.
+    async fn deletion_start(&self, version: &FileVersion) -> Result<Timestamp> {
+        let (mut times, mut directories) = (Vec::new(), vec![version.attr.ino]);
+        while let Some(directory) = directories.pop() {
+            for below in self.versions_in(directory).await? {
+                directories.extend((below.attr.kind == FileKind::Directory).then_some(below.attr.ino));
+                times.push(below.ended);
+            }
+        }
+        times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+        let belongs = |start: Timestamp, time: Timestamp| start.since(time) <= DELETION_PAUSE_MAX;
+        let mut start = version.ended;
+        for time in times {
+            if !belongs(start, time) {
+                break;
+            }
+            start = start.min(time);
+        }
+        Ok(start)
+    }
+
+    /// Restores what was deleted since a time in a directory and in all directories below it.
+    async fn restore_below(&self, root: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
+        let mut directories = vec![root];
+        while let Some(directory) = directories.pop() {
+            let mut pages = self.version_pages(directory);
+            while let Some(page) = pages.try_next().await? {
+                let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
+                let (wanted, others): (Vec<_>, Vec<_>) = latest.partition(|version| version.ended >= since);
+                files.left += others.iter().filter(|version| version.end == VersionEnd::Deleted).count() as u64;
+                let ops: Vec<MetaOp> = wanted.into_iter().filter_map(|one| restoration(directory, one)).collect();
+                for ops in ops.chunks(BATCH_OPS_MAX) {
+                    for reply in self.namespace().batch(ops.to_vec()).await? {
+                        match reply {
+                            Ok(_) => files.restored += 1,
+                            // Another client has restored it, or created the name.
+                            Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {}
+                            Err(error) => return Err(error),
+                        }
+                    }
+                }
+            }
+            let mut entries = self.namespace().list(directory).entries();
+            while let Some(entry) = entries.try_next().await? {
+                directories.extend((entry.attr.kind == FileKind::Directory).then_some(entry.attr.ino));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes earlier versions for good, with their earlier contents and everything that was deleted below them. Their
+    /// space is free within seconds, unless a client reports them as open. Returns the number of versions.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn drop_versions(&self, versions: Vec<FileVersion>) -> Result<u64> {
+        let (mut dropped, mut pages) = (0, vec![versions]);
+        while let Some(versions) = pages.pop() {
+            for directory in versions.iter().filter(|version| version.attr.kind == FileKind::Directory) {
+                pages.extend(self.versions_in(directory.attr.ino).await.if_found()?);
+            }
+            let inodes: Vec<InodeId> = versions.iter().map(|version| version.attr.ino).collect();
+            for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
+                self.namespace().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
+            }
+            dropped += inodes.len() as u64;
+        }
+        Ok(dropped)
+    }
+
+    /// Resolves `PATH@VERSION` to the version. Returns `None` if there is no such version, or if a file has exactly this
+    /// name.
+    ///
+    /// # Errors
+    /// Errors of metadata.
+    pub async fn named_version(&self, path: impl AsRef<[u8]>) -> Result<Option<FileVersion>> {
+        let path = path.as_ref();
+        let Some((file, version)) = split_version(path) else { return Ok(None) };
+        if self.namespace().resolve_no_follow(path).await.is_ok_and(|resolved| resolved.attr.is_some()) {
+            return Ok(None);
+        }
+        Ok(self.versions(file).await.if_found()?.into_iter().flatten().find(|known| known.id() == version))
+    }
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory)
+}
+
+/// The operation that restores the latest version of a name in a directory, if the name was deleted.
+fn restoration(parent: InodeId, version: &FileVersion) -> Option<MetaOp> {
+    let name: Name = version.name.clone().filter(|_| version.end == VersionEnd::Deleted)?;
+    Some(MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace: false })
+}
+
+/// Splits `PATH@VERSION`.
+fn split_version(path: &[u8]) -> Option<(&[u8], u64)> {
+    let at = path.iter().rposition(|&byte| byte == b'@')?;
+    let version =
+        std::str::from_utf8(&path[at + 1..]).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))?;
+    Some((&path[..at], version.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::memory::MemoryMeta;
+    use crate::shard::memory::MemoryStores;
+    use std::sync::Arc;
+
+    /// A client whose clock stands still until it is set.
+    async fn client() -> (Client, Arc<MemoryMeta>) {
+        let (meta, stores) = (Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let client = Client::builder().build_with(meta.clone(), stores).await.expect("builds");
+        (client, meta)
+    }
+
+    fn files(restored: u64, left: u64) -> RestoredFiles {
+        RestoredFiles { restored, left }
+    }
+
+    #[tokio::test]
+    async fn a_directory_comes_back_without_what_was_deleted_before() {
+        let (client, meta) = client().await;
+        let at = |seconds| meta.set_time(Timestamp { seconds, nanos: 0 });
+        client.mkdir_all("/d/below").await.expect("creates");
+        for path in ["/d/a", "/d/bad", "/d/below/b"] {
+            client.write_file(path, path).await.expect("writes");
+        }
+        at(100);
+        client.unlink("/d/bad").await.expect("removes");
+        for (seconds, path) in [(1000, "/d/below"), (1009, "/d/a"), (1018, "/d")] {
+            at(seconds);
+            client.remove_all(path).await.expect("removes");
+        }
+        let deleted = client.versions("/d").await.expect("lists").remove(0);
+        assert_eq!(client.restore_version(&deleted, "/d").await.expect("restores"), files(4, 1));
+        assert_eq!(client.read_file("/d/below/b").await.expect("reads"), "/d/below/b");
+        assert!(client.stat("/d/bad").await.is_err());
+        client.unlink("/d/below/b").await.expect("removes");
+        assert_eq!(client.restore_contents("/d").await.expect("restores"), files(2, 0), "also below directories");
+        assert_eq!(client.read_file("/d/bad").await.expect("reads"), "/d/bad");
+    }
+
+    #[tokio::test]
+    async fn versions_are_named_also_in_deleted_directories() {
+        let (client, _) = client().await;
+        client.mkdir_all("/d/below").await.expect("creates");
+        client.write_file("/d/below/b", "b").await.expect("writes");
+        client.write_file("/a@12", "a").await.expect("writes");
+        client.remove_all("/d").await.expect("removes");
+        client.unlink("/a@12").await.expect("removes");
+        let version = client.versions("/d/below/b").await.expect("lists").remove(0);
+        let name = format!("/d/below/b@{}", version.id());
+        assert_eq!(client.named_version(&name).await.expect("finds"), Some(version));
+        assert_eq!(client.named_version("/a@12").await.expect("finds"), None, "it is a name");
+        assert_eq!(client.versions("/a@12").await.expect("lists").len(), 1);
+        assert_eq!(client.versions("/d/other/b").await.expect_err("never existed").kind(), ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn a_version_is_the_number_after_the_last_at_sign() {
+        assert_eq!(split_version(b"/a@b@17"), Some((&b"/a@b"[..], 17)));
+        for path in ["/a", "/a@", "/a@x", "/a@1/b", "/a@+1", "/a@99999999999999999999"] {
+            assert_eq!(split_version(path.as_bytes()), None, "{path}");
+        }
+    }
+}

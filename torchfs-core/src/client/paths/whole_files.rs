@@ -1,0 +1,101 @@
+//! Operations on files by path: open them, and read or replace their whole content.
+
+use crate::client::{Client, File, OpenOptions};
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::layout::{Extent, Stripe};
+use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind};
+use crate::namespace::shown;
+use bytes::Bytes;
+
+impl Client {
+    /// Opens a file for reading. [`OpenOptions`] has other modes.
+    ///
+    /// # Errors
+    /// `NotFound`, `IsDirectory`.
+    pub async fn open(&self, path: impl AsRef<[u8]>) -> Result<File> {
+        OpenOptions::new().read(true).open(self, path).await
+    }
+
+    /// Opens a file for writing. Creates it if it does not exist, and truncates it if it does. The old content is
+    /// replaced when the new one is [committed](File::close), and not before.
+    ///
+    /// # Errors
+    /// `NotFound` for the parent directory, `IsDirectory`.
+    pub async fn create(&self, path: impl AsRef<[u8]>) -> Result<File> {
+        OpenOptions::new().write(true).create(true).truncate(true).open(self, path).await
+    }
+
+    /// Opens a file for writing, or creates it with this inode.
+    pub(in crate::client) async fn open_or_create(&self, path: &[u8], inode: NewInode) -> Result<File> {
+        let resolved = self.namespace().resolve(path).await?;
+        match (resolved.attr, resolved.name) {
+            (Some(attr), _) => self.open_inode(attr.ino).await,
+            (None, Some(name)) => self.vfs().create_inode(resolved.parent, name, inode, IfExists::Keep).await,
+            (None, None) => Err(Error::new(ErrorKind::IsDirectory, "this is the root directory")),
+        }
+    }
+
+    /// Reads a whole file.
+    ///
+    /// # Errors
+    /// See [`Client::open`] and [`File::read_at`].
+    pub async fn read_file(&self, path: impl AsRef<[u8]>) -> Result<Bytes> {
+        let path = path.as_ref();
+        let file = self.open(path).await?;
+        let size = usize::try_from(file.attr().size);
+        let size =
+            size.map_err(|_| Error::new(ErrorKind::TooLarge, format!("{}: too large for memory", shown(path))))?;
+        file.read_at(0, size).await.context(|| shown(path))
+    }
+
+    /// Creates a file or atomically replaces its whole content.
+    ///
+    /// # Errors
+    /// `NotFound` for the parent directory, `IsDirectory`. `NoSpace` or `Unavailable` if the content cannot be stored;
+    /// the file is then unchanged.
+    pub async fn write_file(&self, path: impl AsRef<[u8]>, data: impl Into<Bytes>) -> Result<Attr> {
+        let path = path.as_ref();
+        self.replace_file(path, data.into()).await.context(|| shown(path))
+    }
+
+    async fn replace_file(&self, path: &[u8], data: Bytes) -> Result<Attr> {
+        let resolved = self.namespace().resolve(path).await?;
+        let directory = || Error::new(ErrorKind::IsDirectory, "this is a directory");
+        let name = resolved.name.ok_or_else(directory)?;
+        let mut inode = self.new_inode(NewKind::File);
+        match &resolved.attr {
+            Some(attr) if attr.kind == FileKind::Directory => return Err(directory()),
+            Some(attr) => inode = inode.with_permissions_of(attr),
+            None => {}
+        }
+        if resolved.attr.is_none()
+            && let Some(attr) =
+                self.queue_file((resolved.parent, name.clone()), inode.clone(), std::slice::from_ref(&data)).await
+        {
+            return Ok(attr);
+        }
+        let (profile, _) = self.namespace().profile(resolved.parent).await?;
+        let stripes = if data.is_empty() { Vec::new() } else { self.stripes().write_all(profile, data).await? };
+        let content = ContentChange { extents: in_order(&stripes), stripes, ..ContentChange::nothing() };
+        let op = MetaOp::Create {
+            parent: resolved.parent,
+            name,
+            inode,
+            if_exists: IfExists::Replace,
+            content: Some(content),
+        };
+        self.namespace().apply_for_attr(op).await
+    }
+}
+
+/// The extents of a file that consists of these stripes in order.
+fn in_order(stripes: &[Stripe]) -> Vec<Extent> {
+    let mut offset = 0;
+    let mut extents = Vec::with_capacity(stripes.len());
+    for stripe in stripes {
+        let len = stripe.shape.data_bytes;
+        extents.push(Extent { offset, len, stripe: stripe.id, stripe_offset: 0 });
+        offset += u64::from(len);
+    }
+    extents
+}

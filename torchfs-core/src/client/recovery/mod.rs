@@ -1,0 +1,343 @@
+//! Saves writes that a commit could not store, and restores them later.
+//!
+//! An existing file receives saved writes only if it still has the version that they were based on; otherwise two
+//! versions would be mixed. A new file receives all bytes that are left, with holes for the rest.
+
+pub(super) mod entries;
+pub(super) mod queue_mark;
+pub(super) mod record;
+pub(super) mod record_frame;
+pub(super) mod store;
+
+use super::files::shared::RecoveryCopy;
+use super::paths::no_such_file;
+use super::writing::overlay::{FilePiece, PieceSource};
+use super::{Client, File};
+use crate::blocking::blocking;
+use crate::error::{Context, Error, ErrorKind, IfFound, Result};
+use crate::ids::InodeId;
+use crate::layout::Stripe;
+use crate::meta::{Attr, NewInode, NewKind};
+use crate::namespace::shown;
+use entries::UnsavedWrite;
+use futures::TryStreamExt;
+use rangemap::RangeSet;
+use record::{RangeLocation, RecoveryRecord, SavedRange};
+use std::future::ready;
+use std::ops::Range;
+use std::sync::Arc;
+
+tokio::task_local! {
+    /// Set during [`Client::recover`]. Its changes are never queued, and unsettled queues do not stop them.
+    static RECOVERING: ();
+}
+
+pub(super) fn is_recovering() -> bool {
+    RECOVERING.try_with(|()| ()).is_ok()
+}
+
+/// Bytes of a stripe that are copied at a time.
+const COPY_BYTES: u64 = 4 * 1024 * 1024;
+
+/// Result of [`Client::recover`]. The ranges listed here are holes in the file.
+#[derive(Clone, Debug)]
+pub struct Recovered {
+    /// The file.
+    pub attr: Attr,
+    /// Unwritten ranges whose bytes belonged to a version that no longer exists.
+    pub replaced: Vec<Range<u64>>,
+    /// Written ranges that can no longer be read, with the error.
+    pub lost: Vec<(Range<u64>, Error)>,
+}
+
+impl File {
+    /// Saves uncommitted writes on the local disk after a commit failed with `why`. Does nothing without a cache
+    /// directory.
+    pub(super) async fn save_for_recovery(&self, why: &Error) {
+        let Some(recovery) = self.client.inner.recovery.clone() else { return };
+        let (record, pieces, changes, before) = {
+            let state = self.open.state();
+            if state.recovery_copy.as_ref().is_some_and(|copy| copy.changes == state.changes) {
+                return;
+            }
+            let (at, pid) = record::time_and_pid();
+            let name = self.open.name.get().cloned();
+            let record = RecoveryRecord {
+                cluster: recovery.cluster,
+                ino: self.ino(),
+                name: name.map(|(parent, name)| (self.client.vfs().cluster_inode(parent), name)),
+                version: state.latest.attr.version,
+                visible: state.visible(),
+                size: state.size(),
+                at,
+                pid,
+                why: why.to_string(),
+                parts: Vec::new(),
+            };
+            (record, state.overlay.pieces(), state.changes, state.recovery_copy.clone())
+        };
+        // Recovery may need these stripes, so this client must not delete them when it ends.
+        self.client.meta().uncommitted().forget(&stripes_of(&pieces));
+        let (store, staging) = (recovery.clone(), self.client.inner.writing.staging.clone());
+        let saved = blocking(move || {
+            let saved = store.save(&staging, record, &pieces)?;
+            before.map_or(Ok(()), |before| store.remove(&before.id))?;
+            Ok(saved)
+        });
+        match saved.await {
+            Ok(id) => {
+                tracing::warn!(
+                    "writes to file {} could not be committed ({why}) and are saved as {id}: see `torchfs recover`",
+                    self.ino()
+                );
+                self.open.state().recovery_copy = Some(RecoveryCopy { id, changes });
+                self.client.vfs().name_removed(self.ino()).await;
+            }
+            Err(error) => {
+                tracing::error!(
+                    "writes to file {} could not be committed ({why}), and saving them for recovery failed: {error}",
+                    self.ino()
+                )
+            }
+        }
+    }
+
+    /// Deletes the saved copy after a successful commit. If the commit replaced all content, deletes every saved write
+    /// of the file.
+    pub(super) async fn discard_recovery_copy(&self, is_all_new: bool) {
+        let (ino, copy) = (self.ino(), self.open.state().recovery_copy.take());
+        let Some(recovery) = self.client.inner.recovery.clone() else { return };
+        let removed = match copy {
+            _ if is_all_new && recovery.may_contain(ino) => blocking(move || recovery.remove_writes_of(ino)).await,
+            Some(copy) => blocking(move || recovery.remove(&copy.id)).await,
+            None => return,
+        };
+        if let Err(error) = removed {
+            tracing::warn!("cannot remove saved writes of file {}, which are committed now: {error}", self.ino());
+        }
+    }
+}
+
+/// A file that receives saved writes. If that fails, the caller gets an error, so losing the changes causes no warning.
+fn for_recovery(file: File) -> File {
+    file.open.state().reported_changes = u64::MAX;
+    file
+}
+
+fn stripes_of(pieces: &[FilePiece]) -> Vec<Stripe> {
+    let stripe = |piece: &FilePiece| match &piece.source {
+        PieceSource::Sent { stripe, .. } => Some(Stripe::clone(stripe)),
+        _ => None,
+    };
+    pieces.iter().filter_map(stripe).collect()
+}
+
+impl Client {
+    /// Stores a saved write. Without a path it goes to the file that was written to. With a path it goes to a file of
+    /// its own, which is created or replaced. A new file gets the permissions and owner of the original. The saved
+    /// write stays in the cache directory; [`UnsavedWrite::remove`] deletes it.
+    ///
+    /// With a path, bytes that no longer exist become holes, which [`Recovered`] lists.
+    ///
+    /// The changes of a [queue](UnsavedWrite::is_queue) are repeated in their directories, or below the directory `path`.
+    /// The first that would replace a later change ends this with `Conflict`, and the next call continues there. It also
+    /// fails with `Conflict` if it has left out a change, which the error names. A [lost](UnsavedWrite::is_lost) queue
+    /// fails with `DataLoss`.
+    ///
+    /// # Errors
+    /// `WrongCluster` if the write belongs to another cluster. Without a path: `Conflict` if the file has another
+    /// version now, `NotFound` if it was deleted, `Corrupt` if the saved bytes are damaged, `DataLoss` if storage nodes
+    /// have deleted a part of it. They delete uncommitted stripes after a day.
+    pub async fn recover(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
+        RECOVERING.scope((), Box::pin(self.store_unsaved(unsaved, path))).await
+    }
+
+    async fn store_unsaved(&self, unsaved: &UnsavedWrite, path: Option<&[u8]>) -> Result<Recovered> {
+        let record = &unsaved.record;
+        self.check_cluster(unsaved).await?;
+        if unsaved.is_queue() {
+            let attr = Box::pin(self.recover_queue(unsaved, path)).await?;
+            return Ok(Recovered { attr, replaced: Vec::new(), lost: Vec::new() });
+        }
+        let Some(path) = path else {
+            let file = self.version_of(record).await?;
+            file.truncate(record.visible.min(file.attr().size)).await?;
+            for part in &record.parts {
+                self.recover_part(unsaved, &file, part, part.start).await?;
+            }
+            file.truncate(record.size).await?;
+            return Ok(Recovered { attr: file.commit().await?, replaced: Vec::new(), lost: Vec::new() });
+        };
+        let untouched = untouched(record);
+        let source = match self.version_of(record).await {
+            _ if untouched.is_empty() => None,
+            Err(error) if !matches!(error.kind(), ErrorKind::Conflict | ErrorKind::NotFound) => return Err(error),
+            source => source.ok(),
+        };
+        let inode = self.recovered_inode(record).await?;
+        let file = for_recovery(self.open_or_create(path, inode).await.context(|| shown(path))?);
+        let mut replaced = Vec::new();
+        match source {
+            Some(source) if source.ino() == file.ino() => file.truncate(record.visible).await?,
+            None if file.ino() == record.ino && !untouched.is_empty() => {
+                let message = "the original file has a newer version now: give another path";
+                return Err(Error::new(ErrorKind::Conflict, message));
+            }
+            source => {
+                file.truncate(0).await?;
+                for range in untouched {
+                    match &source {
+                        Some(source) => {
+                            source.fill(range.clone()).await?;
+                            source.copy_range(range.start, &file, range.start, range.end - range.start)?;
+                        }
+                        None => replaced.push(range),
+                    }
+                }
+            }
+        }
+        let mut lost = Vec::new();
+        for part in &record.parts {
+            match self.recover_part(unsaved, &file, part, part.start).await {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Corrupt | ErrorKind::DataLoss | ErrorKind::NotFound | ErrorKind::Stale
+                    ) =>
+                {
+                    // `punch` affects only ranges inside the file.
+                    file.truncate(file.attr().size.max(part.end)).await?;
+                    file.punch(part.start..part.end)?;
+                    lost.push((part.start..part.end, error));
+                }
+                stored => stored?,
+            }
+        }
+        file.truncate(record.size).await?;
+        Ok(Recovered { attr: file.commit().await?, replaced, lost })
+    }
+
+    /// Appends a saved append to the current end of the file, whatever its version.
+    ///
+    /// # Errors
+    /// `InvalidInput` if the write is not an [append](UnsavedWrite::is_append); otherwise as [`Client::recover`] without a
+    /// path.
+    pub async fn recover_append(&self, unsaved: &UnsavedWrite) -> Result<Attr> {
+        let record = &unsaved.record;
+        if !unsaved.is_append() {
+            return Err(Error::new(ErrorKind::InvalidInput, "the saved write is not only an append"));
+        }
+        self.check_cluster(unsaved).await?;
+        let file = for_recovery(self.open_inode(record.ino).await?);
+        let end = file.attr().size;
+        for part in &record.parts {
+            self.recover_part(unsaved, &file, part, part.start - record.visible + end).await?;
+        }
+        file.truncate(record.size - record.visible + end).await?;
+        file.commit().await
+    }
+
+    /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in); `None` for one that is gone.
+    ///
+    /// # Errors
+    /// `WrongCluster`, or errors of metadata.
+    #[doc(hidden)]
+    pub async fn lost_paths(&self, lost: &UnsavedWrite) -> Result<Vec<Option<Vec<u8>>>> {
+        self.check_cluster(lost).await?;
+        let mut paths = Vec::new();
+        for directory in lost.lost_in() {
+            paths.push(self.directory_path(*directory).await.if_found()?);
+        }
+        Ok(paths)
+    }
+
+    async fn directory_path(&self, mut ino: InodeId) -> Result<Vec<u8>> {
+        let mut path = Vec::new();
+        while ino != InodeId::ROOT {
+            let parent = self.namespace().parent(ino).await?.ino;
+            let mut entries = self.namespace().list(parent).entries().try_filter(|entry| ready(entry.attr.ino == ino));
+            let entry = entries.try_next().await?.ok_or_else(no_such_file)?;
+            drop(entries);
+            (path, ino) = ([b"/", entry.name.as_bytes(), &path].concat(), parent);
+        }
+        Ok(if path.is_empty() { b"/".to_vec() } else { path })
+    }
+
+    async fn check_cluster(&self, unsaved: &UnsavedWrite) -> Result<()> {
+        if self.namespace().cluster_id().await? == unsaved.record.cluster {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::WrongCluster, format!("{} belongs to another cluster", unsaved.id())))
+    }
+
+    /// A new inode with the mode and owner of the original file, as cp(1) makes it.
+    async fn recovered_inode(&self, record: &RecoveryRecord) -> Result<NewInode> {
+        let inode = self.new_inode(NewKind::File);
+        match self.namespace().attr(record.ino).await {
+            Ok(attr) => Ok(inode.with_permissions_of(&attr)),
+            // The original is deleted, and its permissions with it.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(NewInode { mode: 0o600, ..inode }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Opens the original file if it still has the version that the write was based on.
+    async fn version_of(&self, record: &RecoveryRecord) -> Result<File> {
+        let file = for_recovery(self.open_inode(record.ino).await?);
+        let now = file.attr().version;
+        if now == record.version {
+            return Ok(file);
+        }
+        let message = format!(
+            "file {} has version {now} now, but the write was based on version {}, parts of which are missing",
+            record.ino, record.version
+        );
+        Err(Error::new(ErrorKind::Conflict, message))
+    }
+
+    /// Writes a part to `file`, starting at `to`.
+    async fn recover_part(&self, unsaved: &UnsavedWrite, file: &File, part: &SavedRange, to: u64) -> Result<()> {
+        let range = part.start..part.end;
+        match &part.location {
+            RangeLocation::Hole => {
+                let end = to + (range.end - range.start);
+                // `punch` affects only ranges inside the file.
+                if file.attr().size < end {
+                    file.truncate(end).await?;
+                }
+                file.punch(to..end)
+            }
+            RangeLocation::DataFile { crc32c } => {
+                let (unsaved, crc32c) = (unsaved.clone(), *crc32c);
+                let bytes = blocking(move || unsaved.read_saved(range, crc32c)).await?;
+                file.write_at(to, bytes).await
+            }
+            RangeLocation::Stripe { stripe, at } => {
+                let stripe = Arc::new(stripe.clone());
+                for step in in_steps(range.clone(), COPY_BYTES) {
+                    let from = *at + (step.start - range.start) as u32;
+                    let bytes = self.stripes().read(&stripe, from..from + (step.end - step.start) as u32).await?;
+                    file.write_at(step.start - range.start + to, bytes).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+/// The visible ranges of the old version that were not overwritten.
+fn untouched(record: &RecoveryRecord) -> Vec<Range<u64>> {
+    let mut ranges = RangeSet::default();
+    if record.visible > 0 {
+        ranges.insert(0..record.visible);
+    }
+    record.parts.iter().filter(|part| part.start < part.end).for_each(|part| ranges.remove(part.start..part.end));
+    ranges.into_iter().collect()
+}
+
+fn in_steps(range: Range<u64>, step: u64) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    std::iter::successors(Some(range.start), move |at| Some(at + step))
+        .take_while(move |at| *at < end)
+        .map(move |at| at..end.min(at + step))
+}

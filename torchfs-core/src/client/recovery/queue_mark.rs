@@ -1,0 +1,344 @@
+//! [`QueueMark`]: the file `recover/<id>.queue`, which is set while its client has accepted changes that are not committed.
+//!
+//! The client locks it. A mark that is set and not locked is therefore a lost queue. The file has its final size from the
+//! start, so a disk that fills later does not keep the mark from being set.
+
+use super::record_frame;
+use crate::blocking::blocking;
+use crate::error::{Error, IfFound, IoContext, Result};
+use crate::ids::{ClusterId, InodeId};
+use crate::meta::Timestamp;
+use crate::private_dir;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
+use std::fs::{File, TryLockError};
+use std::io::Read;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Once};
+use std::time::{Duration, SystemTime};
+use tokio::sync::Notify;
+
+pub(super) const MARK_EXTENSION: &str = "queue";
+
+const MAGIC: &[u8; 8] = b"TFSQUEUE";
+/// One page, which a killed process writes whole or not at all.
+const MARK_BYTES: usize = 4096;
+/// A mark names this many directories, and this much of an error. Together they fit into it.
+const DIRECTORIES_MAX: usize = 64;
+const CAUSE_CHARS_MAX: usize = 600;
+/// Pause between two syncs of the mark.
+const SYNC_PAUSE: Duration = Duration::from_millis(100);
+
+/// The content of a mark that is set. One that is clear has only zeros.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MarkRecord {
+    pub cluster: ClusterId,
+    pub pid: u32,
+    /// Since when the client has had uncommitted changes without a pause.
+    pub since: Timestamp,
+    /// The changes are in or below these directories, by their numbers in the cluster.
+    pub directories: Vec<InodeId>,
+    /// Why a running client has given the changes up.
+    pub cause: Option<String>,
+}
+
+#[derive(Debug)]
+pub(in crate::client) struct QueueMark {
+    directory: PathBuf,
+    cluster: ClusterId,
+    /// Never locked during a call to the disk.
+    wanted: Mutex<WantedMark>,
+    file: Mutex<Option<MarkFile>>,
+    released: Notify,
+    written: Notify,
+    warning: Once,
+}
+
+/// What the file must say: `record` while there are holds.
+#[derive(Debug, Default)]
+struct WantedMark {
+    holds: usize,
+    record: Option<MarkRecord>,
+}
+
+#[derive(Debug)]
+struct MarkFile {
+    path: PathBuf,
+    file: Arc<File>,
+    record: Option<MarkRecord>,
+}
+
+/// Keeps the mark set.
+#[derive(Debug)]
+pub(in crate::client) struct MarkHold(Arc<QueueMark>);
+
+impl Drop for MarkHold {
+    fn drop(&mut self) {
+        let mut wanted = self.0.wanted.lock();
+        wanted.holds -= 1;
+        if wanted.holds == 0 {
+            wanted.record = None;
+            self.0.released.notify_one();
+        }
+    }
+}
+
+impl QueueMark {
+    /// Makes a clear mark in a directory that only this process uses, if the disk has room. Removes the clear marks of
+    /// earlier processes. Blocks on the disk.
+    pub fn open(directory: &Path, cluster: ClusterId) -> Result<QueueMark> {
+        for path in private_dir::list_with_extension(directory, MARK_EXTENSION)? {
+            if read_unlocked(&path).is_ok_and(|bytes| bytes.is_some_and(|bytes| is_clear(&bytes))) {
+                private_dir::remove_file(&path)?;
+            }
+        }
+        // The first hold tries again, and reports the error.
+        let file = Mutex::new(MarkFile::create(directory).ok());
+        let (wanted, released, written) = Default::default();
+        Ok(QueueMark {
+            directory: directory.to_owned(),
+            cluster,
+            wanted,
+            file,
+            released,
+            written,
+            warning: Once::new(),
+        })
+    }
+
+    /// Sets the mark, and adds directories to it. Returns `None` if the disk does not take it.
+    pub async fn hold(self: &Arc<Self>, directories: Vec<InodeId>) -> Option<MarkHold> {
+        let hold = {
+            let mut wanted = self.wanted.lock();
+            wanted.holds += 1;
+            let record = wanted.record.get_or_insert_with(|| MarkRecord {
+                cluster: self.cluster,
+                pid: std::process::id(),
+                since: SystemTime::now().into(),
+                directories: Vec::new(),
+                cause: None,
+            });
+            for directory in directories {
+                if record.lacks(directory) {
+                    record.directories.push(directory);
+                }
+            }
+            MarkHold(self.clone())
+        };
+        let Err(error) = self.update().await else { return Some(hold) };
+        self.warning.call_once(|| tracing::warn!("changes are not queued while this fails: {error}"));
+        None
+    }
+
+    /// Whether the mark should name this directory, and does not.
+    pub fn lacks(&self, directory: InodeId) -> bool {
+        self.wanted.lock().record.as_ref().is_none_or(|record| record.lacks(directory))
+    }
+
+    /// Clears the mark unless it is held.
+    pub async fn settle(self: &Arc<Self>) {
+        let is_clear = self.file.try_lock().is_some_and(|file| file.as_ref().is_none_or(|file| file.record.is_none()));
+        if !is_clear && let Err(error) = self.update().await {
+            tracing::warn!("a later process may report committed changes as lost: {error}");
+        }
+    }
+
+    /// Turns the mark into a lost queue, and returns its path. The next hold makes a new mark.
+    pub async fn abandon(self: &Arc<Self>, cause: &str) -> Result<PathBuf> {
+        let (mark, cause) = (self.clone(), cause.chars().take(CAUSE_CHARS_MAX).collect());
+        blocking(move || {
+            let mut slot = mark.file.lock();
+            let record = mark.wanted.lock().record.clone();
+            let record = record.map(|record| MarkRecord { cause: Some(cause), ..record });
+            let written = mark.write(&mut slot, record);
+            // Even without its cause, a mark that was set says that changes are lost.
+            let Some(lost) = slot.take_if(|file| file.record.is_some()) else {
+                return written.and(Err(record_frame::damaged().context("the mark of the queue")));
+            };
+            // A mark that is not synced is lost only in a power failure.
+            drop(sync(&lost.file, &mark.directory));
+            drop(lost.file.unlock());
+            Ok(lost.path.clone())
+        })
+        .await
+    }
+
+    /// Clears the mark when its last hold ends, and makes it survive a power failure. No change waits for the latter.
+    pub async fn maintain(self: &Arc<Self>) -> Infallible {
+        let clear = async {
+            loop {
+                self.released.notified().await;
+                self.settle().await;
+            }
+        };
+        let make_durable = async {
+            loop {
+                self.written.notified().await;
+                let mark = self.clone();
+                let synced = blocking(move || {
+                    let file = mark.file.lock().as_ref().map(|file| file.file.clone());
+                    file.map_or(Ok(()), |file| sync(&file, &mark.directory))
+                });
+                if let Err(error) = synced.await {
+                    tracing::debug!("{error}");
+                }
+                tokio::time::sleep(SYNC_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = clear => never,
+            never = make_durable => never,
+        }
+    }
+
+    async fn update(self: &Arc<Self>) -> Result<()> {
+        let mark = self.clone();
+        blocking(move || {
+            let mut slot = mark.file.lock();
+            let record = mark.wanted.lock().record.clone();
+            mark.write(&mut slot, record)
+        })
+        .await
+    }
+
+    fn write(&self, slot: &mut Option<MarkFile>, record: Option<MarkRecord>) -> Result<()> {
+        // Somebody may have emptied the cache directory.
+        slot.take_if(|mark| mark.file.metadata().is_ok_and(|found| found.nlink() == 0));
+        let mark = match slot {
+            Some(mark) => mark,
+            None if record.is_none() => return Ok(()),
+            None => slot.insert(MarkFile::create(&self.directory)?),
+        };
+        if mark.record != record {
+            mark.write(record)?;
+            self.written.notify_one();
+        }
+        Ok(())
+    }
+}
+
+impl MarkRecord {
+    fn lacks(&self, directory: InodeId) -> bool {
+        self.directories.len() < DIRECTORIES_MAX && !self.directories.contains(&directory)
+    }
+
+    /// Reads a mark. Returns `None` unless it is a lost queue. Blocks on the disk.
+    pub fn read_lost(path: &Path) -> Result<Option<MarkRecord>> {
+        let Some(bytes) = read_unlocked(path)?.filter(|bytes| !is_clear(bytes)) else { return Ok(None) };
+        let (record, _) = record_frame::decode(MAGIC, &bytes).map_err(|error| error.context(path.display()))?;
+        Ok(Some(record))
+    }
+}
+
+impl MarkFile {
+    fn create(directory: &Path) -> Result<MarkFile> {
+        private_dir::make_private(directory)?;
+        let path = directory.join(format!("{:08x}.{MARK_EXTENSION}", rand::random::<u32>()));
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        let file = Arc::new(file.io(|| format!("make {}", path.display()))?);
+        let mut mark = MarkFile { path, file, record: None };
+        // Readers have the lock only for one read.
+        mark.file.lock().io(|| format!("lock {}", mark.path.display()))?;
+        mark.write(None).map(|()| mark)
+    }
+
+    fn write(&mut self, record: Option<MarkRecord>) -> Result<()> {
+        let mut bytes = record.as_ref().map_or(Ok(Vec::new()), |record| record_frame::encode(MAGIC, record))?;
+        bytes.resize(MARK_BYTES, 0);
+        self.file.write_all_at(&bytes, 0).io(|| format!("write {}", self.path.display()))?;
+        self.record = record;
+        Ok(())
+    }
+}
+
+impl Drop for MarkFile {
+    fn drop(&mut self) {
+        if self.record.is_none() {
+            // If this fails, the next start removes it.
+            drop(private_dir::remove_file(&self.path));
+        }
+    }
+}
+
+fn sync(file: &File, directory: &Path) -> Result<()> {
+    file.sync_data().io(|| format!("sync a mark in {}", directory.display()))?;
+    private_dir::sync(directory)
+}
+
+fn is_clear(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+/// Returns `None` if the mark is gone, or its client runs.
+fn read_unlocked(path: &Path) -> Result<Option<Vec<u8>>> {
+    let what = || format!("read {}", path.display());
+    let Some(file) = File::open(path).io(what).if_found()? else { return Ok(None) };
+    match file.try_lock_shared() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        Err(TryLockError::Error(error)) => return Err(Error::io(what(), error)),
+    }
+    let mut bytes = Vec::new();
+    file.take(MARK_BYTES as u64).read_to_end(&mut bytes).io(what)?;
+    Ok(Some(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use torchfs_corpus::Corpus;
+
+    fn open(directory: &Path) -> Arc<QueueMark> {
+        Arc::new(QueueMark::open(directory, ClusterId(1)).expect("opens"))
+    }
+
+    fn lost(directory: &Path) -> Vec<MarkRecord> {
+        let paths = private_dir::list(directory).expect("lists");
+        paths.iter().filter_map(|path| MarkRecord::read_lost(path).expect("reads")).collect()
+    }
+
+    #[tokio::test]
+    async fn only_a_mark_that_is_set_when_its_client_ends_is_lost() {
+        let dir = tempfile::tempdir().expect("directory");
+        let mark = open(dir.path());
+        drop(mark.hold(vec![InodeId(5)]).await.expect("sets"));
+        mark.settle().await;
+        drop(mark);
+        assert!(private_dir::list(dir.path()).expect("lists").is_empty());
+
+        let mark = open(dir.path());
+        let hold = mark.hold(vec![InodeId(6)]).await.expect("sets");
+        drop(mark.hold(vec![InodeId(7)]).await.expect("sets"));
+        mark.settle().await;
+        assert_eq!(lost(dir.path()), [], "its client runs");
+        drop((hold, mark));
+        let _next = open(dir.path());
+        assert_eq!(lost(dir.path())[0].directories, [InodeId(6), InodeId(7)]);
+    }
+
+    #[test]
+    fn no_bytes_of_a_mark_crash_a_process_or_name_another_loss() {
+        let (since, directories, cause) = (Timestamp::default(), vec![InodeId(7)], Some("no space".to_owned()));
+        let record = MarkRecord { cluster: ClusterId(1), pid: 2, since, directories, cause };
+        let corpus = Corpus::of("queue_mark", [record_frame::encode(MAGIC, &record).expect("encodes")]);
+        corpus.fuzz_checksummed(|bytes| record_frame::decode::<MarkRecord>(MAGIC, bytes).ok().map(|(mark, _)| mark));
+    }
+
+    #[tokio::test]
+    async fn the_largest_mark_fits_and_a_removed_one_is_made_again() {
+        let dir = tempfile::tempdir().expect("directory");
+        let directory = dir.path().join("recover");
+        let mark = open(&directory);
+        std::fs::remove_dir_all(&directory).expect("removes");
+        let _hold = mark.hold((0..1000).map(|number| InodeId(u64::MAX - number)).collect()).await.expect("sets");
+        mark.abandon(&"\u{1f4be}".repeat(5000)).await.expect("writes");
+        assert_eq!(lost(&directory)[0].directories.len(), DIRECTORIES_MAX);
+
+        std::fs::remove_dir_all(&directory).expect("removes");
+        std::fs::write(&directory, "in the way").expect("writes");
+        assert!(mark.hold(Vec::new()).await.is_none());
+    }
+}

@@ -1,0 +1,115 @@
+//! Commits the sequences of the queue, one after the other: first their content as packed stripes, then one request.
+
+mod slow_upload;
+
+use super::ChangeQueue;
+use super::state::QueuedChange;
+use crate::client::writing::small_writes::{SmallWriteLocation, write_group};
+use crate::content::FileContent;
+use crate::error::{ErrorKind, Result};
+use crate::layout::{Profile, Stripe};
+use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
+use crate::waits::WaitCause;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+
+impl ChangeQueue {
+    pub(super) async fn commit_continually(&self) -> Infallible {
+        loop {
+            let due = self.state.lock().sequences.front().map(|oldest| oldest.due());
+            match due {
+                None => self.commit_needed.notified().await,
+                Some(due) if due > Instant::now() => drop(timeout_at(due, self.commit_needed.notified()).await),
+                Some(_) => self.commit_oldest().await,
+            }
+        }
+    }
+
+    async fn commit_oldest(&self) {
+        let changes = {
+            let mut state = self.state.lock();
+            let Some(oldest) = state.sequences.front_mut() else { return };
+            oldest.is_sealed = true;
+            oldest.changes.clone()
+        };
+        if let Err(error) = self.commit(&changes).await {
+            return self.refuse(error).await;
+        }
+        // The cache has the answers by now, and takes the place of the sequence.
+        let mut state = self.state.lock();
+        state.totals.commits += 1;
+        state.totals.committed_changes += changes.len() as u64;
+        let committed = state.sequences.pop_front();
+        self.note_length(&state);
+        drop(state);
+        committed.inspect(|sequence| drop(sequence.view.outcome.set(Ok(()))));
+    }
+
+    async fn commit(&self, changes: &[QueuedChange]) -> Result<()> {
+        let mut locations = tokio::select! {
+            biased;
+            locations = Box::pin(self.store_contents(changes)) => locations?.into_iter(),
+            error = Box::pin(self.keep_delegation()) => return Err(error),
+        };
+        let (mut ops, mut steps, mut stored) = (Vec::new(), Vec::new(), Vec::new());
+        for change in changes {
+            let mut op = change.op.clone();
+            if let Some(location) = (!change.content.is_empty()).then(|| locations.next()).flatten() {
+                let new = location.content(change.content.len());
+                stored.push((&change.attr, Content { extents: new.extents.clone(), stripes: new.stripes.clone() }));
+                match &mut op {
+                    MetaOp::Create { content, .. } => *content = Some(new),
+                    op => *op = MetaOp::Commit { ino: change.attr.ino, change: new },
+                }
+            }
+            ops.push(op);
+            steps.push(SequenceStep { time: change.time, shown: change.is_shown.then(|| change.attr.clone()) });
+        }
+        // A lookup that waits for the recall may keep its mount from confirming this sequence. So the end of the
+        // delegation must not wait for that.
+        let (delegation, is_last) = {
+            let mut state = self.state.lock();
+            let is_last = state.open_grant().is_none() && state.sequences.len() == 1;
+            state.sequences[0].is_last = is_last;
+            (state.delegation, is_last)
+        };
+        ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
+        let answer = self.namespace.batch(ops).await;
+        let outcome = answer.and_then(|replies| replies.into_iter().try_for_each(|reply| reply.map(drop)));
+        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
+            // The delegation was revoked, so no file uses the stripes. `recover` needs their space.
+            let stripes = stored.iter().flat_map(|(_, content)| &content.stripes);
+            let stripes: BTreeMap<_, _> = stripes.map(|stripe| (stripe.id, stripe.clone())).collect();
+            self.stripes.discard(&stripes.into_values().collect::<Vec<_>>());
+        }
+        outcome?;
+        let Some(client) = self.client.upgrade() else { return Ok(()) };
+        for (attr, content) in stored {
+            let open = client.open.lock().get(attr.ino);
+            if let Some(open) = open.filter(|open| open.state().latest.is_queued()) {
+                open.state().update_latest(&Arc::new(FileContent::new(attr.clone(), content)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the contents of the changes that have one.
+    async fn store_contents(&self, changes: &[QueuedChange]) -> Result<Vec<SmallWriteLocation>> {
+        let content = |change: &QueuedChange| Some((change.attr.profile?, change.content.clone()));
+        let contents: Vec<(Profile, Bytes)> =
+            changes.iter().filter(|change| !change.content.is_empty()).filter_map(content).collect();
+        let store = || async {
+            let locations = write_group(&self.stripes, contents.clone()).await;
+            if locations.iter().any(Result::is_err) {
+                let stored: BTreeMap<_, &Stripe> =
+                    locations.iter().flatten().map(|at| (at.stripe.id, &at.stripe)).collect();
+                self.stripes.discard(&stored.into_values().cloned().collect::<Vec<_>>());
+            }
+            locations.into_iter().collect()
+        };
+        self.patience.repeat(WaitCause::Storage, store).await
+    }
+}

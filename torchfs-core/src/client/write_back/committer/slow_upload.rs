@@ -1,0 +1,32 @@
+//! What a holder does while the content of a sequence takes long: it reports progress, and notices a revocation.
+
+use crate::client::write_back::ChangeQueue;
+use crate::error::{Error, ErrorKind};
+use crate::meta::AddedOp;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+impl ChangeQueue {
+    /// Keeps the leader from revoking the delegation while bytes move. Ends if it is revoked all the same: without
+    /// storage nodes, the queue would else stay unsaved, and visible.
+    pub(super) async fn keep_delegation(&self) -> Error {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let delegation = self.state.lock().delegation;
+            // A leader of an earlier release cannot tell.
+            if matches!(self.namespace.is_delegated(delegation).await, Ok(false)) {
+                let message =
+                    "the cluster has revoked the delegation, because this machine did not store its changes in time";
+                return Error::new(ErrorKind::Stale, message);
+            }
+            // After a failed attempt, bytes that reach only some of the nodes are no progress.
+            if self.patience.storage_outage().is_none() && self.stripes.has_moved_bytes_within(CHECK_INTERVAL).await {
+                let empty = AddedOp::Sequence { delegation, steps: Vec::new(), is_last: false };
+                // The next check finds the cause of a failure.
+                drop(self.namespace.batch(vec![empty.into()]).await);
+            }
+        }
+    }
+}

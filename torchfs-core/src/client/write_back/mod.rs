@@ -1,0 +1,376 @@
+//! [`ChangeQueue`]: write-back. It accepts changes in delegated directories at once, and commits them in order.
+//!
+//! Every other change waits for the queue, so the cluster always has a prefix of the client's changes. The queue lies on
+//! top of the session's cache, which knows only what metadata has (docs/decisions/0068-write-back.md).
+
+mod committer;
+mod direct;
+mod files;
+mod granter;
+mod predict;
+mod progress;
+mod refusal;
+mod relocation;
+mod replay;
+#[cfg(test)]
+mod replay_test;
+mod saved;
+mod state;
+mod view;
+
+pub use refusal::QueueMarkGuard;
+pub use state::WriteBackStats;
+
+use super::recovery::is_recovering;
+use super::recovery::queue_mark::MarkHold;
+use super::recovery::store::RecoveryStore;
+use super::writing::staging::Staging;
+use super::{Client, Inner, Vfs};
+use crate::error::{Context, Result};
+use crate::ids::InodeId;
+use crate::meta::{
+    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, MetaResponse, Name, OpReply, QueryReply,
+    SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
+};
+use crate::namespace::{Namespace, shown};
+use crate::patience::Patience;
+use crate::stripe::StripeIo;
+use crate::waits::{WaitCause, waiting_for};
+use async_trait::async_trait;
+use granter::{GrantRequest, PendingGrant};
+use parking_lot::Mutex;
+use predict::{FirstContent, Obstacle};
+use state::{QueueState, QueuedSequence};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// Callers wait while this much content is queued, or half of what `recover` can keep.
+const QUEUE_BYTES_MAX: u64 = 64 << 20;
+/// Obstacles that an operation tries to overcome before it goes to metadata. Waits for room do not count.
+const OBSTACLES_MAX: usize = 8;
+/// Maximum number of callers in the line for a delegation.
+const GRANT_REQUESTS_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct ChangeQueue {
+    namespace: Namespace,
+    stripes: StripeIo,
+    patience: Patience,
+    recovery: Option<Arc<RecoveryStore>>,
+    staging: Arc<Staging>,
+    root: InodeId,
+    /// For its open files. The queue outlives the client until it is empty.
+    client: Weak<Inner>,
+    state: Mutex<QueueState>,
+    /// Whether the state has no sequence. Queries read it without the lock.
+    is_empty: AtomicBool,
+    /// Held while the state has a sequence. It is locked after the state.
+    mark: Mutex<Option<MarkHold>>,
+    refusal_added: Notify,
+    /// Only one caller at a time saves a queue again.
+    save_turn: Semaphore,
+    commit_needed: Notify,
+    return_needed: Notify,
+    direct_ended: watch::Sender<()>,
+    grant_requests: mpsc::Sender<PendingGrant>,
+    /// The inodes of the latest refusal.
+    refused: watch::Sender<Vec<InodeId>>,
+}
+
+impl ChangeQueue {
+    /// Starts the task of the queue. When the guard is dropped, it commits the queue and ends.
+    fn start(client: &Arc<Inner>) -> (Arc<ChangeQueue>, DropGuard) {
+        let (grant_requests, requests) = mpsc::channel(GRANT_REQUESTS_MAX);
+        let saved_bytes_max = client.recovery.as_ref().map_or(u64::MAX, |recovery| recovery.limit_bytes);
+        let refusals = client.recovery.as_deref().map(refusal::inherited).unwrap_or_default();
+        let queue = Arc::new(ChangeQueue {
+            namespace: client.namespace.clone(),
+            stripes: client.stripes.clone(),
+            patience: client.patience.clone(),
+            recovery: client.recovery.clone(),
+            staging: client.writing.staging.clone(),
+            root: client.root,
+            client: Arc::downgrade(client),
+            state: Mutex::new(QueueState::new(QUEUE_BYTES_MAX.min(saved_bytes_max / 2), refusals)),
+            is_empty: AtomicBool::new(true),
+            mark: Mutex::default(),
+            refusal_added: Notify::new(),
+            save_turn: Semaphore::new(1),
+            commit_needed: Notify::new(),
+            return_needed: Notify::new(),
+            direct_ended: watch::Sender::default(),
+            grant_requests,
+            refused: watch::Sender::default(),
+        });
+        client.namespace.set_layer(Arc::<ChangeQueue>::downgrade(&queue));
+        let (task, is_dropped) = (queue.clone(), CancellationToken::new());
+        let guard = is_dropped.clone().drop_guard();
+        tokio::spawn(async move {
+            let end = async {
+                is_dropped.cancelled().await;
+                task.close().await;
+            };
+            tokio::select! {
+                biased;
+                () = end => {}
+                never = Box::pin(task.commit_continually()) => match never {},
+                never = Box::pin(task.grant_continually(requests)) => match never {},
+                never = Box::pin(task.watch_cache_dir()) => match never {},
+            }
+        });
+        (queue, guard)
+    }
+
+    /// Queues an operation, and returns its answer. Returns `None` if it must go to metadata.
+    async fn enqueue(&self, op: &MetaOp, content: &FirstContent) -> Option<OpReply> {
+        if is_recovering() {
+            return None;
+        }
+        let (mut obstacles, mut hold) = (0, None);
+        loop {
+            let (obstacle, mut direct_ended) = {
+                let mut state = self.state.lock();
+                let predicted = predict::predict(&state, &self.namespace, op, content);
+                match predicted.and_then(|predicted| self.keep_mark(&state, op, &mut hold).map(|()| predicted)) {
+                    Ok((change, effects, reply)) => {
+                        if state.add(change, effects) {
+                            self.note_length(&state);
+                            self.commit_needed.notify_one();
+                        }
+                        return Some(reply);
+                    }
+                    Err(obstacle) => (obstacle, self.direct_ended.subscribe()),
+                }
+            };
+            obstacles += usize::from(!matches!(obstacle, Obstacle::Full));
+            let may_succeed = match obstacle {
+                Obstacle::NotQueued => false,
+                _ if obstacles > OBSTACLES_MAX => false,
+                Obstacle::Unknown(query) => {
+                    let answer = Box::pin(self.namespace.query_below_layer(query)).await;
+                    !answer.is_err_and(|error| error.kind().is_transient())
+                }
+                Obstacle::Undelegated(ino) => {
+                    waiting_for(WaitCause::Metadata, self.request(GrantRequest::Directory(ino))).await
+                }
+                Obstacle::NoNumber => waiting_for(WaitCause::Metadata, self.request(GrantRequest::Numbers)).await,
+                Obstacle::Unmarked(directories) => {
+                    hold = Box::pin(self.recovery.as_ref()?.mark.hold(directories)).await;
+                    hold.is_some()
+                }
+                Obstacle::Full => self.wait_for(VecDeque::front_mut).await.is_ok(),
+                Obstacle::DirectRequest => waiting_for(WaitCause::Metadata, direct_ended.changed()).await.is_ok(),
+            };
+            if !may_succeed {
+                return None;
+            }
+        }
+    }
+
+    /// Makes sure that the mark is set for an operation that is about to be queued. `hold` is the caller's own, from the
+    /// last [`Obstacle::Unmarked`].
+    fn keep_mark(&self, state: &QueueState, op: &MetaOp, hold: &mut Option<MarkHold>) -> Result<(), Obstacle> {
+        let (Some(recovery), Some(grant)) = (&self.recovery, &state.grant) else { return Ok(()) };
+        // The queue's own directories may never exist in the cluster.
+        let in_cluster =
+            |ino: &InodeId| (!grant.has_reserved(*ino)).then_some(if *ino == InodeId::ROOT { self.root } else { *ino });
+        let is_named = match op {
+            MetaOp::Create { parent, .. }
+            | MetaOp::Unlink { parent, .. }
+            | MetaOp::Rmdir { parent, .. }
+            | MetaOp::Rename { new_parent: parent, .. } => {
+                in_cluster(parent).is_none_or(|ino| !recovery.mark.lacks(ino))
+            }
+            _ => true,
+        };
+        let mut held = self.mark.lock();
+        if hold.is_some() {
+            *held = hold.take();
+        } else if held.is_none() || !is_named {
+            return Err(Obstacle::Unmarked(grant.directories.keys().filter_map(in_cluster).collect()));
+        }
+        Ok(())
+    }
+
+    fn note_length(&self, state: &QueueState) {
+        self.mark.lock().take_if(|_| state.sequences.is_empty());
+        self.is_empty.store(state.sequences.is_empty(), Ordering::Release);
+    }
+
+    /// Commits the queue up to one of its sequences. It takes at most the client's patience for each.
+    async fn wait_for(&self, choose: fn(&mut VecDeque<QueuedSequence>) -> Option<&mut QueuedSequence>) -> Result<()> {
+        let view = {
+            let mut state = self.state.lock();
+            let Some(sequence) = choose(&mut state.sequences) else { return Ok(()) };
+            sequence.is_awaited = true;
+            sequence.view.clone()
+        };
+        self.commit_needed.notify_one();
+        waiting_for(WaitCause::Metadata, view.outcome.wait()).await.clone()
+    }
+
+    /// Commits all changes that are queued now.
+    pub(super) async fn drain(&self) -> Result<()> {
+        self.wait_for(VecDeque::back_mut).await
+    }
+
+    /// Whether changes of this file can be queued.
+    pub(super) fn is_private(&self, ino: InodeId) -> bool {
+        self.state.lock().open_grant().is_some_and(|grant| grant.is_private(ino))
+    }
+}
+
+#[async_trait]
+impl SessionLayer for ChangeQueue {
+    fn is_empty(&self) -> bool {
+        self.is_empty.load(Ordering::Acquire)
+    }
+
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
+        self.answer(query).await
+    }
+
+    fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr> {
+        self.known_entry(parent, name)
+    }
+
+    async fn accept(&self, op: &MetaOp) -> Option<OpReply> {
+        if is_recovering() {
+            self.state.lock().recovering_op = Some(op.clone());
+        }
+        // Content that is stored already comes with a request of its own.
+        if op.content().is_some() { None } else { self.enqueue(op, &FirstContent::default()).await }
+    }
+
+    async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
+        self.send_in_order(request).await
+    }
+
+    fn watched(&self, changes: &WatchAnswer) {
+        let mut state = self.state.lock();
+        let others = changes.changed.iter().flatten().filter(|changed| changed.by.client != self.namespace.client_id());
+        let has = |ino| others.clone().any(|changed| changed.what.contains(&ChangedObject::Inode(ino)));
+        let (is_unknown, is_recalled) = (changes.changed.is_none(), has(state.delegation.notice));
+        if is_unknown || has(WRITE_BACK_INODE) {
+            state.denials.forget();
+            // If the line is full, the next change asks.
+            let _ = self.grant_requests.try_send((GrantRequest::Probe, oneshot::channel().0));
+        }
+        if is_recalled || (is_unknown && state.delegation.number > 0) {
+            state.totals.recalls += u64::from(is_recalled && state.open_grant().is_some());
+            state.end_grant();
+            // Without a grant, a request that the client had given up may have got a delegation.
+            state.owed_return = state.grant.is_none().then(Instant::now);
+            self.return_needed.notify_one();
+        }
+    }
+
+    async fn close(&self) {
+        let has_grant = {
+            let mut state = self.state.lock();
+            state.is_closed = true;
+            state.end_grant();
+            state.grant.is_some()
+        };
+        if has_grant {
+            self.request(GrantRequest::Return).await;
+        }
+        self.settle_mark().await;
+        if self.check_settled().await.is_err() {
+            Box::pin(self.save_again()).await;
+        }
+    }
+}
+
+impl Client {
+    /// Lets this client and its clones queue small changes in directories with [write-back](Client::set_write_back):
+    /// new files of at most 1 MiB, directories, links, their attributes and renames, and removals. These calls then
+    /// return before the cluster has the change. Other clients see it all the same, because they wait for it.
+    ///
+    /// The queue is committed within a second, and before every other change. Call [`Client::sync`] where changes must
+    /// be durable, and [leave](Namespace::leave) before the program ends. Mounts and agents do all this. The client
+    /// [caches metadata](Namespace::cache_metadata) from now on.
+    pub async fn allow_write_back(&self) {
+        self.vfs().start_queue();
+        self.namespace().cache_metadata().await;
+    }
+
+    /// Makes all [queued](Client::allow_write_back) changes durable.
+    ///
+    /// # Errors
+    /// `NoSpace` or `Io` if queued changes could not be committed. With a cache directory they are
+    /// [listed](super::unsaved_writes) there, and the error lasts until they are [recovered](Client::recover) or removed.
+    /// That includes the queues that earlier clients of the directory have saved or [lost](super::UnsavedWrite::is_lost).
+    /// Without a cache directory they are lost, and this call reports it once. While the error lasts, all changes fail.
+    pub async fn sync(&self) -> Result<()> {
+        let Some(queue) = self.queue() else { return Ok(()) };
+        Box::pin(queue.sync()).await
+    }
+
+    /// The write-back queue; `None` unless it is [allowed](Client::allow_write_back).
+    #[must_use]
+    pub fn write_back_stats(&self) -> Option<WriteBackStats> {
+        Some(self.queue()?.state.lock().stats())
+    }
+
+    /// Sets whether clients that [allow it](Client::allow_write_back) queue changes in a directory and below it. `None`
+    /// inherits the parent's setting. It is off by default, because a crash of such a client loses its queue.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`. `Unsupported` until all metadata nodes are upgraded.
+    pub async fn set_write_back(&self, path: impl AsRef<[u8]>, write_back: Option<bool>) -> Result<()> {
+        let path = path.as_ref();
+        let op = AddedOp::SetWriteBack { ino: self.stat(path).await?.ino, write_back };
+        self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
+    }
+
+    /// The write-back setting of a directory, or of the directory of a file.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    pub async fn write_back(&self, path: impl AsRef<[u8]>) -> Result<WriteBackSetting> {
+        let ino = self.stat(&path).await?.ino;
+        self.drain_queue().await?;
+        self.namespace().write_back_setting(ino).await.context(|| shown(path.as_ref()))
+    }
+
+    pub(super) fn queue(&self) -> Option<&ChangeQueue> {
+        self.inner.queue.get().map(|(queue, _)| &**queue)
+    }
+
+    pub(super) async fn drain_queue(&self) -> Result<()> {
+        let Some(queue) = self.queue() else { return Ok(()) };
+        queue.drain().await
+    }
+}
+
+impl Vfs<'_> {
+    /// The part of [`Client::allow_write_back`] that must precede the first change: from now on, unsettled queues of
+    /// earlier processes stop it.
+    pub fn start_queue(self) {
+        self.client.inner.queue.get_or_init(|| ChangeQueue::start(&self.client.inner));
+    }
+
+    /// fsync(2) of any inode without uncommitted writes: [`Client::sync`].
+    ///
+    /// # Errors
+    /// See [`Client::sync`].
+    pub async fn sync_inode(self, _ino: InodeId) -> Result<()> {
+        self.client.sync().await
+    }
+
+    /// Calls `forget` with the inodes of each refused queue, whose changes the caller may have cached. Runs until it is
+    /// dropped.
+    pub async fn on_refusals(self, forget: impl Fn(&[InodeId])) {
+        let mut refused =
+            self.client.inner.queue.get_or_init(|| ChangeQueue::start(&self.client.inner)).0.refused.subscribe();
+        while refused.changed().await.is_ok() {
+            let inodes = refused.borrow_and_update().clone();
+            forget(&inodes);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The data file of a refused queue, which `torchfs recover` reads.
+
+use super::state::QueuedChange;
+use crate::blocking::blocking;
+use crate::client::UnsavedWrite;
+use crate::client::recovery::record::RecoveryRecord;
+use crate::client::recovery::store::RecoveryStore;
+use crate::client::writing::staging::Staging;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{InodeId, Version};
+use crate::messages::counted;
+use crate::meta::{Name, WRITE_BACK_INODE};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Another format gets another variant.
+#[derive(Serialize, Deserialize)]
+enum SavedQueue {
+    First {
+        /// The number in the cluster of the directory that the changes call the root.
+        root: InodeId,
+        changes: Vec<QueuedChange>,
+    },
+}
+
+/// Returns the id of the record.
+pub(super) async fn save(
+    recovery: Arc<RecoveryStore>,
+    staging: Arc<Staging>,
+    root: InodeId,
+    changes: Vec<QueuedChange>,
+    why: &Error,
+) -> Result<String> {
+    let (why, (at, pid)) = (why.to_string(), crate::client::recovery::record::time_and_pid());
+    blocking(move || {
+        let name = Some((root, Name::new(counted_changes(changes.len()))?));
+        let bytes = postcard::to_allocvec(&SavedQueue::First { root, changes });
+        let bytes = bytes.map_err(|error| Error::caused(ErrorKind::Io, "encode queued changes", error))?;
+        let (cluster, ino, size, parts) = (recovery.cluster, WRITE_BACK_INODE, bytes.len() as u64, Vec::new());
+        let record =
+            RecoveryRecord { cluster, ino, name, version: Version::NEW, visible: size, size, at, pid, why, parts };
+        recovery.save_bytes(&staging, record, &bytes)
+    })
+    .await
+}
+
+/// Returns the root and the changes.
+pub(super) async fn load(unsaved: &UnsavedWrite) -> Result<(InodeId, Vec<QueuedChange>)> {
+    let unsaved = unsaved.clone();
+    blocking(move || match postcard::from_bytes(&unsaved.read_all()?) {
+        Ok(SavedQueue::First { root, changes }) => Ok((root, changes)),
+        Err(error) => Err(Error::caused(ErrorKind::Corrupt, "decode queued changes", error)),
+    })
+    .await
+}
+
+pub(super) fn counted_changes(count: usize) -> String {
+    counted(count as u64, "queued change", "queued changes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Profile;
+    use crate::meta::{
+        Attr, AttrChange, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind, SetTime, Timestamp,
+    };
+    use torchfs_corpus::Corpus;
+
+    #[test]
+    fn no_bytes_of_a_saved_queue_crash_a_process() {
+        let (time, name) = (Timestamp::default(), Name::new("file").expect("a name"));
+        let attr = Attr {
+            ino: InodeId(7),
+            kind: FileKind::File,
+            mode: 0o644,
+            nlink: 1,
+            uid: 1,
+            gid: 2,
+            size: 7,
+            allocated: 7,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            version: Version::NEW,
+            rdev: 0,
+            xattr_bytes: 0,
+            profile: Some(Profile::DEFAULT),
+        };
+        let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 1, gid: 2, mtime: None };
+        let parent = InodeId::ROOT;
+        let at = Some(SetTime::At(time));
+        let all = AttrChange { mode: Some(attr.mode), uid: Some(attr.uid), gid: Some(attr.gid), atime: at, mtime: at };
+        let ops = [
+            MetaOp::Create { parent, name: name.clone(), inode, if_exists: IfExists::Fail, content: None },
+            MetaOp::Commit { ino: attr.ino, change: ContentChange::nothing() },
+            MetaOp::SetAttr { ino: attr.ino, change: all },
+            MetaOp::Unlink { parent, name: name.clone() },
+        ];
+        let changes = ops.map(|op| {
+            let (attr, content, name) = (attr.clone(), "content".into(), Some((parent, name.clone())));
+            QueuedChange { op, time, attr, is_shown: true, content, replaced: None, name }
+        });
+        let bytes =
+            postcard::to_allocvec(&SavedQueue::First { root: parent, changes: changes.into() }).expect("encodes");
+        assert!(postcard::from_bytes::<SavedQueue>(&bytes).is_ok());
+        Corpus::of("saved_queue", [bytes]).fuzz(|bytes| drop(postcard::from_bytes::<SavedQueue>(bytes)));
+    }
+}

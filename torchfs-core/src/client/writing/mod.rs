@@ -1,0 +1,46 @@
+//! The way of new bytes into stripes, for open files, uploads and the write-back queue alike.
+//!
+//! Bytes wait in `staging`, and an `overlay` says where in a file they belong. `small_writes` packs small contents into
+//! shared stripes, `upload_limit` bounds the stripes in flight, and `extent_merge` keeps files from splintering. An `upload`
+//! writes a file that has no name before its commit.
+
+pub(super) mod extent_merge;
+pub(super) mod overlay;
+pub(super) mod retention;
+pub(super) mod sequential;
+pub(super) mod small_writes;
+pub(super) mod staging;
+pub(super) mod upload;
+pub(super) mod upload_limit;
+
+use crate::stripe::StripeIo;
+use small_writes::SmallWrites;
+use staging::Staging;
+use std::sync::Arc;
+use upload_limit::UploadLimit;
+
+/// Memory for uploads of all files together, in units of [`UPLOAD_UNIT_BYTES`]. It grows with the window of writes.
+const UPLOAD_UNITS_MIN: usize = 64;
+
+/// A stripe takes at least one unit.
+pub(super) const UPLOAD_UNIT_BYTES: u64 = 1024 * 1024;
+
+/// A stripe takes at most this many units, so that four stripes of any size can be uploaded at once.
+pub(super) const UPLOAD_UNITS_PER_STRIPE_MAX: u64 = 16;
+
+/// What all writers of one client share.
+#[derive(Debug)]
+pub(super) struct Writing {
+    pub small: SmallWrites,
+    pub staging: Arc<Staging>,
+    pub uploads: UploadLimit,
+    /// Each [`StripeRetention`](retention::StripeRetention) holds a clone.
+    pub retentions: Arc<()>,
+}
+
+impl Writing {
+    pub fn new(stripes: StripeIo, staging: Arc<Staging>) -> Self {
+        let (small, uploads) = (SmallWrites::new(stripes), UploadLimit::new(UPLOAD_UNITS_MIN));
+        Writing { small, staging, uploads, retentions: Arc::default() }
+    }
+}

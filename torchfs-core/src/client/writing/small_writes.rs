@@ -1,0 +1,150 @@
+//! [`SmallWrites`]: stores small contents that are committed at the same time in shared stripes. Without this, each
+//! small file would need k+m requests.
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::gather::Batcher;
+use crate::layout::{Extent, Profile, Stripe, StripeShape};
+use crate::meta::ContentChange;
+use crate::settings::PACK_BYTES_MAX;
+use crate::stripe::{PackedStripe, StripeIo, StripePacker};
+use bytes::Bytes;
+use futures::future::join_all;
+use std::time::Duration;
+
+/// Time limit for a small write, including the previous batch. A batch has up to 64 MiB, and its links may be slow. If its
+/// nodes make no progress, it fails much sooner.
+const DEADLINE: Duration = Duration::from_secs(1200);
+
+/// Batches small writes.
+#[derive(Debug)]
+pub(in crate::client) struct SmallWrites {
+    gather: Batcher<(Profile, Bytes), SmallWriteLocation>,
+}
+
+/// The location of a small content.
+#[derive(Clone, Debug)]
+pub(in crate::client) struct SmallWriteLocation {
+    /// Its stripe, which may contain other files too.
+    pub stripe: Stripe,
+    /// Offset of its first byte in the stripe.
+    pub offset: u32,
+}
+
+impl SmallWriteLocation {
+    /// The content of a file that has these `len` bytes.
+    pub fn content(self, len: usize) -> ContentChange {
+        let extent = Extent { offset: 0, len: len as u32, stripe: self.stripe.id, stripe_offset: self.offset };
+        ContentChange { extents: vec![extent], stripes: vec![self.stripe], ..ContentChange::nothing() }
+    }
+}
+
+impl SmallWrites {
+    pub fn new(stripes: StripeIo) -> Self {
+        let gather = Batcher::new(DEADLINE, move |group| {
+            let stripes = stripes.clone();
+            async move { write_group(&stripes, group).await }
+        });
+        SmallWrites { gather }
+    }
+
+    /// Whether a content of this size is stored as a small write.
+    pub fn takes(bytes: u64) -> bool {
+        (1..=PACK_BYTES_MAX).contains(&bytes)
+    }
+
+    /// Stores a small content. It gets its own stripe if no other write is waiting.
+    ///
+    /// # Errors
+    /// See [`StripeIo::write`].
+    pub async fn write(&self, profile: Profile, data: Bytes) -> Result<SmallWriteLocation> {
+        self.gather.ask((profile, data)).await
+    }
+}
+
+/// Stores small contents in shared stripes.
+pub(in crate::client) async fn write_group(
+    stripes: &StripeIo,
+    group: Vec<(Profile, Bytes)>,
+) -> Vec<Result<SmallWriteLocation>> {
+    let lost = || Err(Error::new(ErrorKind::Cancelled, "a small write was not executed"));
+    let mut answers: Vec<Result<SmallWriteLocation>> = group.iter().map(|_| lost()).collect();
+    let written = join_all(pack(&group).into_iter().map(|packed| write_packed(stripes, packed, &group))).await;
+    for (at, answer) in written.into_iter().flatten() {
+        answers[at] = answer;
+    }
+    answers
+}
+
+/// Assigns a batch to stripes. A content that is alone in its profile is spread over all data shards, like any other
+/// file.
+fn pack(group: &[(Profile, Bytes)]) -> Vec<PackedStripe<usize>> {
+    // Few entries: one per profile that is written at this moment.
+    let mut packers: Vec<(Profile, StripePacker<usize>)> = Vec::new();
+    let mut stripes = Vec::new();
+    for (file, (profile, data)) in group.iter().enumerate() {
+        let at = packers.iter().position(|(known, _)| known == profile).unwrap_or_else(|| {
+            packers.push((*profile, StripePacker::new(*profile)));
+            packers.len() - 1
+        });
+        stripes.extend(packers[at].1.push(file, data.len() as u32));
+    }
+    stripes.extend(packers.iter_mut().filter_map(|(_, packer)| packer.finish()));
+    for packed in &mut stripes {
+        if let [only] = packed.places.as_mut_slice() {
+            packed.shape = StripeShape::for_content(packed.shape.profile, only.len.into());
+            only.offset = 0;
+        }
+    }
+    stripes
+}
+
+async fn write_packed(
+    stripes: &StripeIo,
+    packed: PackedStripe<usize>,
+    group: &[(Profile, Bytes)],
+) -> Vec<(usize, Result<SmallWriteLocation>)> {
+    let data = match packed.places.as_slice() {
+        [only] => group[only.file].1.clone(),
+        places => {
+            let mut data = vec![0; packed.shape.data_bytes as usize];
+            for place in places {
+                data[place.offset as usize..][..place.len as usize].copy_from_slice(&group[place.file].1);
+            }
+            data.into()
+        }
+    };
+    let written = stripes.write(packed.shape, data).await;
+    let answer = |offset: u32| written.clone().map(|stripe| SmallWriteLocation { stripe, offset });
+    packed.places.iter().map(|place| (place.file, answer(place.offset))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Codec;
+
+    #[test]
+    fn a_group_shares_stripes_by_profile_and_one_alone_is_spread() {
+        let (even, odd) = (Profile::new(4, 2).expect("valid"), Profile::new(2, 1).expect("valid"));
+        let content = |len: usize| Bytes::from(vec![1; len]);
+        // The same number of shards, but another codec.
+        let other = Profile { codec: Codec::Novelpoly, ..even };
+        let group = [
+            (even, content(65_536)),
+            (odd, content(100_000)),
+            (even, content(65_536)),
+            (other, content(9)),
+            (even, content(7)),
+        ];
+        let stripes = pack(&group);
+        assert_eq!(stripes.len(), 3);
+        let of = |profile| stripes.iter().find(|packed| packed.shape.profile == profile).expect("there");
+        assert_eq!(of(odd).shape, StripeShape::for_content(odd, 100_000));
+        let files: Vec<usize> = of(even).places.iter().map(|place| place.file).collect();
+        assert_eq!(files, [0, 2, 4]);
+        assert_eq!(of(other).places.len(), 1);
+        for place in &of(even).places {
+            assert_eq!(of(even).shape.covering(place.offset..place.offset + place.len).len(), 1, "in one shard");
+        }
+    }
+}

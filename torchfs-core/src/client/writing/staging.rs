@@ -1,0 +1,378 @@
+//! [`Staging`]: local space for written bytes until a commit has stored them in the cluster.
+//!
+//! Bytes are only added, in [`Block`]s, and never changed after a write. A block's space is released when its last user
+//! drops it. Therefore readers, uploads and later writes to the same range of a file do not interfere.
+//!
+//! The first bytes of each file stay in memory, so that small files need no disk. So do
+//! [sequential writes](super::sequential) while there is room. The rest of all files shares one file without a name. It
+//! needs one descriptor, and a killed process leaves nothing behind.
+//!
+//! Staging shares its disk with the cache and has priority: when the disk is full, the cache evicts content.
+//! After that, the writer [waits for uploads](crate::client::files::staging_room).
+
+mod buffers;
+
+use crate::cache::Cache;
+use crate::error::{Context, ErrorKind, IoContext, Result};
+use crate::private_dir;
+use buffers::{ShardBuffer, ShardBuffers};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::fs::File;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Small writes share blocks of this size. Disk space is released in the same unit.
+pub(in crate::client) const BLOCK_BYTES: usize = 64 * 1024;
+
+/// Bytes of one file that may be staged in memory, apart from sequential writes.
+pub(in crate::client) const FILE_MEMORY_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The sum of these bytes over all files. Sequential writes use what they leave, and more in large clusters.
+const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// Number of times that the cache is asked to free space before a write fails with `NoSpace`.
+const ROOM_ROUNDS_MAX: u32 = 8;
+
+/// Minimum amount that the cache is asked to free, so that small writes do not ask each time.
+pub(in crate::client) const ROOM_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
+/// Staging space, shared by all open files of a client.
+#[derive(Debug)]
+pub(in crate::client) struct Staging {
+    dir: PathBuf,
+    /// The cache on the same disk.
+    cache: Option<Cache>,
+    memory_bytes: AtomicU64,
+    buffers: Arc<ShardBuffers>,
+    /// Sequential writes get no buffer that would raise the staged memory above this.
+    sequential_bytes_max: AtomicU64,
+    spool: Mutex<Option<Spool>>,
+}
+
+/// The file without a name.
+#[derive(Debug)]
+struct Spool {
+    file: Arc<File>,
+    end: u64,
+    live_bytes: u64,
+}
+
+/// Staging space of a fixed length.
+#[derive(Debug)]
+pub(in crate::client) struct Block {
+    staging: Arc<Staging>,
+    len: u32,
+    place: BlockStorage,
+}
+
+#[derive(Debug)]
+enum BlockStorage {
+    Memory(Mutex<Vec<u8>>),
+    Shard(Mutex<ShardMemory>),
+    Disk { file: Arc<File>, at: u64 },
+}
+
+/// The memory of a block of sequential writes.
+#[derive(Debug)]
+enum ShardMemory {
+    Filling(ShardBuffer),
+    /// The block is full, and uploads may refer to its bytes.
+    Shared(Bytes),
+}
+
+/// The preferred storage of a new block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::client) enum PreferredStorage {
+    Memory,
+    Disk,
+}
+
+impl Staging {
+    /// Creates staging space in a directory, which need not exist yet. `cache` is the cache on the same disk.
+    pub fn new(dir: impl Into<PathBuf>, cache: Option<Cache>) -> Arc<Self> {
+        Arc::new(Staging {
+            dir: dir.into(),
+            cache,
+            memory_bytes: AtomicU64::new(0),
+            buffers: Arc::default(),
+            sequential_bytes_max: AtomicU64::new(MEMORY_BYTES_MAX),
+            spool: Mutex::default(),
+        })
+    }
+
+    /// The staging space of a client: in the directory of its cache, or in the temporary directory.
+    pub async fn open(cache: Option<Cache>) -> Arc<Self> {
+        let Some(cache) = cache else { return Staging::new(std::env::temp_dir(), None) };
+        let staging = Staging::new(cache.dir().join("staging"), Some(cache));
+        // Then writes need no descriptor later. After a failure, the first write tries again and reports the error.
+        let opening = staging.clone();
+        crate::blocking::blocking(move || opening.take_disk(0).map(drop)).await.ok();
+        staging
+    }
+
+    /// Runs `work`, which needs `bytes` bytes of disk space. If the disk is full or the process is out of descriptors, the
+    /// cache frees some and `work` runs again.
+    ///
+    /// # Errors
+    /// Errors of `work`.
+    pub fn with_room<T>(&self, bytes: usize, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+        for _ in 0..ROOM_ROUNDS_MAX {
+            match work() {
+                Err(error) if error.kind() == ErrorKind::NoSpace && self.make_room(bytes) => {}
+                Err(error)
+                    if error.is_out_of_descriptors() && self.cache.as_ref().is_some_and(Cache::free_descriptors) => {}
+                done => return done,
+            }
+        }
+        work()
+    }
+
+    fn make_room(&self, bytes: usize) -> bool {
+        self.cache.as_ref().is_some_and(|cache| cache.free_disk((bytes as u64).max(ROOM_BYTES_MIN)))
+    }
+
+    /// Allocates a block of `len` bytes.
+    ///
+    /// # Errors
+    /// If the staging file cannot be created.
+    pub fn block(self: &Arc<Self>, len: usize, prefer: PreferredStorage) -> Result<Arc<Block>> {
+        let place = match prefer {
+            PreferredStorage::Memory if self.take_memory(len as u64) => BlockStorage::Memory(Mutex::default()),
+            PreferredStorage::Memory | PreferredStorage::Disk => self.take_disk(len as u64)?,
+        };
+        Ok(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
+    }
+
+    /// Allocates a block in memory for `len` bytes of one shard. Returns `None` if memory is short.
+    pub fn shard_block(self: &Arc<Self>, len: usize) -> Option<Arc<Block>> {
+        let bytes_max = self.sequential_bytes_max.load(Ordering::Relaxed);
+        let buffer = self.buffers.take(bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed)))?;
+        let place = BlockStorage::Shard(Mutex::new(ShardMemory::Filling(buffer)));
+        Some(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
+    }
+
+    /// Raises the memory for sequential writes to `bytes`, if it is less.
+    pub fn grow_sequential_memory(&self, bytes: u64) {
+        self.sequential_bytes_max.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether the staging file was ever opened.
+    #[cfg(test)]
+    pub fn has_file(&self) -> bool {
+        self.spool.lock().is_some()
+    }
+
+    fn take_memory(&self, len: u64) -> bool {
+        let taken = self.memory_bytes.fetch_add(len, Ordering::Relaxed) + len;
+        if taken > MEMORY_BYTES_MAX {
+            self.memory_bytes.fetch_sub(len, Ordering::Relaxed);
+        }
+        taken <= MEMORY_BYTES_MAX
+    }
+
+    fn take_disk(&self, len: u64) -> Result<BlockStorage> {
+        let mut spool = self.spool.lock();
+        let spool = match &mut *spool {
+            Some(spool) => spool,
+            none => {
+                let file =
+                    self.with_room(BLOCK_BYTES, || nameless_file(&self.dir)).context(|| "open a staging file")?;
+                none.insert(Spool { file: Arc::new(file), end: 0, live_bytes: 0 })
+            }
+        };
+        let at = spool.end;
+        // Blocks are aligned to pages, so that releasing one frees all of its space.
+        spool.end += len.next_multiple_of(4096);
+        spool.live_bytes += len;
+        Ok(BlockStorage::Disk { file: spool.file.clone(), at })
+    }
+
+    /// Releases the space of a block. On file systems without hole punching, space is released when no block is left.
+    fn release(&self, file: &File, at: u64, len: u64) {
+        let mut spool = self.spool.lock();
+        let Some(spool) = spool.as_mut() else { return };
+        spool.live_bytes -= len;
+        if spool.live_bytes == 0 && file.set_len(0).is_ok() {
+            spool.end = 0;
+            return;
+        }
+        let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+        // A failure wastes disk space until the file is emptied or closed, but has no other effect.
+        let _ = rustix::fs::fallocate(file, flags, at, len.next_multiple_of(4096));
+    }
+}
+
+impl Block {
+    /// Length in bytes.
+    pub fn len(&self) -> usize {
+        self.len as usize
+    }
+
+    /// Whether the block is in memory, so that access does not block.
+    pub fn is_memory(&self) -> bool {
+        !matches!(self.place, BlockStorage::Disk { .. })
+    }
+
+    /// The bytes of a [shard block](Staging::shard_block), without a copy. All of them must have been written. Returns
+    /// `None` for other blocks.
+    pub fn share(&self) -> Option<Bytes> {
+        let BlockStorage::Shard(memory) = &self.place else { return None };
+        let mut memory = memory.lock();
+        let bytes = match std::mem::replace(&mut *memory, ShardMemory::Shared(Bytes::new())) {
+            ShardMemory::Filling(buffer) => Bytes::from_owner(buffer),
+            ShardMemory::Shared(bytes) => bytes,
+        };
+        assert_eq!(bytes.len(), self.len(), "only a full block is shared");
+        *memory = ShardMemory::Shared(bytes.clone());
+        Some(bytes)
+    }
+
+    /// Writes bytes to a part of the block that was not written before.
+    ///
+    /// # Errors
+    /// `NoSpace` if the disk of the staging directory is full and the cache cannot free enough space.
+    pub fn write(&self, at: usize, bytes: &[u8]) -> Result<()> {
+        assert!(at + bytes.len() <= self.len(), "{} bytes at {at} of a block of {}", bytes.len(), self.len);
+        match &self.place {
+            BlockStorage::Memory(memory) => {
+                write_memory(&mut memory.lock(), at, bytes);
+                Ok(())
+            }
+            BlockStorage::Shard(memory) => {
+                let ShardMemory::Filling(buffer) = &mut *memory.lock() else { unreachable!("a shared block is full") };
+                write_memory(&mut buffer.bytes, at, bytes);
+                Ok(())
+            }
+            BlockStorage::Disk { file, at: start } => self.staging.with_room(bytes.len(), || {
+                let written = file.write_all_at(bytes, start + at as u64);
+                written.io(|| format!("write to the staging directory {}", self.staging.dir.display()))
+            }),
+        }
+    }
+
+    /// Reads written bytes into `out`.
+    ///
+    /// # Errors
+    /// If the staging file cannot be read.
+    pub fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
+        match &self.place {
+            BlockStorage::Memory(memory) => {
+                let memory = memory.lock();
+                out.copy_from_slice(&memory[at..at + out.len()]);
+                Ok(())
+            }
+            BlockStorage::Shard(memory) => {
+                let memory = memory.lock();
+                let bytes: &[u8] = match &*memory {
+                    ShardMemory::Filling(buffer) => &buffer.bytes,
+                    ShardMemory::Shared(bytes) => bytes,
+                };
+                out.copy_from_slice(&bytes[at..at + out.len()]);
+                Ok(())
+            }
+            BlockStorage::Disk { file, at: start } => {
+                let read = file.read_exact_at(out, start + at as u64);
+                read.io(|| format!("read from the staging directory {}", self.staging.dir.display()))
+            }
+        }
+    }
+}
+
+impl Drop for Block {
+    fn drop(&mut self) {
+        match &self.place {
+            BlockStorage::Memory(_) => {
+                self.staging.memory_bytes.fetch_sub(u64::from(self.len), Ordering::Relaxed);
+            }
+            BlockStorage::Shard(_) => self.staging.buffers.release(),
+            BlockStorage::Disk { file, at } => self.staging.release(file, *at, u64::from(self.len)),
+        }
+    }
+}
+
+/// Writes to memory that grows as needed. Concurrent writes may arrive in any order.
+fn write_memory(memory: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+    if memory.len() == at {
+        return memory.extend_from_slice(bytes);
+    }
+    if memory.len() < at + bytes.len() {
+        memory.resize(at + bytes.len(), 0);
+    }
+    memory[at..at + bytes.len()].copy_from_slice(bytes);
+}
+
+/// Creates a file without a name in `dir`. Where the file system does not support that, the name is removed at once.
+fn nameless_file(dir: &Path) -> Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    std::fs::create_dir_all(dir).io(|| format!("create directory {}", dir.display()))?;
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    if let Ok(descriptor) = rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
+        return Ok(File::from(descriptor));
+    }
+    let path = dir.join(format!("torchfs-staging-{:016x}", rand::random::<u64>()));
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
+    let file = file.io(|| format!("make {}", path.display()))?;
+    std::fs::remove_file(&path).io(|| format!("remove {}", path.display()))?;
+    Ok(file)
+}
+
+/// Removes staging files of processes that died while creating them.
+///
+/// # Errors
+/// If the directory exists but cannot be read, or an entry cannot be removed.
+pub(in crate::client) fn remove_leftovers(dir: &Path) -> Result<()> {
+    private_dir::list(dir)?.iter().try_for_each(|path| private_dir::remove_file(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn blocks_keep_their_bytes_apart_and_give_space_back() {
+        let dir = tempfile::tempdir().expect("directory");
+        let staging = Staging::new(dir.path().join("staging"), None);
+        let blocks: Vec<_> =
+            (0..8u8).map(|number| (number, staging.block(1 << 20, PreferredStorage::Disk).expect("block"))).collect();
+        for (number, block) in &blocks {
+            block.write(0, &vec![*number; 1 << 20]).expect("written");
+        }
+        let mut out = vec![0; 100];
+        for (number, block) in &blocks {
+            block.read(1000, &mut out).expect("read");
+            assert_eq!(out, vec![*number; 100]);
+        }
+        let file = staging.spool.lock().as_ref().expect("spool").file.clone();
+        let full = file.metadata().expect("metadata").blocks();
+        let mut blocks = blocks;
+        blocks.truncate(2);
+        assert!(file.metadata().expect("metadata").blocks() <= full / 2, "space of dropped blocks comes back");
+        drop(blocks);
+        assert_eq!(file.metadata().expect("metadata").len(), 0);
+        assert_eq!(std::fs::read_dir(dir.path().join("staging")).expect("directory").count(), 0, "it has no name");
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let dir = tempfile::tempdir().expect("directory");
+        let staging = Staging::new(dir.path(), None);
+        let blocks: Vec<_> =
+            (0..65).map(|_| staging.block(1 << 20, PreferredStorage::Memory).expect("block")).collect();
+        assert_eq!(blocks.iter().filter(|block| block.is_memory()).count(), 64);
+        drop(blocks);
+        assert!(staging.block(1 << 20, PreferredStorage::Memory).expect("block").is_memory());
+    }
+
+    #[test]
+    fn leftovers_are_removed() {
+        let dir = tempfile::tempdir().expect("directory");
+        remove_leftovers(&dir.path().join("missing")).expect("nothing to do");
+        std::fs::write(dir.path().join("torchfs-staging-1"), b"old").expect("written");
+        remove_leftovers(dir.path()).expect("removed");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("directory").count(), 0);
+    }
+}

@@ -1,0 +1,240 @@
+//! [`Upload`]: new content of a file, which has no name before its commit. So a failed or abandoned write changes nothing.
+
+mod commit;
+mod merge;
+
+use crate::client::{Client, StripeRetention};
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::layout::{Extent, Profile, Stripe, StripeShape};
+use crate::meta::FileKind;
+use crate::namespace::shown;
+use crate::settings::PACK_BYTES_MAX;
+use crate::stripe::content_bytes_per_stripe;
+use crate::waits::WaitCause;
+use bytes::Bytes;
+use tokio::task::JoinSet;
+
+/// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
+const PIECES_MAX: usize = 1024;
+
+/// What the commit of an [`Upload`] does with an existing file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ExistingFile {
+    /// Replaces its content. It keeps its owner and permissions.
+    #[default]
+    Replace,
+    /// Fails with `Exists`.
+    Refuse,
+    /// Appends to it. Small appends are merged with earlier ones, so that the file keeps few extents.
+    Append,
+}
+
+/// Settings of an [`Upload`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct UploadOptions {
+    /// The treatment of an existing file. Default: it is replaced.
+    pub existing: ExistingFile,
+    /// Permissions of a new file, before the client's umask is applied. Default: 0666.
+    pub mode: u32,
+    /// Whether the commit makes missing directories. Default: no.
+    pub makes_parents: bool,
+}
+
+impl Default for UploadOptions {
+    fn default() -> Self {
+        UploadOptions { existing: ExistingFile::Replace, mode: 0o666, makes_parents: false }
+    }
+}
+
+/// Content on its way to a file. Full stripes are sent while it is written. Dropping it discards the content.
+///
+/// ```
+/// use torchfs_core::{Client, UploadOptions};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> torchfs_core::Result<()> {
+/// # let client = Client::in_memory().await?;
+/// let mut upload = client.upload("/model", UploadOptions::default()).await?;
+/// upload.write("weights".into()).await?;
+/// assert!(client.stat("/model").await.is_err());
+/// assert_eq!(upload.commit().await?.size, 7);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Upload {
+    client: Client,
+    path: Vec<u8>,
+    options: UploadOptions,
+    /// Whether the name was in use at the beginning.
+    has_existed: bool,
+    profile: Profile,
+    /// The bytes after `sent_bytes`.
+    buffered: Vec<Bytes>,
+    buffered_bytes: u64,
+    sent_bytes: u64,
+    sending: JoinSet<Result<(Extent, Stripe)>>,
+    stored: Vec<(Extent, Stripe)>,
+    /// Why a part of the content is missing.
+    failure: Option<Error>,
+    _retention: StripeRetention,
+}
+
+impl Client {
+    /// Begins new content for the file at a path.
+    ///
+    /// # Errors
+    /// What the commit would report now: `NotFound` or `NotDirectory` for the directory, `IsDirectory`, `Exists`.
+    pub async fn upload(&self, path: impl AsRef<[u8]>, options: UploadOptions) -> Result<Upload> {
+        let path = path.as_ref();
+        self.begin_upload(path, options).await.context(|| shown(path))
+    }
+
+    async fn begin_upload(&self, path: &[u8], options: UploadOptions) -> Result<Upload> {
+        let mut nearest = split_path(path)?.0;
+        let (mut resolved, mut is_path) = (self.namespace().resolve(path).await, true);
+        // New directories inherit the profile of the nearest one that exists.
+        while options.makes_parents && resolved.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            (resolved, is_path) = (self.namespace().resolve(nearest).await, false);
+            let Some(slash) = nearest.iter().rposition(|&byte| byte == b'/') else { break };
+            nearest = &nearest[..slash];
+        }
+        let resolved = resolved?;
+        let existing = resolved.attr.filter(|_| is_path);
+        match existing.as_ref().map(|attr| attr.kind) {
+            Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),
+            Some(FileKind::Directory) => return Err(is_directory()),
+            _ => {}
+        }
+        let (profile, _) = self.namespace().profile(resolved.parent).await?;
+        Ok(Upload { has_existed: existing.is_some(), ..Upload::new(self, path.to_vec(), options, profile) })
+    }
+}
+
+fn name_taken() -> Error {
+    Error::new(ErrorKind::Exists, "the name is taken")
+}
+
+fn is_directory() -> Error {
+    Error::new(ErrorKind::IsDirectory, "this is a directory")
+}
+
+/// The directory and the name of a file.
+fn split_path(path: &[u8]) -> Result<(&[u8], &[u8])> {
+    let start = path.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
+    match &path[start..] {
+        b"" | b"." | b".." => Err(is_directory()),
+        name => Ok((if start <= 1 { b"/" } else { &path[..start - 1] }, name)),
+    }
+}
+
+impl Upload {
+    fn new(client: &Client, path: Vec<u8>, options: UploadOptions, profile: Profile) -> Upload {
+        Upload {
+            client: client.clone(),
+            path,
+            options,
+            has_existed: false,
+            profile,
+            buffered: Vec::new(),
+            buffered_bytes: 0,
+            sent_bytes: 0,
+            sending: JoinSet::new(),
+            stored: Vec::new(),
+            failure: None,
+            _retention: client.retain_uncommitted(),
+        }
+    }
+
+    /// Appends bytes. Waits while the client has too many stripes in flight.
+    ///
+    /// # Errors
+    /// If earlier bytes could not be stored, or an earlier call was cancelled. The commit then fails too.
+    pub async fn write(&mut self, mut data: Bytes) -> Result<()> {
+        self.check()?;
+        let (stripe_bytes, given) = (content_bytes_per_stripe(self.profile), data.len());
+        // It stays if this future is dropped with a part of the bytes.
+        self.failure = Some(Error::new(ErrorKind::Cancelled, "a write was cancelled"));
+        while self.buffered_bytes + data.len() as u64 >= stripe_bytes {
+            self.buffer(data.split_to((stripe_bytes - self.buffered_bytes) as usize));
+            self.send_buffered().await;
+        }
+        // A small rest must not keep a large buffer in memory.
+        self.buffer(if data.len() < given { Bytes::copy_from_slice(&data) } else { data });
+        self.failure = None;
+        while let Some(sent) = self.sending.try_join_next() {
+            self.note_sent(sent);
+        }
+        self.check()
+    }
+
+    /// Bytes that wait in memory for their stripe to fill.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> u64 {
+        self.buffered_bytes
+    }
+
+    /// Whether the commit would store the buffered bytes in a stripe that other small files share.
+    #[must_use]
+    pub fn is_small(&self) -> bool {
+        self.sent_bytes == 0 && self.buffered_bytes <= PACK_BYTES_MAX
+    }
+
+    /// The path, options and bytes of a [small](Upload::is_small) append.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn small_append(&self) -> Option<(&[u8], UploadOptions, &[Bytes])> {
+        let is_small_append =
+            self.options.existing == ExistingFile::Append && self.is_small() && self.failure.is_none();
+        is_small_append.then_some((&self.path, self.options, &self.buffered))
+    }
+
+    /// Stores all bytes that were written, which frees their memory.
+    ///
+    /// # Errors
+    /// As [`Upload::write`].
+    pub async fn flush(&mut self) -> Result<()> {
+        self.check()?;
+        if self.buffered_bytes > 0 {
+            self.send_buffered().await;
+        }
+        while let Some(sent) = self.sending.join_next().await {
+            self.note_sent(sent);
+        }
+        self.check()
+    }
+
+    fn check(&self) -> Result<()> {
+        self.failure.clone().map_or(Ok(()), Err).context(|| shown(&self.path))
+    }
+
+    fn buffer(&mut self, data: Bytes) {
+        self.buffered_bytes += data.len() as u64;
+        self.buffered.extend(Some(data).filter(|data| !data.is_empty()));
+        if self.buffered.len() > PIECES_MAX {
+            self.buffered = vec![self.buffered.concat().into()];
+        }
+    }
+
+    async fn send_buffered(&mut self) {
+        let (client, profile, len) = (self.client.clone(), self.profile, self.buffered_bytes);
+        client.grow_upload_limit(profile);
+        let permit = client.upload_permit(len).await;
+        let (pieces, offset) = (std::mem::take(&mut self.buffered), self.sent_bytes);
+        (self.sent_bytes, self.buffered_bytes) = (offset + len, 0);
+        self.sending.spawn(async move {
+            let write = || client.stripes().write_pieces(StripeShape::for_content(profile, len), pieces.clone());
+            let stripe = client.inner.patience.repeat(WaitCause::Storage, write).await?;
+            drop(permit);
+            Ok((Extent { offset, len: len as u32, stripe: stripe.id, stripe_offset: 0 }, stripe))
+        });
+    }
+
+    fn note_sent(&mut self, sent: Result<Result<(Extent, Stripe)>, tokio::task::JoinError>) {
+        match sent.unwrap_or_else(|error| Err(Error::caused(ErrorKind::Cancelled, "store a stripe", error))) {
+            Ok(stored) => self.stored.push(stored),
+            Err(error) => drop(self.failure.get_or_insert(error)),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Commits uploads: small ones share stripes, and new names share requests to metadata.
+
+use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
+use crate::client::Client;
+use crate::client::writing::small_writes::write_group;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::layout::{Extent, Profile};
+use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
+use crate::namespace::shown;
+use crate::settings::BATCH_OPS_MAX;
+use crate::stripe::content_bytes_per_stripe;
+use crate::waits::WaitCause;
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
+use rustc_hash::{FxHashMap, FxHashSet};
+
+/// Most files that are stored and then committed together.
+const GROUP_FILES_MAX: usize = 4 * BATCH_OPS_MAX;
+
+/// Groups that are stored at a time.
+const GROUPS_AT_A_TIME: usize = 3;
+
+/// Concurrent metadata requests for directories and for existing files.
+const REQUESTS_AT_A_TIME: usize = 128;
+
+/// How often an append is repeated while other clients change the file.
+const APPEND_ATTEMPTS: usize = 64;
+
+/// An upload whose content is stored, with its directory and name.
+type StoredUpload = (Upload, InodeId, Name);
+
+impl Client {
+    /// Creates many files, or atomically replaces their content. Small files share stripes and requests, as in
+    /// `torchfs put -r`. Each file succeeds or fails by itself. If a path occurs twice, the later content is written last.
+    pub async fn write_files(&self, files: Vec<(Vec<u8>, Bytes)>, options: UploadOptions) -> Vec<Result<Attr>> {
+        let directories = self.find_directories(files.iter().map(|(path, _)| (&path[..], options)).collect()).await;
+        let mut uploads = Vec::with_capacity(files.len());
+        for ((path, data), directory) in files.into_iter().zip(directories) {
+            let begin = async {
+                let (parent, profile, name) = directory?;
+                let mut upload = Upload::new(self, path, options, profile);
+                upload.write(data).await?;
+                Ok((upload, parent, name))
+            };
+            uploads.push(begin.await);
+        }
+        self.commit_in_groups(uploads).await
+    }
+
+    /// Commits uploads of this client, like [`Client::write_files`].
+    pub async fn commit_uploads(&self, uploads: Vec<Upload>) -> Vec<Result<Attr>> {
+        let paths = uploads.iter().map(|upload| (&upload.path[..], upload.options)).collect();
+        let directories = self.find_directories(paths).await;
+        let locate = |(upload, directory): (Upload, Result<(InodeId, Profile, Name)>)| {
+            directory.map(|(parent, _, name)| (upload, parent, name))
+        };
+        self.commit_in_groups(uploads.into_iter().zip(directories).map(locate).collect()).await
+    }
+
+    /// The directory of each path with its profile, and the name in it.
+    async fn find_directories(&self, paths: Vec<(&[u8], UploadOptions)>) -> Vec<Result<(InodeId, Profile, Name)>> {
+        let mut distinct = FxHashSet::default();
+        for (path, options) in &paths {
+            distinct.extend(split_path(path).map(|(directory, _)| (directory, options.makes_parents)));
+        }
+        let find = |(path, is_made)| async move { ((path, is_made), self.find_directory(path, is_made).await) }.boxed();
+        let finding: Vec<_> = distinct.into_iter().map(find).collect();
+        let found: FxHashMap<_, _> = stream::iter(finding).buffer_unordered(REQUESTS_AT_A_TIME).collect().await;
+        let locate = |path, options: UploadOptions| {
+            let (directory, name) = split_path(path)?;
+            let (parent, profile) = found[&(directory, options.makes_parents)].clone()?;
+            Ok((parent, profile, Name::new(name)?))
+        };
+        paths.into_iter().map(|(path, options)| Context::context(locate(path, options), || shown(path))).collect()
+    }
+
+    async fn find_directory(&self, path: &[u8], is_made: bool) -> Result<(InodeId, Profile)> {
+        let found = if is_made { self.mkdir_all(path).await } else { self.stat(path).await };
+        let not_directory = || Error::new(ErrorKind::NotDirectory, "a parent is not a directory");
+        match found {
+            Ok(attr) if attr.kind == FileKind::Directory => Ok((attr.ino, self.namespace().profile(attr.ino).await?.0)),
+            Err(error) if error.kind() != ErrorKind::Exists => Err(error),
+            _ => Err(not_directory()),
+        }
+    }
+
+    async fn commit_in_groups(&self, uploads: Vec<Result<StoredUpload>>) -> Vec<Result<Attr>> {
+        // Many files share their stripes and requests anyway.
+        if let [Ok((upload, parent, name))] = &uploads[..]
+            && upload.is_small()
+            && upload.check().is_ok()
+            && let Some(attr) = self.queue_file((*parent, name.clone()), upload.new_inode(), &upload.buffered).await
+        {
+            return vec![Ok(attr)];
+        }
+        let mut results = Vec::with_capacity(uploads.len());
+        let storing: Vec<_> = group(uploads).into_iter().map(|group| self.store_group(group).boxed()).collect();
+        let (sender, mut stored) = tokio::sync::mpsc::channel(1);
+        let store = async move {
+            let mut storing = stream::iter(storing).buffered(GROUPS_AT_A_TIME);
+            while let Some(group) = storing.next().await {
+                sender.send(group).await.ok();
+            }
+        };
+        let commit = async {
+            while let Some(group) = stored.recv().await {
+                results.extend(self.commit_group(group).await);
+            }
+        };
+        tokio::join!(store, commit);
+        results
+    }
+
+    /// Stores what the uploads have buffered.
+    async fn store_group(&self, mut group: Vec<Result<StoredUpload>>) -> Vec<Result<StoredUpload>> {
+        let uploads = group.iter_mut().flatten().map(|(upload, ..)| upload);
+        let (mut small, large): (Vec<_>, Vec<_>) =
+            uploads.partition(|upload| upload.is_small() && upload.buffered_bytes > 0);
+        let take = |upload: &mut &mut Upload| match std::mem::take(&mut upload.buffered) {
+            pieces if pieces.len() == 1 => (upload.profile, pieces[0].clone()),
+            pieces => (upload.profile, pieces.concat().into()),
+        };
+        let contents: Vec<(Profile, Bytes)> = small.iter_mut().map(take).collect();
+        let write = || async {
+            let places = match &contents[..] {
+                // It may share a stripe with the files of other callers.
+                [(profile, only)] => vec![self.inner.writing.small.write(*profile, only.clone()).await],
+                _ => write_group(self.stripes(), contents.clone()).await,
+            };
+            places.into_iter().collect::<Result<Vec<_>>>()
+        };
+        let packing = self.inner.patience.repeat(WaitCause::Storage, write);
+        // An upload remembers its failure.
+        let (places, _) = tokio::join!(packing, join_all(large.into_iter().map(Upload::flush)));
+        match places {
+            Ok(places) => small.into_iter().zip(places).for_each(|(upload, place)| {
+                let (len, stripe) = (upload.buffered_bytes as u32, place.stripe);
+                upload.stored.push((Extent { offset: 0, len, stripe: stripe.id, stripe_offset: place.offset }, stripe));
+            }),
+            Err(error) => small.into_iter().for_each(|upload| upload.failure = Some(error.clone())),
+        }
+        group.into_iter().map(|stored| stored.and_then(|stored| stored.0.check().map(|()| stored))).collect()
+    }
+
+    /// Creates the files in batches. Those whose names are taken need a request each.
+    async fn commit_group(&self, group: Vec<Result<StoredUpload>>) -> Vec<Result<Attr>> {
+        let new = group.iter().flatten().filter(|(upload, ..)| !upload.has_existed);
+        let ops: Vec<MetaOp> = new.map(|(upload, parent, name)| upload.create(*parent, name.clone(), None)).collect();
+        let created = join_all(ops.chunks(BATCH_OPS_MAX).map(|ops| self.create_all(ops.to_vec()))).await;
+        let (mut created, mut finishing) = (created.into_iter().flatten(), Vec::new());
+        for stored in group {
+            let is_sent = stored.as_ref().is_ok_and(|(upload, ..)| !upload.has_existed);
+            let created = is_sent.then(|| created.next()).flatten().unwrap_or_else(|| Err(name_taken()));
+            finishing.push(async move { stored?.0.finish(created).await }.boxed());
+        }
+        stream::iter(finishing).buffered(REQUESTS_AT_A_TIME).collect().await
+    }
+
+    async fn create_all(&self, mut ops: Vec<MetaOp>) -> Vec<Result<Attr>> {
+        let count = ops.len();
+        if count == 1 {
+            return vec![self.namespace().apply_for_attr(ops.remove(0)).await];
+        }
+        let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not answer with the new files");
+        match self.namespace().batch(ops).await {
+            Ok(replies) if replies.len() == count => {
+                replies.into_iter().map(|reply| reply?.attr().cloned().ok_or_else(unexpected)).collect()
+            }
+            failed => vec![Err(failed.err().unwrap_or_else(unexpected)); count],
+        }
+    }
+}
+
+/// Cuts uploads into groups that fill about one stripe. No group has a name twice.
+fn group(uploads: Vec<Result<StoredUpload>>) -> Vec<Vec<Result<StoredUpload>>> {
+    let (mut groups, mut group, mut names, mut bytes) = (Vec::new(), Vec::new(), FxHashSet::default(), 0);
+    for stored in uploads {
+        if let Ok((upload, parent, name)) = &stored {
+            // Packing leaves gaps at the ends of shards.
+            let is_full = bytes + upload.buffered_bytes > content_bytes_per_stripe(upload.profile) / 16 * 15;
+            if is_full || group.len() >= GROUP_FILES_MAX || names.contains(&(*parent, name.clone())) {
+                groups.push(std::mem::take(&mut group));
+                names.clear();
+                bytes = 0;
+            }
+            names.insert((*parent, name.clone()));
+            bytes += upload.buffered_bytes;
+        }
+        group.push(stored);
+    }
+    groups.push(group);
+    groups
+}
+
+impl Upload {
+    /// Makes the content durable and visible under its path, as one new version.
+    ///
+    /// # Errors
+    /// As [`Client::upload`] and [`Upload::write`]. The file is then unchanged, unless the error is `Timeout`.
+    pub async fn commit(self) -> Result<Attr> {
+        self.client.clone().commit_uploads(vec![self]).await.remove(0)
+    }
+
+    /// Returns the new file, or changes the one that has its name.
+    async fn finish(self, created: Result<Attr>) -> Result<Attr> {
+        let is_taken = created.as_ref().is_err_and(|error| error.kind() == ErrorKind::Exists);
+        let may_change = is_taken && self.options.existing != ExistingFile::Refuse;
+        if may_change { Box::pin(self.change_existing()).await } else { created }.context(|| shown(&self.path))
+    }
+
+    async fn change_existing(&self) -> Result<Attr> {
+        let namespace = self.client.namespace();
+        for _ in 0..APPEND_ATTEMPTS {
+            let resolved = namespace.resolve(&self.path).await?;
+            let op = match &resolved.attr {
+                Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
+                Some(attr) if attr.kind != FileKind::File => return Err(name_taken()),
+                Some(attr) if self.options.existing == ExistingFile::Append => {
+                    MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change: self.content(attr.size) }
+                }
+                existing => self.create(resolved.parent, resolved.name.ok_or_else(is_directory)?, existing.as_ref()),
+            };
+            match namespace.apply_for_attr(op).await {
+                Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::Exists) => {}
+                changed => return Ok(self.merge_appends(changed?).await),
+            }
+        }
+        Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
+    }
+
+    fn new_inode(&self) -> NewInode {
+        NewInode { mode: self.options.mode & !self.client.umask() & 0o7777, ..self.client.new_inode(NewKind::File) }
+    }
+
+    /// The operation that creates the file, or replaces an existing one.
+    fn create(&self, parent: InodeId, name: Name, existing: Option<&Attr>) -> MetaOp {
+        let inode = self.new_inode();
+        let (inode, if_exists) = match existing {
+            Some(attr) => (inode.with_permissions_of(attr), IfExists::Replace),
+            None => (inode, IfExists::Fail),
+        };
+        MetaOp::Create { parent, name, inode, if_exists, content: Some(self.content(0)) }
+    }
+
+    /// The stored content, beginning at byte `start` of the file.
+    pub(super) fn content(&self, start: u64) -> ContentChange {
+        let mut extents: Vec<Extent> =
+            self.stored.iter().map(|(extent, _)| Extent { offset: start + extent.offset, ..*extent }).collect();
+        extents.sort_unstable_by_key(|extent| extent.offset);
+        let stripes = self.stored.iter().map(|(_, stripe)| stripe.clone()).collect();
+        ContentChange { extents, stripes, ..ContentChange::nothing() }
+    }
+}
