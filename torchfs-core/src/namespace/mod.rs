@@ -4,6 +4,7 @@
 
 pub(crate) mod glob;
 
+mod changes;
 mod listing;
 mod locks;
 mod paths;
@@ -12,6 +13,7 @@ mod usage;
 pub(crate) mod walk;
 mod watch;
 
+pub(crate) use changes::ChangeAcceptor;
 pub use listing::DirectoryPages;
 pub(crate) use locks::FILE_HANDLE;
 pub use locks::{LockRelease, LockTable};
@@ -27,7 +29,7 @@ use crate::error::Result;
 use crate::ids::{ClientId, ClusterId};
 use crate::meta::{MetaSession, MetaStore};
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio_util::sync::DropGuard;
 use watch::Watcher;
@@ -56,6 +58,8 @@ use watch::Watcher;
 #[derive(Clone, Debug)]
 pub struct Namespace {
     watcher: Arc<Watcher>,
+    /// The write-back queue, once the client allows it.
+    queue: Arc<OnceLock<Weak<dyn ChangeAcceptor>>>,
     /// Ends the watcher's task with the last clone.
     _task: Arc<DropGuard>,
 }
@@ -64,7 +68,7 @@ impl Namespace {
     /// `store` may take up to `deadline` for a change.
     pub(crate) fn new(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
         let (watcher, task) = Watcher::start(store, deadline);
-        Namespace { watcher, _task: Arc::new(task) }
+        Namespace { watcher, queue: Arc::default(), _task: Arc::new(task) }
     }
 
     pub(crate) fn session(&self) -> &MetaSession {
@@ -102,6 +106,9 @@ impl Namespace {
     /// Commits [queued](crate::Client::allow_write_back) changes, ends the lease for good, and no longer keeps locks from
     /// expiring. A dropped client returns its lease in the background. A process that ends without either delays the changes of others once, for at most a second.
     pub async fn leave(&self) {
+        if let Some(queue) = self.queue() {
+            queue.close().await;
+        }
         self.watcher.leave().await;
     }
 

@@ -126,7 +126,6 @@ impl Watcher {
     }
 
     pub async fn leave(&self) {
-        self.session.close_layer().await;
         self.demand.lock().caches_metadata = false;
         self.locks.end();
         self.has_lease.store(false, Relaxed);

@@ -35,7 +35,8 @@ pub struct MetaSession {
 struct RequestSender {
     cache: Arc<MetaCache>,
     client: ClientId,
-    numbers: Mutex<RequestNumbers>,
+    numbers: Arc<Mutex<RequestNumbers>>,
+    deadline: Duration,
     program_watched: Mutex<Option<Instant>>,
     layer: OnceLock<Weak<dyn SessionLayer>>,
 }
@@ -138,14 +139,18 @@ impl MetaSession {
     #[must_use]
     pub fn with_deadline(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
         let cache = Arc::new(MetaCache::new(store));
-        let (numbers, program_watched, layer) = Default::default();
-        let sender = Arc::new(RequestSender { cache, client: ClientId::random(), numbers, program_watched, layer });
+        let (client, (numbers, program_watched, layer)) = (ClientId::random(), Default::default());
+        MetaSession::over(RequestSender { cache, client, numbers, deadline, program_watched, layer }, Arc::default())
+    }
+
+    fn over(sender: RequestSender, uncommitted: Arc<UncommittedStripes>) -> Self {
+        let sender = Arc::new(sender);
         let sends = sender.clone();
-        let gather = Batcher::new(deadline, move |ops| {
+        let gather = Batcher::new(sender.deadline, move |ops| {
             let sender = sends.clone();
             async move { sender.send_group(ops).await }
         });
-        MetaSession { sender, uncommitted: Arc::default(), gather: Arc::new(gather) }
+        MetaSession { sender, uncommitted, gather: Arc::new(gather) }
     }
 
     /// The stripes that this client has written and not committed.
@@ -166,11 +171,6 @@ impl MetaSession {
     /// # Errors
     /// The error of the operation.
     pub async fn apply(&self, op: MetaOp) -> Result<OpReply> {
-        if let Some(layer) = self.sender.layer()
-            && let Some(reply) = layer.accept(&op).await
-        {
-            return Ok(reply);
-        }
         let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
         let answer = waiting_for(WaitCause::Metadata, async {
             if op.rules().is_batched { self.gather.ask(op).await } else { self.sender.send_single(op).await }
@@ -267,7 +267,8 @@ impl MetaSession {
     }
 
     /// Answers a query, from memory if possible.
-    pub(super) async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
+    #[doc(hidden)]
+    pub async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         match self.sender.layer().filter(|layer| !layer.is_empty()) {
             Some(layer) => layer.query(query).await,
             None => self.sender.cache.query(query).await,
@@ -553,7 +554,7 @@ impl MetaSession {
     }
 }
 
-/// What a [`SessionLayer`] needs. These requests do not pass the layer.
+/// What a [`SessionLayer`] needs.
 #[doc(hidden)]
 impl MetaSession {
     /// Installs the layer. Does nothing if the session has one.
@@ -561,19 +562,18 @@ impl MetaSession {
         self.sender.layer.get_or_init(|| layer);
     }
 
-    /// Commits what the layer has accepted, if there is one.
-    pub async fn close_layer(&self) {
-        if let Some(layer) = self.sender.layer() {
-            layer.close().await;
-        }
+    /// A session of the same client, with the same cache, whose requests pass no layer. A layer sends through it.
+    #[must_use]
+    pub fn below_layer(&self) -> MetaSession {
+        let RequestSender { ref cache, client, ref numbers, deadline, .. } = *self.sender;
+        let (cache, numbers, (program_watched, layer)) = (cache.clone(), numbers.clone(), Default::default());
+        let sender = RequestSender { cache, client, numbers, deadline, program_watched, layer };
+        MetaSession::over(sender, self.uncommitted.clone())
     }
 
-    pub async fn send_below_layer(&self, request: MetaRequest) -> Result<MetaResponse> {
-        self.sender.send_now(request).await
-    }
-
-    pub async fn query_below_layer(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.sender.cache.query(query).await
+    /// Sends a request as it is.
+    pub async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
+        self.sender.send(request).await
     }
 
     /// The cached answer to a query, if a lease guarantees it.

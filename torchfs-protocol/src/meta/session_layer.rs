@@ -1,14 +1,14 @@
-//! [`SessionLayer`]: the place of a client's write-back queue, between the methods of a session and its requests.
+//! [`SessionLayer`]: keeps the requests of a session behind the changes that its client has queued.
 
 use super::name::Name;
 use super::types::Attr;
-use super::{MetaOp, MetaQuery, MetaRequest, MetaResponse, OpReply, QueryReply, WatchAnswer};
+use super::{MetaQuery, MetaRequest, MetaResponse, QueryReply, WatchAnswer};
 use crate::error::Result;
 use crate::ids::InodeId;
 use async_trait::async_trait;
 use std::fmt::Debug;
 
-/// Accepts changes before metadata has them. All changes and queries of the session pass it, so none can overtake them.
+/// Has accepted changes that metadata lacks. All changes and queries of the session pass it, so none can overtake them.
 #[async_trait]
 pub trait SessionLayer: Debug + Send + Sync {
     /// Whether metadata has all accepted changes. Queries then skip the layer.
@@ -20,15 +20,9 @@ pub trait SessionLayer: Debug + Send + Sync {
     /// The inode of a name with the accepted changes, if that is known without a request.
     fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr>;
 
-    /// Accepts an operation and returns its answer. Returns `None` if it must be sent.
-    async fn accept(&self, op: &MetaOp) -> Option<OpReply>;
-
     /// Sends a request after the accepted changes.
     async fn send(&self, request: MetaRequest) -> Result<MetaResponse>;
 
     /// Receives each answer to a watch.
     fn watched(&self, changes: &WatchAnswer);
-
-    /// Commits the accepted changes, and accepts no more.
-    async fn close(&self);
 }

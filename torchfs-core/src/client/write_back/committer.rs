@@ -77,7 +77,7 @@ impl ChangeQueue {
             (state.delegation, is_last)
         };
         ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
-        let answer = self.namespace.batch(ops).await;
+        let answer = self.session.batch(ops).await;
         let outcome = answer.and_then(|replies| replies.into_iter().try_for_each(|reply| reply.map(drop)));
         if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
             // The delegation was revoked, so no file uses the stripes. `recover` needs their space.

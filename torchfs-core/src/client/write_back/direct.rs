@@ -7,12 +7,11 @@ use crate::ids::InodeId;
 use crate::meta::{AddedOp, ChangedObject, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
 use std::collections::BTreeSet;
 
-/// Whether a request may overtake the queue: it changes no files, or belongs to the queue.
+/// Whether a request may overtake the queue: it changes no files.
 fn overtakes(request: &MetaRequest) -> bool {
-    let is_of_queue = |op: &MetaOp| matches!(op.added(), Some(AddedOp::Sequence { .. } | AddedOp::Delegate { .. }));
     let changes_files =
         |op: &MetaOp| matches!(op, MetaOp::SetLock { .. } | MetaOp::DropVersions(_)) || !op.touches().is_empty();
-    request.ops().first().is_some_and(is_of_queue) || !request.ops().iter().any(changes_files)
+    !request.ops().iter().any(changes_files)
 }
 
 /// Whether programs could conclude from an operation that the changes before it are stored. That includes removals: a job
@@ -53,7 +52,7 @@ impl Drop for DirectGuard<'_> {
 impl ChangeQueue {
     pub(super) async fn send_in_order(&self, request: MetaRequest) -> Result<MetaResponse> {
         if overtakes(&request) {
-            return self.namespace.send_below_layer(request).await;
+            return self.session.send(request).await;
         }
         let ops = || request.ops().iter();
         let changes_settings = ops().any(|op| {
@@ -76,7 +75,7 @@ impl ChangeQueue {
         let mut exposed: Vec<InodeId> =
             ops().filter_map(|op| if let MetaOp::Link { ino, .. } = op { Some(*ino) } else { None }).collect();
         guard.ends_grant = true;
-        let response = self.namespace.send_below_layer(request).await;
+        let response = self.session.send(request).await;
         let is_unknown =
             response.as_ref().is_err_and(|error| error.kind().is_transient() || error.kind() == ErrorKind::Io);
         guard.ends_grant = changes_settings || is_unknown;

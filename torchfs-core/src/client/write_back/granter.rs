@@ -86,7 +86,7 @@ impl ChangeQueue {
 
     async fn probe(&self) -> Result<bool> {
         let generation = self.state.lock().denials.generation;
-        let Ok(setting) = timeout(META_ATTEMPT_DEADLINE, self.namespace.write_back_setting(InodeId::ROOT)).await else {
+        let Ok(setting) = timeout(META_ATTEMPT_DEADLINE, self.session.write_back_setting(InodeId::ROOT)).await else {
             return Ok(false);
         };
         let denials = &mut self.state.lock().denials;
@@ -102,7 +102,7 @@ impl ChangeQueue {
             }
             denials.generation
         };
-        let setting = self.namespace.write_back_setting(directory).await?;
+        let setting = self.session.write_back_setting(directory).await?;
         let (delegation, is_new) = {
             let mut state = self.state.lock();
             if state.denials.generation != generation {
@@ -118,7 +118,7 @@ impl ChangeQueue {
             state.grant.get_or_insert_with(Grant::new);
             (state.delegation, is_new)
         };
-        self.namespace.query_as_holder();
+        self.session.query_as_holder();
         let granted =
             self.extend(AddedOp::Delegate { delegation, is_new, directory, time: SystemTime::now().into() }).await;
         let mut state = self.state.lock();
@@ -158,7 +158,7 @@ impl ChangeQueue {
 
     /// Adds a part to the delegation. Ends it if the client can no longer be sure what it has.
     async fn extend(&self, op: AddedOp) -> Result<OpReply> {
-        let reply = self.namespace.apply(op.into()).await;
+        let reply = self.session.apply(op.into()).await;
         if let Some(grant) = &mut self.state.lock().grant {
             match &reply {
                 Ok(_) => (grant.parts, grant.used) = (grant.parts + 1, Instant::now()),
@@ -179,7 +179,7 @@ impl ChangeQueue {
         // A refused queue is over too.
         drop(self.drain().await);
         let returned =
-            timeout(META_ATTEMPT_DEADLINE, self.namespace.apply(AddedOp::ReturnDelegation(delegation).into())).await;
+            timeout(META_ATTEMPT_DEADLINE, self.session.apply(AddedOp::ReturnDelegation(delegation).into())).await;
         let mut state = self.state.lock();
         state.grant = None;
         if returned.map_or(true, |answer| answer.is_err_and(|error| error.kind().is_transient())) && !state.is_closed {

@@ -1,6 +1,7 @@
 //! [`ChangeQueue`]: write-back. It accepts changes in delegated directories at once, and commits them in order.
 //!
-//! Every other change waits for the queue, so the cluster always has a prefix of the client's changes. The queue lies on
+//! A change flows from the namespace into the queue, and from its committer into the session below. Every other change
+//! waits for the queue, so the cluster always has a prefix of the client's changes. The queue lies on
 //! top of the session's cache, which knows only what metadata has (docs/decisions/0068-write-back.md).
 
 mod committer;
@@ -29,10 +30,10 @@ use super::{Client, Inner, Vfs};
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
 use crate::meta::{
-    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, MetaResponse, Name, OpReply, QueryReply,
+    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, Name, OpReply, QueryReply,
     SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
 };
-use crate::namespace::{Namespace, shown};
+use crate::namespace::{ChangeAcceptor, shown};
 use crate::patience::Patience;
 use crate::stripe::StripeIo;
 use crate::waits::{WaitCause, waiting_for};
@@ -57,7 +58,8 @@ const GRANT_REQUESTS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct ChangeQueue {
-    namespace: Namespace,
+    /// Below the queue: its requests do not wait for it.
+    session: MetaSession,
     stripes: StripeIo,
     patience: Patience,
     recovery: Option<Arc<RecoveryStore>>,
@@ -88,7 +90,7 @@ impl ChangeQueue {
         let saved_bytes_max = client.recovery.as_ref().map_or(u64::MAX, |recovery| recovery.limit_bytes);
         let refusals = client.recovery.as_deref().map(refusal::inherited).unwrap_or_default();
         let queue = Arc::new(ChangeQueue {
-            namespace: client.namespace.clone(),
+            session: client.namespace.below_layer(),
             stripes: client.stripes.clone(),
             patience: client.patience.clone(),
             recovery: client.recovery.clone(),
@@ -106,10 +108,13 @@ impl ChangeQueue {
             grant_requests,
             refused: watch::Sender::default(),
         });
-        client.namespace.set_layer(Arc::<ChangeQueue>::downgrade(&queue));
+        client.namespace.set_queue(Arc::downgrade(&queue));
         let (task, is_dropped) = (queue.clone(), CancellationToken::new());
         let guard = is_dropped.clone().drop_guard();
+        let namespace = client.namespace.clone();
         tokio::spawn(async move {
+            // It renews the lease and receives recalls until the queue is committed.
+            let _watching = namespace;
             let end = async {
                 is_dropped.cancelled().await;
                 task.close().await;
@@ -134,7 +139,7 @@ impl ChangeQueue {
         loop {
             let (obstacle, mut direct_ended) = {
                 let mut state = self.state.lock();
-                let predicted = predict::predict(&state, &self.namespace, op, content);
+                let predicted = predict::predict(&state, &self.session, op, content);
                 match predicted.and_then(|predicted| self.keep_mark(&state, op, &mut hold).map(|()| predicted)) {
                     Ok((change, effects, reply)) => {
                         if state.add(change, effects) {
@@ -151,7 +156,7 @@ impl ChangeQueue {
                 Obstacle::NotQueued => false,
                 _ if obstacles > OBSTACLES_MAX => false,
                 Obstacle::Unknown(query) => {
-                    let answer = Box::pin(self.namespace.query_below_layer(query)).await;
+                    let answer = Box::pin(self.session.query(query)).await;
                     !answer.is_err_and(|error| error.kind().is_transient())
                 }
                 Obstacle::Undelegated(ino) => {
@@ -238,21 +243,13 @@ impl SessionLayer for ChangeQueue {
         self.known_entry(parent, name)
     }
 
-    async fn accept(&self, op: &MetaOp) -> Option<OpReply> {
-        if is_recovering() {
-            self.state.lock().recovering_op = Some(op.clone());
-        }
-        // Content that is stored already comes with a request of its own.
-        if op.content().is_some() { None } else { self.enqueue(op, &FirstContent::default()).await }
-    }
-
     async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
         self.send_in_order(request).await
     }
 
     fn watched(&self, changes: &WatchAnswer) {
         let mut state = self.state.lock();
-        let others = changes.changed.iter().flatten().filter(|changed| changed.by.client != self.namespace.client_id());
+        let others = changes.changed.iter().flatten().filter(|changed| changed.by.client != self.session.client());
         let has = |ino| others.clone().any(|changed| changed.what.contains(&ChangedObject::Inode(ino)));
         let (is_unknown, is_recalled) = (changes.changed.is_none(), has(state.delegation.notice));
         if is_unknown || has(WRITE_BACK_INODE) {
@@ -267,6 +264,17 @@ impl SessionLayer for ChangeQueue {
             state.owed_return = state.grant.is_none().then(Instant::now);
             self.return_needed.notify_one();
         }
+    }
+}
+
+#[async_trait]
+impl ChangeAcceptor for ChangeQueue {
+    async fn accept(&self, op: &MetaOp) -> Option<OpReply> {
+        if is_recovering() {
+            self.state.lock().recovering_op = Some(op.clone());
+        }
+        // Content that is stored already comes with a request of its own.
+        if op.content().is_some() { None } else { self.enqueue(op, &FirstContent::default()).await }
     }
 
     async fn close(&self) {
@@ -292,8 +300,8 @@ impl Client {
     /// return before the cluster has the change. Other clients see it all the same, because they wait for it.
     ///
     /// The queue is committed within a second, and before every other change. Call [`Client::sync`] where changes must
-    /// be durable, and [leave](Namespace::leave) before the program ends. Mounts and agents do all this. The client
-    /// [caches metadata](Namespace::cache_metadata) from now on.
+    /// be durable, and [leave](crate::namespace::Namespace::leave) before the program ends. Mounts and agents do all this. The client
+    /// [caches metadata](crate::namespace::Namespace::cache_metadata) from now on.
     pub async fn allow_write_back(&self) {
         self.vfs().start_queue();
         self.namespace().cache_metadata().await;

@@ -62,7 +62,7 @@ impl ChangeQueue {
         match source {
             AnswerSource::Queue(answer) => return answer,
             AnswerSource::AfterCommit => {}
-            AnswerSource::Metadata => match self.namespace.query_below_layer(query.clone()).await? {
+            AnswerSource::Metadata => match self.session.query(query.clone()).await? {
                 QueryReply::Attr(attr) => return Ok(QueryReply::Attr(queued(attr.ino).unwrap_or(attr))),
                 QueryReply::Listing(listing)
                     if listing.entries.iter().any(|entry| queued(entry.attr.ino).is_some()) => {}
@@ -72,7 +72,7 @@ impl ChangeQueue {
         tracing::debug!(?query, "a query waits for the queue");
         // After a refusal too, metadata has the answer.
         drop(self.drain().await);
-        self.namespace.query_below_layer(query).await
+        self.session.query(query).await
     }
 
     pub(super) fn known_entry(&self, parent: InodeId, name: &Name) -> Option<Attr> {
@@ -82,7 +82,7 @@ impl ChangeQueue {
         } else if let Some(queued) = state.name(parent, name) {
             return state.attr(queued.ino?);
         }
-        match self.namespace.leased_answer(&MetaQuery::Lookup { parent, name: name.clone() })? {
+        match self.session.leased_answer(&MetaQuery::Lookup { parent, name: name.clone() })? {
             Ok(QueryReply::Attr(attr)) => Some(state.attr(attr.ino).unwrap_or(attr)),
             _ => None,
         }

@@ -16,7 +16,7 @@ impl ChangeQueue {
             sleep(CHECK_INTERVAL).await;
             let delegation = self.state.lock().delegation;
             // A leader of an earlier release cannot tell.
-            if matches!(self.namespace.is_delegated(delegation).await, Ok(false)) {
+            if matches!(self.session.is_delegated(delegation).await, Ok(false)) {
                 let message =
                     "the cluster has revoked the delegation, because this machine did not store its changes in time";
                 return Error::new(ErrorKind::Stale, message);
@@ -25,7 +25,7 @@ impl ChangeQueue {
             if self.patience.storage_outage().is_none() && self.stripes.has_moved_bytes_within(CHECK_INTERVAL).await {
                 let empty = AddedOp::Sequence { delegation, steps: Vec::new(), is_last: false };
                 // The next check finds the cause of a failure.
-                drop(self.namespace.batch(vec![empty.into()]).await);
+                drop(self.session.batch(vec![empty.into()]).await);
             }
         }
     }
