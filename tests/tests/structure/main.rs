@@ -148,15 +148,27 @@ fn modules_do_not_import_each_other() {
     assert!(cycles.is_empty(), "move what the modules of a group need into a module below them: {cycles:#?}");
 }
 
-/// Front ends use the client's namespace, so that none bypasses its cache, its locks or its pending changes.
+/// Front ends use the session of their client. The store below it and a second session know neither the client's locks
+/// nor its queued changes.
 #[test]
-fn front_ends_send_no_metadata_requests_themselves() {
+fn front_ends_do_not_bypass_the_session_of_their_client() {
+    // How code uses each way around the session, and how torchfs-protocol defines it.
+    let bypasses = [
+        (".store()", "pub fn store(&self) -> &Arc<dyn MetaStore>"),
+        ("_below_layer(", "_below_layer("),
+        ("MetaSession::new(", "pub fn new(store: Arc<dyn MetaStore>"),
+        ("MetaSession::with_deadline(", "pub fn with_deadline(store: Arc<dyn MetaStore>"),
+        ("MetaClient", "pub struct MetaClient"),
+    ];
     let front_ends = ["fuse", "cli", "agent", "transfer", "trace"].map(|name| format!("torchfs-{name}/src/"));
-    let mut files = rust_files();
-    files.retain(|path, text| {
-        let is_front_end = front_ends.iter().any(|directory| path.starts_with(directory));
-        let sends = |text: &str| text.contains(".meta()") || text.contains(".namespace().store()");
-        is_front_end && !is_test(path) && sends(&without_tests(text))
-    });
-    assert!(files.is_empty(), "add a function to torchfs-core instead: {:#?}", files.keys());
+    let code = rust_files().into_iter().filter(|(path, _)| !is_test(path));
+    let code: Vec<(String, String)> = code.map(|(path, text)| (path, without_tests(&text))).collect();
+    let find = |directory: &str, text: &str| {
+        code.iter().find(|(path, code)| path.starts_with(directory) && code.contains(text)).map(|(path, _)| path)
+    };
+    for (usage, definition) in bypasses {
+        assert!(find("torchfs-protocol/src/", definition).is_some(), "update this test: there is no `{definition}`");
+        let user = front_ends.iter().find_map(|directory| find(directory, usage));
+        assert_eq!(user, None, "it uses `{usage}`; add a function to torchfs-core instead");
+    }
 }
