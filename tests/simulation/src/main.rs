@@ -74,6 +74,8 @@ fn main() -> ExitCode {
     let memory = PathBuf::from("/dev/shm");
     let base = if memory.is_dir() { memory } else { std::env::temp_dir() };
     let directory = base.join(format!("torchfs-simulation-{:010}", std::process::id()));
+    // A simulation that was killed may have had the same process id.
+    std::fs::remove_dir_all(&directory).ok();
     std::fs::create_dir_all(&directory).expect("a directory for small files");
     let machines = Machines::new(directory.clone(), operations, flag("--bug"));
     torchfs_core::blocking::use_tasks();

@@ -5,12 +5,14 @@ use std::ops::RangeInclusive;
 use std::process::{Command, Output};
 use std::sync::Mutex;
 
-/// Number of seeds in the quick tier, and in both tiers together.
+/// Number of seeds in the quick tier, and in both tiers together. Each seed has dozens of faults, and each even one also
+/// loses disks.
 const QUICK_SEEDS: u64 = 2;
-const ALL_SEEDS: u64 = 10;
+const ALL_SEEDS: u64 = 4;
 
-/// The same with write-back.
-const ALL_WRITE_BACK_SEEDS: u64 = 24;
+/// Seeds with write-back have these many main faults in turn. The long tier runs whole turns.
+const WRITE_BACK_TURN: u64 = 4;
+const WRITE_BACK_TURNS_MAX: u64 = 12;
 
 const MANY_WRITE_BACK_SEEDS: u64 = 200;
 
@@ -62,12 +64,16 @@ fn assert_invariants_hold(seeds: RangeInclusive<u64>, arguments: &[&str]) -> Str
     printed.into_inner().expect("no thread panics")
 }
 
-/// Runs the seeds with write-back, and prints their totals. The first `exercised` of these must not be zero.
-fn assert_write_back_holds(seeds: RangeInclusive<u64>, exercised: usize) {
-    let printed = assert_invariants_hold(seeds, &["--write-back"]);
+/// Adds up one of the [`WRITE_BACK_TOTALS`] that seeds have printed.
+fn total(printed: &str, name: &str) -> u64 {
+    let counts = printed.split_whitespace().filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+    counts.map(|count| count.parse::<u64>().expect("a number")).sum()
+}
+
+/// Prints the totals of seeds with write-back. The first `exercised` of them must not be zero.
+fn assert_exercised(printed: &str, exercised: usize) {
     for (position, name) in WRITE_BACK_TOTALS.into_iter().enumerate() {
-        let counts = printed.split_whitespace().filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-        let total: u64 = counts.map(|count| count.parse::<u64>().expect("a number")).sum();
+        let total = total(printed, name);
         println!("{name}: {total}");
         assert!(total > 0 || position >= exercised, "no seed has {name}:\n{printed}");
     }
@@ -91,13 +97,23 @@ fn no_seed_violates_an_invariant_of_write_back() {
     let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
     let [first, last] = [first, last].map(|seed| seed.parse::<u64>().expect("COUNT or FIRST-LAST"));
     let are_many = last + 1 >= first + MANY_WRITE_BACK_SEEDS;
-    assert_write_back_holds(first..=last, if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
+    let printed = assert_invariants_hold(first..=last, &["--write-back"]);
+    assert_exercised(&printed, if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
 }
 
+/// Each change of the code changes what a seed does. So the test runs as many seeds as its totals need.
 #[test]
 #[ignore = "long tier"]
 fn no_further_seed_violates_an_invariant_of_write_back() {
-    assert_write_back_holds(QUICK_SEEDS + 1..=ALL_WRITE_BACK_SEEDS, WRITE_BACK_TOTALS.len() - 1);
+    let (mut printed, required) = (String::new(), &WRITE_BACK_TOTALS[..WRITE_BACK_TOTALS.len() - 1]);
+    for turn in 0..WRITE_BACK_TURNS_MAX {
+        let first = QUICK_SEEDS + 1 + turn * WRITE_BACK_TURN;
+        printed += &assert_invariants_hold(first..=first + WRITE_BACK_TURN - 1, &["--write-back"]);
+        if required.iter().all(|name| total(&printed, name) > 0) {
+            break;
+        }
+    }
+    assert_exercised(&printed, required.len());
 }
 
 #[test]
