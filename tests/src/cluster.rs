@@ -1,15 +1,16 @@
 //! A cluster of `torchfs meta` and `torchfs store` processes.
 
+use crate::addresses::random_loopback_address;
 use crate::network::{ClusterNode, NodeNetwork};
+use crate::waiting::wait_until;
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use torchfs_core::security::Keyring;
 use torchfs_core::{Client, ClientBuilder};
@@ -41,8 +42,8 @@ pub mod exit {
 /// The environment variable with the directory of credentials. Tests never use the developer's own.
 pub const CREDENTIALS: &str = "TORCHFS_CREDENTIALS";
 
-/// Maximum time for any step of a test. Generous, because the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum time for a command. Generous, because the machine may be busy.
+const COMMAND_DEADLINE: Duration = Duration::from_secs(180);
 
 /// The `torchfs` binary of the same build as the tests. `cargo test --workspace` builds it for the tests of `torchfs-cli`.
 /// If it is missing or older than the sources, for example when only these tests run, it is built here.
@@ -54,14 +55,18 @@ pub fn binary() -> &'static Path {
         let tests = std::env::current_exe().expect("a test knows its own path");
         let dir = tests.parent().and_then(Path::parent).expect("target/<profile>/deps/<test>").to_owned();
         let (binary, workspace) = (dir.join("torchfs"), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
-        let built = std::fs::metadata(&binary).and_then(|found| found.modified()).ok();
-        if built.is_none_or(|built| built < newest_source(&workspace)) {
+        // Not every source file is a part of the binary. The mark spares all further test processes a run of cargo.
+        let mark = dir.join("torchfs.checked");
+        let modified = |path: &Path| std::fs::metadata(path).and_then(|found| found.modified()).ok();
+        if !binary.exists() || modified(&binary).max(modified(&mark)) < Some(newest_source(&workspace)) {
+            let began = SystemTime::now();
             let release = dir.ends_with("release").then_some("--release");
             // The features are those of `cargo test --workspace`, so only what has changed is compiled.
             let mut cargo = Command::new(env!("CARGO"));
             cargo.args(["test", "--quiet", "--workspace", "--test", "offline", "--no-run"]).args(release);
             cargo.current_dir(workspace);
             assert!(cargo.status().expect("cargo runs").success(), "the torchfs binary does not build");
+            std::fs::File::create(mark).and_then(|mark| mark.set_modified(began)).expect("the mark can be written");
         }
         binary
     })
@@ -74,12 +79,15 @@ pub fn command() -> Command {
     command
 }
 
-/// Returns the latest modification time of the binary's source files.
+/// Returns the latest modification time of the source files of the product's crates.
 fn newest_source(workspace: &Path) -> SystemTime {
     let mut newest = SystemTime::UNIX_EPOCH;
     let members = std::fs::read_dir(workspace).expect("the workspace").flatten().map(|entry| entry.path());
-    let mut dirs: Vec<PathBuf> =
-        members.filter(|path| path.to_string_lossy().contains("torchfs-")).map(|path| path.join("src")).collect();
+    let is_crate = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("torchfs-"))
+            && path.join("Cargo.toml").exists()
+    };
+    let mut dirs: Vec<PathBuf> = members.filter(is_crate).map(|path| path.join("src")).collect();
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             match entry.metadata() {
@@ -155,7 +163,7 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> CommandOutput {
     let pid = rustix::process::Pid::from_child(&child);
     let (done, watch) = std::sync::mpsc::channel::<()>();
     let watchdog = std::thread::spawn(move || {
-        let timed_out = watch.recv_timeout(3 * PATIENCE) == Err(std::sync::mpsc::RecvTimeoutError::Timeout);
+        let timed_out = watch.recv_timeout(COMMAND_DEADLINE) == Err(std::sync::mpsc::RecvTimeoutError::Timeout);
         if timed_out {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
@@ -169,24 +177,6 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> CommandOutput {
     assert!(!timed_out, "{command:?} hung: {}", String::from_utf8_lossy(&output.stderr));
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     CommandOutput { code: output.status.code(), stdout: output.stdout, stderr }
-}
-
-/// Waits until `condition` is true.
-///
-/// # Panics
-/// With `what`, after the deadline.
-#[track_caller]
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < PATIENCE, "waited in vain until {what}");
-        pause(Duration::from_millis(50));
-    }
-}
-
-/// Sleeps on an ordinary thread: these tests have no runtime.
-fn pause(time: Duration) {
-    std::thread::park_timeout(time);
 }
 
 /// The options of a cluster.
@@ -247,8 +237,6 @@ pub struct Cluster {
     stores: Vec<Option<Child>>,
 }
 
-static NEXT_ADDRESS: AtomicU8 = AtomicU8::new(1);
-
 impl Cluster {
     /// Starts three metadata nodes and six storage nodes with 4+2.
     ///
@@ -274,9 +262,7 @@ impl Cluster {
     /// If the cluster does not start.
     #[must_use]
     pub fn start_with(options: ClusterOptions) -> Self {
-        let process = std::process::id();
-        let number = NEXT_ADDRESS.fetch_add(1, Ordering::Relaxed);
-        let address = format!("127.{}.{}.{number}", 1 + process % 250, process / 250 % 250);
+        let address = random_loopback_address().to_string();
         let dir = tempfile::Builder::new().prefix("torchfs-test-").tempdir().expect("a temporary directory");
         if let Some(fixture) = options.fixture {
             let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(fixture);

@@ -3,6 +3,7 @@
 //!
 //! Each cluster has its own loopback address, so tests can run in parallel on fixed ports.
 
+mod addresses;
 pub mod chaos;
 mod cluster;
 mod content;
@@ -11,12 +12,13 @@ mod network;
 mod numbered_files;
 mod signals;
 mod small_disk;
+mod waiting;
 
-pub use cluster::{
-    CREDENTIALS, Cluster, ClusterOptions, CommandOutput, binary, command, exit, run, run_with_input, wait_until,
-};
+pub use addresses::{random_loopback_address, reserve_ports};
+pub use cluster::{CREDENTIALS, Cluster, ClusterOptions, CommandOutput, binary, command, exit, run, run_with_input};
 pub use content::{Noise, assert_same_tree, write_file, write_small_files};
 pub use mount::{Mount, fuse_or_skip, mounted_or_skip, mounts_below, small_mounted_or_skip, soft_mounted_or_skip};
 pub use network::{ClusterNode, NodeNetwork, PacketLoss};
 pub use numbered_files::{NumberedWriter, numbered_prefix};
 pub use small_disk::{HangingDisk, SmallDisk};
+pub use waiting::{wait_until, wait_until_ok};

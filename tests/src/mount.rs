@@ -1,6 +1,7 @@
 //! A `torchfs mount` process.
 
-use crate::cluster::{Cluster, run, wait_until};
+use crate::cluster::{Cluster, run};
+use crate::waiting::wait_until;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 

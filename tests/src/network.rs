@@ -6,7 +6,6 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU8, Ordering};
 
 /// A node of a test cluster, by its number from 0. It is displayed as the name of its log and data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,8 +46,6 @@ pub struct NodeNetwork {
     nodes: Vec<ClusterNode>,
 }
 
-static NEXT_NETWORK: AtomicU8 = AtomicU8::new(0);
-
 impl NodeNetwork {
     /// Connects these nodes. Without the permission or the programs for it, prints that the test is skipped and returns
     /// `None`.
@@ -66,7 +63,8 @@ impl NodeNetwork {
             torchfs_skip::skip(&format!("{program} is not installed"));
             return None;
         }
-        let name = format!("torchfs-{}-{}", std::process::id(), NEXT_NETWORK.fetch_add(1, Ordering::Relaxed));
+        // A test that was killed leaves its names behind, and process ids repeat.
+        let name = format!("torchfs-{:08x}", rand::random::<u32>());
         if !is_done(Command::new("ip").args(["netns", "add", &name])) {
             torchfs_skip::skip("network namespaces are not permitted");
             return None;

@@ -1,7 +1,8 @@
 //! [`NumberedWriter`]: a program that writes numbered files in order, each followed by a marker. The cluster must have a
 //! prefix of them, whatever happens to the mount.
 
-use crate::cluster::{Cluster, run, wait_until};
+use crate::cluster::{Cluster, run};
+use crate::waiting::wait_until;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

@@ -1,6 +1,7 @@
 //! A disk of a few megabytes that a test can fill, make fail and make hang.
 
-use crate::cluster::{run, wait_until};
+use crate::cluster::run;
+use crate::waiting::wait_until;
 use rustix::fs::FallocateFlags;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};

@@ -1,9 +1,10 @@
 //! [`FaultInjector`]: begins and ends the planned faults on a running cluster.
 
 use super::plan::{FaultKind, METAS, PlannedFault, STORES};
-use crate::cluster::{Cluster, ClusterOptions, wait_until};
+use crate::cluster::{Cluster, ClusterOptions};
 use crate::network::{ClusterNode, NodeNetwork, PacketLoss};
 use crate::small_disk::SmallDisk;
+use crate::waiting::wait_until;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -2,10 +2,11 @@
 //!
 //! It leaves a prefix of its calls, with all synced files. If it lives, each accepted file is committed or in `recover`.
 
-use crate::cluster::{Cluster, run, wait_until};
+use crate::cluster::{Cluster, run};
 use crate::mount::Mount;
 use crate::network::{ClusterNode, NodeNetwork, PacketLoss};
 use crate::numbered_files::{NumberedWriter, numbered_prefix};
+use crate::waiting::wait_until;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;

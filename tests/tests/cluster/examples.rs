@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use torchfs_core::meta::LockMode;
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
-use torchfs_tests::run;
+use torchfs_tests::{run, wait_until_ok};
 
 /// The binary of an example, from the same build as the tests.
 fn example(name: &str) -> PathBuf {
@@ -59,10 +59,7 @@ async fn a_program_without_a_mount_has_a_lease_and_a_lock_that_outlasts_the_expi
     let file = cluster.client().await.expect("connects").create("/f").await.expect("creates");
     let deadline = Instant::now() + Duration::from_secs(120);
     // Until its metadata nodes know each other, a new cluster has no locks.
-    while let Err(error) = file.lock(LockMode::Shared).await {
-        assert!(Instant::now() < deadline, "{error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_until_ok("the cluster has locks", async || file.lock(LockMode::Shared).await).await;
     let output = |lock_seconds: &str| {
         let mut command = Command::new(&program);
         command.env("TORCHFS_META", cluster.meta_addrs().join(","));

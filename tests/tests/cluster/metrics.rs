@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, wait_until};
+use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, random_loopback_address, wait_until};
 
 const FILE_BYTES: usize = 1_000_000;
 
@@ -47,7 +47,7 @@ fn cluster_with_metrics(meta: &str, store: &str) -> Cluster {
 
 #[test]
 fn nodes_and_mounts_count_what_they_do() {
-    let host = format!("127.99.{}.{}", std::process::id() / 250 % 250, 1 + std::process::id() % 250);
+    let host = random_loopback_address();
     let [meta, store, mount] = [1, 2, 3].map(|number| format!("{host}:{}", 9100 + number));
     let cluster = cluster_with_metrics(&meta, &store);
     let (source, target) = (cluster.dir().join("source"), cluster.dir().join("target"));

@@ -5,12 +5,13 @@ mod loss;
 use super::versions::keep_versions;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::meta::{MetaOp, RepairStatus, StripeCondition};
 use torchfs_core::{Client, ErrorKind, NodeId, StripeId};
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
+use torchfs_tests::wait_until_ok;
 
 /// Generous, because a busy machine is slow.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -55,19 +56,19 @@ async fn stripes(client: &Client) -> Vec<Stripe> {
 
 /// Waits until every shard is on a node of its own, none of them `without`. Then asks each node for its shards.
 async fn wait_until_whole(client: &Client, without: &[NodeId]) {
-    let start = Instant::now();
-    loop {
+    let stripes = wait_until_ok("all stripes are whole", async || {
         let stripes = stripes(client).await;
         let ids: Vec<StripeId> = stripes.iter().map(|stripe| stripe.id).collect();
         let conditions = client.meta().stripe_conditions(&ids).await.expect("answers");
         let holders: BTreeSet<NodeId> = stripes.iter().flat_map(|stripe| &stripe.nodes).flatten().copied().collect();
         let is_whole = conditions.iter().all(|condition| *condition == StripeCondition::Whole);
         if is_whole && without.iter().all(|node| !holders.contains(node)) {
-            return check_all_shards(client, &stripes).await;
+            return Ok(stripes);
         }
-        assert!(start.elapsed() < PATIENCE, "{conditions:?} on {holders:?}, {:?}", status(client).await);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        Err((conditions, holders, status(client).await))
+    })
+    .await;
+    check_all_shards(client, &stripes).await;
 }
 
 async fn check_all_shards(client: &Client, stripes: &[Stripe]) {
@@ -83,15 +84,11 @@ async fn status(client: &Client) -> RepairStatus {
 }
 
 async fn wait_for_status(client: &Client, what: &str, condition: impl Fn(&RepairStatus) -> bool) {
-    let start = Instant::now();
-    loop {
+    wait_until_ok(what, async || {
         let status = status(client).await;
-        if condition(&status) {
-            return;
-        }
-        assert!(start.elapsed() < PATIENCE, "never: {what}: {status:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        if condition(&status) { Ok(()) } else { Err(status) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,11 +183,8 @@ async fn damaged_shards_are_restored_at_once() {
     std::fs::write(&file, "rubbish").expect("writes");
     // A reader finds the damage.
     read_files(&client, &files).await;
-    let start = Instant::now();
-    while client.stripes().check_shard(&stripes(&client).await[0], 0, 0).await.is_err() {
-        assert!(start.elapsed() < PATIENCE, "{:?}", status(&client).await);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let check = async || client.stripes().check_shard(&stripes(&client).await[0], 0, 0).await;
+    wait_until_ok("the shard is restored", check).await;
     wait_until_whole(&client, &[]).await;
     cluster.shutdown().await.expect("stops");
 }

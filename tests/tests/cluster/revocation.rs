@@ -1,7 +1,7 @@
 //! A revoked client loses access to storage nodes, which hold the data. Metadata nodes have tests of their own.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use torchfs_core::rpc::{Endpoint, MetaClient, StorePool, authority_at, join};
 use torchfs_core::security::{
     AuthorityFingerprint, ClientAccess, Encryption, JoinToken, NewToken, Role, SecurityOp, TlsConfig, TokenGrant,
@@ -9,9 +9,7 @@ use torchfs_core::security::{
 use torchfs_core::shard::{ShardRead, ShardStores};
 use torchfs_core::{Client, ErrorKind, NodeId, ShardId, StripeId};
 use torchfs_local::LocalCluster;
-
-/// The documentation promises a minute. A busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(120);
+use torchfs_tests::wait_until_ok;
 
 /// Reads a shard that does not exist from a storage node, and returns the kind of the error.
 async fn read(stores: &StorePool) -> ErrorKind {
@@ -22,11 +20,9 @@ async fn read(stores: &StorePool) -> ErrorKind {
 
 async fn create_token(admin: &Client, addrs: Vec<String>) -> JoinToken {
     let (token, secret) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadOnly), Duration::from_secs(3600));
-    let (id, begin) = (token.id, Instant::now());
-    while let Err(error) = admin.meta().change_security(SecurityOp::CreateToken(token.clone())).await {
-        assert!(begin.elapsed() < PATIENCE, "a new cluster can store tokens after a second: {error}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let id = token.id;
+    let create = async || admin.meta().change_security(SecurityOp::CreateToken(token.clone())).await;
+    wait_until_ok("the new cluster can store tokens", create).await;
     let authorities = authority_at(&addrs[0]).await.expect("answers");
     let authority = AuthorityFingerprint::of(&authorities.trusted()[0]);
     JoinToken { id, secret, authority, metadata_addrs: addrs }
@@ -45,10 +41,10 @@ async fn a_revoked_client_cannot_read_from_storage_nodes() {
     let stores = StorePool::new(Arc::new(meta), endpoint);
     assert_eq!(read(&stores).await, ErrorKind::NotFound);
     admin.meta().change_security(SecurityOp::RevokeToken(token.id)).await.expect("revokes");
-    let begin = Instant::now();
-    while read(&stores).await == ErrorKind::NotFound {
-        assert!(begin.elapsed() < PATIENCE, "the storage node still answers");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    wait_until_ok("the storage node refuses the client", async || match read(&stores).await {
+        ErrorKind::NotFound => Err("it still answers"),
+        _ => Ok(()),
+    })
+    .await;
     cluster.shutdown().await.expect("stops");
 }

@@ -6,17 +6,16 @@ use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{Allocate, MetaOp};
 use torchfs_core::{Client, ErrorKind, InodeId};
 use torchfs_local::LocalCluster;
-use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, exit, run, small_mounted_or_skip, wait_until};
+use torchfs_tests::{
+    Cluster, ClusterOptions, Mount, Noise, exit, run, small_mounted_or_skip, wait_until, wait_until_ok,
+};
 
 const MIB: usize = 1 << 20;
-
-/// Generous, because a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Writes a part of a file as `torch.save` does, and waits to be killed.
 const SAVE: &str = "import sys, time; file = open(sys.argv[1], 'wb'); file.write(b'x' * (int(sys.argv[2]) << 20)); file.flush(); \
@@ -126,12 +125,12 @@ fn a_log_that_is_still_written_can_be_restored() {
 
 /// Sets the retention of the whole cluster, once it has reached the format level.
 pub async fn keep_versions(client: &Client, retention: Duration) {
-    let begin = Instant::now();
     let set = MetaOp::SetRetention { ino: InodeId::ROOT, retention: Some(retention) };
-    while let Err(error) = client.meta().apply_for_done(set.clone()).await {
-        assert!(error.kind() == ErrorKind::Unsupported && begin.elapsed() < PATIENCE, "{error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let apply = async || match client.meta().apply_for_done(set.clone()).await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => Err(error),
+        result => Ok(result),
+    };
+    wait_until_ok("the cluster has the format level", apply).await.expect("sets the retention");
 }
 
 /// Three times as much is written and deleted as the cluster can hold.
@@ -180,11 +179,11 @@ async fn the_second_of_two_concurrent_writes_waits_for_space_too() {
     client.unlink("/deleted").await.expect("removes");
     cluster.kill_meta(0);
     cluster.start_meta(0);
-    let begin = Instant::now();
-    while !client.status().await.expect("answers").stores.iter().all(|store| store.load.is_some()) {
-        assert!(begin.elapsed() < PATIENCE, "the storage nodes do not report");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_until_ok("the storage nodes have reported", async || {
+        let stores = client.status().await.expect("answers").stores;
+        if stores.iter().all(|store| store.load.is_some()) { Ok(()) } else { Err(stores) }
+    })
+    .await;
     let request = Allocate { profile: Profile::DEFAULT, stripes: 1, shard_bytes: 4 << 20, avoid: Vec::new() };
     let answers = tokio::join!(client.meta().allocate(request.clone()), client.meta().allocate(request));
     for error in [answers.0, answers.1].into_iter().filter_map(Result::err) {

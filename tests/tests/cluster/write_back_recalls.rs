@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{
     AddedOp, Allocate, Allocation, Attr, AttrChange, Command, Heartbeat, HeartbeatReply, IfExists, MetaOp, MetaQuery,
@@ -17,11 +17,10 @@ use torchfs_core::meta::{
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 use torchfs_local::LocalCluster;
+use torchfs_tests::wait_until_ok;
 
 /// Ends a test that hangs.
 const RACE_DEADLINE: Duration = Duration::from_secs(120);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug)]
 enum DelegationFault {
@@ -116,15 +115,14 @@ impl RecallRace {
         let whole = async {
             // Nothing is queued until the holder has a lease.
             let mut attempts = 0;
-            let name = loop {
+            let name = wait_until_ok("a change is queued", async || {
+                attempts += 1;
                 let name = Name::new(format!("file-{attempts}")).expect("a name");
                 create(&holder, directory, name.clone()).await;
-                if holder.write_back_stats().expect("it is allowed").queued_changes > 0 {
-                    break name;
-                }
-                attempts += 1;
-                sleep(POLL_INTERVAL).await;
-            };
+                let stats = holder.write_back_stats().expect("it is allowed");
+                if stats.queued_changes > 0 { Ok(name) } else { Err(stats) }
+            })
+            .await;
             *meta.fault.lock() = Some(fault);
             let race = RecallRace { meta, holder, other, directory, name };
             Box::pin(test(&race)).await;
@@ -196,9 +194,11 @@ async fn a_recall_during_a_refused_request_ends_the_earlier_delegation() {
         race.lose_idle_return().await;
         *race.meta.fault.lock() = Some(DelegationFault::HoldDelegate);
         let release = async {
-            while race.holder.write_back_stats().expect("it is allowed").recalls == 0 {
-                sleep(POLL_INTERVAL).await;
-            }
+            wait_until_ok("the holder has a recall", async || {
+                let stats = race.holder.write_back_stats().expect("it is allowed");
+                if stats.recalls > 0 { Ok(()) } else { Err(stats) }
+            })
+            .await;
             // Metadata refuses the request, because the other client uses the directory.
             race.meta.is_released.notify_one();
         };

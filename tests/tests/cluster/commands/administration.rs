@@ -7,11 +7,10 @@ use std::io::{BufRead, BufReader, Read};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, SystemTime};
 use torchfs_core::ClusterId;
 use torchfs_core::security::{CertificateAuthority, Keyring, KnownCluster};
-use torchfs_tests::{CommandOutput, fuse_or_skip, run, run_with_input};
+use torchfs_tests::{CommandOutput, fuse_or_skip, reserve_ports, run, run_with_input, wait_until};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -88,15 +87,14 @@ fn a_policy_is_inherited_until_it_is_set() {
 fn a_storage_node_is_listed_and_revoked_by_its_own_token() {
     let fixture = CliFixture::start();
     let tokens = || json(&fixture.ok(["token", "ls", "--json"]));
-    let has_all = |tokens: &Value| tokens["tokens"].as_array().is_some_and(|tokens| tokens.len() == 3);
-    let listed = std::iter::repeat_with(tokens).find(has_all).expect("endless");
+    wait_until("each storage node has a token", || tokens()["tokens"].as_array().is_some_and(|all| all.len() == 3));
+    let listed = tokens();
     let second = listed["tokens"].as_array().expect("a list").iter().find(|token| token["node"] == 2).expect("listed");
     let id = second["id"].as_str().expect("an id");
     assert!(fixture.ok(["token", "ls"]).contains(&format!("{id}  storage node 2")));
     fixture.ok(["token", "revoke", id]);
     assert_eq!(tokens()["revoked"], serde_json::json!([id]));
-    let is_down = |status: &CommandOutput| String::from_utf8_lossy(&status.stdout).contains("down");
-    std::iter::repeat_with(|| fixture.run(["status"])).find(is_down).expect("the node cannot report any more");
+    wait_until("the node is down", || String::from_utf8_lossy(&fixture.run(["status"]).stdout).contains("down"));
 }
 
 #[test]
@@ -115,8 +113,7 @@ fn the_certificate_authority_is_rotated() {
     assert!(early.contains("storage node 1:"), "{early}");
     assert!(fixture.ok(["tls"]).contains("is being replaced"));
 
-    let is_done = |finished: &CommandOutput| finished.code == Some(0);
-    std::iter::repeat_with(|| fixture.run(["tls", "--finish-rotation"])).find(is_done).expect("endless");
+    wait_until("the rotation can be finished", || fixture.run(["tls", "--finish-rotation"]).code == Some(0));
     assert_eq!(fixture.ok(["tls"]), "TLS is required\n");
     assert_eq!(run_with_input(&mut fixture.command(["put", "-", "/file"]), b"content").code, Some(0));
     assert_eq!(with_old().code, Some(5), "a stolen key is useless");
@@ -287,18 +284,9 @@ fn a_killed_up_starts_again_on_its_mountpoint() {
     assert_eq!(up.stop(), Some(0));
 }
 
-/// A port followed by three unused ports. Each call returns others. Each test process begins 32 ports after the one
-/// before it. Another program may still take one.
+/// The value of `--port` for `torchfs up`.
 pub fn ports() -> String {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let free = |port: u16| (port..port + 4).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok());
-    let first = 10_000 + 32 * (std::process::id() % 600) as u16;
-    let next = || first + 4 * NEXT.fetch_add(1, Ordering::Relaxed);
-    std::iter::repeat_with(next)
-        .take_while(|&port| port < 32_000)
-        .find(|&port| free(port))
-        .expect("free ports")
-        .to_string()
+    reserve_ports().to_string()
 }
 
 #[test]
@@ -375,7 +363,8 @@ fn another_machine_joins_what_up_has_started() {
     let mut store = on_other(&["store", "--listen", "0.0.0.0:0", "--join", &token("store"), "--data"]);
     let mut store = store.arg(directory.path().join("store")).stderr(Stdio::null()).spawn().expect("starts");
     let stores = || json(&String::from_utf8_lossy(&as_admin(&["status", "--json"]).stdout))["stores"].clone();
-    let joined = std::iter::repeat_with(stores).find(|stores| stores[3]["state"] == "up").expect("endless");
+    wait_until("the node has joined", || stores()[3]["state"] == "up");
+    let joined = stores();
     kill_process(Pid::from_child(&store), Signal::TERM).expect("is running");
     assert_eq!(ended(&mut store), Some(0));
     assert!(joined[3]["addr"].as_str().is_some_and(|addr| addr.starts_with("127.0.0.")), "{joined}");

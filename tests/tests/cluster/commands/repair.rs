@@ -3,7 +3,7 @@
 use super::{CliFixture, contents};
 use serde_json::Value;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use torchfs_core::layout::Profile;
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
@@ -11,9 +11,6 @@ use torchfs_tests::{run_with_input, wait_until};
 
 /// Shards of silent nodes are not restored during a test.
 const NEVER: Duration = Duration::from_secs(3600);
-
-/// Longer than any repair takes, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 /// One metadata node, these storage nodes, 2+1, and a file with three shards.
 fn start(stores: usize, repair_after: Duration) -> CliFixture {
@@ -54,14 +51,12 @@ fn shard_file(fixture: &CliFixture, path: &str, index: usize) -> PathBuf {
 /// Runs `torchfs status` until its output contains a text.
 #[track_caller]
 fn wait_for_status(fixture: &CliFixture, text: &str) -> String {
-    let start = Instant::now();
-    loop {
-        let shown = String::from_utf8(fixture.run(["status"]).stdout).expect("UTF-8");
-        if shown.contains(text) {
-            return shown;
-        }
-        assert!(start.elapsed() < PATIENCE, "never: {text}: {shown}");
-    }
+    let mut shown = String::new();
+    wait_until(&format!("the status has {text:?}"), || {
+        shown = String::from_utf8(fixture.run(["status"]).stdout).expect("UTF-8");
+        shown.contains(text)
+    });
+    shown
 }
 
 #[test]
@@ -239,14 +234,10 @@ fn storage_nodes_verify_all_shards_on_request() {
     assert!(fixture.fails(3, ["scrub", "--node", "9"]).contains("`torchfs node ls`"));
     let begun = fixture.ok(["scrub", "--now", "--node", &node.to_string()]);
     assert_eq!(begun.lines().count(), 2, "{begun}");
-    let start = Instant::now();
-    let columns = loop {
-        let shown = fixture.ok(["scrub", "--status"]);
-        if let Some(done) = shown.lines().find(|line| line.contains(" done ")) {
-            break done.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        }
-        assert!(start.elapsed() < PATIENCE, "{shown}");
-    };
+    let done = || fixture.ok(["scrub", "--status"]).lines().find(|line| line.contains(" done ")).map(str::to_owned);
+    wait_until("the node has verified its shards", || done().is_some());
+    let line = done().expect("the node stays done");
+    let columns: Vec<&str> = line.split_whitespace().collect();
     assert_eq!(columns[3..6], ["1", "1", "1"], "read, of this many, bad");
     fixture.cluster.stop_store(1).expect("stops");
     assert!(fixture.fails(6, ["scrub"]).contains("storage node 1 (127.0.0.1:"));

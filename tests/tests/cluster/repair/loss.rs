@@ -4,7 +4,7 @@ use crate::metrics::MetricsPage;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use torchfs_tests::{Cluster, ClusterOptions, Noise, exit, wait_until};
+use torchfs_tests::{Cluster, ClusterOptions, Noise, exit, random_loopback_address, wait_until};
 
 /// A cluster with a file of one stripe of 2+1.
 fn cluster_with_file(metrics: Option<&str>) -> (Cluster, Vec<u8>) {
@@ -31,7 +31,7 @@ fn damage(cluster: &Cluster, offsets: [u64; 3]) {
 #[test]
 #[ignore = "long tier"]
 fn damage_at_the_same_place_is_a_loss_everywhere() {
-    let addr = format!("127.98.{}.{}:9101", std::process::id() / 250 % 250, 1 + std::process::id() % 250);
+    let addr = format!("{}:9101", random_loopback_address());
     let (cluster, _) = cluster_with_file(Some(&addr));
     let metric = |kind: &str| MetricsPage::fetch(&addr).value(&format!("torchfs_meta_{kind}_stripes{{node=\"1\"}}"));
     damage(&cluster, [200_000; 3]);
