@@ -1,0 +1,96 @@
+"""Prints the end of the gate's output: the slowest tests, then each failure with its reason, in less than 100 lines.
+
+Usage: report.py DIRECTORY PART...
+
+The directory has three files for each part of the tests: PART.log with its output, PART.status with its exit code, and
+PART.xml with its results as JUnit. The exit code is 1 unless each part has run tests and passed.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+SLOWEST = 15
+FAILURE_LINES_MAX = 75
+REASON_CHARACTERS_MAX = 400
+
+# Where the reason begins in the output of a Rust test.
+REASON_START = re.compile(r"panicked at |^error(\[E\d+\])?: |^Error: ", re.MULTILINE)
+
+
+@dataclass
+class TestResult:
+    name: str
+    seconds: float
+    reason: str | None
+
+
+def one_line(text: str) -> str:
+    return " ".join(text.split())[:REASON_CHARACTERS_MAX]
+
+
+def rust_reason(output: str) -> str:
+    start = REASON_START.search(output)
+    return re.split(r"\nnote: run with|\nstack backtrace:", output[start.start() :])[0] if start else ""
+
+
+def junit_result(case: ElementTree.Element) -> TestResult:
+    result = TestResult(f"{case.get('classname')} {case.get('name')}", float(case.get("time", 0)), None)
+    for failure in [*case.findall("failure"), *case.findall("error")]:
+        output = case.findtext("system-err", "") + case.findtext("system-out", "")
+        # Only nextest gives a type, such as a timeout. Its message lacks the text of a panic.
+        kind, detail = failure.get("type", ""), rust_reason(output) or failure.get("message", "")
+        if detail == "collection failure":
+            detail = (failure.text or detail).splitlines()[-1]
+        result.reason = one_line(f"{kind}: {detail}".strip(": "))
+    return result
+
+
+def doc_results(log: str) -> list[TestResult]:
+    """rustdoc writes no JUnit."""
+    results = []
+    for name, outcome in re.findall(r"^test (\S+ - .*\(line \d+\))(?: - .*)? \.\.\. (ok|FAILED)$", log, re.MULTILINE):
+        output = log.partition(f"---- {name} stdout ----")[2].partition("\n---- ")[0]
+        results.append(TestResult(name, 0, None if outcome == "ok" else one_line(rust_reason(output) or output)))
+    return results
+
+
+def read(path: Path) -> str:
+    return path.read_text(errors="replace") if path.exists() else ""
+
+
+def part_results(directory: Path, part: str) -> list[TestResult]:
+    log, status, junit = (read(directory / f"{part}.{extension}") for extension in ("log", "status", "xml"))
+    try:
+        cases = [case for case in ElementTree.fromstring(junit).iter("testcase") if case.find("skipped") is None]
+    except ElementTree.ParseError:
+        cases = []
+    results = [*map(junit_result, cases), *doc_results(log)]
+    status = status.strip()
+    is_explained = status == "0" or any(result.reason is not None for result in results)
+    if not cases or status == "124" or not is_explained:
+        end = "out of time" if status == "124" else f"exit code {status or 'unknown'}"
+        tail = " ".join(log.split())[-REASON_CHARACTERS_MAX:]
+        results.append(TestResult(f"the part `{part}`", 0, f"{end} after {len(cases)} tests; its output ends with: {tail}"))
+    return results
+
+
+def main(directory: Path, parts: list[str]) -> int:
+    results = [result for part in parts for result in part_results(directory, part)]
+    print(f"The slowest tests; {directory} has all times and logs:")
+    for result in sorted(results, key=lambda result: -result.seconds)[:SLOWEST]:
+        print(f"{result.seconds:6.0f} s  {result.name}")
+    failures = [f"FAILED {result.name}: {result.reason}" for result in results if result.reason is not None]
+    per_line = len(failures) // FAILURE_LINES_MAX + 1
+    for first in range(0, len(failures), per_line):
+        print(" | ".join(failures[first : first + per_line]))
+    print(f"{len(results) - len(failures)} passed, {len(failures)} failed")
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), sys.argv[2:]))
