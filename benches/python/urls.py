@@ -25,8 +25,8 @@ from harness import Failed, end_with_all, expect, run  # type: ignore[import-not
 from torch.utils.data import DataLoader, Subset
 
 import torchfs
+from torchfs import announce
 from torchfs.filesystem import TorchFileSystem
-from torchfs.loaders import announce
 
 WORKERS, BATCH = 2, 64
 LARGE_FILE_BYTES, SMALL_FILE_BYTES, RECORD_BYTES = 110_000, 12_000, 8192

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from torchvision.transforms import PILToTensor  # type: ignore[import-untyped,unused-ignore]
 
 import torchfs
-from torchfs.loaders import announce
+from torchfs import announce
 
 CLASSES, WORKERS, BATCH = 10, 2, 64
 DEADLINE_SECONDS = 3600

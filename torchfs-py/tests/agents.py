@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cluster import BINARY
 
-from torchfs._agent import agent_for
+from torchfs._client.agent import agent_for
 
 
 @contextmanager

@@ -17,9 +17,9 @@ import pytest
 from agents import kill, pid_of
 
 import torchfs
-from torchfs._agent import Agent
-from torchfs._handles import OpenFile, Upload, put
-from torchfs._program import find_program
+from torchfs._client.agent import Agent
+from torchfs._client.handles import OpenFile, Upload, put
+from torchfs._client.program import find_program
 
 SIZES = {"empty": 0, "one": 1, "small": 5000, "a b/%41?#": 70_000, "line\nü": 9, os.fsdecode(b"\xff"): 3, "large": 5_000_000}
 FILES = {name: random.Random(size).randbytes(size) for name, size in SIZES.items()}

@@ -14,8 +14,8 @@ import pytest
 from agents import end, has_ended, pid_of, private_agent
 from cluster import BINARY
 
-from torchfs._agent import agent_for
-from torchfs._handles import OpenFile, Upload, put
+from torchfs._client.agent import agent_for
+from torchfs._client.handles import OpenFile, Upload, put
 
 
 @pytest.fixture

@@ -19,7 +19,8 @@ from transformers import Trainer, TrainingArguments
 import torchfs
 import torchfs.lightning
 import torchfs.transformers
-from torchfs import Mount, ScheduledSampler, announce, orders
+from torchfs import Mount, ScheduledSampler, announce
+from torchfs._orders import orders
 
 pytestmark = pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
 

@@ -11,7 +11,7 @@ import pytest
 from agents import kill
 from urls import new_directory, run_python
 
-from torchfs._handles import Upload
+from torchfs._client.handles import Upload
 
 # More than the file and its wrappers buffer.
 NEW = "new\n" * 400_000

@@ -18,11 +18,11 @@ from concurrent.futures import ProcessPoolExecutor
 DIRECTORY = sys.argv[1]
 
 def agent():
-    from torchfs._agent import agent_for
+    from torchfs._client.agent import agent_for
     return agent_for()
 
 def write(name):
-    from torchfs._handles import put
+    from torchfs._client.handles import put
     assert put(agent(), [(name if str(name).startswith("/") else f"{DIRECTORY}/{name}", b"data")]) == [None]
     return agent().stats()["write_back"]["queued_changes"] > 0
 

@@ -14,7 +14,7 @@ import torchfs
 from torch.utils.data import DataLoader, RandomSampler
 from torch.utils.data.distributed import DistributedSampler
 from torchfs import ScheduledSampler, plan
-from torchfs.orders import follows_names
+from torchfs._orders.orders import follows_names
 
 NAMES = [f"class-{number % 4}/{number:03}.bin" for number in range(200)] + ["a.b", "a/c", "ü ü", "{x"]
 

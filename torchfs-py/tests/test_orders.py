@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from torchfs import Mount
-from torchfs.orders import NamedOrder, follows_names
+from torchfs._orders.orders import NamedOrder, follows_names
 
 
 class FolderMount(Mount):

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from urls import counted, run_python
 
 import torchfs
-from torchfs import record_files
+from torchfs._datasets import record_files
 
 SIZE = 1024
 

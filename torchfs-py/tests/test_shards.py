@@ -19,7 +19,7 @@ from datasets.distributed import split_dataset_by_node
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from torchfs.shards import announce_shards, is_stream
+from torchfs._orders.shards import announce_shards, is_stream
 
 SHARDS = 12
 

@@ -9,25 +9,28 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, List
 
-from torchfs import _adapters, _stray_files
-from torchfs.array_records import npy_records, token_records
-from torchfs.batches import read_many
+from torchfs import _old_names
+from torchfs._frameworks import adapters as _adapters, stray_files as _stray_files
+from torchfs._datasets.array_records import npy_records, token_records
+from torchfs._datasets.batches import read_many
 from torchfs.files import FileDataset, file_dataset, listing
 from torchfs.mount import Mount, find_mount, stats
 from torchfs.records import Record, RecordDataset, RecordIndex, record_dataset
-from torchfs.tar_index import tar_records, webdataset_records
-from torchfs.write_back import sync
+from torchfs._datasets.tar_index import tar_records, webdataset_records
+from torchfs._client.write_back import sync
+
+__path__.extend(_old_names.__path__)
 
 if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
-    from torchfs.loaders import announce
+    from torchfs._orders.loaders import announce
     from torchfs.resumable import ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
 __version__ = "0.3.0"
 
 # Names that need PyTorch, and their modules.
-_LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "loaders"}
+_LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announce": "_orders.loaders"}
 
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [
@@ -49,6 +52,6 @@ def __getattr__(name: str) -> Any:
         return getattr(import_module(f"torchfs.{_LAZY[name]}"), name)
     if name == "ImageFolder":
         return import_module("torchfs.image_folder").ImageFolder
-    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "transformers"):
+    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "transformers", *_old_names.MOVED):
         return import_module(f"torchfs.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

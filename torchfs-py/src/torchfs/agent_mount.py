@@ -10,9 +10,9 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from torchfs._agent import Agent, path_column
-from torchfs._connection import AgentLostError, Connection, Header, os_error, timeout_seconds
-from torchfs._urls import PREFIX
+from torchfs._client.agent import Agent, path_column
+from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._client.urls import PREFIX
 from torchfs.mount import Mount
 from torchfs.notices import warn
 

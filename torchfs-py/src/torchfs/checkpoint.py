@@ -20,7 +20,7 @@ from torch.distributed.checkpoint._fsspec_filesystem import FileSystem, FsspecRe
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from torch.futures import Future
 
-from torchfs._file_objects import ReadableFile
+from torchfs._url_files.file_objects import ReadableFile
 from torchfs.filesystem import TorchFileSystem
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]

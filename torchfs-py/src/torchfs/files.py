@@ -6,10 +6,10 @@ from io import FileIO
 from itertools import chain
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
-from torchfs._agent import Agent, agent_for, contents
-from torchfs._file_formats import is_of_macos
-from torchfs._urls import is_url, path_of, url_of
-from torchfs.batches import ReadsBatches, read
+from torchfs._client.agent import Agent, agent_for, contents
+from torchfs._datasets.file_formats import is_of_macos
+from torchfs._client.urls import is_url, path_of, url_of
+from torchfs._datasets.batches import ReadsBatches, read
 from torchfs.mount import Mount, PathLike, find_mount
 
 Transform = Callable[[bytes, str], Any]

@@ -20,9 +20,12 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
 from fsspec.core import get_compression
 
-from torchfs import _handles, _transfers
-from torchfs._agent import Agent, Content, agent_for, contents
-from torchfs._file_objects import (
+from torchfs._client import handles
+from torchfs._client.agent import Agent, Content, agent_for, contents
+from torchfs._client.handles import OpenFile, Upload
+from torchfs._client.urls import path_of, url_of
+from torchfs._url_files import transfers
+from torchfs._url_files.file_objects import (
     BatchTransaction,
     CompressingFile,
     ReadableFile,
@@ -31,8 +34,6 @@ from torchfs._file_objects import (
     details_of,
     raise_first,
 )
-from torchfs._handles import OpenFile, Upload
-from torchfs._urls import path_of, url_of
 
 __all__ = ["TorchFileSystem"]
 
@@ -293,7 +294,7 @@ class TorchFileSystem(AbstractFileSystem):
     def get(
         self, rpath: Any, lpath: Any, recursive: bool = False, callback: Any = None, maxdepth: int | None = None, **_: Any
     ) -> None:
-        _transfers.get(self, rpath, lpath, callback or DEFAULT_CALLBACK, recursive=recursive, maxdepth=maxdepth)
+        transfers.get(self, rpath, lpath, callback or DEFAULT_CALLBACK, recursive=recursive, maxdepth=maxdepth)
 
     # Writing
 
@@ -305,7 +306,7 @@ class TorchFileSystem(AbstractFileSystem):
         files = [(path_of(name), data) for name, data in ([(path, value)] if _is_single(path) else path.items())]
         open_mode = _open_mode(mode)
         if not self._intrans:
-            raise_first(_handles.put(self._agent, files, exclusive=open_mode == "xb"))
+            raise_first(handles.put(self._agent, files, exclusive=open_mode == "xb"))
             return
         for name, data in files:
             with self.open(name, open_mode) as file:
@@ -330,7 +331,7 @@ class TorchFileSystem(AbstractFileSystem):
         mode: str = "overwrite",
         **_: Any,
     ) -> None:
-        _transfers.put(self, lpath, rpath, callback or DEFAULT_CALLBACK, mode, recursive=recursive, maxdepth=maxdepth)
+        transfers.put(self, lpath, rpath, callback or DEFAULT_CALLBACK, mode, recursive=recursive, maxdepth=maxdepth)
 
     def touch(self, path: str, truncate: bool = True, **_: Any) -> None:
         if truncate:
@@ -355,7 +356,7 @@ class TorchFileSystem(AbstractFileSystem):
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, on_error: str | None = None, **_: Any
     ) -> None:
         ignore_missing = recursive if on_error is None else on_error != "raise"
-        _transfers.copy(self, path1, path2, ignore_missing=ignore_missing, recursive=recursive, maxdepth=maxdepth)
+        transfers.copy(self, path1, path2, ignore_missing=ignore_missing, recursive=recursive, maxdepth=maxdepth)
 
     def sync(self) -> None:
         """Makes all earlier changes durable. Frequent appends and write-back need it. Raises OSError if some are not stored."""

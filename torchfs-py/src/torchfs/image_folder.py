@@ -13,10 +13,10 @@ import torchvision
 from PIL import Image
 from torchvision.datasets import folder
 
-from torchfs._agent import Agent, agent_for, contents
-from torchfs._file_formats import is_of_macos
-from torchfs._urls import is_url, path_of, url_of
-from torchfs.batches import ReadsBatches, read
+from torchfs._client.agent import Agent, agent_for, contents
+from torchfs._client.urls import is_url, path_of, url_of
+from torchfs._datasets.batches import ReadsBatches, read
+from torchfs._datasets.file_formats import is_of_macos
 from torchfs.mount import PathLike
 
 

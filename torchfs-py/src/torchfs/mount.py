@@ -7,9 +7,9 @@ import os
 from itertools import islice
 from typing import Any, Dict, Iterable, Optional, Union
 
-from torchfs import _mounts_at_exit
-from torchfs._agent import agent_for
-from torchfs._urls import is_url
+from torchfs._client import mounts_at_exit as _mounts_at_exit
+from torchfs._client.agent import agent_for
+from torchfs._client.urls import is_url
 
 PathLike = Union[str, "os.PathLike[str]"]
 

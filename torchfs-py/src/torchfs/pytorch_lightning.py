@@ -2,7 +2,7 @@
 
 from pytorch_lightning import Callback
 
-from torchfs.lightning_hooks import LightningHooks
+from torchfs._frameworks.lightning_hooks import LightningHooks
 
 __all__ = ["AnnounceCallback"]
 

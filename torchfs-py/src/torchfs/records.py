@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import index
 from typing import Any, NamedTuple
 
-from torchfs._agent import agent_for
-from torchfs._indexed_files import IndexedFile, add_checksums, file_version, listed_versions, note_mounts, read_indexed
-from torchfs._urls import is_url, url_of
-from torchfs.batches import ReadsBatches
+from torchfs._client.agent import agent_for
+from torchfs._client.urls import is_url, url_of
+from torchfs._datasets.batches import ReadsBatches
+from torchfs._datasets.indexed_files import IndexedFile, add_checksums, file_version, listed_versions, note_mounts, read_indexed
 from torchfs.mount import PathLike
 from torchfs.notices import warn
 

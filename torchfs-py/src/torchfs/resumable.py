@@ -13,8 +13,10 @@ import torch
 import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
-from torchfs._fingerprints import fingerprint
-from torchfs._state_template import loadable
+from torchfs._datasets.fingerprints import fingerprint
+from torchfs._samplers.state_template import loadable
+
+__all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
 
 # The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()

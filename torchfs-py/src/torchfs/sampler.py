@@ -8,16 +8,16 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
 
 from torch.utils.data import BatchSampler, DataLoader, Sampler
 
-from torchfs.announcer import Announcer, Reading
-from torchfs.loaders import Request, install, register
+from torchfs._orders.announcer import Announcer, Reading
+from torchfs._orders.loaders import Request, install, register
 from torchfs.mount import Mount, PathLike
 from torchfs.notices import FRAMEWORKS, package_of, warn
 from torchfs.plan import EpochPlan
 from torchfs.prediction import draws_from
-from torchfs.ranks import ranks_clash, read_here, side_by_side  # noqa: F401  (programs import them from here)
-from torchfs.rehearsal import layers_of
-from torchfs.samples import SampleFiles, whole
-from torchfs.standin import StandIn, own_attributes, unwrapped
+from torchfs._samplers.ranks import ranks_clash, read_here, side_by_side  # noqa: F401  (programs import them from here)
+from torchfs._samplers.rehearsal import layers_of
+from torchfs._orders.samples import SampleFiles, whole
+from torchfs._samplers.standin import StandIn, own_attributes, unwrapped
 
 
 class ScheduledSampler(StandIn, Sampler):

@@ -9,8 +9,8 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from torchfs.loaders import Role, Training, torch_loader
-from torchfs.trainer_checkpoints import CheckpointCallback, refuse_urls
+from torchfs._frameworks.trainer_checkpoints import CheckpointCallback, refuse_urls
+from torchfs._orders.loaders import Role, Training, torch_loader
 
 __all__ = ["AnnounceCallback", "CheckpointCallback"]
 

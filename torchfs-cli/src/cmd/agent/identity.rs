@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf, absolute};
 use torchfs_core::security::Keyring;
 
 /// Variables with these beginnings choose keys or servers of providers, also for programs such as `aws`. The Python
-/// package has the same list in `_program.py`.
+/// package has the same list in `_client/program.py`.
 const ACCESS_PREFIXES: [&str; 10] = [
     "AWS_",
     "AZURE_",

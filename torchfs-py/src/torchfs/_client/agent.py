@@ -1,0 +1,340 @@
+"""`Agent`: the requests of docs/agent.md, from any thread and process. It holds no lock, so signals and forks cannot block it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeVar, Union
+
+from torchfs._client import queues
+from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._client.job import fail_exit, process
+from torchfs._client.program import agent_variables, start_agent
+from torchfs._client.urls import url_of
+
+_Result = TypeVar("_Result")
+Content = Union[bytes, OSError]
+
+# How often a request is sent, if agents end before they answer.
+_ATTEMPTS = 4
+
+# With paths of any valid length, these many entries stay within the limits of a request.
+_READS_MAX = 16384
+_HEADER_CHARACTERS_MAX = 300_000
+
+_IDLE_CONNECTIONS_MAX = 32
+
+# The agent is silent until these are done, which takes longer for larger files and trees.
+_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "remove", "seal", "sync"})
+_LONG_FACTOR = 12
+
+_CHANGES = frozenset({"commit", "copy", "mkdir", "put", "remove", "rename", "rmdir", "touch"})
+
+
+class Entry(NamedTuple):
+    """A name in a listing. `type` is "file", "directory", "link" or "other"."""
+
+    path: str
+    type: str
+    size: int
+    mtime_ns: int
+    mode: int
+    uid: int
+    gid: int
+    inode: int
+    version: int
+
+
+class Agent:
+    """The agent of one cluster. Paths are absolute paths in the cluster. The first request starts the agent."""
+
+    def __init__(self, meta: str | None) -> None:
+        self.meta = meta
+        self._socket: str | None = None
+        self._idle: list[Connection] = []
+        # Handles end with the connection that made them. These carry only the short requests that make handles.
+        self._idle_owners: list[Connection] = []
+        # That of the latest connection.
+        self._instance = ""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _shared, (self.meta,)
+
+    def __repr__(self) -> str:
+        return f"Agent({self.meta!r})"
+
+    def read(
+        self, paths: Sequence[str], offsets: Sequence[int] | None = None, lengths: Sequence[int] | None = None
+    ) -> list[Content]:
+        """The bytes or the error of each file, or of each range. A length of -1 reads to the end."""
+        results: list[Content] = []
+        for start in range(0, len(paths), _READS_MAX):
+            part = slice(start, start + _READS_MAX)
+            some = paths[part]
+            columns = [] if offsets is None or lengths is None else [range_columns(offsets[part], lengths[part])]
+            header = {"op": "read", "count": len(some), "ranges": bool(columns)}
+            results += self.read_entries(header, [*columns, path_column(some)], some)
+        return results
+
+    def stat(self, path: str, *, follow: bool = True) -> Header:
+        """The attributes of `path`. Those of a link also have `target`."""
+        answer = self.request({"op": "stat", "path": path, "no_follow": not follow}, path=path, repeatable=True)
+        return {**answer["attributes"], **({"target": answer["target"]} if answer.get("target") else {})}
+
+    def entries(self, path: str, depth: int | None = 1) -> list[Entry]:
+        """What is in a directory, down to `depth` levels, with relative paths in any order. Links are not followed."""
+
+        def receive(connection: Connection) -> tuple[list[Entry], Header]:
+            found: list[Entry] = []
+            while True:
+                answer = connection.receive()
+                found += [Entry(*each[: len(Entry._fields)]) for each in answer.get("entries", ())]
+                if not answer.get("more"):
+                    return found, answer
+
+        (found, answer), _ = self._exchange({"op": "list", "path": path, "depth": depth}, (), receive, path, repeatable=True)
+        _check(answer, path)
+        return found
+
+    def mkdir(self, path: str, *, parents: bool = False, mode: int = 0o777) -> None:
+        self.request({"op": "mkdir", "path": path, "parents": parents, "mode": mode}, path=path, repeatable=parents)
+
+    def rmdir(self, path: str) -> None:
+        self.request({"op": "rmdir", "path": path}, path=path)
+
+    def rename(self, source: str, target: str, *, exclusive: bool = False) -> None:
+        self._request_for_pair({"op": "rename", "exclusive": exclusive}, source, target)
+
+    def copy(self, source: str, target: str, *, exclusive: bool = False, parents: bool = False) -> Header:
+        return self._request_for_pair({"op": "copy", "exclusive": exclusive, "parents": parents}, source, target)["attributes"]
+
+    def touch(self, path: str, mtime_ns: int | None = None) -> Header:
+        time = {} if mtime_ns is None else {"mtime_ns": mtime_ns}
+        return self.request({"op": "touch", "path": path, **time}, path=path, repeatable=True)["attributes"]
+
+    def remove(self, paths: Sequence[str], *, recursive: bool = False) -> list[OSError | None]:
+        """The error of each path, or None."""
+        results: list[OSError | None] = []
+        for part in header_parts(paths):
+            some = list(paths[part])
+            results += errors_of(self.request({"op": "remove", "paths": some, "recursive": recursive}, path=some[0]), some)
+        return results
+
+    def sync(self) -> None:
+        """Makes all changes durable that the agent has queued, also those of other programs, and those of this job elsewhere."""
+        self._sync(acknowledges=True)
+
+    @contextmanager
+    def durable(self) -> Iterator[None]:
+        """The changes of the block are durable at its end. That takes no request unless one of them was queued."""
+        began = next(queues.ticks)
+        yield
+        if queues.has_unsynced(began):
+            self._sync(acknowledges=False)
+
+    def _sync(self, *, acknowledges: bool) -> None:
+        began = next(queues.ticks)
+        answer, connection = self._exchange({"op": "sync"}, (), Connection.receive, None, repeatable=True)
+        queues.finish_sync(connection, began, queues.refusal_in(answer), acknowledges=acknowledges)
+
+    def _sync_change(self, path: str | None) -> None:
+        """Makes a change durable for which no process would sync later."""
+        try:
+            self._sync(acknowledges=False)
+        except OSError as error:
+            # Python ignores exceptions in `atexit` and `__del__`.
+            if process.is_ending:
+                fail_exit(f"a change at the end of the program may not be stored: {error.strerror}")
+            raise error if path is None else _about(path, error) from None
+
+    def stats(self) -> Header:
+        return self.request({"op": "stats"}, repeatable=True)
+
+    def request(
+        self, header: Header, payload: Sequence[Any] = (), *, path: str | None = None, repeatable: bool = False
+    ) -> Header:
+        """The answer to any request. Errors name `path`. A `repeatable` request is sent again if the agent ends meanwhile."""
+        answer, connection = self._exchange(header, payload, Connection.receive, path, repeatable=repeatable)
+        if answer.get("queued") is True and not queues.note_queued(connection):
+            self._sync_change(path)
+        return _check(answer, path)
+
+    def request_handle(self, header: Header, path: str) -> tuple[Header, Connection]:
+        """The answer to `open` or `create`, and the connection, which the caller keeps as long as the handle."""
+        answer, owner = self._exchange(header, (), Connection.receive, path, repeatable=True, idle=self._idle_owners)
+        return _check(answer, path), owner
+
+    def read_entries(self, header: Header, payload: Sequence[Any], paths: Sequence[str]) -> list[Content]:
+        """The results of one `read`. `paths` has the path of each entry, for errors."""
+        count = len(paths)
+        (results, answer), _ = self._exchange(header, payload, lambda on: on.receive_entries(count), paths[0], repeatable=True)
+        for error in _check(answer, paths[0]).get("errors", ()):
+            results[error["index"]] = os_error(error, paths[error["index"]])
+        return results
+
+    def connect(self) -> Connection:
+        """A new connection. Starts the agent if none answers."""
+        connection = self._new_connection()
+        if connection.instance != self._instance:
+            self._instance = connection.instance
+            self._forget_connections()
+        return connection
+
+    def _forget_connections(self) -> None:
+        self._idle.clear()
+        self._idle_owners.clear()
+
+    def _new_connection(self) -> Connection:
+        if self._socket is not None:
+            try:
+                return Connection(self._socket)
+            except AgentLostError:
+                pass
+        for _ in range(_ATTEMPTS):
+            self._socket = start_agent(self.meta)
+            try:
+                return Connection(self._socket)
+            except AgentLostError:
+                continue
+        raise OSError(errno.ECONNREFUSED, f"the agent at {self._socket} ends as soon as it has started: see its log there")
+
+    def _request_for_pair(self, header: Header, source: str, target: str) -> Header:
+        try:
+            return self.request({**header, "from": source, "to": target}, path=source)
+        except OSError as error:
+            error.filename2 = url_of(target)
+            raise
+
+    def _exchange(
+        self,
+        header: Header,
+        payload: Sequence[Any],
+        receive: Callable[[Connection], _Result],
+        path: str | None,
+        *,
+        repeatable: bool,
+        idle: list[Connection] | None = None,
+    ) -> tuple[_Result, Connection]:
+        """A connection returns to `idle` only after its whole answer, so no request gets the answer to an interrupted one."""
+        idle = self._idle if idle is None else idle
+        seconds = timeout_seconds() * (_LONG_FACTOR if header["op"] in _LONG_OPERATIONS else 1)
+        attempts = 0
+        while True:
+            attempts += 1
+            connection, is_sent = None, False
+            try:
+                connection = self._pop(idle) or self.connect()
+                # A `commit` without handles changes nothing.
+                if header["op"] in _CHANGES and header.get("handles") != []:
+                    queues.admit_change(connection)
+                is_sent = True
+                connection.send(header, payload, seconds)
+                result = receive(connection)
+            except BaseException as error:
+                # An owner ends with its last handle.
+                if connection and idle is self._idle:
+                    connection.close()
+                if isinstance(error, AgentLostError):
+                    idle.clear()
+                    if attempts < _ATTEMPTS and (repeatable or not is_sent or not error.delivered):
+                        continue
+                if isinstance(error, OSError) and error.errno and path is not None:
+                    raise _about(path, error) from None
+                raise
+            if len(idle) < _IDLE_CONNECTIONS_MAX:
+                idle.append(connection)
+            return result, connection
+
+    def _pop(self, idle: list[Connection]) -> Connection | None:
+        """A connection to the latest agent. An earlier one may still run, and knows neither its handles nor its queue."""
+        while True:
+            try:
+                connection = idle.pop()
+            except IndexError:
+                return None
+            if connection.instance == self._instance:
+                return connection
+
+
+def agent_for(meta: str | None = None) -> Agent:
+    """The agent of the cluster with the metadata nodes `meta`. By default TORCHFS_META, or else the default cluster."""
+    return _shared(meta or os.environ.get("TORCHFS_META") or None)
+
+
+def contents(results: list[Content]) -> list[bytes]:
+    """`results` without errors. Raises the first one."""
+    for result in results:
+        if type(result) is not bytes:
+            raise result  # type: ignore[misc]
+    return results  # type: ignore[return-value]
+
+
+def errors_of(answer: Header, paths: Sequence[str]) -> list[OSError | None]:
+    results: list[OSError | None] = [None] * len(paths)
+    for error in answer.get("errors", ()):
+        results[error["index"]] = os_error(error, paths[error["index"]])
+    return results
+
+
+def header_parts(paths: Sequence[str]) -> Iterator[slice]:
+    """Divides paths among requests that have them in their headers. JSON needs up to 12 bytes for a character."""
+    start = characters = 0
+    for end, path in enumerate(paths):
+        if end > start and characters + len(path) > _HEADER_CHARACTERS_MAX:
+            yield slice(start, end)
+            start, characters = end, 0
+        characters += len(path) + 8
+    if paths:
+        yield slice(start, len(paths))
+
+
+def path_column(paths: Sequence[str]) -> bytes:
+    column = "\0".join(paths).encode(errors="surrogateescape")
+    if column.count(0) >= len(paths):
+        raise ValueError(f"embedded null byte in {next(path for path in paths if chr(0) in path)!r}")
+    return column
+
+
+def range_columns(offsets: Sequence[int], lengths: Sequence[int]) -> bytes:
+    try:
+        return struct.pack(f"<{2 * len(offsets)}q", *offsets, *lengths)
+    except struct.error as error:
+        raise ValueError(f"each range needs an offset and a length, as whole numbers of 64 bits: {error}") from None
+
+
+def _check(answer: Header, path: str | None) -> Header:
+    # The answer to `orders` has a text under this name.
+    if isinstance(answer.get("error"), dict):
+        raise os_error(answer["error"], path)
+    return answer
+
+
+def _about(path: str, error: OSError) -> OSError:
+    if isinstance(error, queues.LostChangesError):
+        error.filename = url_of(path)
+        return error
+    return OSError(error.errno, error.strerror, url_of(path))
+
+
+_agents: dict[tuple[str | None, tuple[tuple[str, str], ...]], Agent] = {}
+
+
+def _shared(meta: str | None) -> Agent:
+    key = meta, agent_variables()
+    if agent := _agents.get(key):
+        return agent
+    # The agents for earlier keys of buckets end when they are idle.
+    _forget_connections()
+    return _agents.setdefault(key, Agent(meta))
+
+
+def _forget_connections() -> None:
+    for agent in list(_agents.values()):
+        agent._forget_connections()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_connections)

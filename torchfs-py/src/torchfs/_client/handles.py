@@ -1,0 +1,239 @@
+"""What holds a handle of the agent: `OpenFile`, which reads one version of a file, and `Upload`, which writes a new one."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import threading
+import warnings
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from torchfs._client.agent import Agent, contents, errors_of, header_parts, range_columns
+from torchfs._client.connection import Header
+from torchfs._client.urls import url_of
+
+_ENTRIES_MAX = 65536
+_WRITE_BYTES_MAX = 8 << 20
+_PUT_BYTES_MAX = 32 << 20
+
+
+class _Handle:
+    """A handle, which is closed when this object is collected. Only the process that made it closes it."""
+
+    def __init__(self, agent: Agent, header: Header, path: str) -> None:
+        self.answer, owner = agent.request_handle({**header, "path": path}, path)
+        self.number: int = self.answer["handle"]
+        self.process = os.getpid()
+        number, process = self.number, self.process
+
+        def close() -> None:
+            # An agent that has ended has no handles, and must not be started for this.
+            if process == os.getpid() and not owner.has_ended():
+                with suppress(OSError):
+                    agent.request({"op": "close", "handles": [number]})
+
+        self.finalizer = weakref.finalize(self, close)
+        self.finalizer.atexit = False
+        # When Python shuts down, the finalizer ends before the `__del__` of an object that still closes its file.
+        self.is_open, self._owner = True, owner
+
+    def close(self) -> None:
+        self.is_open = False
+        self.finalizer()
+
+
+class OpenFile:
+    """One version of a file, for any thread and process. A new agent opens that version again, or fails with ESTALE."""
+
+    def __init__(self, agent: Agent, path: str) -> None:
+        self.agent, self.path = agent, path
+        handle = _Handle(agent, {"op": "open"}, path)
+        self._handle: _Handle | None = handle
+        self.attributes: Header = handle.answer["attributes"]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_handle": None}
+
+    def read(self, offset: int, length: int) -> bytes:
+        """A range, cut at the end of the file. A negative offset counts from there. A length of -1 reads to the end."""
+        return self.read_ranges([offset], [length])[0]
+
+    def read_ranges(self, offsets: Sequence[int], lengths: Sequence[int]) -> list[bytes]:
+        """Like `read` for many ranges at once. Raises the first error."""
+        results: list[bytes] = []
+        for start in range(0, len(offsets), _ENTRIES_MAX):
+            some = offsets[start : start + _ENTRIES_MAX], lengths[start : start + _ENTRIES_MAX]
+            try:
+                results += self._read(*some)
+            except OSError as error:
+                if error.errno != errno.EBADF:
+                    raise
+                self._handle = None
+                results += self._read(*some)
+        return results
+
+    def close(self) -> None:
+        """Frees the handle. A later read opens the same version again."""
+        handle, self._handle = self._handle, None
+        if handle:
+            handle.close()
+
+    def _read(self, offsets: Sequence[int], lengths: Sequence[int]) -> list[bytes]:
+        version = {key: self.attributes[key] for key in ("inode", "version")}
+        handle = self._handle = self._handle or _Handle(self.agent, {"op": "open", **version}, self.path)
+        header = {"op": "read", "count": len(offsets), "ranges": True, "handle": handle.number}
+        return contents(self.agent.read_entries(header, [range_columns(offsets, lengths)], [self.path] * len(offsets)))
+
+
+class Upload:
+    """New content of a file, invisible until its commit. It is discarded when it is collected, or its process ends.
+
+    After a write that failed or was interrupted, the commit fails. A forked child can neither change nor end it.
+    """
+
+    def __init__(
+        self, agent: Agent, path: str, *, exclusive: bool = False, append: bool = False, parents: bool = False, mode: int = 0o666
+    ) -> None:
+        self.agent, self.path = agent, path
+        header = {"op": "create", "exclusive": exclusive, "append": append, "parents": parents, "mode": mode}
+        self._handle = _Handle(agent, header, path)
+        # Where an append begins. An agent that does not tell it gathers no appends either.
+        self.start: int | None = self._handle.answer.get("size")
+
+    def __reduce__(self) -> Any:
+        raise TypeError(f"cannot pickle {url_of(self.path)}, which is open for writing")
+
+    def write(self, data: Any) -> None:
+        """Appends a buffer of any length."""
+        try:
+            view = _bytes_of(data)
+            for start in range(0, len(view), _WRITE_BYTES_MAX):
+                self._request("write", [view[start : start + _WRITE_BYTES_MAX]])
+        except BaseException:
+            self.abort()
+            raise
+
+    def seal(self) -> None:
+        """Stores all bytes and frees their memory. Only `commit` or `abort` may follow."""
+        self._request("seal", [])
+
+    def commit(self, *, gather: bool = False) -> None:
+        """With `gather`, the agent may keep an append for a second, and commit it with further ones."""
+        if error := commit([self], gather=gather and self.start is not None)[0]:
+            raise error
+
+    def abort(self) -> None:
+        """Discards the upload unless it is committed. Raises nothing."""
+        self._handle.close()
+
+    def _request(self, operation: str, payload: list[Any]) -> None:
+        if refusal := self._refusal():
+            raise refusal
+        try:
+            self.agent.request({"op": operation, "handle": self._handle.number}, payload, path=self.path)
+        except OSError as error:
+            raise _explained(error) from None
+
+    def _refusal(self) -> OSError | None:
+        if self._handle.process != os.getpid():
+            return OSError(errno.EBADF, "only the process that opened the file can write it", url_of(self.path))
+        if not self._handle.is_open:
+            return OSError(errno.EBADF, "the write has failed or ended before", url_of(self.path))
+        return None
+
+
+class _AppendingThread:
+    """Commits gathered appends when the thread that made them ends, before its `join` returns.
+
+    TensorBoard's `close` does nothing to its file, but joins its thread. Other machines then see the whole log.
+    """
+
+    def __init__(self) -> None:
+        self.agents: set[Agent] = set()
+        self.process = os.getpid()
+
+    def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
+        # The end of the program has its own sync, and a fork drops the other threads.
+        if is_finalizing() or self.process != os.getpid():
+            return
+        for agent in self.agents:
+            try:
+                agent.request({"op": "commit", "handles": []}, repeatable=True)
+            except OSError as error:
+                warnings.warn(f"torchfs: {error.strerror}", RuntimeWarning, stacklevel=1)
+
+
+_thread = threading.local()
+
+
+def _note_gathered(agent: Agent) -> None:
+    appending = getattr(_thread, "appending", None)
+    if appending is None or appending.process != os.getpid():
+        appending = _thread.appending = _AppendingThread()
+    appending.agents.add(agent)
+
+
+def commit(uploads: Sequence[Upload], *, gather: bool = False) -> list[OSError | None]:
+    """Commits uploads of one agent, each atomically. Returns the error of each, or None."""
+    results = [upload._refusal() for upload in uploads]
+    ready = [index for index, refusal in enumerate(results) if refusal is None]
+    for start in range(0, len(ready), _ENTRIES_MAX):
+        indices = ready[start : start + _ENTRIES_MAX]
+        handles, paths = [uploads[index]._handle for index in indices], [uploads[index].path for index in indices]
+        header = {"op": "commit", "handles": [each.number for each in handles], **({"gather": True} if gather else {})}
+        answer = uploads[0].agent.request(header, path=paths[0])
+        if gather and answer.get("queued"):
+            _note_gathered(uploads[0].agent)
+        for index, handle, error in zip(indices, handles, errors_of(answer, paths)):
+            handle.finalizer.detach()
+            handle.close()
+            results[index] = error and _explained(error)
+    return results
+
+
+def put(agent: Agent, files: Sequence[tuple[str, Any]], *, exclusive: bool = False, mode: int = 0o666) -> list[OSError | None]:
+    """Writes pairs of path and buffer, each atomically, and makes missing directories. Returns the error of each, or None."""
+    paths, buffers = [path for path, _ in files], [_bytes_of(data) for _, data in files]
+    results: list[OSError | None] = []
+    for part in header_parts(paths):
+        start = part.start
+        while start < part.stop:
+            end, size = start, 0
+            while end < part.stop and (size := size + len(buffers[end])) <= _PUT_BYTES_MAX:
+                end += 1
+            if end == start:
+                results.append(_put_large(agent, paths[start], buffers[start], exclusive=exclusive, mode=mode))
+            else:
+                named = list(zip(paths[start:end], map(len, buffers[start:end])))
+                header = {"op": "put", "files": named, "exclusive": exclusive, "mode": mode}
+                results += errors_of(agent.request(header, buffers[start:end], path=paths[start]), paths[start:end])
+            start = len(results)
+    return results
+
+
+def _put_large(agent: Agent, path: str, data: Any, *, exclusive: bool, mode: int) -> OSError | None:
+    try:
+        upload = Upload(agent, path, exclusive=exclusive, parents=True, mode=mode)
+        upload.write(data)
+        upload.commit()
+    except OSError as error:
+        return error
+    return None
+
+
+def _bytes_of(data: Any) -> Any:
+    """A buffer whose length counts bytes."""
+    if type(data) is bytes and len(data) <= _WRITE_BYTES_MAX:
+        return data
+    view = memoryview(data)
+    return view.cast("B") if view.c_contiguous and view.nbytes else view.tobytes()
+
+
+def _explained(error: OSError) -> OSError:
+    if error.errno != errno.EBADF:
+        return error
+    return OSError(errno.EIO, "the agent ended during the write, and the file is unchanged", error.filename)

@@ -1,0 +1,105 @@
+"""`RecordLines`: the record of each sample of a dataset, for orders. Nothing is stored for each sample."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from typing import Any, Optional, Union
+
+from torchfs._client.agent import Agent
+from torchfs._client.urls import is_url, path_of
+from torchfs.files import _is_concatenated, _is_subset
+from torchfs.records import Range, RecordDataset, RecordIndex
+
+_RECORDS_AT_ONCE = 4096
+
+
+class RecordLines(Sequence[Optional[str]]):
+    """Stands for the lines of a dataset of files. A sample that is no record in the cluster of `agent` has None."""
+
+    def __init__(self, dataset: Any, agent: Agent) -> None:
+        self.files: list[str] = []
+        # Whether some samples are not announced.
+        self.is_partial = False
+        self._length = len(dataset)
+        self._root = self._node(dataset, agent)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, position: Any) -> Any:
+        if isinstance(position, slice):
+            return [self[each] for each in range(len(self))[position]]
+        (found,) = self._root.ranges([range(len(self))[position]])
+        return found and f"{self.files[found[0]]} {found[1]} {found[2]}"
+
+    def ranges(self, indices: Sequence[int]) -> Iterator[list[Range]]:
+        """The records of samples that have bytes, some at a time. Their numbers refer to `files`."""
+        for start in range(0, len(indices), _RECORDS_AT_ONCE):
+            if found := [each for each in self._root.ranges(indices[start : start + _RECORDS_AT_ONCE]) if each and each[2]]:
+                yield found
+
+    def _node(self, dataset: Any, agent: Agent) -> _Node:
+        if _is_subset(dataset):
+            return _Selection(self._node(dataset.dataset, agent), dataset.indices)
+        if _is_concatenated(dataset):
+            return _Concatenation([self._node(each, agent) for each in dataset.datasets], dataset.cumulative_sizes)
+        records = _records_of(dataset)
+        if records is None or records._agent.meta != agent.meta or not all(map(is_url, records.files)):
+            self.is_partial = True
+            return _Leaf(None, 0)
+        leaf = _Leaf(records, len(self.files))
+        self.files += (path_of(file)[1:] for file in records.files)
+        return leaf
+
+
+def record_indexes(dataset: Any) -> list[RecordIndex]:
+    """The indexes of a dataset, also below Subset and ConcatDataset."""
+    if _is_subset(dataset):
+        return record_indexes(dataset.dataset)
+    if _is_concatenated(dataset):
+        return [each for part in dataset.datasets for each in record_indexes(part)]
+    records = _records_of(dataset)
+    return [] if records is None else [records]
+
+
+def _records_of(dataset: Any) -> RecordIndex | None:
+    """The index of a RecordDataset, or of a dataset that has it under the same name."""
+    records = dataset.records if isinstance(dataset, RecordDataset) else getattr(dataset, "__dict__", {}).get("records")
+    return records if isinstance(records, RecordIndex) else None
+
+
+class _Leaf:
+    def __init__(self, records: RecordIndex | None, first_file: int) -> None:
+        self._records, self._first_file = records, first_file
+
+    def ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+        if self._records is None:
+            return [None] * len(indices)
+        found, first = self._records._ranges(indices), self._first_file
+        return [(first + number, offset, length) for number, offset, length in found] if first else found
+
+
+class _Selection:
+    def __init__(self, whole: _Node, chosen: Sequence[int]) -> None:
+        self._whole, self._chosen = whole, chosen
+
+    def ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+        return self._whole.ranges([int(self._chosen[index]) for index in indices])
+
+
+class _Concatenation:
+    def __init__(self, parts: list[_Node], ends: Sequence[int]) -> None:
+        self._parts, self._starts, self._length = parts, [0, *ends[:-1]], ends[-1]
+
+    def ranges(self, indices: Sequence[int]) -> Sequence[Range | None]:
+        owners: list[int] = []
+        shares: dict[int, list[int]] = {}
+        for index in map(range(self._length).__getitem__, indices):
+            owners.append(owner := bisect_right(self._starts, index) - 1)
+            shares.setdefault(owner, []).append(index - self._starts[owner])
+        found = {owner: iter(self._parts[owner].ranges(share)) for owner, share in shares.items()}
+        return [next(found[owner]) for owner in owners]
+
+
+_Node = Union[_Leaf, _Selection, _Concatenation]

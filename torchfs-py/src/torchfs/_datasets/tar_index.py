@@ -1,0 +1,147 @@
+"""Indexes of tar files. `tar_records` has the files that `torchfs unpack` makes, `webdataset_records` webdataset's samples."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from typing import Any
+
+from torchfs._client.agent import agent_for
+from torchfs._datasets.file_formats import is_of_macos
+from torchfs._datasets.indexed_files import IndexedFile
+from torchfs._datasets.record_files import Files, HeaderReader, indexed_files
+from torchfs._datasets.tar_members import TarFormatError, TarMember, padded, tar_members
+from torchfs.files import Suffixes, lower_suffixes
+from torchfs.notices import warn
+from torchfs.records import RecordIndex
+
+
+class TarIndex(RecordIndex):
+    """`names` has the name of each record in its archive."""
+
+    def __init__(
+        self, named: Iterable[tuple[str, str, int, int]], meta: str | None, *, _known: dict[str, IndexedFile] | None = None
+    ) -> None:
+        self.names: list[str] = []
+
+        def records() -> Iterator[tuple[str, int, int]]:
+            for name, file, offset, length in named:
+                self.names.append(name)
+                yield file, offset, length
+
+        self._fill(records(), meta, _known or {})
+
+    def _layout(self) -> list[bytes]:
+        # The offsets depend on the program that wrote the archive.
+        return ["\0".join(self.names).encode(errors="surrogateescape")]
+
+
+class _SampleIndex(TarIndex):
+    """A record is a run of members with their headers."""
+
+    def _decode(self, number: int, content: bytes) -> dict[str, Any]:
+        members = tar_members(lambda at, length: content[at : at + length], len(content), needs_end_marker=False)
+        fields = _fields(self.files[number], filter(_is_field, members))
+        sample: dict[str, Any] = {}
+        for field, member in fields.items():
+            sample["__key__"] = _key_and_field(member)[0]
+            sample[field] = content[member.offset : member.offset + member.size]
+        return sample
+
+    def _payload(self, number: int, content: bytes) -> bytes:
+        return ascii(self._decode(number, content)).encode()
+
+
+def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | None = None) -> TarIndex:
+    """The regular files and hard links in uncompressed tar files. A sample is the content of one; `names` has its name.
+
+    As in `torchfs unpack`, the last of equal names in an archive counts, and what macOS has added does not.
+
+    files: a file, a directory of `.tar` files, a pattern such as `train-*.tar`, or a list of these.
+    suffixes: selects members by the end of their names, in upper or lower case.
+    meta: the metadata nodes of the cluster, as for `--meta`.
+    """
+    wanted = lower_suffixes("" if suffixes is None else suffixes)
+    archives = indexed_files(agent_for(meta), files, (".tar",))
+
+    def is_wanted(name: str) -> bool:
+        return name.lower().endswith(wanted) and not is_of_macos(name)
+
+    def named() -> Iterator[tuple[str, str, int, int]]:
+        for file, version in archives:
+            # The last member with each path. A hard link has the content that its target had at that time.
+            latest: dict[str, TarMember] = {}
+            replaced = []
+            for member in _members(file, version, meta):
+                if member.kind == "hard link" and (target := latest.get(_path(member.link))):
+                    member = target._replace(name=member.name)
+                earlier = latest.pop(path := _path(member.name), None)
+                if earlier and earlier.kind == "file" and earlier.offset != member.offset and is_wanted(earlier.name):
+                    replaced.append(earlier.name)
+                latest[path] = member
+            if replaced:
+                warn(f"later members of {file} replace {len(replaced)} with the same names, first {replaced[0]!r}")
+            for member in latest.values():
+                if member.kind != "other" and is_wanted(member.name):
+                    _check_range(file, member)
+                    yield member.name, file, member.offset, member.size
+
+    return TarIndex(named(), meta, _known=dict(archives))
+
+
+def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
+    """The samples of uncompressed tar files as webdataset groups them, such as `{"__key__": "7", "jpg": b"...", "cls": b"3"}`.
+
+    The arguments are those of `tar_records`. `names` has the keys.
+    """
+    archives = indexed_files(agent_for(meta), files, (".tar",))
+
+    def named() -> Iterator[tuple[str, str, int, int]]:
+        for file, version in archives:
+            members = _members(file, version, meta)
+            for key, group in groupby(filter(_is_field, members), lambda member: _key_and_field(member)[0]):
+                fields = list(_fields(file, group).values())
+                yield key, file, fields[0].start, padded(fields[-1].offset + fields[-1].size) - fields[0].start
+
+    return _SampleIndex(named(), meta, _known=dict(archives))
+
+
+def _members(file: str, version: IndexedFile, meta: str | None) -> Iterator[TarMember]:
+    try:
+        yield from tar_members(HeaderReader(agent_for(meta), file, version).read_at, version.size)
+    except TarFormatError as error:
+        raise ValueError(f"{file} {error}") from None
+
+
+def _path(name: str) -> str:
+    """Like tar, it ignores `.` and a leading `/`."""
+    return "/".join(part for part in name.split("/") if part not in ("", "."))
+
+
+def _check_range(file: str, member: TarMember) -> None:
+    if member.kind == "sparse":
+        raise ValueError(f"{member.name} in {file} is sparse, so its content is not one range: use `torchfs unpack`")
+    if member.kind == "hard link":
+        raise ValueError(f"{member.name} in {file} is a hard link to {member.link}, which is no earlier member")
+
+
+def _fields(file: str, members: Iterable[TarMember]) -> dict[str, TarMember]:
+    """The members of one sample by their fields."""
+    fields: dict[str, TarMember] = {}
+    for member in members:
+        _check_range(file, member)
+        if (other := fields.setdefault(_key_and_field(member)[1], member)) is not member:
+            raise ValueError(f"{file} has a duplicate file name: {other.name} and {member.name} are the same field of a sample")
+    return fields
+
+
+def _is_field(member: TarMember) -> bool:
+    """webdataset skips links, names without an extension, and its own metadata."""
+    top, name = member.name.partition("/")[0], member.name.rpartition("/")[2]
+    is_metadata = (top.startswith("__") and top.endswith("__")) or is_of_macos(member.name)
+    return member.kind in ("file", "sparse") and name.find(".") > 0 and not is_metadata
+
+
+def _key_and_field(member: TarMember) -> tuple[str, str]:
+    dot = member.name.index(".", member.name.rfind("/") + 1)
+    return member.name[:dot], member.name[dot + 1 :].lower()

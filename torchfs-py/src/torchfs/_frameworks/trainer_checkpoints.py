@@ -1,0 +1,167 @@
+"""`CheckpointCallback`: keeps the checkpoints of `transformers.Trainer` at a URL. Each is there whole, or not at all."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import posixpath
+import re
+import tempfile
+import uuid
+from pathlib import Path
+from typing import Any
+
+from transformers import TrainerCallback
+
+from torchfs._client.urls import is_url, url_of
+from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
+
+_CHECKPOINT = re.compile(r"checkpoint-(\d+)")
+# Checkpoints on their way in or out.
+_HIDDEN_PREFIX = ".checkpoint-"
+
+
+class CheckpointCallback(TrainerCallback):
+    """Copies each checkpoint from the local `output_dir` to `url`, and applies `save_total_limit` there.
+
+    Training continues when the copy is durable. Resume with `trainer.train(resume_from_checkpoint=this.download(args))`.
+    `meta` names the metadata nodes of the cluster.
+    """
+
+    def __init__(self, url: str | os.PathLike[str], *, meta: str | None = None) -> None:
+        if not is_url(url):
+            raise ValueError(f"torchfs: CheckpointCallback takes a URL such as 'torchfs:///run', not {url!r}")
+        # `AnnounceCallback` works without fsspec.
+        from torchfs.filesystem import TorchFileSystem
+
+        self.url = url_of(url)
+        self._fs = TorchFileSystem(meta=meta)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        refuse_urls(args)
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        refuse_urls(args)
+        if state.is_hyper_param_search:
+            raise ValueError("torchfs: CheckpointCallback keeps one run. For a search, put output_dir on a mount")
+        # A cluster that takes no writes must not show only at the first checkpoint.
+        self._fs.pipe_file(probe := self._hidden_path(), b"")
+        self._fs.rm_file(probe)
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        local = Path(args.output_dir, f"checkpoint-{state.global_step}")
+        # This also waits until all ranks have written their files.
+        partial = _gather(self._hidden_path())[0]
+        names = _gather(_files_below(local))
+        if not any(names):
+            raise FileNotFoundError(errno.ENOENT, "torchfs: the trainer has saved no checkpoint", str(local))
+        # Ranks may or may not share a disk. Each file is stored by the first rank that has it.
+        own = sorted(names[args.process_index].difference(*names[: args.process_index]))
+        if own:
+            self._fs.put([str(local / name) for name in own], [f"{partial}/{name}" for name in own])
+            self._fs.sync()
+        _gather(None)
+        if args.process_index == 0:
+            self._publish(partial, state.global_step)
+            self._remove_outdated(state, args.save_total_limit)
+        _gather(None)
+
+    def download(self, args: Any, step: int | None = None) -> str | None:
+        """Copies the checkpoint of `step`, by default the latest, to `args.output_dir`. Call it on all ranks.
+
+        Returns its local path for `resume_from_checkpoint`, or None if the URL has no checkpoint yet.
+        """
+        refuse_urls(args)
+        steps = self._steps()
+        if step is not None and step not in steps:
+            raise FileNotFoundError(errno.ENOENT, f"torchfs: the stored steps are {steps}", self._path(step))
+        step = _gather(max(steps, default=None) if step is None else step)[0]
+        if step is None:
+            return None
+        if args.local_process_index == 0:
+            # `load_best_model_at_end` reads an earlier one.
+            best = _best_step(json.loads(self._fs.cat_file(f"{self._path(step)}/trainer_state.json")))
+            if args.load_best_model_at_end and best is not None and best != step and best in steps:
+                self._fetch(best, args.output_dir)
+            self._fetch(step, args.output_dir)
+        _gather(None)
+        return os.path.join(args.output_dir, f"checkpoint-{step}")
+
+    def _path(self, step: int) -> str:
+        return posixpath.join(self.url, f"checkpoint-{step}")
+
+    def _hidden_path(self) -> str:
+        return posixpath.join(self.url, _HIDDEN_PREFIX + uuid.uuid4().hex)
+
+    def _names(self) -> list[str]:
+        return [posixpath.basename(path) for path in self._fs.ls(self.url, detail=False)] if self._fs.exists(self.url) else []
+
+    def _steps(self) -> list[int]:
+        return sorted(int(match[1]) for match in map(_CHECKPOINT.fullmatch, self._names()) if match)
+
+    def _publish(self, partial: str, step: int) -> None:
+        if self._fs.exists(self._path(step)):
+            self._fs.mv(self._path(step), self._hidden_path())
+        self._fs.mv(partial, self._path(step))
+        self._fs.sync()
+
+    def _remove_outdated(self, state: Any, limit: int | None) -> None:
+        """The new checkpoint and the best one always stay."""
+        steps, kept = self._steps(), {state.global_step, _best_step(vars(state))}
+        surplus = max(len(steps) - limit, 0) if limit and limit > 0 else 0
+        outdated = [self._path(step) for step in steps if step not in kept][:surplus]
+        hidden = [posixpath.join(self.url, name) for name in self._names() if name.startswith(_HIDDEN_PREFIX)]
+        for path in outdated:
+            # An interrupted removal must not leave half a checkpoint.
+            hidden.append(self._hidden_path())
+            self._fs.mv(path, hidden[-1])
+        self._fs.rm(hidden, recursive=True)
+
+    def _fetch(self, step: int, output_dir: str) -> None:
+        """Replaces single files, because other machines may be doing the same on a shared disk."""
+        target = Path(output_dir, f"checkpoint-{step}")
+        os.makedirs(output_dir, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=_HIDDEN_PREFIX, dir=output_dir) as temporary:
+            self._fs.get(self._path(step) + "/", temporary, recursive=True)
+            names = _files_below(Path(temporary))
+            for name in _files_below(target) - names:
+                (target / name).unlink(missing_ok=True)
+            for name in names:
+                (target / name).parent.mkdir(parents=True, exist_ok=True)
+                os.replace(Path(temporary, name), target / name)
+
+
+def refuse_urls(args: Any) -> None:
+    """Raises ValueError for `TrainingArguments` with a URL that the trainer would take for a local path."""
+    if url := intended_url(args.output_dir):
+        remove_empty_directories(args.output_dir)
+        raise ValueError(
+            f"torchfs: transformers.Trainer takes output_dir={url!r} for a local path, and would save to ./torchfs:/. Set "
+            f"output_dir to a directory on a mount. Or set it to a local one, and add the callback "
+            f"torchfs.transformers.CheckpointCallback({url!r})"
+        )
+    if url := intended_url(getattr(args, "resume_from_checkpoint", None)):
+        raise ValueError(
+            f"torchfs: transformers.Trainer takes resume_from_checkpoint={url!r} for a local path. Pass a directory on a "
+            "mount, or the result of torchfs.transformers.CheckpointCallback(url).download(args)"
+        )
+    # TensorBoard uses fsspec.
+    refuse_mangled("logging_dir", getattr(args, "logging_dir", None))
+    refuse_mangled("TENSORBOARD_LOGGING_DIR", os.environ.get("TENSORBOARD_LOGGING_DIR"))
+
+
+def _best_step(state: dict[str, Any]) -> int | None:
+    match = _CHECKPOINT.fullmatch(os.path.basename(state.get("best_model_checkpoint") or ""))
+    return int(match[1]) if match else None
+
+
+def _files_below(directory: Path) -> set[str]:
+    return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
+
+
+def _gather(value: Any) -> list[Any]:
+    """The value of each rank. No rank returns before all have called."""
+    from accelerate.utils import gather_object
+
+    return gather_object([value])

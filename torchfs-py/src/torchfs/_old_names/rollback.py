@@ -1,0 +1,3 @@
+from torchfs._old_names import forward
+
+forward(globals())

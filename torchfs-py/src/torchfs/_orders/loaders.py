@@ -1,0 +1,325 @@
+"""`announce`: makes a data loader announce what it reads, after all that frameworks have done to it.
+
+Every iterator of a DataLoader gets its indices from the property `_index_sampler`. This module wraps that property, because
+frameworks build and start loaders where no callback can reach them. The loaders and their samplers are not changed.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from typing import Any, Callable, Generic, TypeVar
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from torchfs._orders.announcer import Announcer, Reading
+from torchfs._orders.named_plan import with_rank
+from torchfs._orders.samples import SampleFiles, whole
+from torchfs._orders.shards import ShardHook, announce_shards, is_stream
+from torchfs._samplers.ranks import ranks_clash
+from torchfs._samplers.rehearsal import layers_of
+from torchfs._samplers.standin import StandIn, own_attributes
+from torchfs.mount import PathLike
+from torchfs.notices import quietly, warn
+from torchfs.resumable import ResumableSampler
+
+_Loader = TypeVar("_Loader")
+_Value = TypeVar("_Value")
+
+
+def announce(
+    loader: _Loader,
+    *,
+    name: str | None = None,
+    epoch: int | None = None,
+    paths: Iterable[PathLike] | None = None,
+    mount: PathLike | None = None,
+) -> _Loader:
+    """Makes `loader` announce the order of each epoch to the mount of its files, and returns it. Its samples do not change.
+
+    This extends to all loaders of the same dataset, such as those that Accelerate or Fabric make from `loader`.
+
+    loader: a DataLoader, also a stateful or prepared one, or a WebLoader.
+    name: how `torchfs stats --epochs` calls the order. By default, the directory of the files.
+    epoch: the number of the first epoch. By default, that of `set_epoch`, or 0.
+    paths: the path of each sample, if the dataset does not tell them.
+    mount: a path on the mount. By default, it is found from the dataset.
+
+    Raises TypeError or ValueError for invalid arguments. If an order cannot be announced, there is a warning, and training
+    continues. Iteration raises RuntimeError if announcing would change the samples.
+    """
+    epoch = whole("epoch", epoch, 0)
+    if name is not None and not (isinstance(name, str) and name):
+        raise TypeError(f"name is a text, not {name!r}")
+    inner = torch_loader(loader)
+    if "_torchfs" in getattr(inner, "__dict__", ()) and all(each is None for each in (name, epoch, paths, mount)):
+        return loader
+    if is_stream(loader if inner is None else inner):
+        if paths is not None:
+            raise TypeError("paths= is for datasets with indices: an iterable dataset tells its shards itself")
+        hook = announce_shards(loader if inner is None else inner, with_rank(name or "shards"), mount)
+        hook.set_epoch(epoch or 0)
+        if inner is not None and (epoch is not None or not _streams.get(inner.dataset)):
+            _streams[inner.dataset] = _Stream(hook, epoch or 0)
+            install()
+        return loader
+    if inner is None:
+        raise TypeError(f"announce takes a DataLoader, not a {type(loader).__name__}")
+    files = SampleFiles(inner.dataset, paths, mount)
+    if files.lines and hasattr(inner.dataset, "__len__") and len(inner.dataset) != len(files.lines):
+        files.refuse(f"the dataset has {len(inner.dataset)} samples and {len(files.lines)} paths, so no order is announced")
+    request = Request(files, name or files.label, epoch)
+    # Pickled with the loader, it registers again in a spawned process.
+    inner._torchfs = _Registration(inner.dataset, request)
+    _announcers[_owner(inner)] = Announcer(request.label, epoch)
+    if inner is not loader and hasattr(loader, "iteration"):
+        _prepared[inner.dataset] = weakref.ref(loader)
+    if files.lines and getattr(inner, "_iterator", None) is not None:
+        inner._iterator._index_sampler = inner._index_sampler
+        if getattr(inner, "_initial_iter_for_state_dict", False):
+            warn("the loader has begun its first epoch, which is not announced: call announce before prepare and state_dict")
+    return loader
+
+
+@dataclass(frozen=True)
+class Request:
+    """How the loaders of a dataset are announced."""
+
+    files: SampleFiles
+    label: str
+    epoch: int | None = None
+
+
+@dataclass(frozen=True)
+class Role:
+    """What a framework knows about a loader that it starts."""
+
+    label: str
+    epoch: int
+    # How many batches it takes in an epoch, and how many of them it took before it was resumed.
+    batches: int | None = None
+    batches_done: int = 0
+
+
+class Training:
+    """The loaders of one trainer. They are announced while this object lives."""
+
+    def __init__(self, role_of: Callable[[Any], Role | None]) -> None:
+        self.role_of = role_of
+        self._announcers: dict[tuple[Any, ...], Announcer] = {}
+        _trainings.add(self)
+        install()
+
+    def announcer(self, label: str, files: SampleFiles) -> Announcer:
+        """Trainers rebuild their loaders and even their datasets, so these are recognised by their files."""
+        return self._announcers.setdefault((label, len(files.lines), *files.lines[:1], *files.lines[-1:]), Announcer(label))
+
+    def withdraw(self) -> None:
+        while self._announcers:
+            self._announcers.popitem()[1].withdraw()
+
+
+def register(dataset: Any, request: Request) -> None:
+    """Announces all loaders of `dataset` from now on."""
+    _requests[dataset] = request
+    install()
+
+
+def torch_loader(loader: Any) -> Any | None:
+    """The DataLoader that does the work for a loader of Accelerate, Fabric, XLA or webdataset."""
+    attributes = getattr(loader, "__dict__", {})
+    for name in ("base_dataloader", "_dataloader", "_loader"):
+        if name in attributes and (inner := torch_loader(attributes[name])) is not None:
+            return inner
+    if isinstance(attributes.get("pipeline"), list) and attributes["pipeline"]:
+        return torch_loader(attributes["pipeline"][0])
+    return loader if isinstance(loader, DataLoader) else None
+
+
+@cache
+def install() -> None:
+    plain = DataLoader._index_sampler.fget
+
+    def index_sampler(loader: Any) -> Any:
+        sampler = plain(loader)
+        known = _requests.get(loader.dataset) or _streams.get(loader.dataset)
+        wanted = known or _wrapper_in(sampler) is not None or _role_of(loader)
+        return _IndexSampler(loader, sampler) if wanted else sampler
+
+    DataLoader._index_sampler = property(index_sampler)
+
+
+class _IndexSampler(StandIn):
+    """The sampler of a loader, as its iterator sees it."""
+
+    _loader: Any = None
+    _iterators = 0
+
+    def __init__(self, loader: Any, sampler: Any) -> None:
+        # A loader with persistent workers holds its iterator. They end when the loader is dropped.
+        self._loader = weakref.ref(loader)
+        self._stands_for = sampler
+
+    def __len__(self) -> int:
+        return len(self._stands_for)
+
+    def __iter__(self) -> Iterator[Any]:
+        loader = self._loader()
+        self._iterators += 1
+        found = None
+        if loader is not None and not isinstance(loader.dataset, IterableDataset):
+            found = quietly(_prepare, loader, self._stands_for)
+        elif loader is not None and self._iterators != 2:
+            # A loader with workers asks twice for its first epoch.
+            quietly(_begin_stream, loader)
+        return found[0].iterate(self._stands_for, found[1]) if found else iter(self._stands_for)
+
+
+def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
+    """Who announces the pass that `loader` starts now, and how it is read."""
+    training, role = _role_of(loader) or (None, None)
+    wrapper, request = _wrapper_in(sampler), _requests.get(loader.dataset)
+    if wrapper is not None and (wrapper._announcer.gather or not wrapper._reading.files.named):
+        # It announces for several ranks.
+        return None
+    if wrapper is not None:
+        files, announcer = wrapper._reading.files, wrapper._announcer
+    elif training and role:
+        files = request.files if request else _files_of(loader.dataset, role)
+        announcer = training.announcer(role.label, files)
+    elif request:
+        files = request.files
+        announcer = _announcers.get(_owner(loader)) or Announcer(request.label, request.epoch)
+        _announcers[_owner(loader)] = announcer
+    else:
+        return None
+    if files.lines and not files.named and announcer.is_new and ranks_clash(sampler):
+        warn("the mount is too old to follow an order for each rank, so the ranks replace each other's: update it")
+    return announcer, _reading(loader, files, role)
+
+
+def _reading(loader: Any, files: SampleFiles, role: Role | None) -> Reading:
+    restart = partial(_restart, loader.generator, loader.num_workers, loader.persistent_workers)
+    prepared = _prepared.get(loader.dataset)
+    first_epoch = getattr(prepared and prepared(), "iteration", 0)
+    skipped = _skipped(loader)
+    reading = Reading(files, loader.num_workers, first_epoch=first_epoch, skipped=skipped, restart=restart, by_loader=True)
+    if role is None or role.batches is None:
+        return replace(reading, epoch=role.epoch if role else None)
+    drawn = role.batches + loader.num_workers * (loader.prefetch_factor or 0)
+    if isinstance(_owner(loader), ResumableSampler):
+        # It knows its epoch and yields only what remains. The trainer may have counted for another number of ranks.
+        return replace(reading, items=drawn, items_ahead=drawn)
+    return replace(reading, epoch=role.epoch, items=skipped + drawn - role.batches_done, items_ahead=drawn)
+
+
+def _restart(generator: Any, workers: int, persistent: bool, sampler: Any) -> Iterator[Any]:
+    """Uses the sampler and the generator as a loader does at the start of a later epoch."""
+    iterator = iter(sampler)
+    if persistent:
+        return iterator
+    if generator is not None and any(getattr(layer, "generator", None) is generator for layer in layers_of(sampler)):
+        # The seed of the workers.
+        torch.empty((), dtype=torch.int64).random_(generator=generator)
+    return iter(sampler) if workers else iterator
+
+
+def _skipped(loader: Any) -> int:
+    """How many batches a resumed StatefulDataLoader draws and discards, because its sampler has no state."""
+    state = getattr(loader, "next_iter_state", None) or {}
+    state = state.get("_snapshot", {}).get("_main_snapshot", state)
+    if state.get("_sampler_iter_state") is not None or state.get("_index_sampler_state") is not None:
+        return 0
+    return state.get("_sampler_iter_yielded", 0)
+
+
+@dataclass
+class _Stream:
+    """An iterable dataset. Its workers announce their shards themselves."""
+
+    hook: ShardHook
+    next_epoch: int = 0
+
+
+def _begin_stream(loader: Any) -> None:
+    """Tells the workers the number of the epoch, before they read."""
+    _, role = _role_of(loader) or (None, None)
+    stream = _streams.get(loader.dataset)
+    if stream is None and role:
+        stream = _streams[loader.dataset] = _Stream(announce_shards(loader, with_rank(role.label)))
+    if stream:
+        own = getattr(loader.dataset, "epoch", 0)
+        epoch = role.epoch if role else own if isinstance(own, int) and own > 0 else stream.next_epoch
+        stream.hook.set_epoch(epoch)
+        stream.next_epoch = epoch + 1
+
+
+def _files_of(dataset: Any, role: Role) -> SampleFiles:
+    """The files of a dataset that a trainer reads. It may be one without files."""
+    files = _files.get(dataset)
+    if files is None:
+        try:
+            files = SampleFiles(dataset)
+        except TypeError:
+            files = SampleFiles.none(
+                f"the {role.label} loader is not announced: give {type(dataset).__name__} an attribute `paths`, "
+                "a list with the path of each sample"
+            )
+        _files[dataset] = files
+    return files
+
+
+def _role_of(loader: Any) -> tuple[Training, Role] | None:
+    roles = ((training, quietly(training.role_of, loader)) for training in list(_trainings))
+    return next(((training, role) for training, role in roles if role), None)
+
+
+def _wrapper_in(sampler: Any) -> Any | None:
+    """The `ScheduledSampler` in `sampler`."""
+    wrappers = (each for each in layers_of(sampler) if isinstance(each, StandIn) and "_announcer" in own_attributes(each))
+    return next(wrappers, None)
+
+
+def _owner(loader: Any) -> Any:
+    """The object whose life an order shares. A loader that skips batches has the sampler of its original."""
+    sampler = layers_of(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)[-1]
+    return sampler if hasattr(sampler, "__weakref__") else loader
+
+
+class _Registration:
+    def __init__(self, dataset: Any, request: Request) -> None:
+        self._arguments = dataset, request
+        register(dataset, request)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Registration, self._arguments
+
+
+class _IdentityMap(Generic[_Value]):
+    """A WeakKeyDictionary for objects with any equality. Objects without weak references, such as lists, are kept."""
+
+    def __init__(self) -> None:
+        self._entries: dict[int, tuple[Any, _Value]] = {}
+
+    def get(self, key: Any) -> _Value | None:
+        entry = self._entries.get(id(key))
+        return None if entry is None else entry[1]
+
+    def __setitem__(self, key: Any, value: _Value) -> None:
+        number, entries = id(key), self._entries
+        try:
+            entries[number] = weakref.ref(key, lambda _: entries.pop(number, None)), value
+        except TypeError:
+            entries[number] = key, value
+
+
+_trainings: weakref.WeakSet[Training] = weakref.WeakSet()
+_announcers: _IdentityMap[Announcer] = _IdentityMap()
+# By dataset.
+_requests: _IdentityMap[Request] = _IdentityMap()
+_files: _IdentityMap[SampleFiles] = _IdentityMap()
+_streams: _IdentityMap[_Stream] = _IdentityMap()
+_prepared: _IdentityMap[Callable[[], Any]] = _IdentityMap()

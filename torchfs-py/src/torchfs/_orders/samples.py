@@ -1,0 +1,104 @@
+"""`SampleFiles`: the file of each sample of a dataset, and the mount that holds them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from operator import index
+from typing import Any
+
+from torchfs._client.urls import is_url
+from torchfs._datasets.record_orders import RecordLines, record_indexes
+from torchfs._orders.orders import follows_names
+from torchfs.agent_mount import AgentMount
+from torchfs.files import agent_of, first_path, name_files
+from torchfs.mount import Mount, PathLike, find_mount
+from torchfs.notices import warn
+from torchfs.plan import EpochPlan, plan_of
+
+
+class SampleFiles:
+    """`lines` has the line of each sample in an order. It is empty, after a warning, if no order can be announced.
+
+    Raises TypeError if the dataset does not tell its paths.
+    """
+
+    def __init__(self, dataset: Any, paths: Iterable[PathLike] | None = None, mount: PathLike | None = None) -> None:
+        if isinstance(paths, (str, bytes)):
+            raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
+        if dataset is None and paths is None:
+            raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
+        samples = dataset if paths is None else list(paths)
+        self.lines: Any = []
+        if record_indexes(samples):
+            self._find_records(samples)
+            return
+        self.mount = _mount(mount, samples)
+        self.lines = name_files(samples, self.mount) if self.mount else []
+        # Whether the mount follows an order for each loader.
+        self.named: bool = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
+        if self.mount and not self.lines:
+            warn("the dataset is empty, so no order is announced")
+        elif self.mount and not any(self.lines):
+            self.refuse(f"no sample is below {self.mount.point}, so no order is announced")
+
+    @classmethod
+    def none(cls, warning: str) -> SampleFiles:
+        files = cls.__new__(cls)
+        files.mount, files.named = None, False
+        files.refuse(warning)
+        return files
+
+    @property
+    def label(self) -> str:
+        """The directory that holds the files, as a name for their orders."""
+        paths = self.lines.files if isinstance(self.lines, RecordLines) else self.lines
+        plain = [line for line in paths if line and line[0] != '"'] or [""]
+        return os.path.dirname(os.path.commonprefix(plain)) or "loader"
+
+    @property
+    def plan(self) -> EpochPlan:
+        assert self.mount is not None
+        return plan_of(self.mount)
+
+    def refuse(self, warning: str) -> None:
+        self.lines = []
+        warn(warning)
+
+    def _find_records(self, dataset: Any) -> None:
+        self.mount, self.named = None, False
+        remote = [each for each in record_indexes(dataset) if each.files and all(map(is_url, each.files))]
+        if not len(dataset):
+            warn("the dataset is empty, so no order is announced")
+        elif not remote:
+            warn("records are prefetched only from files with torchfs:// URLs, so no order is announced")
+        else:
+            agent = remote[0]._agent
+            self.mount, self.named, self.lines = AgentMount(agent), True, RecordLines(dataset, agent)
+            if self.lines.is_partial:
+                warn("the dataset mixes records with other samples, and only the records of one cluster are announced")
+
+
+def whole(name: str, number: Any, least: int) -> int | None:
+    """Checks an optional integer argument."""
+    if number is None:
+        return None
+    try:
+        checked = index(number)
+    except TypeError:
+        raise TypeError(f"{name} is a whole number, not {number!r}") from None
+    if checked < least:
+        raise ValueError(f"{name} is at least {least}, not {checked}")
+    return checked
+
+
+def _mount(given: PathLike | None, samples: Any) -> Mount | None:
+    path = first_path(samples) if given is None else given
+    if path is None:
+        warn("the dataset is empty, so no order is announced")
+        return None
+    agent = agent_of(samples) if is_url(path) else None
+    found = find_mount(path) if agent is None else AgentMount(agent)
+    if found is None:
+        warn(f"{os.fspath(path)} is {'no' if given is not None else 'not on a'} TorchFS mount, so no order is announced")
+    return given if found and isinstance(given, Mount) else found

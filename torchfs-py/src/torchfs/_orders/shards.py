@@ -1,0 +1,100 @@
+"""`announce_shards`: makes the webdataset pipelines and streaming `datasets` of a loader announce their shards.
+
+Their order is not computed here. Each worker announces what the library has decided, after its shuffles and splits.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from torchfs._orders.orders import require_names
+from torchfs._orders.shard_reader import NotAnnounced, ShardReader, mount_of
+from torchfs.mount import Mount, PathLike
+from torchfs.notices import warn
+
+
+class ShardHook:
+    """The announcing datasets of one loader."""
+
+    def __init__(self, readers: list[ShardReader]) -> None:
+        self.readers = readers
+
+    def set_epoch(self, epoch: int) -> None:
+        """Sets the number under which the next orders are announced. The epoch of the datasets stays as it is."""
+        for reader in self.readers:
+            reader.set_epoch(epoch)
+
+
+def is_stream(source: Any) -> bool:
+    """Whether `source` is an iterable dataset, a loader of one, or a WebLoader of one."""
+    if _is_pipeline(source) and isinstance(source.pipeline[0], DataLoader):
+        return is_stream(source.pipeline[0])
+    return isinstance(source.dataset if isinstance(source, DataLoader) else source, IterableDataset)
+
+
+def announce_shards(source: Any, label: str, mount: PathLike | None = None) -> ShardHook:
+    """Changes the datasets in `source`, so that workers which start later announce their shards. A second call adds nothing.
+
+    `mount` is found from the shards by default. Each dataset that cannot be announced causes a warning.
+    """
+
+    def new_reader(paths: Iterable[str]) -> ShardReader:
+        found = mount_of(paths if mount is None else [os.fspath(mount)])
+        found = mount if isinstance(mount, Mount) else found
+        require_names(found)
+        return ShardReader(found, label)
+
+    datasets = list(_sharded_datasets(source))
+    if not datasets:
+        kind = type(source.dataset if isinstance(source, DataLoader) else source).__name__
+        warn(f"no order is announced: {kind} is iterable, and contains neither a webdataset nor a streaming dataset")
+    readers = []
+    for dataset, attach in datasets:
+        try:
+            readers += attach(dataset, new_reader)
+        except (NotAnnounced, OSError) as reason:
+            warn(f"no order is announced: {reason}")
+    for reader in readers:
+        reader.label = label
+    return ShardHook(readers)
+
+
+def _sharded_datasets(source: Any, outer: tuple[Any, ...] = ()) -> Iterator[tuple[Any, Callable[..., list[ShardReader]]]]:
+    """The datasets that read shards, also inside of wrappers and mixtures, each with the function for its library."""
+    if any(source is each for each in outer):
+        return
+    outer = (*outer, source)
+    if isinstance(source, DataLoader):
+        yield from _sharded_datasets(source.dataset, outer)
+    elif _derives_from(source, "datasets.iterable_dataset.IterableDataset"):
+        from torchfs._orders import datasets_shards
+
+        yield source, datasets_shards.attach
+    elif _is_pipeline(source):
+        from torchfs._orders import webdataset_shards
+
+        # The first stage of a WebLoader or a mixture is another dataset.
+        yield from list(_sharded_datasets(source.pipeline[0], outer)) or [(source, webdataset_shards.attach)]
+    elif isinstance(source, IterableDataset):
+        for part in _parts(source):
+            yield from _sharded_datasets(part, outer)
+
+
+def _parts(wrapper: Any) -> Iterator[Any]:
+    """The iterable datasets and loaders among the attributes of `wrapper`, also in lists and dictionaries."""
+    for value in vars(wrapper).values():
+        members = value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else [value]
+        yield from (each for each in members if isinstance(each, (IterableDataset, DataLoader)))
+
+
+def _is_pipeline(source: Any) -> bool:
+    return _derives_from(source, "webdataset.pipeline.DataPipeline")
+
+
+def _derives_from(source: Any, name: str) -> bool:
+    """isinstance without importing the library."""
+    return any(f"{kind.__module__}.{kind.__name__}" == name for kind in type(source).__mro__)

@@ -1,0 +1,5 @@
+"""Files by URL: the open files and the batches of the fsspec file system.
+
+Its modules in `torchfs` itself: `checkpoint`, `filesystem`.
+It may import: `_client`.
+"""
