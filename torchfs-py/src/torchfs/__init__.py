@@ -23,7 +23,7 @@ __path__.extend(_old_names.__path__)
 
 if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
-    from torchfs._orders.loaders import announce
+    from torchfs._orders.loaders import announce as announce
     from torchfs.resumable import ResumableSampler
     from torchfs.sampler import ScheduledSampler
 
