@@ -37,6 +37,14 @@ def private_agent(cluster, cache_size="256MiB"):
             shutil.rmtree(folder, ignore_errors=True)
 
 
+def process_namespace():
+    """The start of a command that sees no other process. `agent status` and `agent stop --all` reach all that they see."""
+    words = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*words, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("no process namespaces")
+    return words
+
+
 def pid_of(agent):
     return agent.stats()["agent"]["pid"]
 

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from agents import end, has_ended, pid_of, private_agent
+from agents import end, has_ended, pid_of, private_agent, process_namespace
 from cluster import BINARY
 
 from torchfs._client.agent import agent_for
@@ -138,8 +138,6 @@ assert json.loads(run("-1", "status", "--json")) == []
 
 
 def test_status_and_stop_all_find_the_agents_of_all_directories(own):
-    container = ["unshare", "--pid", "--fork", "--mount-proc"]
-    if not shutil.which("unshare") or subprocess.run([*container, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("no process namespaces")
-    done = subprocess.run([*container, sys.executable, "-c", ALL_AGENTS, BINARY], capture_output=True, text=True, timeout=300)
+    words = [*process_namespace(), sys.executable, "-c", ALL_AGENTS, BINARY]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr

@@ -7,7 +7,7 @@ import sys
 import uuid
 
 import pytest
-from agents import private_agent
+from agents import private_agent, process_namespace
 from cluster import BINARY
 from urls import TESTS
 
@@ -220,7 +220,8 @@ while not error_of(os.statvfs, {str(point)!r}):
 
 def test_a_loss_fails_later_jobs_and_shows_in_the_status_until_it_is_dropped(job):
     def command(*arguments):
-        return subprocess.run([BINARY, *arguments], capture_output=True, text=True, timeout=120, check=True).stdout
+        words = [*(process_namespace() if "status" in arguments else []), BINARY, *arguments]
+        return subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stdout
 
     # The error is handled, but the files are still missing.
     done = job("lose('data')\nprint(error_of(write, '_SUCCESS'))")
@@ -228,7 +229,7 @@ def test_a_loss_fails_later_jobs_and_shows_in_the_status_until_it_is_dropped(job
     with pytest.raises(OSError, match="torchfs recover"):
         job.agent.sync()
     cache = os.environ["TORCHFS_CACHE_DIR"]
-    (own,) = [each for each in json.loads(command("agent", "status", "--json")) if each["cache_dir"].startswith(cache)]
+    (own,) = json.loads(command("agent", "status", "--json"))
     command("agent", "stop")
     assert f"torchfs recover --cache-dir {cache}" in command("agent", "status")
     command("recover", "drop", *own["write_back"]["unsettled"])

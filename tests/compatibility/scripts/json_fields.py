@@ -116,7 +116,10 @@ def observe_sources(cluster: Cluster, observer: Observer) -> None:
 def observe_agent(cluster: Cluster, observer: Observer) -> None:
     try:
         observer.command("agent start", "--cache-dir", cluster.directory / "agent-cache")
-        observer.command("agent status")
+        # The command asks each agent that it sees, which disturbs other tests. Only root may hide their processes.
+        alone = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
+        may_hide = subprocess.run([*alone, "true"], capture_output=True).returncode == 0
+        observer.observe("agent status", lambda: cluster.json("agent", "status", wrapper=alone if may_hide else []))
     finally:
         cluster.run("agent", "stop")
 

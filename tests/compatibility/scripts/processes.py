@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -83,16 +83,16 @@ class Cluster:
         for name in names:
             self.processes.pop(name).wait()
 
-    def run(self, *args: object, check: bool = True) -> str:
-        words = [self.program, *map(str, args)]
+    def run(self, *args: object, check: bool = True, wrapper: Sequence[str] = ()) -> str:
+        words = [*wrapper, self.program, *map(str, args)]
         done = subprocess.run(words, env=self.env, capture_output=True, text=True, errors="replace", timeout=DEADLINE_SECONDS)
         if check and done.returncode != 0:
             raise SystemExit(f"{words} failed: {done.stderr}")
         return done.stdout
 
-    def json(self, *args: object) -> list[Any]:
+    def json(self, *args: object, wrapper: Sequence[str] = ()) -> list[Any]:
         """The values that a command prints with `--json`, whatever its exit code."""
-        return json_values(self.run(*args, "--json", check=False))
+        return json_values(self.run(*args, "--json", check=False, wrapper=wrapper))
 
 
 def json_values(text: str) -> list[Any]:
