@@ -41,12 +41,14 @@ def test_tensorboard_needs_few_commits_and_its_close_stores_all(fs, agent, nodes
     with SummaryWriter(f"torchfs://{top}") as writer:
         for step in range(500):
             writer.add_scalar("loss", step / 2, step)
-    assert commits() - before < 15 + 2 * (time.monotonic() - began)
+    # The agent stores gathered bytes every second.
+    seconds = time.monotonic() - began
+    assert commits() - before < 15 + 2 * seconds
     nodes.run("get", "-r", top, tmp_path / "logs")
     scalars = EventAccumulator(str(tmp_path / "logs")).Reload().Scalars("loss")
     assert [(each.step, each.value) for each in scalars] == [(step, step / 2) for step in range(500)]
     [events] = json.loads(nodes.run("stat", "--json", *fs.ls(top, detail=False)))
-    assert len(events["stripes"]) < 30
+    assert len(events["stripes"]) < 30 + seconds
 
 
 @pytest.mark.parametrize("size", [

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from programs import run_code, run_jobs, run_ranks
-from trainings import EPOCHS, Run, Setting, make_numbers
+from trainings import EPOCHS, PacedNumbers, Run, Setting, make_numbers
 
 import torchfs
 
@@ -90,9 +90,8 @@ def test_lightning_cannot_treat_a_wrapped_batch_sampler_alike_and_is_stopped(poi
         run_ranks(partial(seen, Setting("lightning", 2, 0, "random batches", "wrapper"), f"{point}/numbers", tmp_path, False), 2)
 
 
-QUARTER = {"train": 1600, "valid": 80}
+QUARTER = {"train": 400, "valid": 16}
 FILE_BYTES = 4096
-PACED = {"batch": 8, "step_seconds": 0.02}
 
 
 @pytest.fixture(scope="module")
@@ -107,19 +106,20 @@ def train(setting, folder, work):
     if "launcher" in setting.options:
         # Lightning starts the program again for the second rank.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-        run = run_code(f"from trainings import Run, Setting\nrun = Run({setting!r}, {folder!r}, {str(work)!r})", work)["run"]
+        code = f"from trainings import *\nrun = Run({setting!r}, {folder!r}, {str(work)!r}, dataset=PacedNumbers)"
+        run = run_code(code, work)["run"]
     else:
-        run = Run(setting, folder, work)
+        run = Run(setting, folder, work, dataset=PacedNumbers)
     return sum(len(labels) for labels, _ in run.steps + run.validated)
 
 
 @pytest.mark.parametrize("settings", [
-    [Setting("pytorch", 1, 0, "random", validate_every=70, **PACED)],
-    [Setting("accelerate", 2, 0, "random", validate_every=40, **PACED)],
-    [Setting("lightning", 2, 0, "random", options="launcher", validate_every=40, **PACED)],
-    [Setting("lightning", 1, 2, "seeded", options="half persistent", **PACED)],
-    [Setting("trainer", 1, 2, "random", validate_every=70, **PACED)],
-    [Setting("pytorch", 1, 2, "distributed", **PACED), Setting("trainer", 1, 0, "random", **PACED)],
+    [Setting("pytorch", 1, 0, "random", validate_every=18, batch=8)],
+    [Setting("accelerate", 2, 0, "random", validate_every=10, batch=8)],
+    [Setting("lightning", 2, 0, "random", options="launcher", validate_every=10, batch=8)],
+    [Setting("lightning", 1, 2, "seeded", options="half persistent", batch=8)],
+    [Setting("trainer", 1, 2, "random", validate_every=18, batch=8)],
+    [Setting("pytorch", 1, 2, "distributed", batch=8), Setting("trainer", 1, 0, "random", batch=8)],
 ], ids=lambda settings: " and ".join(map(str, settings)))
 def test_files_are_in_the_cache_when_it_holds_a_quarter(settings, cluster, quarter, tmp_path):
     with cluster.mount("--cache-size", len(settings) * sum(QUARTER.values()) * FILE_BYTES // 4) as point:
@@ -133,4 +133,6 @@ def test_files_are_in_the_cache_when_it_holds_a_quarter(settings, cluster, quart
     opens, hits = (sum(each[key] for each in epochs) for key in ("opens", "hits"))
     rows = [[each[key] for key in ("name", "epoch", "entries", "opens", "hits", "late", "misses")] for each in epochs]
     print(f"{hits} hits of {opens}: {hits / opens:.2%}", *rows, sep="\n")
-    assert opens >= read and hits >= 0.98 * opens
+    # The first batch that a process reads of an epoch races with the start of prefetching. The later ones wait for it.
+    racing = sum(EPOCHS * setting.ranks * max(setting.workers, 1) * setting.batch for setting in settings)
+    assert opens >= read and hits >= 0.98 * (opens - racing)

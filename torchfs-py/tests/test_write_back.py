@@ -111,8 +111,11 @@ def test_sync_of_a_directory_on_a_mount(cluster, agent):
     cluster.run("mkdir", "/synced")
     cluster.run("policy", "set", "/synced", "--write-back")
     with cluster.mount() as point:
-        for number in range(20):
-            with open(f"{point}/synced/{number}", "w") as file:
+        deadline = time.monotonic() + 60
+        # The mount needs its lease first.
+        while not torchfs.stats(point)["write_back"]["queued_changes"]:
+            assert time.monotonic() < deadline
+            with open(f"{point}/synced/{time.monotonic_ns()}", "w") as file:
                 file.write("content")
         torchfs.sync(f"{point}/synced")
         after = torchfs.stats(point)["write_back"]

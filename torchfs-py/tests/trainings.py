@@ -1,7 +1,6 @@
 """One small training in each framework, with or without TorchFS. Each runs in a process of `programs.run_ranks`."""
 
 import os
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -37,8 +36,6 @@ class Setting:
     batch: int = 4
     # Validation runs after this many steps. 0 means never.
     validate_every: int = 0
-    # The time that a step computes. It then lasts until the mount has what it began to fetch.
-    step_seconds: float = 0
 
     def __str__(self):
         return f"{self.framework}, {self.ranks} ranks, {self.workers} workers, {self.sampler}, {self.how}, {self.options}"
@@ -56,6 +53,14 @@ class Numbers:
     def __getitem__(self, index):
         with open(self.paths[index], "rb", buffering=0) as file:
             return {"labels": torch.tensor([int(file.read().split()[0]), torch.randint(1000, ())])}
+
+
+class PacedNumbers(Numbers):
+    """Reads each batch only after the mount has what it began to fetch, also in workers that read ahead."""
+
+    def __getitems__(self, indices):
+        wait_for_fetches(torchfs.find_mount(self.paths[0]))
+        return [self[index] for index in indices]
 
 
 def make_numbers(folder, counts, size=10):
@@ -85,9 +90,6 @@ class Run:
             orders = torchfs.find_mount(self.folder).announced()["epochs"]
             self.orders = [each for each in orders if f"(pid {os.getpid()}" in (each.get("name") or "")]
         (self.steps if training else self.validated).append((labels.tolist(), torch.rand(1).item()))
-        if self.setting.step_seconds:
-            time.sleep(self.setting.step_seconds)
-            wait_for_fetches(torchfs.find_mount(self.data.paths[0]))
 
     def sampler(self):
         kind, count = self.setting.sampler.split()[0], len(self.data)
