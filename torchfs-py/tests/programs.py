@@ -1,5 +1,6 @@
 """Runs training programs in forked processes, because importing the frameworks again takes many seconds each time."""
 
+import gc
 import multiprocessing
 import os
 import re
@@ -60,6 +61,8 @@ def run_jobs(jobs):
 
 def _rank(program, rank, ranks, port, sender):
     os.setpgid(0, 0)
+    # Each collection would visit the objects of all libraries, and copy their pages.
+    gc.freeze()
     torch.set_num_threads(1)
     os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1", ACCELERATE_USE_CPU="true")
     os.environ.pop("LOCAL_WORLD_SIZE", None)

@@ -271,7 +271,7 @@ def test_file_systems_and_open_files_work_in_other_processes(method, fs, top):
 
 
 def test_an_instance_keeps_its_cluster_and_serves_threads(agent, top, monkeypatch):
-    named = fsspec.filesystem("torchfs", meta=os.environ["TORCHFS_META"].split(","))
+    named = fsspec.filesystem("torchfs", meta=[os.environ["TORCHFS_META"]] * 2)
     monkeypatch.delenv("TORCHFS_META")
     fs = pickle.loads(pickle.dumps(named))
 

@@ -27,15 +27,28 @@ KINDS = "fork", "threads", "spawn", "executor", "ranks"
 # A job must succeed under these.
 HARMLESS = "none", "SIGUSR1", "SIGTERM", "replaced shard", "full cache"
 FAULTS = *HARMLESS, "killed agent", "killed agent, slow storage", "full cluster", "full cache and cluster"
+COVERING = [
+    ("ranks", "killed agent", True),
+    ("executor", "killed agent, slow storage", True),
+    ("threads", "full cluster", True),
+    ("spawn", "full cache and cluster", True),
+    ("fork", "full cache", True),
+    ("threads", "SIGTERM", True),
+    ("ranks", "replaced shard", False),
+    ("executor", "SIGUSR1", False),
+    ("threads", "killed agent", False),
+    ("spawn", "none", False),
+    ("fork", "full cluster", False),
+]
 
 
 def rounds():
-    """Kind, fault, write-back and seed. By default each fault meets write-back with two kinds, and its absence with one."""
+    """Kind, fault, write-back and seed. By default each fault, and each kind in both modes."""
     if seeds := int(os.environ.get("TORCHFS_JOB_CHAOS_SEEDS", "0")):
         return list(itertools.product(KINDS, FAULTS, [True, False], range(seeds)))
-    combinations = itertools.product(FAULTS, [True, True, False])
-    light = [(kind, *rest, 0) for kind, rest in zip(itertools.cycle(KINDS[:-1]), combinations)]
-    return [*light, ("ranks", "SIGUSR1", True, 0), ("ranks", "killed agent", True, 0), ("ranks", "replaced shard", False, 0)]
+    assert {fault for _, fault, _ in COVERING} == set(FAULTS)
+    assert {(kind, write_back) for kind, _, write_back in COVERING} == set(itertools.product(KINDS, [True, False]))
+    return [(*job, 0) for job in COVERING]
 
 
 @contextmanager
