@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cluster import BINARY
 
-from torchfs._agent import agent_for
+from torchfs._client.agent import agent_for
 
 
 @contextmanager
@@ -35,6 +35,14 @@ def private_agent(cluster, cache_size="256MiB"):
             # `--all` would also stop the agents of other tests.
             subprocess.run([BINARY, "agent", "stop"], env=environment, capture_output=True, timeout=120, check=True)
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def process_namespace():
+    """The start of a command that sees no other process. `agent status` and `agent stop --all` reach all that they see."""
+    words = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*words, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("no process namespaces")
+    return words
 
 
 def pid_of(agent):
