@@ -1,17 +1,61 @@
 //! Mounts that hold a lease answer from memory. They send no metadata requests and never return old data, whatever
 //! happens to metadata nodes and other mounts.
 
+use crate::commands::CliFixture;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use torchfs_tests::{Mount, fuse_or_skip, mounted_or_skip, small_mounted_or_skip, wait_until, write_small_files};
+use torchfs_core::layout::Profile;
+use torchfs_local::LocalCluster;
+use torchfs_meta::MetaSettings;
+use torchfs_tests::{
+    Mount, fuse_or_skip, mounted_or_skip, mounts_below, run, small_mounted_or_skip, wait_until, write_small_files,
+};
 
 /// Longer than the kernel keeps names and attributes.
 const KERNEL_FORGETS: Duration = Duration::from_millis(1100);
 
-fn stats(mount: &Mount) -> serde_json::Value {
-    let text = fs::read_to_string(mount.join(".torchfs/stats")).expect("every mount has it");
+/// A small cluster with leases of minutes, so that a busy machine costs no mount its lease.
+pub struct LongLeaseCluster(pub CliFixture);
+
+impl LongLeaseCluster {
+    pub fn start_or_skip() -> Option<LongLeaseCluster> {
+        let settings = MetaSettings { lease: Duration::from_secs(300), ..MetaSettings::default() };
+        let builder = LocalCluster::builder().metas(1).stores(3).profile(Profile::new(2, 1).expect("a profile"));
+        fuse_or_skip().then(|| LongLeaseCluster(CliFixture::start_with(builder.meta_settings(settings))))
+    }
+
+    /// Mounts the cluster until it is dropped. Returns the mountpoint when the mount has a lease.
+    pub fn mount(&self, name: &str, options: &str) -> PathBuf {
+        let (point, cache) = (self.0.path(name), self.0.path(&format!("{name}-cache")));
+        fs::create_dir(&point).expect("a mountpoint");
+        run(self.0.command(["mount", "--background", "-o", options, "--cache-dir"]).arg(cache).arg(&point)).ok();
+        let mut number = 0;
+        wait_until("the mount answers from memory", || {
+            number += 1;
+            // The listing shows that no such name exists, and the kernel has not asked for this one yet.
+            assert!(fs::read_dir(&point).expect("lists").all(|entry| entry.is_ok()));
+            assert!(!point.join(format!("absent-{number}")).exists());
+            stats(&point)["metadata_remembered"] != 0
+        });
+        point
+    }
+}
+
+impl Drop for LongLeaseCluster {
+    fn drop(&mut self) {
+        for point in mounts_below(self.0.directory.path()) {
+            if run(self.0.command(["umount"]).arg(&point)).code != Some(0) {
+                let _ = Command::new("umount").arg("-fl").arg(&point).stderr(Stdio::null()).status();
+            }
+        }
+    }
+}
+
+fn stats(point: &Path) -> serde_json::Value {
+    let text = fs::read_to_string(point.join(".torchfs/stats")).expect("every mount has it");
     serde_json::from_str(&text).expect("JSON")
 }
 
@@ -34,26 +78,23 @@ fn walk(dir: &Path) -> usize {
 #[expect(clippy::disallowed_methods, reason = "a thread of the test's own, no runtime's")]
 #[ignore = "long tier"]
 fn a_second_walk_over_everything_asks_metadata_nothing() {
-    let Some((cluster, mount)) = small_mounted_or_skip() else { return };
-    let source = cluster.dir().join("source");
+    let Some(cluster) = LongLeaseCluster::start_or_skip() else { return };
+    let source = cluster.0.path("source");
     write_small_files(&source, 6, 50, 5000);
-    cluster.torchfs(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
+    cluster.0.run(["put", "-r", source.to_str().expect("UTF-8"), "/data"]).ok();
+    let mount = cluster.mount("mnt", "rw");
     assert_eq!(walk(&mount.join("data")), 300);
     let counts = || {
         let stats = stats(&mount);
         let count = |value: &serde_json::Value| value.as_u64().expect("a number");
         (count(&stats["requests"]["metadata_reads"]["requests"]), count(&stats["metadata_remembered"]))
     };
-    // On a busy machine a lease may expire for a moment. Then another walk succeeds.
-    wait_until("a walk asks nothing", || {
-        std::thread::sleep(KERNEL_FORGETS);
-        let before = counts();
-        assert_eq!(walk(&mount.join("data")), 300);
-        let after = counts();
-        println!("{} requests, {} answers from memory", after.0 - before.0, after.1 - before.1);
-        after.0 == before.0 && after.1 - before.1 >= 300
-    });
-    mount.unmount();
+    std::thread::sleep(KERNEL_FORGETS);
+    let before = counts();
+    assert_eq!(walk(&mount.join("data")), 300);
+    let after = counts();
+    assert_eq!(after.0, before.0, "metadata is asked");
+    assert!(after.1 - before.1 >= 300, "{} answers from memory", after.1 - before.1);
 }
 
 /// One mount writes numbers, and the other reads them. An open returns the last closed number or a later one.
@@ -118,7 +159,7 @@ fn an_open_sees_what_was_closed_elsewhere_while_leaders_are_killed_and_hang() {
         moves_on();
         stop.store(true, Ordering::Relaxed);
     });
-    let remembered = stats(&two)["metadata_remembered"].as_u64().expect("a number");
+    let remembered = two.stats()["metadata_remembered"].as_u64().expect("a number");
     println!("{} reads, {remembered} answers from memory", read.load(Ordering::Relaxed));
     assert!(remembered > 50, "{remembered}");
     one.unmount();
@@ -128,9 +169,6 @@ fn an_open_sees_what_was_closed_elsewhere_while_leaders_are_killed_and_hang() {
 #[test]
 #[ignore = "long tier"]
 fn a_mount_that_hangs_holds_others_up_once() {
-    if !fuse_or_skip() {
-        return;
-    }
     let Some((cluster, one)) = small_mounted_or_skip() else { return };
     let two = Mount::start(&cluster, "two");
     fs::create_dir(one.join("before")).expect("mkdir");

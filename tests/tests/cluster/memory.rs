@@ -4,16 +4,19 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
-use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, wait_until, write_file};
+use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, fuse_or_skip, wait_until, write_file};
 
-/// Maximum memory of a mount.
+/// More than a mount may take.
 const FILE_BYTES: usize = 256 << 20;
 
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Stripes in transit, 24 MiB of readahead, and a margin. A mount takes 55 to 110 MiB, the more the busier the
-/// machine.
-const RESIDENT_BYTES_MAX: u64 = 128 << 20;
+/// The budgets of a writer, which a busy machine fills all at once: 64 MiB of uploads with 32 MiB of parity, a stripe
+/// of 16 MiB that is being filled, and 32 MiB on their way to the cache. The idle mount has another 16 MiB.
+const WRITING_BYTES_MAX: u64 = 160 << 20;
+
+/// 24 MiB of readahead, bytes that the program waits for, 32 MiB on their way to the cache, and a margin.
+const READING_BYTES_MAX: u64 = 128 << 20;
 
 #[test]
 #[ignore = "long tier"]
@@ -21,7 +24,7 @@ fn a_mount_gives_memory_back_that_large_files_took() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(ClusterOptions { metas: 1, ..ClusterOptions::default() });
     let pieces: Vec<Vec<u8>> = {
         let mut noise = Noise::new(3);
         (0..3).map(|_| noise.bytes(PIECE_BYTES)).collect()
@@ -32,7 +35,7 @@ fn a_mount_gives_memory_back_that_large_files_took() {
         file.write_all(&pieces[number % pieces.len()]).expect("writes");
     }
     drop(file);
-    assert_small("writing", &written);
+    assert_small("writing", &written, WRITING_BYTES_MAX);
 
     let read = Mount::start_with(&cluster, "read", &["-o", "read_buffers=24M"]);
     let mut file = fs::File::open(read.join("large")).expect("opens");
@@ -42,13 +45,14 @@ fn a_mount_gives_memory_back_that_large_files_took() {
         assert!(piece == pieces[number % pieces.len()], "piece {number} is another one");
     }
     drop(file);
-    assert_small("reading", &read);
+    assert_small("reading", &read, READING_BYTES_MAX);
 }
 
 #[track_caller]
-fn assert_small(what: &str, mount: &Mount) {
+fn assert_small(what: &str, mount: &Mount, bytes_max: u64) {
     let most = mount.resident_bytes_peak();
-    assert!(most <= RESIDENT_BYTES_MAX, "{what} {FILE_BYTES} bytes took {most} bytes of memory");
+    println!("{what} took {} MiB", most >> 20);
+    assert!(most <= bytes_max, "{what} {FILE_BYTES} bytes took {most} bytes of memory");
 }
 
 const SHARDS: usize = 300;
@@ -60,7 +64,7 @@ fn open_shards_leave_descriptors_for_a_checkpoint_and_stay_cached() {
     if !fuse_or_skip() {
         return;
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_small();
     let (source, content) = (cluster.dir().join("source"), Noise::new(1).bytes(SHARD_BYTES + SHARDS));
     fs::create_dir(&source).expect("a directory");
     (0..SHARDS).for_each(|shard| write_file(&source.join(shard.to_string()), &content[shard..][..SHARD_BYTES]));

@@ -9,23 +9,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use torchfs_tests::{
-    Cluster, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, mounts_below, run, wait_until, write_file,
+    Cluster, Mount, Noise, exit, fuse_or_skip, mounts_below, run, small_mounted_or_skip, wait_until, write_file,
     write_small_files,
 };
 
-const METAS: usize = 3;
-const STORES: usize = 6;
-
-/// Longer than a signal takes to end a program that waits: two seconds, and more on a busy machine.
-const SIGNAL_DEADLINE: Duration = Duration::from_secs(6);
-
-fn kill_metas(cluster: &mut Cluster) {
-    (0..METAS).for_each(|meta| cluster.kill_meta(meta));
-}
-
-/// Kills all storage nodes, because each shard of a small file is a whole copy.
+/// Kills all storage nodes of a small cluster, because each shard of a small file is a whole copy.
 fn kill_stores(cluster: &mut Cluster) {
-    (0..STORES).for_each(|store| cluster.kill_store(store));
+    (0..3).for_each(|store| cluster.kill_store(store));
 }
 
 /// Returns what the operations of a mount wait for, if any.
@@ -47,13 +37,11 @@ fn start(script: &str, mount: &Mount) -> Child {
     shell.spawn().expect("starts")
 }
 
-/// Sends a signal, and returns how long the program took to end.
-fn time_to_end(mut program: Child, signal: rustix::process::Signal) -> Duration {
-    let sent = Instant::now();
+/// Sends a signal, and waits until it has ended the program.
+fn end_by_signal(mut program: Child, signal: rustix::process::Signal) {
     rustix::process::kill_process(rustix::process::Pid::from_child(&program), signal).expect("it runs");
     wait_until("the program ends", || program.try_wait().expect("it can be asked").is_some());
     assert_eq!(program.wait().expect("it has ended").signal(), Some(signal.as_raw()));
-    sent.elapsed()
 }
 
 #[test]
@@ -99,7 +87,7 @@ fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() 
             wait_until("nothing waits", || waits_for(&mount).is_none());
         };
         go_on();
-        kill_metas(&mut cluster);
+        (0..3).for_each(|meta| cluster.kill_meta(meta));
         wait_for_outage(&mount, "metadata");
         let text = cluster.torchfs(["stats", mount.path().to_str().expect("UTF-8")]).ok();
         assert!(text.contains("WAITING for metadata"), "{text}");
@@ -124,40 +112,67 @@ fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() 
 #[ignore = "long tier"]
 fn signals_end_programs_that_wait_and_what_they_wrote_is_stored_later() {
     use rustix::process::Signal;
-    let Some((mut cluster, mount)) = mounted_or_skip() else { return };
+    /// So many that a second for each would exceed the deadline of a wait.
+    const FILES: usize = 100;
+    let Some((mut cluster, mount)) = small_mounted_or_skip() else { return };
     write_file(&cluster.dir().join("f"), &Noise::new(1).bytes(300_000));
     put(&cluster, &cluster.dir().join("f"), "/f");
     kill_stores(&mut cluster);
     for signal in [Signal::INT, Signal::KILL] {
         let reader = start("exec cat f", &mount);
         wait_for_outage(&mount, "storage nodes");
-        let took = time_to_end(reader, signal);
-        assert!(took < SIGNAL_DEADLINE, "{signal:?} took {took:?}");
+        end_by_signal(reader, signal);
         wait_until("nothing waits", || waits_for(&mount).is_none());
     }
     // Its files are closed one after the other while it exits, when it no longer handles signals.
-    let script = "exec python3 -c \"
+    let script = format!(
+        "exec python3 -c \"
 import os
-for number in range(20):
-    file = os.open(f'w{number}', os.O_WRONLY | os.O_CREAT)
+os.mkdir('out')
+for number in range({FILES}):
+    file = os.open(f'out/{{number}}', os.O_WRONLY | os.O_CREAT)
     os.write(file, b'written %d' % number)
-os.close(os.dup(file))\"";
-    let writer = start(script, &mount);
+open('../written', 'w').close()
+os.close(os.dup(file))\""
+    );
+    let writer = start(&script, &mount);
+    // Periodic commits wait for storage nodes too, so an outage does not show that the program has written everything.
+    wait_until("it has written", || cluster.dir().join("written").exists());
     wait_for_outage(&mount, "storage nodes");
-    let took = time_to_end(writer, Signal::KILL);
-    assert!(took < SIGNAL_DEADLINE, "20 files took {took:?}");
+    end_by_signal(writer, Signal::KILL);
     cluster.start_all();
-    for number in 0..20 {
-        let stored =
-            || cluster.torchfs(["cat", &format!("/w{number}")]).stdout == format!("written {number}").as_bytes();
-        wait_until("it is stored", stored);
-    }
-    kill_metas(&mut cluster);
+    let copy = cluster.dir().join("copy");
+    let is_copied = |number| {
+        fs::read_to_string(copy.join(format!("{number}"))).is_ok_and(|text| text == format!("written {number}"))
+    };
+    wait_until("all are stored", || {
+        let _ = fs::remove_dir_all(&copy);
+        run(cluster.command(["get", "-r", "/out"]).arg(&copy));
+        (0..FILES).all(is_copied)
+    });
+    cluster.kill_meta(0);
     wait_for_outage(&mount, "metadata");
-    let took = time_to_end(start("exec mkdir new", &mount), Signal::INT);
-    assert!(took < SIGNAL_DEADLINE, "{took:?}");
+    let idle = mount.lasting_operations();
+    let mkdir = Command::new("mkdir").arg(mount.join("new")).spawn().expect("starts");
+    wait_until("it waits", || mount.lasting_operations() > idle);
+    end_by_signal(mkdir, Signal::INT);
     cluster.start_all();
     mount.unmount();
+}
+
+/// The only test of how long a signal takes. It needs a quiet machine.
+#[test]
+#[ignore = "long tier"]
+fn ctrl_c_ends_a_program_that_waits_within_seconds() {
+    let Some((mut cluster, mount)) = small_mounted_or_skip() else { return };
+    write_file(&cluster.dir().join("f"), &Noise::new(1).bytes(300_000));
+    put(&cluster, &cluster.dir().join("f"), "/f");
+    kill_stores(&mut cluster);
+    let reader = start("exec cat f", &mount);
+    wait_for_outage(&mount, "storage nodes");
+    let sent = Instant::now();
+    end_by_signal(reader, rustix::process::Signal::INT);
+    assert!(sent.elapsed() < Duration::from_secs(6), "two seconds are promised, it took {:?}", sent.elapsed());
 }
 
 /// A job that is preempted handles the signal, and saves its state.
@@ -165,7 +180,7 @@ os.close(os.dup(file))\"";
 #[ignore = "long tier"]
 fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
     use rustix::process::{Pid, Signal, kill_process};
-    let Some((mut cluster, mount)) = mounted_or_skip() else { return };
+    let Some((mut cluster, mount)) = small_mounted_or_skip() else { return };
     let calls = ["file.close()", "os.replace('old', 'new')", "os.mkdir('made')", "os.mkdir('no')"];
     let mut jobs = Vec::new();
     for (number, call) in calls.iter().enumerate() {
@@ -181,7 +196,7 @@ fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
         job.stdout.as_mut().expect("is piped").read_exact(&mut [0]).expect("is ready");
         jobs.push(job);
     }
-    kill_metas(&mut cluster);
+    cluster.kill_meta(0);
     wait_for_outage(&mount, "metadata");
     let idle = mount.lasting_operations();
     for job in &mut jobs {
@@ -194,8 +209,7 @@ fn a_handled_signal_fails_no_call_but_ctrl_c_does() {
         }
     }
     // Python handles SIGINT too. By the end of this job, the mount has seen the signals of the others.
-    let took = time_to_end(jobs.pop().expect("the last"), Signal::INT);
-    assert!(took < SIGNAL_DEADLINE, "{took:?}");
+    end_by_signal(jobs.pop().expect("the last"), Signal::INT);
     cluster.start_all();
     for (job, call) in jobs.into_iter().zip(calls) {
         let ended = job.wait_with_output().expect("ends");
@@ -211,7 +225,7 @@ fn a_soft_mount_returns_errors_in_time() {
     if !fuse_or_skip() {
         return;
     }
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_small();
     write_file(&cluster.dir().join("f"), b"content");
     put(&cluster, &cluster.dir().join("f"), "/f");
     let mount = Mount::start_with(&cluster, "mnt", &["-o", "soft,timeo=3"]);
@@ -223,7 +237,7 @@ fn a_soft_mount_returns_errors_in_time() {
     let began = Instant::now();
     fails_in_time(fs::read(mount.join("f")).map(drop), began);
     assert!(began.elapsed() >= Duration::from_secs(3), "{:?}", began.elapsed());
-    kill_metas(&mut cluster);
+    cluster.kill_meta(0);
     fails_in_time(fs::create_dir(mount.join("new")), Instant::now());
 }
 
@@ -245,7 +259,7 @@ fn walk(dir: &Path, source: &Path) -> usize {
 #[test]
 #[ignore = "long tier"]
 fn cached_files_are_listed_opened_and_read_without_metadata() {
-    let Some((mut cluster, mount)) = mounted_or_skip() else { return };
+    let Some((mut cluster, mount)) = small_mounted_or_skip() else { return };
     let source = cluster.dir().join("source");
     write_small_files(&source, 3, 100, 20_000);
     put(&cluster, &source, "/data");
@@ -254,7 +268,7 @@ fn cached_files_are_listed_opened_and_read_without_metadata() {
     wait_until("all is in the cache", || mount.stats()["cache"]["used_bytes"] == 3 * bytes);
     // A change in another directory also changes the kernel's cache.
     write_file(&mount.join("other/file"), b"x");
-    kill_metas(&mut cluster);
+    cluster.kill_meta(0);
     for _ in 0..2 {
         let began = Instant::now();
         assert_eq!(walk(&mount.join("data"), &source), 300);
@@ -276,7 +290,7 @@ fn an_unmount_without_a_cluster_keeps_what_is_not_stored() {
     if !fuse_or_skip() {
         return;
     }
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_small();
     let mut mount = Mount::start_with(&cluster, "mnt", &["-o", "umount_timeo=2,commit=0"]);
     let content = Noise::new(4).bytes(3_000_000);
     write_file(&cluster.dir().join("source"), &content);
@@ -289,7 +303,7 @@ time.sleep(1000)\"";
     let writer = start(script, &mount);
     wait_until("it is written", || cluster.dir().join("written").exists());
     cluster.kill_all();
-    time_to_end(writer, rustix::process::Signal::KILL);
+    end_by_signal(writer, rustix::process::Signal::KILL);
     let began = Instant::now();
     let text = run(cluster.command(["umount"]).arg(mount.path())).failed_with(exit::FAILED);
     assert!(text.contains("1 file could not be stored"), "{text}");
@@ -312,7 +326,7 @@ fn a_mount_without_a_cluster_waits_for_it() {
     if !fuse_or_skip() {
         return;
     }
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_small();
     write_file(&cluster.dir().join("f"), b"content");
     put(&cluster, &cluster.dir().join("f"), "/f");
     cluster.kill_all();

@@ -1,17 +1,16 @@
 //! Read-only mounts: the kernel answers from its caches until another machine changes something.
 
+use crate::leases::LongLeaseCluster;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
+use torchfs_core::settings::LEASE;
 use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, run, wait_until, write_file};
-
-/// Longer than a signal takes to end a program that waits: two seconds, and more on a busy machine.
-const SIGNAL_DEADLINE: Duration = Duration::from_secs(6);
 
 /// A cluster with a writable mount and a read-only one.
 struct MountPair {
@@ -28,7 +27,7 @@ impl MountPair {
 
     fn start_under(wrapper: &[&str]) -> Option<MountPair> {
         fuse_or_skip().then(|| {
-            let cluster = Cluster::start();
+            let cluster = Cluster::start_small();
             let writer = Mount::start(&cluster, "writer");
             let reader = Mount::start_under(&cluster, "reader", wrapper, &["-o", "ro"]);
             MountPair { cluster, writer, reader }
@@ -62,26 +61,37 @@ fn names(directory: &Path) -> Vec<String> {
     names
 }
 
+/// Makes a change. Returns whether read-only mounts must show it now: a writer that has waited a second for them may
+/// have continued without them.
+fn is_confirmed(change: impl FnOnce()) -> bool {
+    let began = Instant::now();
+    change();
+    began.elapsed() < LEASE
+}
+
 /// Size and time stay the same, so the kernel notices the change only if the mount invalidates the pages.
 #[test]
 #[ignore = "long tier"]
 fn a_change_is_visible_when_the_writer_has_closed_the_file() {
-    const ROUNDS: u8 = 60;
-    let Some(pair) = MountPair::start_or_skip() else { return };
+    let Some(cluster) = LongLeaseCluster::start_or_skip() else { return };
+    let (here, there) = (cluster.mount("writer", "rw").join("file"), cluster.mount("reader", "ro").join("file"));
     let time = SystemTime::now() - Duration::from_secs(3600);
-    let (here, there) = pair.file("file", &[0; 100_000]);
-    let mut late = 0;
-    for round in 1..=ROUNDS {
+    let mut confirmed = 0;
+    for round in 0..60 {
         let content = [round; 100_000];
-        let file = File::options().write(true).open(&here).expect("opens");
-        file.write_all_at(&content, 0).expect("writes");
-        file.set_modified(time).expect("sets the time");
-        drop(file);
-        late += u8::from(fs::read(&there).expect("reads") != content);
-        wait_until("the new content is there", || fs::read(&there).expect("reads") == content);
+        let file = File::options().write(true).create(true).truncate(false).open(&here).expect("opens");
+        let write = || {
+            file.write_all_at(&content, 0).expect("writes");
+            file.set_modified(time).expect("sets the time");
+            drop(file);
+        };
+        if is_confirmed(write) {
+            confirmed += 1;
+            assert!(fs::read(&there).expect("reads") == content, "round {round} reads old content");
+        }
+        wait_until("the new content is there", || fs::read(&there).is_ok_and(|read| read == content));
     }
-    assert!(late < ROUNDS / 4, "{late} times the old content was read: more than a busy machine explains");
-    pair.unmount();
+    assert!(confirmed > 0, "every writer waits a second");
 }
 
 #[test]
@@ -240,7 +250,7 @@ fn change_during_an_outage(mut pair: MountPair) {
     fs::write(&here, b"after!").expect("writes");
     fs::remove_file(&gone).expect("removes");
     File::create(pair.writer.join("new")).expect("makes");
-    (0..3).for_each(|meta| pair.cluster.kill_meta(meta));
+    pair.cluster.kill_meta(0);
     pair.reader.thaw();
     assert_eq!(fs::read(&there).expect("is in memory"), b"before");
     assert_eq!(names(pair.reader.path()), ["file", "gone"]);
@@ -260,9 +270,9 @@ fn old_answers_that_it_gave_during_an_outage_do_not_last() {
     // The mount is notified of the change, but its kernel does not read the file before the outage.
     fs::write(pair.writer.join("new"), b"after!").expect("writes");
     fs::rename(pair.writer.join("new"), &here).expect("renames");
-    (0..3).for_each(|meta| pair.cluster.freeze_meta(meta));
+    pair.cluster.freeze_meta(0);
     assert_eq!(fs::read(&there).expect("is in memory"), b"before");
-    (0..3).for_each(|meta| pair.cluster.thaw_meta(meta));
+    pair.cluster.thaw_meta(0);
     wait_until("the new file is there", || fs::read(&there).expect("reads") == b"after!");
     pair.unmount();
 }
@@ -280,7 +290,7 @@ fn a_reader_that_waits_for_storage_delays_no_change_and_can_be_interrupted() {
     write_file(&source, &Noise::new(1).bytes(3_000_000));
     pair.cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/file"]).ok();
     wait_until("it is there", || pair.reader.join("file").exists());
-    (0..5).for_each(|store| pair.cluster.kill_store(store));
+    (0..3).for_each(|store| pair.cluster.kill_store(store));
     let mut reader = cat(&pair.reader.join("file"));
     wait_until("it waits", || pair.reader.stats()["waits"]["for"] == "storage nodes");
     for mode in [0o600, 0o640, 0o604] {
@@ -289,11 +299,9 @@ fn a_reader_that_waits_for_storage_delays_no_change_and_can_be_interrupted() {
         wait_until("the new mode is shown", || shown() == mode);
     }
     assert!(reader.try_wait().expect("can be asked").is_none(), "it still waits");
-    let sent = Instant::now();
     let pid = rustix::process::Pid::from_child(&reader);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it runs");
     wait_until("it ends", || reader.try_wait().expect("can be asked").is_some());
-    assert!(sent.elapsed() < SIGNAL_DEADLINE, "{:?}", sent.elapsed());
     let mut reader = cat(&pair.reader.join("file"));
     pair.cluster.start_all();
     assert!(reader.wait().expect("ends").success());
@@ -346,55 +354,49 @@ fn orders_warming_and_pins_work_and_writes_do_not() {
 fn files_that_change_while_an_order_is_read_show_their_new_content() {
     const FILES: usize = 400;
     const EPOCHS: u64 = 6;
-    let Some(pair) = MountPair::start_or_skip() else { return };
-    let (writer, reader) = (&pair.writer, &pair.reader);
+    let Some(cluster) = LongLeaseCluster::start_or_skip() else { return };
+    let (writer, reader) = (cluster.mount("writer", "rw"), cluster.mount("reader", "ro"));
     let name = |file: usize| format!("data/{file:03}");
     let content = |change: u64| change.to_le_bytes().repeat(2048);
     fs::create_dir(writer.join("data")).expect("makes");
     (0..FILES).for_each(|file| fs::write(writer.join(name(file)), content(0)).expect("writes"));
     wait_until("all are there", || reader.join("data").exists() && names(&reader.join("data")).len() == FILES);
     let changes: Vec<AtomicU64> = (0..FILES).map(|_| AtomicU64::new(0)).collect();
-    let is_read = AtomicBool::new(false);
-    let late = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            // Every third file changes now and then. The mount invalidates it in the kernel before or after it stores
-            // the pages.
-            for (change, file) in (1..).zip((0..FILES).cycle().step_by(3)) {
-                if is_read.load(Ordering::Relaxed) {
-                    break;
+    std::thread::scope(|scope| {
+        let reading = scope.spawn(|| {
+            for epoch in 0..EPOCHS {
+                let order: Vec<usize> = (0..FILES).map(|place| (place * 7 + epoch as usize) % FILES).collect();
+                let text: String = order.iter().map(|&file| name(file) + "\n").collect();
+                fs::write(reader.join(".torchfs/schedule"), text).expect("announced");
+                for file in order {
+                    let change = changes[file].load(Ordering::Acquire);
+                    let there = File::open(reader.join(name(file))).expect("opens");
+                    let mut read = Vec::new();
+                    (&there).read_to_end(&mut read).expect("reads");
+                    assert_eq!(read.len(), content(0).len());
+                    // A file that is rewritten during the read may show a part of each version.
+                    let pages = read.chunks(4096).map(|page| u64::from_le_bytes(*page.first_chunk().expect("a page")));
+                    for (found, page) in pages.zip(read.chunks(4096)) {
+                        assert!(found >= change, "file {file} shows change {found} after change {change}");
+                        assert!(page == &content(found)[..4096], "a page of file {file} is a mixture");
+                    }
+                    drop_pages(&there);
                 }
-                fs::write(writer.join(name(file)), content(change)).expect("writes");
-                changes[file].store(change, Ordering::Release);
             }
         });
-        let mut late = 0;
-        for epoch in 0..EPOCHS {
-            let order: Vec<usize> = (0..FILES).map(|place| (place * 7 + epoch as usize) % FILES).collect();
-            let text: String = order.iter().map(|&file| name(file) + "\n").collect();
-            fs::write(reader.join(".torchfs/schedule"), text).expect("announced");
-            for file in order {
-                let change = changes[file].load(Ordering::Acquire);
-                let there = File::open(reader.join(name(file))).expect("opens");
-                let mut read = Vec::new();
-                (&there).read_to_end(&mut read).expect("reads");
-                let found = u64::from_le_bytes(*read.first_chunk().expect("has content"));
-                assert!(read == content(found), "file {file} is a mixture");
-                late += u64::from(found < change);
-                drop_pages(&there);
+        // Every third file changes now and then. The mount invalidates it in the kernel before or after it stores the
+        // pages.
+        for (change, file) in (1..).zip((0..FILES).cycle().step_by(3)).take_while(|_| !reading.is_finished()) {
+            if is_confirmed(|| fs::write(writer.join(name(file)), content(change)).expect("writes")) {
+                changes[file].store(change, Ordering::Release);
             }
         }
-        is_read.store(true, Ordering::Relaxed);
-        late
     });
-    assert!(
-        late < FILES as u64 * EPOCHS / 20,
-        "{late} times the old content was read: more than a busy machine explains"
-    );
-    for (file, change) in changes.iter().enumerate() {
-        let change = change.load(Ordering::Relaxed);
-        wait_until("the last change is there", || fs::read(reader.join(name(file))).expect("reads") == content(change));
+    assert!(changes.iter().any(|change| change.load(Ordering::Relaxed) > 0), "every writer waits a second");
+    for file in 0..FILES {
+        let last = fs::read(writer.join(name(file))).expect("reads");
+        wait_until("the last change is there", || fs::read(reader.join(name(file))).expect("reads") == last);
     }
-    pair.unmount();
 }
 
 #[test]

@@ -63,8 +63,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
     let stats = epoch_stats(&mount, 0).expect("the epoch is counted");
     assert_eq!((&stats["opens"], &stats["misses"]), (&FILES.into(), &0.into()), "{stats}");
     assert_eq!(stats["storage_bytes"], FILES * FILE_BYTES, "each once: {stats}");
-    let hits = stats["hits"].as_u64().expect("a number") as usize;
-    assert!(hits >= FILES * 9 / 10, "{stats}");
+    assert_eq!(stats["hits"], FILES, "{stats}");
     let point = mount.path().to_str().expect("UTF-8");
     let table = cluster.torchfs(["stats", point, "--epochs"]).ok();
     assert!(table.contains("from storage") && table.contains("in epoch 0, "), "{table}");
@@ -159,14 +158,13 @@ fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds()
     let hits = || mount.stats()["cache"]["hits"].as_u64().expect("a number");
     let mut starts = (50..FILES - 1).step_by(10);
     let mut give_next = || {
-        let given = starts.find(|&start| {
-            // The kernel gets pages only if it has the attributes, which it may have dropped since the first pass.
-            fs::metadata(path(start + 1)).expect("is there");
-            let before = hits();
-            read(start);
-            (0..200).any(|_| hits() == before + 2)
-        });
-        given.expect("one of them is given the next") + 1
+        let start = starts.next().expect("files are left");
+        // The kernel gets pages only if it has the attributes, which it may have dropped since the first pass.
+        fs::metadata(path(start + 1)).expect("is there");
+        let before = hits();
+        read(start);
+        wait_until("the kernel is given the next file", || hits() == before + 2);
+        start + 1
     };
     let next = give_next();
     read(next);

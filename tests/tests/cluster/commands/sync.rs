@@ -5,10 +5,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use torchfs_tests::{assert_same_tree, binary, run, write_file, write_small_files};
+use torchfs_core::layout::Profile;
+use torchfs_local::LocalCluster;
+use torchfs_meta::MetaSettings;
+use torchfs_tests::{assert_same_tree, binary, run, wait_until, write_file, write_small_files};
 
 /// Runs a command in the temporary directory, where relative paths are used. Returns stdout and stderr.
 #[track_caller]
@@ -96,19 +100,26 @@ fn a_dry_run_prints_the_changes() {
     assert_eq!(fixture.ok(["ls", "-R", "/images"]), "/images:\ncat\nnotes.tmp\n\n/images/cat:\n1\n");
 }
 
-/// Starts a command, and sends it a signal after a while.
-#[expect(clippy::disallowed_methods, reason = "no runtime runs here, and each time is a different moment of the copy")]
-fn interrupt(command: &mut Command, signal: Signal, after: Duration) -> (Option<i32>, String) {
+/// Starts a command, and sends it a signal when `wait` has returned.
+fn interrupt(command: &mut Command, signal: Signal, wait: impl FnOnce(&Child)) -> (Option<i32>, String) {
     let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
     let _watchdog = Watchdog::over(&child);
-    std::thread::sleep(after);
+    wait(&child);
     // Fails if the command has ended.
     let _ = kill_process(Pid::from_child(&child), signal);
     let output = child.wait_with_output().expect("ends");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
+/// Whether a process has installed its handler of Ctrl-C.
+fn handles_ctrl_c(child: &Child) -> bool {
+    let status = fs::read_to_string(format!("/proc/{}/status", child.id())).expect("it was not waited for");
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).expect("the kernel says");
+    u64::from_str_radix(caught.trim(), 16).expect("a mask") >> (Signal::INT.as_raw() - 1) & 1 == 1
+}
+
 #[test]
+#[expect(clippy::disallowed_methods, reason = "no runtime runs here, and each time is a different moment of the copy")]
 #[ignore = "long tier"]
 fn interrupted_runs_are_continued() {
     let fixture = CliFixture::start();
@@ -119,7 +130,10 @@ fn interrupted_runs_are_continued() {
         for run in 0..10 {
             let signal = if run == 7 { Signal::KILL } else { Signal::INT };
             let mut command = fixture.command([OsStr::new("sync"), OsStr::new(words[0]), OsStr::new(words[1])]);
-            let after = Duration::from_millis(40 * run);
+            let after = |child: &Child| {
+                wait_until("it has started", || handles_ctrl_c(child));
+                std::thread::sleep(Duration::from_millis(40 * run));
+            };
             let (code, stderr) = interrupt(command.current_dir(fixture.directory.path()), signal, after);
             if code == Some(130) {
                 assert!(stderr.starts_with("interrupted after ") && stderr.contains("the same command"), "{stderr}");
@@ -143,35 +157,44 @@ fn run_proposed(fixture: &CliFixture, message: &str) {
     run(&mut shell).ok();
 }
 
+/// Listens at the address of a stopped node, without blocking.
+fn listen_at(addr: &str) -> TcpListener {
+    let mut listener = None;
+    wait_until("the node has released its port", || {
+        listener = TcpListener::bind(addr).ok();
+        listener.is_some()
+    });
+    let listener = listener.expect("is bound");
+    listener.set_nonblocking(true).expect("sets the flag");
+    listener
+}
+
 #[test]
 #[ignore = "long tier"]
 fn an_interrupted_put_or_get_names_the_command_that_continues() {
-    let fixture = CliFixture::start();
+    let settings = MetaSettings { node_down_after: Duration::from_secs(3600), ..MetaSettings::default() };
+    let builder = LocalCluster::builder().metas(1).stores(3).profile(Profile::new(2, 1).expect("a profile"));
+    let fixture = CliFixture::start_with(builder.meta_settings(settings));
     let source = fixture.path("many images");
-    write_small_files(&source, 100, 100, 10_000);
-    let mut interrupted = 0;
-    for (words, copy) in
-        [(["put", "-r", "many images", "/images"], None), (["get", "-r", "/images", "back"], Some("back"))]
-    {
-        for after in [30, 60, 120, 240] {
-            let mut command = fixture.command(words);
-            let after = Duration::from_millis(after);
-            let (code, stderr) = interrupt(command.current_dir(fixture.directory.path()), Signal::INT, after);
-            if code == Some(130) && stderr.contains("torchfs sync") {
-                run_proposed(&fixture, &stderr);
-                interrupted += 1;
-                break;
-            }
-            // The next attempt needs its source, and no target.
-            match copy {
-                Some(copy) => drop(fs::remove_dir_all(fixture.path(copy))),
-                None => drop(fixture.run(["rm", "-r", "/images"])),
-            }
-        }
-        run_in_directory(&fixture, &["sync", "many images", "/images"]);
+    write_small_files(&source, 3, 20, 100_000);
+    for words in [["put", "-r", "many images", "/images"], ["get", "-r", "/images", "back"]] {
+        // The command cannot finish: sockets that never answer take the place of the storage nodes.
+        (1..=3).for_each(|store| fixture.cluster.stop_store(store).expect("stops"));
+        let silent: Vec<TcpListener> = fixture.cluster.store_addrs().iter().map(|addr| listen_at(addr)).collect();
+        let mut connections = Vec::new();
+        let copies = |_: &Child| {
+            wait_until("it connects to a storage node", || {
+                connections.extend(silent.iter().filter_map(|listener| listener.accept().ok()));
+                !connections.is_empty()
+            });
+        };
+        let (code, stderr) =
+            interrupt(fixture.command(words).current_dir(fixture.directory.path()), Signal::INT, copies);
+        assert!(code == Some(130) && stderr.contains("torchfs sync"), "{code:?}: {stderr}");
+        drop((silent, connections));
+        (1..=3).for_each(|store| fixture.runtime.block_on(fixture.cluster.start_store(store)).expect("starts"));
+        run_proposed(&fixture, &stderr);
     }
-    assert!(interrupted > 0, "the tree is too small");
-    run_in_directory(&fixture, &["sync", "/images", "back"]);
     assert_same_tree(&source, &fixture.path("back"));
 }
 

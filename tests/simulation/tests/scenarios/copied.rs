@@ -1,12 +1,13 @@
 //! Metadata nodes whose data directory was copied, restored from a backup or rolled back. No acknowledged change is
 //! lost.
 
-use super::{MetadataCluster, PATIENCE, mkdir, names};
-use std::collections::BTreeSet;
+use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
+use crate::network::{MemoryListener, new_addr};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
-use tokio::time::timeout;
+use std::process::Command;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 use torchfs_protocol::{Error, ErrorKind, MetaId};
 
@@ -16,17 +17,14 @@ fn expected(all: &[&str]) -> BTreeSet<String> {
 
 /// Copies the content of a directory. Creates the target if it is missing. Existing files keep their inodes.
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("makes");
-    for entry in std::fs::read_dir(from).expect("lists") {
-        let entry = entry.expect("lists");
-        let target = to.join(entry.file_name());
-        if entry.file_type().expect("type").is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            // The running node may delete a journal in the meantime.
-            std::fs::copy(entry.path(), target).ok();
-        }
-    }
+    // Holes in place of the preallocated zeros of journals, which take long to write and to verify.
+    copy_with("--sparse=always", from, to);
+}
+
+fn copy_with(flag: &str, from: &Path, to: &Path) {
+    // The status does not count: a running node may delete a journal in the meantime.
+    let copied = Command::new("cp").args(["-rT", flag]).args([from, to]).output().expect("runs");
+    assert!(to.join("node").exists(), "{copied:?}");
 }
 
 /// Replaces the content of a directory as a rolled-back disk would: the file that distinguishes a copy from the
@@ -65,7 +63,7 @@ async fn wait_until_admitted(data: &Path) {
 }
 
 /// Waits until `peer` knows the current process of the node.
-async fn wait_until_known(cluster: &MetadataCluster, node: MetaId, peer: MetaId) {
+async fn wait_until_known(cluster: &TestCluster, node: MetaId, peer: MetaId) {
     let own = node_file(&cluster.data(node));
     let start = own.lines().filter_map(|line| line.strip_prefix("start ")).next_back().expect("a start").to_owned();
     let begin = Instant::now();
@@ -76,10 +74,10 @@ async fn wait_until_known(cluster: &MetadataCluster, node: MetaId, peer: MetaId)
 }
 
 /// Starts a copy of a node's directory on a port of its own.
-async fn start_copy(cluster: &MetadataCluster, id: MetaId) -> (MetaNode, MetaConfig) {
+async fn start_copy(cluster: &TestCluster, id: MetaId) -> (MetaNode, MetaConfig) {
     let data = cluster.directory.path().join("copy");
     copy(&cluster.data(id), &data);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let listener = MemoryListener::bind(new_addr());
     let config = MetaConfig { data, ..cluster.config(id) };
     (MetaNode::start_with(config.clone(), cluster.settings, listener).await.expect("starts"), config)
 }
@@ -89,16 +87,16 @@ async fn end(node: &MetaNode) -> Error {
 }
 
 /// Returns the leader and the two other nodes.
-async fn roles(cluster: &MetadataCluster) -> (MetaId, MetaId, MetaId) {
+async fn roles(cluster: &TestCluster) -> (MetaId, MetaId, MetaId) {
     let leader = cluster.leader().await;
     let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != leader).collect();
     (leader, others[0], others[1])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_copy_of_any_node_does_not_run_beside_its_original() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, follower, _) = roles(&cluster).await;
@@ -121,14 +119,14 @@ async fn a_copy_of_any_node_does_not_run_beside_its_original() {
 }
 
 /// The same with an empty directory: a second node with the same id.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_second_node_with_an_empty_directory_does_not_run_beside_the_first() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
     let id = cluster.leader().await;
     let config = MetaConfig { data: cluster.directory.path().join("second"), ..cluster.config(id) };
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let listener = MemoryListener::bind(new_addr());
     let second = MetaNode::start_with(config, cluster.settings, listener).await.expect("starts");
     assert_eq!(end(&second).await.kind(), ErrorKind::Exists);
     assert_eq!(cluster.leader().await, id);
@@ -136,10 +134,10 @@ async fn a_second_node_with_an_empty_directory_does_not_run_beside_the_first() {
 
 /// Two nodes have a name. One of them is rolled back to an earlier state, the other is stopped. The third node never
 /// had the name, and must not lead together with the node that has forgotten it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_backup_in_place_of_what_was_newer_does_not_vote() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, old, behind) = roles(&cluster).await;
@@ -171,10 +169,10 @@ async fn a_backup_in_place_of_what_was_newer_does_not_vote() {
 }
 
 /// A disk that was rolled back to an older image looks like the same directory, but its peers know a later start.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_disk_that_was_set_back_does_not_vote() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, old, behind) = roles(&cluster).await;
@@ -207,10 +205,10 @@ async fn a_disk_that_was_set_back_does_not_vote() {
 }
 
 /// Two processes claim to be the same node, and each of two peers reaches a different one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, original, far) = roles(&cluster).await;
@@ -221,14 +219,8 @@ async fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
     cluster.stop(far).await;
     // The copy and `far` reach each other on ports that the other two nodes do not know. Where these look for the
     // leader, no process listens.
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let free = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let nobody = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let mut peers = cluster.peers.clone();
-    for (id, at) in [(original, &listener), (far, &free), (leader, &nobody)] {
-        peers.insert(id, at.local_addr().expect("bound").to_string());
-    }
-    drop((free, nobody));
+    let peers: BTreeMap<MetaId, String> = [original, far, leader].map(|id| (id, new_addr().to_string())).into();
+    let listener = MemoryListener::bind(peers[&original].parse().expect("an address"));
     let whole = std::mem::replace(&mut cluster.peers, peers);
     let config = MetaConfig { data: data.clone(), ..cluster.config(original) };
     let second = MetaNode::start_with(config, cluster.settings, listener).await.expect("starts");
@@ -252,10 +244,10 @@ async fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
 }
 
 /// A cluster that was moved to other disks: all directories are copies, and two are older than the third.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_cluster_of_copies_goes_on_from_the_one_that_has_most() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     cluster.settle().await;
@@ -286,7 +278,7 @@ async fn a_cluster_of_copies_goes_on_from_the_one_that_has_most() {
 }
 
 /// Replaces the directories of some nodes of a stopped cluster by copies.
-fn move_to_other_disks(cluster: &MetadataCluster, ids: &[MetaId]) {
+fn move_to_other_disks(cluster: &TestCluster, ids: &[MetaId]) {
     for id in ids {
         let backup = cluster.directory.path().join(format!("moved-{id}"));
         copy(&cluster.data(*id), &backup);
@@ -294,10 +286,10 @@ fn move_to_other_disks(cluster: &MetadataCluster, ids: &[MetaId]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_cluster_works_after_two_of_three_directories_were_moved_to_other_disks() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
     let all = <[MetaId; 3]>::from(roles(&cluster).await);
     cluster.settle().await;
@@ -314,10 +306,10 @@ async fn a_cluster_works_after_two_of_three_directories_were_moved_to_other_disk
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_cluster_of_copies_works_although_one_of_them_is_damaged() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
     let all = <[MetaId; 3]>::from(roles(&cluster).await);
     cluster.settle().await;
@@ -335,10 +327,10 @@ async fn a_cluster_of_copies_works_although_one_of_them_is_damaged() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_majority_starts_without_the_others_and_those_come_back_later() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
     cluster.settle().await;
     let all: Vec<MetaId> = cluster.peers.keys().copied().collect();
@@ -361,15 +353,15 @@ async fn a_majority_starts_without_the_others_and_those_come_back_later() {
     assert_eq!(names(&cluster.session().await).await.len(), 10);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_single_node_goes_on_from_a_copy() {
-    let mut cluster = MetadataCluster::start(1, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
     cluster.stop(MetaId(1)).await;
     let backup = cluster.directory.path().join("backup");
-    copy(&cluster.data(MetaId(1)), &backup);
-    restore(&cluster.data(MetaId(1)), &backup);
+    std::fs::rename(cluster.data(MetaId(1)), &backup).expect("moves");
+    copy_with("--sparse=never", &backup, &cluster.data(MetaId(1)));
     cluster.restart(MetaId(1)).await;
     assert_eq!(names(&cluster.session().await).await, expected(&["before"]));
 }

@@ -1,15 +1,13 @@
 //! Locks expire when metadata no longer hears from their client. A short timeout stands for thirty seconds.
 
-use std::time::{Duration, Instant};
+use crate::cluster::{PATIENCE, TestCluster, until};
+use std::time::Duration;
+use torchfs_core::layout::Profile;
 use torchfs_core::meta::{ContentChange, FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner};
 use torchfs_core::{Client, ErrorKind, InodeId, Result};
-use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
 
 const EXPIRY: Duration = Duration::from_secs(3);
-
-/// Generous, because a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 fn whole_file(client: &Client) -> FileLock {
     let owner = LockOwner { client: client.meta().client(), number: 1 };
@@ -24,25 +22,15 @@ async fn lock(client: &Client, ino: InodeId, action: LockAction) -> Result<bool>
 
 /// Retries until the lock is granted.
 async fn wait_for_lock(client: &Client, ino: InodeId) {
-    let start = Instant::now();
-    loop {
-        match lock(client, ino, LockAction::Queue).await {
-            Ok(true) => return,
-            Ok(false) => {}
-            // Until its metadata nodes know each other, a new cluster behaves like an earlier release.
-            Err(error) => assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}"),
-        }
-        assert!(start.elapsed() < PATIENCE, "it never gets the lock");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("the lock is granted", async || lock(client, ino, LockAction::Queue).await.expect("answers")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_silent_client_loses_its_locks_and_one_that_watches_keeps_them_when_the_leader_changes() {
     let settings = MetaSettings { lock_expiry: EXPIRY, ..MetaSettings::default() };
-    let cluster = LocalCluster::builder().metas(3).meta_settings(settings).start().await.expect("starts");
-    let client = async || cluster.client().await.expect("a client");
+    let mut cluster = TestCluster::with_storage(3, Profile::DEFAULT, settings).await;
+    let client = async || cluster.file_client().await;
     let (silent, watching, other) = (client().await, client().await, client().await);
     let mut files = Vec::new();
     for path in ["/one", "/two"] {
@@ -58,7 +46,7 @@ async fn a_silent_client_loses_its_locks_and_one_that_watches_keeps_them_when_th
     let watchers = [&watching, &other].map(|client| tokio::spawn(watch(client.clone())));
     wait_for_lock(&silent, files[0]).await;
     wait_for_lock(&watching, files[1]).await;
-    cluster.stop_meta(cluster.leader().await.expect("a leader")).expect("stops");
+    cluster.kill(cluster.leader().await);
 
     assert!(
         !lock(&other, files[0], LockAction::Try).await.expect("answers"),
@@ -72,20 +60,16 @@ async fn a_silent_client_loses_its_locks_and_one_that_watches_keeps_them_when_th
     silent.meta().commit(files[0], ContentChange::nothing()).await.expect("locks are advisory");
 
     watchers.iter().for_each(tokio::task::JoinHandle::abort);
-    cluster.shutdown().await.expect("shuts down");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_program_that_has_lost_its_lock_commits_nothing_until_it_has_closed_the_file() {
     let settings = MetaSettings { lock_expiry: EXPIRY, ..MetaSettings::default() };
-    let cluster = LocalCluster::builder().meta_settings(settings).start().await.expect("starts");
-    let (silent, other) = (cluster.client().await.expect("a client"), cluster.client().await.expect("a client"));
-    let (holder, start) = (silent.create("/f").await.expect("creates"), Instant::now());
-    while let Err(error) = holder.lock(LockMode::Exclusive).await {
-        assert!(error.kind() == ErrorKind::Unsupported && start.elapsed() < PATIENCE, "{error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let cluster = TestCluster::with_storage(3, Profile::DEFAULT, settings).await;
+    let (silent, other) = (cluster.file_client().await, cluster.file_client().await);
+    let holder = silent.create("/f").await.expect("creates");
+    holder.lock(LockMode::Exclusive).await.expect("locks");
     holder.write_at(0, "late".into()).await.expect("writes");
     silent.namespace().leave().await;
     let waiter = other.open("/f").await.expect("opens");
@@ -95,9 +79,9 @@ async fn a_program_that_has_lost_its_lock_commits_nothing_until_it_has_closed_th
     assert_eq!(holder.close().await.expect_err("it is still open").kind(), ErrorKind::LockLost);
     assert_eq!(other.read_file("/f").await.expect("reads"), "");
     // Metadata learns of the close in the background.
-    while let Err(error) = silent.meta().commit(waiter.ino(), ContentChange::nothing()).await {
-        assert!(error.kind() == ErrorKind::LockLost && start.elapsed() < PATIENCE, "{error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    cluster.shutdown().await.expect("shuts down");
+    until("it can commit again", async || {
+        let committed = silent.meta().commit(waiter.ino(), ContentChange::nothing()).await;
+        committed.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::LockLost, "{error}")).is_ok()
+    })
+    .await;
 }

@@ -1,11 +1,11 @@
 //! Metadata nodes that are added, removed and replaced while clients work, and clusters that start from a backup.
 
-use super::{MetadataCluster, PATIENCE, mkdir, name, names};
+use crate::cluster::{PATIENCE, TestCluster, mkdir, name, names};
+use crate::network::{MemoryListener, new_addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings, backup};
 use torchfs_protocol::meta::{
     Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaMember, MetaOp, MetaSession, NodeLoad, OpReply,
@@ -57,14 +57,13 @@ async fn wait_until_ready(session: &MetaSession) {
 }
 
 /// Adds a node and starts it with an empty directory. Returns its id when it votes.
-async fn add(cluster: &mut MetadataCluster, session: &MetaSession) -> MetaId {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let addr = listener.local_addr().expect("addr").to_string();
+async fn add(cluster: &mut TestCluster, session: &MetaSession) -> MetaId {
+    let addr = new_addr().to_string();
     let added = request(session, MembersRequest::Add(addr.clone())).await.expect("adds");
     assert_eq!(request(session, MembersRequest::Add(addr.clone())).await, Ok(added.clone()), "it can be repeated");
     let MembersReply::Added(id) = added else { panic!("{added:?}") };
     cluster.peers = list(session).await.0.into_iter().map(|member| (member.status.id, member.status.addr)).collect();
-    cluster.start_on(id, listener).await;
+    cluster.restart(id).await;
     wait_for("the new node votes", session, |members| {
         members.iter().any(|member| member.status.id == id && member.is_voter && member.status.state != "down")
     })
@@ -87,15 +86,16 @@ fn write(session: MetaSession, is_over: Arc<AtomicBool>) -> tokio::task::JoinHan
         while !is_over.load(Ordering::Relaxed) {
             mkdir(&session, &format!("written-{count}")).await;
             count += 1;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         count
     })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_dead_node_is_replaced_while_clients_write() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
     wait_until_ready(&session).await;
     let writer = write(cluster.session().await, is_over.clone());
@@ -134,10 +134,10 @@ async fn a_dead_node_is_replaced_while_clients_write() {
     cluster.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn the_leader_can_be_removed_and_stops() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     wait_until_ready(&session).await;
     mkdir(&session, "before").await;
@@ -150,10 +150,10 @@ async fn the_leader_can_be_removed_and_stops() {
     assert!(members.len() == 2 && members.iter().all(|member| member.status.id != leader), "{members:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_leader_that_stops_alone_hands_over_first() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let (session, is_over) = (cluster.session().await, Arc::new(AtomicBool::new(false)));
     let writer = write(cluster.session().await, is_over.clone());
     let leader = cluster.leader().await;
@@ -202,10 +202,10 @@ async fn register(session: &MetaSession) -> NodeId {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_new_cluster_starts_from_a_backup() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));
     let node = register(&session).await;
     mkdir(&session, "before").await;
@@ -220,13 +220,8 @@ async fn a_new_cluster_starts_from_a_backup() {
     let refused = backup::restore(&file, &cluster.data(id)).expect_err("the directory is not empty");
     assert_eq!(refused.kind(), ErrorKind::InvalidInput);
     cluster.peers.keys().for_each(|id| std::fs::remove_dir_all(cluster.data(*id)).expect("removes"));
-    let data = cluster.data(id);
-    let restored = tokio::task::spawn_blocking(move || backup::restore(&file, &data)).await.expect("runs");
-    let restored = restored.expect("restores");
+    let restored = cluster.start_from_backup(id, &file).await;
     assert_eq!((restored.id, restored.backup), (id, saved));
-    // The first numbers of a term follow from the time in seconds.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    cluster.restart(id).await;
     let session = cluster.session().await;
     assert_eq!(names(&session).await, ["before".to_owned()].into());
     assert_eq!(list(&session).await.1, Some(saved));
@@ -248,10 +243,10 @@ async fn a_new_cluster_starts_from_a_backup() {
     cluster.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn damage_of_a_backup_is_noticed_before_anything_is_restored() {
-    let cluster = MetadataCluster::start(1, MetaSettings::default()).await;
+    let cluster = TestCluster::start(1, MetaSettings::default()).await;
     let (session, file) = (cluster.session().await, cluster.directory.path().join("backup"));
     list(&session).await;
     backup::save(&**session.store(), &file).await.expect("saves");
@@ -268,11 +263,10 @@ async fn damage_of_a_backup_is_noticed_before_anything_is_restored() {
 }
 
 /// Without `--peers`, an empty directory belongs to no cluster.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_node_must_know_other_nodes() {
-    let (cluster, mut listeners) = MetadataCluster::listen(1, MetaSettings::default()).await;
+    let cluster = TestCluster::new(1, MetaSettings::default());
     let config = MetaConfig { peers: Default::default(), ..cluster.config(MetaId(1)) };
-    let (_, listener) = listeners.remove(0);
-    let refused = MetaNode::start(config, listener).await.expect_err("refused");
+    let refused = MetaNode::start(config, MemoryListener::bind(new_addr())).await.expect_err("refused");
     assert!(refused.to_string().contains("--peers"), "{refused}");
 }

@@ -1,22 +1,18 @@
 //! Files and stripes are not deleted while a client has them open or writes them, however long that takes. Short
 //! timeouts stand for ten minutes and for a day.
 
-use super::versions::keep_versions;
+use crate::cluster::{TestCluster, content, keep_no_versions, until};
 use bytes::Bytes;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use torchfs_core::layout::{Profile, Stripe, StripeShape};
 use torchfs_core::meta::{MetaQuery, QueryReply};
 use torchfs_core::{Client, ErrorKind, InodeId, StripeId};
-use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
 use torchfs_transfer::put_stream;
 
 const MIB: usize = 1 << 20;
-
-/// Generous, because a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A client counts as gone after this time without a report. Clients here report fifty times as often.
 const EXPIRY: Duration = Duration::from_secs(10);
@@ -29,35 +25,23 @@ const SETTINGS: fn() -> MetaSettings = || MetaSettings {
     ..MetaSettings::default()
 };
 
-async fn client(cluster: &LocalCluster) -> Client {
+async fn client(cluster: &TestCluster) -> Client {
     let builder = cluster.client_builder().report_interval(EXPIRY / 50);
     builder.connect().await.expect("connects")
-}
-
-async fn wait_until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 async fn is_gone(client: &Client, ino: InodeId) -> bool {
     client.meta().attr(ino).await.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-fn bytes(seed: usize, len: usize) -> Bytes {
-    (0..len).map(|at| (at * 31 + at / 997 + seed) as u8).collect()
-}
-
 /// Like a temporary file that is used for an hour, and a shard of a dataset that is replaced while a program maps it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_file_without_a_name_can_be_read_and_written_for_as_long_as_it_is_open() {
-    let cluster = LocalCluster::builder().metas(3).meta_settings(SETTINGS()).start().await.expect("starts");
+    let mut cluster = TestCluster::with_storage(3, Profile::DEFAULT, SETTINGS()).await;
     let (one, two) = (client(&cluster).await, client(&cluster).await);
-    keep_versions(&one, Duration::ZERO).await;
-    let content = bytes(1, MIB);
+    keep_no_versions(&cluster.session().await).await;
+    let content = content(1, MIB);
     for path in ["/open", "/read", "/closed"] {
         one.write_file(path, content.clone()).await.expect("writes");
     }
@@ -70,8 +54,8 @@ async fn a_file_without_a_name_can_be_read_and_written_for_as_long_as_it_is_open
     for path in ["/open", "/read", "/closed"] {
         two.unlink(path).await.expect("removes");
     }
-    cluster.stop_meta(cluster.leader().await.expect("leads")).expect("stops");
-    wait_until("the closed file is deleted", || is_gone(&two, closed)).await;
+    cluster.kill(cluster.leader().await);
+    until("the closed file is deleted", async || is_gone(&two, closed).await).await;
     tokio::time::sleep(EXPIRY).await;
     for file in [&open, &read] {
         assert_eq!(file.read_at(0, MIB).await.expect("reads"), content);
@@ -82,9 +66,8 @@ async fn a_file_without_a_name_can_be_read_and_written_for_as_long_as_it_is_open
     let inodes = [open.ino(), read.ino()];
     drop((open, read));
     for ino in inodes {
-        wait_until("it is deleted once it is closed", || is_gone(&two, ino)).await;
+        until("it is deleted once it is closed", async || is_gone(&two, ino).await).await;
     }
-    cluster.shutdown().await.expect("stops");
 }
 
 async fn abandoned(client: &Client, ids: Range<u64>) -> Vec<StripeId> {
@@ -95,17 +78,17 @@ async fn abandoned(client: &Client, ids: Range<u64>) -> Vec<StripeId> {
 
 /// Like a training log that is written for days without fsync. Regression: metadata abandoned its stripes after a day,
 /// and storage nodes deleted them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_file_that_is_open_for_more_than_a_day_without_fsync_keeps_every_byte() {
-    let cluster = LocalCluster::builder().metas(1).meta_settings(SETTINGS()).start().await.expect("starts");
+    let cluster = TestCluster::with_storage(1, Profile::DEFAULT, SETTINGS()).await;
     let (one, two) = (client(&cluster).await, client(&cluster).await);
     let stripe = async || -> Stripe {
         let shape = StripeShape::for_content(Profile::DEFAULT, 4 * MIB as u64);
-        two.stripes().write(shape, bytes(2, 4 * MIB)).await.expect("writes")
+        two.stripes().write(shape, content(2, 4 * MIB)).await.expect("writes")
     };
     let before = stripe().await;
-    let content = bytes(3, 40 * MIB);
+    let content = content(3, 40 * MIB);
     let file = one.create("/log").await.expect("creates");
     file.write_at(0, content.clone()).await.expect("writes");
     // Like `torchfs put -` with the output of a program that runs for days.
@@ -116,7 +99,7 @@ async fn a_file_that_is_open_for_more_than_a_day_without_fsync_keeps_every_byte(
     };
     printed.write_all(&content).await.expect("writes");
     let after = stripe().await;
-    wait_until("a stripe of a client that does not report it is given up", async || {
+    until("a stripe of a client that does not report it is given up", async || {
         !abandoned(&two, before.id.0..before.id.0 + 1).await.is_empty()
     })
     .await;
@@ -128,9 +111,6 @@ async fn a_file_that_is_open_for_more_than_a_day_without_fsync_keeps_every_byte(
     drop((file, printed));
     putting.await.expect("ends").expect("is stored");
     assert!(two.read_file("/stream").await.expect("reads") == content);
-    wait_until("nothing holds up what comes later", async || {
-        !abandoned(&two, after.id.0..after.id.0 + 1).await.is_empty()
-    })
-    .await;
-    cluster.shutdown().await.expect("stops");
+    until("nothing holds up what comes later", async || !abandoned(&two, after.id.0..after.id.0 + 1).await.is_empty())
+        .await;
 }

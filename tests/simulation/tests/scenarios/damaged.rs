@@ -1,11 +1,11 @@
 //! Metadata nodes whose disks have lost a sector. No acknowledged change is lost.
 
-use super::{MetadataCluster, PATIENCE, mkdir, names};
+use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use torchfs_meta::MetaSettings;
 use torchfs_protocol::MetaId;
 
@@ -13,7 +13,9 @@ const DIRECTORIES: usize = 100;
 
 /// Overwrites one sector of a journal with zeros. `batches_before_end` batches follow it.
 fn lose_sector(journal: &Path, batches_before_end: usize) {
-    let bytes = std::fs::read(journal).expect("reads");
+    let mut bytes = std::fs::read(journal).expect("reads");
+    // Most of the file is preallocated.
+    bytes.truncate(4096 * bytes.chunks(4096).take_while(|page| **page != [0; 4096]).count());
     // Each batch ends with these bytes.
     let ends: Vec<usize> =
         bytes.windows(4).enumerate().filter(|(_, end)| end == b"FJL\x03").map(|(at, _)| at).collect();
@@ -22,22 +24,22 @@ fn lose_sector(journal: &Path, batches_before_end: usize) {
     file.write_all_at(&[0; 512], at as u64).expect("damages");
 }
 
-async fn make_directories(cluster: &MetadataCluster) {
+async fn make_directories(cluster: &TestCluster) {
     let session = cluster.session().await;
     for number in 0..DIRECTORIES {
         mkdir(&session, &format!("{number:03}")).await;
     }
 }
 
-async fn count(cluster: &MetadataCluster) -> usize {
+async fn count(cluster: &TestCluster) -> usize {
     names(&cluster.session().await).await.len()
 }
 
-fn damage(cluster: &MetadataCluster, id: MetaId) -> Option<String> {
+fn damage(cluster: &TestCluster, id: MetaId) -> Option<String> {
     cluster.nodes[&id].consensus().reports().directory().damage
 }
 
-async fn wait_until_restored(cluster: &MetadataCluster, id: MetaId) {
+async fn wait_until_restored(cluster: &TestCluster, id: MetaId) {
     let begin = Instant::now();
     while damage(cluster, id).is_some() || cluster.data(id).join("damaged").exists() {
         assert!(begin.elapsed() < PATIENCE, "node {id} does not recover");
@@ -55,7 +57,7 @@ async fn survives_lost_sectors(journals: &[&str]) {
 
 /// The same for any loss. `expected` is the node's error if it cannot vote with its remaining data.
 async fn survives(lose: impl Fn(&Path), expected: Option<&str>) {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let leader = cluster.leader().await;
     let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != leader).collect();
     let (damaged, stale) = (others[0], others[1]);
@@ -84,26 +86,26 @@ async fn survives(lose: impl Fn(&Path), expected: Option<&str>) {
     assert_eq!(timeout(PATIENCE, count(&cluster)).await.expect("two nodes work"), DIRECTORIES);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn directories_survive_a_lost_sector_of_the_raft_log() {
     survives_lost_sectors(&["log/0.jnl"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn directories_survive_lost_sectors_of_the_raft_log_and_the_state() {
     survives_lost_sectors(&["log/0.jnl", "state/0.jnl"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn directories_survive_a_lost_sector_of_the_state() {
     survives_lost_sectors(&["state/0.jnl"]).await;
 }
 
 /// A disk is not mounted, or a directory is only half restored. Only the file `node` shows that the node has voted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn directories_survive_the_loss_of_the_raft_log_and_the_state() {
     let lose = |data: &Path| {
@@ -114,10 +116,10 @@ async fn directories_survive_the_loss_of_the_raft_log_and_the_state() {
 }
 
 /// Two logs are damaged. One of them was damaged after more directories were created.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_has() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let worse = cluster.leader().await;
     let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != worse).collect();
     let (better, stale) = (others[0], others[1]);
@@ -160,10 +162,10 @@ async fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_h
 
 /// Two of three logs are damaged, and the third node did not lead. It cannot know whether it has every change, until an
 /// operator decides to continue.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_cluster_without_an_undamaged_majority_waits_for_the_operator() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     make_directories(&cluster).await;
     cluster.settle().await;
     let leader = cluster.leader().await;
@@ -190,10 +192,10 @@ async fn a_cluster_without_an_undamaged_majority_waits_for_the_operator() {
 }
 
 /// Otherwise the node would count as new and found an empty cluster.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_damaged_single_node_does_not_begin_anew() {
-    let mut cluster = MetadataCluster::start(1, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
     make_directories(&cluster).await;
     let id = MetaId(1);
     cluster.stop(id).await;

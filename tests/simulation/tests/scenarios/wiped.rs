@@ -1,10 +1,10 @@
 //! Metadata nodes whose data directory was wiped. They do not vote before they have caught up.
 
-use super::{MetadataCluster, PATIENCE, mkdir, names};
+use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
+use crate::network::new_addr;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use torchfs_meta::MetaSettings;
 use torchfs_meta::raft::Compaction;
 use torchfs_protocol::meta::MetaSession;
@@ -15,17 +15,17 @@ async fn count(session: &MetaSession) -> usize {
 }
 
 /// Stops a node and deletes all its data.
-async fn wipe(cluster: &mut MetadataCluster, id: MetaId) {
+async fn wipe(cluster: &mut TestCluster, id: MetaId) {
     // A clean stop ensures that no thread still writes to the directory.
     cluster.stop(id).await;
     std::fs::remove_dir_all(cluster.data(id)).expect("wipes");
 }
 
-fn is_admitted(cluster: &MetadataCluster, id: MetaId) -> bool {
+fn is_admitted(cluster: &TestCluster, id: MetaId) -> bool {
     std::fs::read_to_string(cluster.data(id).join("node")).expect("reads").contains("admitted yes")
 }
 
-async fn wait_until_admitted(cluster: &MetadataCluster, id: MetaId) {
+async fn wait_until_admitted(cluster: &TestCluster, id: MetaId) {
     let begin = Instant::now();
     while !is_admitted(cluster, id) {
         assert!(begin.elapsed() < PATIENCE, "node {id} never votes");
@@ -34,7 +34,7 @@ async fn wait_until_admitted(cluster: &MetadataCluster, id: MetaId) {
 }
 
 /// Returns the leader and the two other nodes.
-async fn roles(cluster: &MetadataCluster) -> (MetaId, MetaId, MetaId) {
+async fn roles(cluster: &TestCluster) -> (MetaId, MetaId, MetaId) {
     let leader = cluster.leader().await;
     let others: Vec<MetaId> = cluster.peers.keys().copied().filter(|id| *id != leader).collect();
     (leader, others[0], others[1])
@@ -42,10 +42,10 @@ async fn roles(cluster: &MetadataCluster) -> (MetaId, MetaId, MetaId) {
 
 /// Two nodes have a name. One of them is wiped, the other is killed. The third node never had the name, and must not
 /// lead together with the wiped one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_wiped_node_does_not_elect_a_leader_that_lacks_an_acknowledged_name() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, wiped, behind) = roles(&cluster).await;
@@ -72,11 +72,11 @@ async fn a_wiped_node_does_not_elect_a_leader_that_lacks_an_acknowledged_name() 
 
 /// A leader continues with a follower that has lost all its data. The follower catches up by the log or by a snapshot,
 /// and then votes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_wiped_node_catches_up_and_then_counts_again() {
     let compaction = Compaction { entries: 100, keep: 10 };
-    let mut cluster = MetadataCluster::start(3, MetaSettings { compaction, ..MetaSettings::default() }).await;
+    let mut cluster = TestCluster::start(3, MetaSettings { compaction, ..MetaSettings::default() }).await;
     let session = cluster.session().await;
     for round in 0..3u64 {
         for number in 0..80 {
@@ -113,10 +113,10 @@ async fn wait_for_state(session: &MetaSession, id: MetaId, state: &str) {
 }
 
 /// The wiped node needs an answer from every peer, and one of them is stopped.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_wiped_node_is_shown_as_joining_until_it_votes() {
-    let mut cluster = MetadataCluster::start(5, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(5, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, wiped, away) = roles(&cluster).await;
@@ -139,15 +139,15 @@ async fn a_wiped_node_is_shown_as_joining_until_it_votes() {
 
 /// A machine is replaced by another one with a new address. The other nodes are restarted with this address, one after
 /// the other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_node_is_replaced_by_one_at_another_address() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     let (leader, replaced, other) = roles(&cluster).await;
     wipe(&mut cluster, replaced).await;
-    let free = TcpListener::bind("127.0.0.1:0").await.expect("binds").local_addr().expect("bound").to_string();
+    let free = new_addr().to_string();
     cluster.peers.insert(replaced, free.clone());
     cluster.restart(replaced).await;
     for id in [other, leader] {
@@ -165,10 +165,10 @@ async fn a_node_is_replaced_by_one_at_another_address() {
 }
 
 /// A node that was wiped before the cluster was formed has lost nothing.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn nodes_wiped_before_the_cluster_is_formed_form_it() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     cluster.leader().await;
     cluster.stop_all().await;
     let ids: Vec<MetaId> = cluster.peers.keys().copied().collect();
@@ -187,10 +187,10 @@ async fn nodes_wiped_before_the_cluster_is_formed_form_it() {
 }
 
 /// The third node has everything, but only an operator can know that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_cluster_that_lost_two_of_three_disks_goes_on_when_the_operator_says_so() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
     let (third, one, other) = roles(&cluster).await;
     cluster.settle().await;
@@ -217,11 +217,11 @@ async fn a_cluster_that_lost_two_of_three_disks_goes_on_when_the_operator_says_s
 }
 
 /// After a power failure no metadata disk is mounted, while a mount continues to run.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_running_mount_keeps_empty_directories_from_becoming_another_cluster() {
     let settings = MetaSettings { founding_delay: Duration::from_secs(2), ..MetaSettings::default() };
-    let mut cluster = MetadataCluster::start(3, settings).await;
+    let mut cluster = TestCluster::start(3, settings).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
     cluster.stop_all().await;
@@ -252,9 +252,9 @@ async fn a_running_mount_keeps_empty_directories_from_becoming_another_cluster()
     assert_eq!(timeout(PATIENCE, listing).await.expect("in time").expect("lists"), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_single_node_needs_no_peers() {
-    let mut cluster = MetadataCluster::start(1, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(1, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "a").await;
     cluster.stop(MetaId(1)).await;
     cluster.restart(MetaId(1)).await;

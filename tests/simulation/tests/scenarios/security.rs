@@ -1,10 +1,11 @@
 //! Metadata nodes with certificates: the first start, tokens, revocation, and the upgrade of a cluster without
 //! certificates.
 
-use super::{MetadataCluster, PATIENCE, mkdir, names};
+use crate::cluster::{PATIENCE, TestCluster, mkdir, names, until};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use torchfs_meta::{MetaNode, MetaSettings, authority};
 use torchfs_protocol::meta::{MetaOp, MetaSession, MetaStore};
 use torchfs_protocol::placement::FailureDomain;
@@ -18,31 +19,28 @@ use torchfs_protocol::{ClusterId, Error, ErrorKind, MetaId, NodeUuid};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts nodes with certificates.
-async fn start(count: u64) -> (MetadataCluster, Arc<CertificateAuthority>) {
+async fn start(count: u64) -> (TestCluster, Arc<CertificateAuthority>) {
     let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
-    let (mut cluster, listeners) = MetadataCluster::listen(count, MetaSettings::default()).await;
-    cluster.authority = Some(authority.clone());
-    for (id, listener) in listeners {
-        cluster.start_on(id, listener).await;
-    }
-    (cluster, authority)
+    let cluster =
+        TestCluster { authority: Some(authority.clone()), ..TestCluster::new(count, MetaSettings::default()) };
+    (cluster.started().await, authority)
 }
 
 fn endpoint(credentials: TlsCredentials) -> Endpoint {
     Endpoint::default().secured(TlsConfig::new(credentials, Encryption::default()).expect("credentials"))
 }
 
-async fn session(cluster: &MetadataCluster, endpoint: Endpoint) -> MetaSession {
+async fn session(cluster: &TestCluster, endpoint: Endpoint) -> MetaSession {
     MetaSession::new(cluster.client_with(endpoint).await as Arc<dyn MetaStore>)
 }
 
-async fn administrator(cluster: &MetadataCluster, authority: &CertificateAuthority) -> MetaSession {
+async fn administrator(cluster: &TestCluster, authority: &CertificateAuthority) -> MetaSession {
     let subject = Subject { cluster: authority.cluster(), role: Role::Admin, token: TokenId::NONE };
     session(cluster, endpoint(TlsCredentials::issued_by(authority, &subject).expect("issues"))).await
 }
 
 /// Waits until a new cluster can store tokens. Its leader raises the format level, founds it, and then records its rules.
-async fn founded(cluster: &MetadataCluster, authority: &CertificateAuthority) -> MetaSession {
+async fn founded(cluster: &TestCluster, authority: &CertificateAuthority) -> MetaSession {
     let session = administrator(cluster, authority).await;
     let has_rules = |node: &MetaNode| node.state().access_rules().borrow().allows_plain.is_some();
     until("the cluster has access rules", async || cluster.nodes.values().all(has_rules)).await;
@@ -50,25 +48,16 @@ async fn founded(cluster: &MetadataCluster, authority: &CertificateAuthority) ->
 }
 
 /// Waits until all nodes have certificates of an authority, and trust the same ones.
-async fn adopted(cluster: &MetadataCluster, authority: &CertificateAuthority) {
+async fn adopted(cluster: &TestCluster, authority: &CertificateAuthority) {
     let uses = |node: &MetaNode| {
         node.security().borrow().tls.as_ref().is_some_and(|tls| tls.authority() == authority.certificates())
     };
     until("the nodes use the authority", async || cluster.nodes.values().all(uses)).await;
 }
 
-/// Waits until a condition holds.
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let begin = Instant::now();
-    while !holds().await {
-        assert!(begin.elapsed() < PATIENCE, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// Asks the leader for a certificate.
 async fn join(
-    cluster: &MetadataCluster,
+    cluster: &TestCluster,
     role: Role,
     token: Option<(TokenId, TokenSecret)>,
     peer: Peer,
@@ -80,7 +69,7 @@ async fn join(
     pending.certified(reply.certificate, &reply.authority)
 }
 
-async fn ask(cluster: &MetadataCluster, request: JoinRequest, peer: Peer) -> Result<JoinReply, Error> {
+async fn ask(cluster: &TestCluster, request: JoinRequest, peer: Peer) -> Result<JoinReply, Error> {
     let begin = Instant::now();
     loop {
         for node in cluster.nodes.values() {
@@ -101,12 +90,12 @@ fn denied<T: std::fmt::Debug>(result: Result<T, Error>, reason: &str) {
     assert!(error.to_string().contains(reason), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_needs_a_certificate_and_loses_access_when_it_is_revoked() {
     let (cluster, authority) = start(3).await;
     let admin = founded(&cluster, &authority).await;
     assert_eq!(admin.status().await.expect("status").cluster, authority.cluster());
-    let addrs: Vec<String> = cluster.peers.values().cloned().collect();
+    let addrs = cluster.addrs();
     denied(MetaClient::connect(addrs, Endpoint::default()).await, "certificate");
 
     let (token, secret) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), DAY);
@@ -131,7 +120,7 @@ async fn a_client_needs_a_certificate_and_loses_access_when_it_is_revoked() {
     assert_eq!(names(&admin).await.len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn tokens_are_refused_with_the_reason() {
     let (cluster, authority) = start(1).await;
     let admin = founded(&cluster, &authority).await;
@@ -163,7 +152,7 @@ async fn tokens_are_refused_with_the_reason() {
     assert!(used.uses == 1 && used.last_used.is_some(), "{used:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_storage_node_that_joined_without_a_token_is_revoked_alone() {
     let (cluster, authority) = start(1).await;
     let admin = founded(&cluster, &authority).await;
@@ -197,11 +186,11 @@ async fn a_storage_node_that_joined_without_a_token_is_revoked_alone() {
     nodes[1].0.status().await.expect("the other node keeps access");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn the_first_node_admits_the_others_before_a_majority_exists() {
     let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
-    let (mut cluster, _) = MetadataCluster::listen(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::new(3, MetaSettings::default());
     cluster.authority = Some(authority.clone());
     cluster.restart(MetaId(1)).await;
     cluster.authority = None;
@@ -223,9 +212,9 @@ async fn the_first_node_admits_the_others_before_a_majority_exists() {
 }
 
 /// Starts three nodes as the previous release, and upgrades them.
-async fn upgraded() -> MetadataCluster {
+async fn upgraded() -> TestCluster {
     let latest = MetaSettings::default();
-    let mut cluster = MetadataCluster::start(3, MetaSettings { format_level: 3, ..latest }).await;
+    let mut cluster = TestCluster::start(3, MetaSettings { format_level: 3, ..latest }).await;
     mkdir(&cluster.session().await, "before").await;
     (cluster.settings, cluster.is_insecure) = (latest, false);
     for id in cluster.peers.keys().copied().collect::<Vec<_>>() {
@@ -237,7 +226,7 @@ async fn upgraded() -> MetadataCluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn an_upgraded_cluster_gets_certificates_and_then_ends_plain_access() {
     let mut cluster = upgraded().await;
@@ -279,12 +268,12 @@ async fn an_upgraded_cluster_gets_certificates_and_then_ends_plain_access() {
     assert_eq!(names(&admin).await.len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_leaked_authority_is_replaced_while_clients_continue() {
     let (mut cluster, first) = start(3).await;
     let admin = founded(&cluster, &first).await;
-    let addrs: Vec<String> = cluster.peers.values().cloned().collect();
+    let addrs = cluster.addrs();
     let replace = |authority: &CertificateAuthority| SecurityOp::ReplaceAuthority(AuthorityPem(authority.to_pem()));
     let stranger = CertificateAuthority::create(first.cluster()).expect("creates");
     let error = admin.change_security(replace(&stranger)).await.expect_err("replaces nothing");

@@ -1,10 +1,11 @@
 //! Three metadata nodes in one process: elections, restarts, redirects and replicas.
 
-use super::{MetadataCluster, PATIENCE, directory, mkdir, name, names};
+use crate::cluster::{PATIENCE, TestCluster, directory, keep_no_versions, mkdir, name, names};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use torchfs_meta::MetaSettings;
 use torchfs_meta::kv::{END, KeyValue};
 use torchfs_meta::raft::Compaction;
@@ -21,7 +22,7 @@ const ROOT: InodeId = InodeId::ROOT;
 
 /// Compares all replicas and returns their content. The leader sometimes makes changes itself; the comparison is then
 /// repeated.
-async fn equal_replicas(cluster: &MetadataCluster) -> Vec<KeyValue> {
+async fn equal_replicas(cluster: &TestCluster) -> Vec<KeyValue> {
     let all =
         |node: &torchfs_meta::MetaNode| node.state().view().expect("view").scan(&[], &END, usize::MAX).expect("scans");
     let begin = Instant::now();
@@ -44,9 +45,9 @@ fn mkdir_op(text: &str) -> MetaOp {
     MetaOp::Create { parent: ROOT, name: name(text), inode: directory(), if_exists: IfExists::Fail, content: None }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_cluster_elects_a_leader_and_applies() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "a").await;
     assert_eq!(names(&session).await, BTreeSet::from(["a".to_string()]));
@@ -58,10 +59,10 @@ async fn a_new_cluster_elects_a_leader_and_applies() {
 }
 
 /// A leader that continued after a restart would not know which of its last entries are committed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn the_last_directory_is_listed_right_after_all_nodes_were_restarted() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     for round in 0..3 {
         mkdir(&cluster.session().await, &round.to_string()).await;
         let ids: Vec<_> = cluster.nodes.keys().copied().collect();
@@ -74,10 +75,10 @@ async fn the_last_directory_is_listed_right_after_all_nodes_were_restarted() {
 }
 
 /// Regression: after a clean restart of all nodes, the namespace of the prototype was empty.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn everything_is_there_after_all_nodes_were_restarted() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let all: Vec<_> = cluster.peers.keys().copied().collect();
     for round in 0..2 {
         let session = cluster.session().await;
@@ -105,9 +106,9 @@ async fn everything_is_there_after_all_nodes_were_restarted() {
 }
 
 /// Regression: a follower of the prototype answered remove and rename with success but did nothing.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn followers_name_the_leader_and_do_nothing() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "a").await;
     let leader = cluster.leader().await;
@@ -127,9 +128,9 @@ async fn followers_name_the_leader_and_do_nothing() {
 }
 
 /// A stolen certificate must not stop others: it could mark a running storage node as down, or release locks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn addresses_and_locks_of_others_cannot_be_taken() {
-    let cluster = MetadataCluster::start(1, MetaSettings::default()).await;
+    let cluster = TestCluster::start(1, MetaSettings::default()).await;
     let session = cluster.session().await;
     let register = |uuid| MetaOp::Register {
         uuid: NodeUuid(uuid),
@@ -157,9 +158,9 @@ async fn addresses_and_locks_of_others_cannot_be_taken() {
 }
 
 /// Regression: the prototype logged errors in `apply` and returned success.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_outcome_reaches_the_caller() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     let session = cluster.session().await;
     mkdir(&session, "a").await;
     let exists = session.create(ROOT, name("a"), directory(), IfExists::Fail).await.expect_err("taken");
@@ -178,7 +179,7 @@ async fn every_outcome_reaches_the_caller() {
 
 /// One operation collects at most 256 inodes. At one operation per minute, the space of a large directory would be free
 /// only after hours.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn everything_that_is_old_enough_is_collected_at_once() {
     let now = MetaSettings::default().format_level;
@@ -194,12 +195,11 @@ async fn collects_everything(format_level: u32) {
         format_level,
         ..MetaSettings::default()
     };
-    let cluster = MetadataCluster::start(1, settings).await;
+    let cluster = TestCluster::start(1, settings).await;
     let session = cluster.session().await;
     if format_level >= FORMAT_LEVEL_VERSIONS {
-        format_level_of_all(&cluster, format_level).await;
-        let keep_nothing = MetaOp::SetRetention { ino: ROOT, retention: Some(Duration::ZERO) };
-        session.apply_for_done(keep_nothing).await.expect("sets the retention");
+        cluster.wait_for_format_level(format_level).await;
+        keep_no_versions(&session).await;
     }
     let mut made = Vec::new();
     for batch in 0..5 {
@@ -223,13 +223,13 @@ async fn collects_everything(format_level: u32) {
 
 /// Regression: a script that ran the command line more than once a second made the metadata grow without limit, because
 /// only 64 clients were forgotten per minute.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn clients_that_fell_silent_are_forgotten_however_many_there_are() {
     const CLIENTS: usize = 1000;
     let (client_expiry, collect_interval) = (Duration::from_secs(1), Duration::from_secs(6));
     let settings = MetaSettings { client_expiry, collect_interval, ..MetaSettings::default() };
-    let cluster = MetadataCluster::start(1, settings).await;
+    let cluster = TestCluster::start(1, settings).await;
     let client = cluster.client().await;
     let missing = |number: usize| MetaOp::Unlink { parent: ROOT, name: name(&format!("{number}")) };
     for first in (0..CLIENTS).step_by(100) {
@@ -248,10 +248,10 @@ async fn clients_that_fell_silent_are_forgotten_however_many_there_are() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_command_that_comes_again_is_answered_as_before_also_by_another_leader() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let client = cluster.client().await;
     let command = command(mkdir_op("once"));
     let first = client.apply(command.clone()).await.expect("creates");
@@ -263,11 +263,11 @@ async fn a_command_that_comes_again_is_answered_as_before_also_by_another_leader
 
 /// Followers receive a snapshot if the entries that they lack are purged. In the end, all replicas are equal byte for
 /// byte.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn replicas_are_equal_byte_by_byte_also_one_restored_by_snapshot() {
     let compaction = Compaction { entries: 100, keep: 10 };
-    let mut cluster = MetadataCluster::start(3, MetaSettings { compaction, ..MetaSettings::default() }).await;
+    let mut cluster = TestCluster::start(3, MetaSettings { compaction, ..MetaSettings::default() }).await;
     let session = cluster.session().await;
     mkdir(&session, "first").await;
     let leader = cluster.leader().await;
@@ -315,10 +315,10 @@ async fn random_work(session: &MetaSession, count: u64) {
 
 /// Eight clients create numbered directories while the leader is stopped repeatedly. No directory is lost or created
 /// twice.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn nothing_is_lost_or_doubled_when_leaders_stop() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let enough = Arc::new(AtomicBool::new(false));
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..8 {
@@ -344,7 +344,6 @@ async fn nothing_is_lost_or_doubled_when_leaders_stop() {
         let begin = Instant::now();
         mkdir(&watch, &format!("after-{round}")).await;
         assert!(begin.elapsed() < Duration::from_secs(20), "the others take over");
-        eprintln!("metadata works again {:?} after its leader stopped", begin.elapsed());
         cluster.restart(leader).await;
     }
     enough.store(true, Ordering::Relaxed);
@@ -370,10 +369,10 @@ async fn changes_until(session: &MetaSession, mut seen: u64, last: &str) -> (Vec
     (told, seen)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_watcher_misses_nothing_when_the_leader_changes() {
-    let mut cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     let (watcher, session) = (cluster.session().await, cluster.session().await);
     let start = watcher.watch(None).await.expect("answers").upto;
     let directories: Vec<String> = (0..20).map(|number| format!("directory-{number:02}")).collect();
@@ -391,24 +390,15 @@ async fn a_watcher_misses_nothing_when_the_leader_changes() {
     assert_eq!(watching.await.expect("it goes on").0, directories[10..]);
 }
 
-/// Waits until every node knows its cluster and applies entries at this format level. Either may come first.
-async fn format_level_of_all(cluster: &MetadataCluster, level: u32) {
-    let begin = Instant::now();
-    while cluster.nodes.values().any(|node| node.state().format_level() != level || node.cluster().borrow().is_none()) {
-        assert!(begin.elapsed() < PATIENCE, "the format level is not raised");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn three_nodes_conform() {
     // The nodes that the suite registers do not run.
     let settings = MetaSettings { node_down_after: Duration::from_secs(3600), ..MetaSettings::default() };
-    let running: parking_lot::Mutex<Option<MetadataCluster>> = parking_lot::Mutex::default();
+    let running: parking_lot::Mutex<Option<TestCluster>> = parking_lot::Mutex::default();
     let fresh = || async {
-        let cluster = MetadataCluster::start(3, settings).await;
-        format_level_of_all(&cluster, settings.format_level).await;
+        let cluster = TestCluster::start(3, settings).await;
+        cluster.wait_for_format_level(settings.format_level).await;
         let client = cluster.client().await;
         *running.lock() = Some(cluster);
         client as Arc<dyn MetaStore>
@@ -416,9 +406,9 @@ async fn three_nodes_conform() {
     torchfs_protocol::meta::conformance::run(fresh).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_node_knows_what_its_peers_report() {
-    let cluster = MetadataCluster::start(3, MetaSettings::default()).await;
+    let cluster = TestCluster::start(3, MetaSettings::default()).await;
     cluster.leader().await;
     let begin = Instant::now();
     for node in cluster.nodes.values() {
@@ -437,17 +427,17 @@ async fn every_node_knows_what_its_peers_report() {
 }
 
 /// Regression: each of any number of clients could have megabytes of answers stored for an hour.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn silent_clients_are_forgotten_sooner_when_their_answers_take_much_room() {
     let (client_expiry_min, collect_interval) = (Duration::from_secs(1), Duration::from_secs(2));
     let settings = MetaSettings { client_expiry_min, collect_interval, ..MetaSettings::default() };
     let (little, much) = tokio::join!(
-        MetadataCluster::start(1, settings),
-        MetadataCluster::start(1, MetaSettings { kept_answers_bytes_max: 1000, ..settings })
+        TestCluster::start(1, settings),
+        TestCluster::start(1, MetaSettings { kept_answers_bytes_max: 1000, ..settings })
     );
     // `0f` in docs/metadata-state.md.
-    let answers = |cluster: &MetadataCluster| {
+    let answers = |cluster: &TestCluster| {
         let view = cluster.nodes.values().next().expect("a node").state().view().expect("view");
         view.scan(&[0x0f], &[0x10], usize::MAX).expect("scans").len()
     };
@@ -467,14 +457,14 @@ async fn silent_clients_are_forgotten_sooner_when_their_answers_take_much_room()
 
 /// Regression: a metadata node that was downgraded to the previous release voted and led. Its state differed from then
 /// on.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_upgraded_again() {
     let latest = MetaSettings::default();
-    let mut cluster = MetadataCluster::start(3, latest).await;
+    let mut cluster = TestCluster::start(3, latest).await;
     let session = cluster.session().await;
     mkdir(&session, "before").await;
-    format_level_of_all(&cluster, latest.format_level).await;
+    cluster.wait_for_format_level(latest.format_level).await;
     let begin = Instant::now();
     // This is the leader, so the other nodes elect a new one.
     let old = cluster.leader().await;
@@ -504,11 +494,11 @@ async fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_
 
 /// Metadata nodes are upgraded one after the other. Until the last one is upgraded, all of them apply entries as the
 /// earlier release does.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_rolling_upgrade_changes_the_format_level_when_every_node_has_the_new_release() {
     let latest = MetaSettings::default();
-    let mut cluster = MetadataCluster::start(3, MetaSettings { format_level: 1, ..latest }).await;
+    let mut cluster = TestCluster::start(3, MetaSettings { format_level: 1, ..latest }).await;
     let session = cluster.session().await;
     let ids: Vec<_> = cluster.peers.keys().copied().collect();
     for (upgraded, &id) in ids.iter().enumerate() {
@@ -527,7 +517,7 @@ async fn a_rolling_upgrade_changes_the_format_level_when_every_node_has_the_new_
         }
         equal_replicas(&cluster).await;
     }
-    format_level_of_all(&cluster, latest.format_level).await;
+    cluster.wait_for_format_level(latest.format_level).await;
     mkdir(&session, "after").await;
     equal_replicas(&cluster).await;
 }
@@ -554,9 +544,9 @@ async fn wait_until_down(session: &MetaSession, nodes: usize) {
 
 /// Regression: 1,024 invented nodes in one batch blocked all clients for 8 s, and `torchfs status` printed their
 /// addresses unchecked.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn registrations_are_refused_in_batches_and_with_control_characters() {
-    let cluster = MetadataCluster::start(1, MetaSettings::default()).await;
+    let cluster = TestCluster::start(1, MetaSettings::default()).await;
     let session = cluster.session().await;
     let batch = session.batch(vec![registration(1, "a:1"), registration(2, "b:1")]).await.expect_err("a batch");
     assert_eq!(batch.kind(), ErrorKind::InvalidInput);
@@ -566,7 +556,7 @@ async fn registrations_are_refused_in_batches_and_with_control_characters() {
 }
 
 /// Regression: `torchfs node rm` was refused for up to 20 minutes because of files that were already deleted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[ignore = "long tier"]
 async fn a_node_can_be_removed_that_only_deleted_files_need() {
     let settings = MetaSettings {
@@ -574,7 +564,7 @@ async fn a_node_can_be_removed_that_only_deleted_files_need() {
         open_files_expiry: Duration::from_secs(4),
         ..MetaSettings::default()
     };
-    let cluster = MetadataCluster::start(1, settings).await;
+    let cluster = TestCluster::start(1, settings).await;
     let session = cluster.session().await;
     let profile = Profile::new(1, 1).expect("profile");
     for number in 1..=2 {

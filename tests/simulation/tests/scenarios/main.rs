@@ -1,0 +1,17 @@
+//! Scripted scenarios of elections, expiry and recovery on simulated time. The load of the machine does not affect them.
+//!
+//! Each test runs its nodes and clients on one thread with tokio's paused clock, which advances only when no task has
+//! work. The network is in memory. Disks, fjall, TLS and the wall clock are real.
+
+mod cluster;
+mod copied;
+mod damaged;
+mod deletion;
+mod elections;
+mod lock_expiry;
+mod members;
+mod network;
+mod restore;
+mod security;
+mod training;
+mod wiped;

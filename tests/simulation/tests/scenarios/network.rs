@@ -1,0 +1,131 @@
+//! Connections in memory. Each message takes simulated time, so a node can stop while requests are in flight.
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader, DuplexStream, ReadBuf, duplex};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep, sleep};
+use torchfs_protocol::rpc::{Dialer, Listener, Socket};
+
+const LATENCY: Duration = Duration::from_millis(1);
+
+/// Bytes that a connection buffers in each direction.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Connections that a listener has not accepted yet.
+const BACKLOG: usize = 128;
+
+/// The listeners of all tests in this process.
+static LISTENERS: Mutex<BTreeMap<SocketAddr, mpsc::Sender<MemorySocket>>> = Mutex::new(BTreeMap::new());
+
+/// Returns an address that no other node of this process has or had.
+pub fn new_addr() -> SocketAddr {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(10_000);
+    (Ipv4Addr::LOCALHOST, NEXT_PORT.fetch_add(1, Ordering::Relaxed)).into()
+}
+
+/// Connects to [`MemoryListener`]s.
+#[derive(Debug)]
+pub struct MemoryDialer;
+
+#[async_trait]
+impl Dialer for MemoryDialer {
+    async fn connect(&self, addr: SocketAddr) -> io::Result<Box<dyn Socket>> {
+        sleep(LATENCY).await;
+        let (near, far) = duplex(BUFFER_BYTES);
+        let far = MemorySocket::new(far, (Ipv4Addr::LOCALHOST, 0).into());
+        match LISTENERS.lock().get(&addr).map(|listener| listener.try_send(far)) {
+            Some(Ok(())) => Ok(Box::new(MemorySocket::new(near, addr))),
+            _ => Err(io::ErrorKind::ConnectionRefused.into()),
+        }
+    }
+}
+
+/// Accepts connections until it is dropped.
+pub struct MemoryListener {
+    addr: SocketAddr,
+    connections: tokio::sync::Mutex<mpsc::Receiver<MemorySocket>>,
+}
+
+impl MemoryListener {
+    /// Listens at an address that is not in use.
+    pub fn bind(addr: SocketAddr) -> MemoryListener {
+        let (sender, connections) = mpsc::channel(BACKLOG);
+        let previous = LISTENERS.lock().insert(addr, sender);
+        assert!(previous.is_none_or(|previous| previous.is_closed()), "{addr} is in use");
+        MemoryListener { addr, connections: connections.into() }
+    }
+}
+
+#[async_trait]
+impl Listener for MemoryListener {
+    async fn accept(&self) -> io::Result<Box<dyn Socket>> {
+        Ok(Box::new(self.connections.lock().await.recv().await.expect("the table keeps the sender")))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.addr)
+    }
+}
+
+#[derive(Debug)]
+struct MemorySocket {
+    stream: BufReader<DuplexStream>,
+    /// Ends when the bytes in the buffer of `stream` have arrived.
+    arrival: Pin<Box<Sleep>>,
+    peer: SocketAddr,
+}
+
+impl MemorySocket {
+    fn new(stream: DuplexStream, peer: SocketAddr) -> MemorySocket {
+        MemorySocket { stream: BufReader::with_capacity(BUFFER_BYTES, stream), arrival: Box::pin(sleep(LATENCY)), peer }
+    }
+}
+
+impl Socket for MemorySocket {
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.peer)
+    }
+
+    fn poll_peek(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<usize>> {
+        if self.stream.buffer().is_empty() {
+            if ready!(Pin::new(&mut self.stream).poll_fill_buf(cx))?.is_empty() {
+                return Poll::Ready(Ok(0));
+            }
+            self.arrival.as_mut().reset(Instant::now() + LATENCY);
+        }
+        ready!(self.arrival.as_mut().poll(cx));
+        let len = self.stream.buffer().len().min(buffer.remaining());
+        buffer.put_slice(&self.stream.buffer()[..len]);
+        Poll::Ready(Ok(len))
+    }
+}
+
+impl AsyncRead for MemorySocket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let len = ready!(self.poll_peek(cx, buffer))?;
+        Pin::new(&mut self.stream).consume(len);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for MemorySocket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
