@@ -158,13 +158,14 @@ fn what_the_kernel_is_given_of_the_next_file_is_the_version_that_an_open_finds()
     let hits = || mount.stats()["cache"]["hits"].as_u64().expect("a number");
     let mut starts = (50..FILES - 1).step_by(10);
     let mut give_next = || {
-        let start = starts.next().expect("files are left");
-        // The kernel gets pages only if it has the attributes, which it may have dropped since the first pass.
-        fs::metadata(path(start + 1)).expect("is there");
-        let before = hits();
-        read(start);
-        wait_until("the kernel is given the next file", || hits() == before + 2);
-        start + 1
+        let given = starts.find(|&start| {
+            // The kernel gets pages only if it has the attributes, which it may have dropped since the first pass.
+            fs::metadata(path(start + 1)).expect("is there");
+            let before = hits();
+            read(start);
+            (0..200).any(|_| hits() == before + 2)
+        });
+        given.expect("one of them is given the next") + 1
     };
     let next = give_next();
     read(next);

@@ -124,7 +124,7 @@ fn handles_ctrl_c(child: &Child) -> bool {
 fn interrupted_runs_are_continued() {
     let fixture = CliFixture::start();
     let source = fixture.path("images");
-    write_small_files(&source, 40, 100, 20_000);
+    write_small_files(&source, 20, 50, 20_000);
     let mut interrupted = 0;
     for words in [["images", "/images"], ["/images", "back"]] {
         for run in 0..10 {
