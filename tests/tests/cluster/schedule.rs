@@ -63,8 +63,7 @@ fn an_order_from_the_shell_is_fetched_before_it_is_opened() {
     let stats = epoch_stats(&mount, 0).expect("the epoch is counted");
     assert_eq!((&stats["opens"], &stats["misses"]), (&FILES.into(), &0.into()), "{stats}");
     assert_eq!(stats["storage_bytes"], FILES * FILE_BYTES, "each once: {stats}");
-    let hits = stats["hits"].as_u64().expect("a number") as usize;
-    assert!(hits >= FILES * 9 / 10, "{stats}");
+    assert_eq!(stats["hits"], FILES, "{stats}");
     let point = mount.path().to_str().expect("UTF-8");
     let table = cluster.torchfs(["stats", point, "--epochs"]).ok();
     assert!(table.contains("from storage") && table.contains("in epoch 0, "), "{table}");
