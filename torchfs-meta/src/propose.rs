@@ -3,7 +3,7 @@
 mod large;
 
 use crate::clock::ClusterClock;
-use crate::raft::{Consensus, ConsensusError, LogPosition, Proposal, ProposalOutcome, StateStore};
+use crate::raft::{Consensus, ConsensusError, ExtendedOutcome, LogPosition, Proposal, StateStore};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
 use large::{LARGE_PROPOSAL_BYTES, LargeProposals};
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{
-    Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp, check_format_level,
+    Command, ExtendedResponse, InternalOp, MetaOp, MetaRequest, OpReply, Timestamp, check_format_level,
 };
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
@@ -36,7 +36,7 @@ pub struct Proposer {
     state: Arc<StateStore>,
     client: ClientId,
     inner: Mutex<ProposerState>,
-    large: LargeProposals<Result<(ProposalOutcome, LogPosition), ConsensusError>>,
+    large: LargeProposals<Result<(ExtendedOutcome, LogPosition), ConsensusError>>,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl Proposer {
     /// - `NotPermitted`, `InvalidInput`: clients may not propose this.
     /// - `Timeout`, `Unavailable`: the outcome is unknown.
     /// - Otherwise the error of the operation itself.
-    pub async fn propose(&self, command: Command) -> Result<(MetaResponse, LogPosition), MetaFault> {
+    pub async fn propose(&self, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         check(&command.op)?;
         self.consensus.check_space(&command).await.map_err(|refused| self.fault(refused))?;
         self.propose_unchecked(command).await
@@ -98,10 +98,10 @@ impl Proposer {
         let _open = OpenRequest(self, sequence);
         let request = RequestId { client: self.client, sequence };
         let (response, _) = self.propose_unchecked(Command { request, answered_below, op: op.into() }).await?;
-        Ok(response.into_single()?)
+        Ok(response.into_base().into_single()?)
     }
 
-    async fn propose_unchecked(&self, command: Command) -> Result<(MetaResponse, LogPosition), MetaFault> {
+    async fn propose_unchecked(&self, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
         check_format_level(command.op.format_level(), self.state.format_level())?;
@@ -115,12 +115,12 @@ impl Proposer {
         }
         let proposed = Instant::now();
         let outcome = if proposal.len() < LARGE_PROPOSAL_BYTES {
-            self.consensus.propose(proposal).await
+            self.consensus.propose_extended(proposal).await
         } else {
             let consensus = self.consensus.clone();
             let replicate = async move { consensus.replicate(proposal).await };
             let outcome = self.large.outcome((term, command.request), replicate, |outcome| {
-                !matches!(outcome, Ok((ProposalOutcome(Ok(_)), _)))
+                !matches!(outcome, Ok((ExtendedOutcome(Ok(_)), _)))
             });
             Consensus::within_attempt(outcome).await
         };

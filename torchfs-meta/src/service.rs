@@ -31,9 +31,9 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::{
-    AddedQuery, Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp,
-    Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply,
-    OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
+    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_REPAIR,
+    Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest,
+    MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
@@ -238,7 +238,7 @@ impl MetadataServer {
     }
 
     /// Counts a registration as a sign of life, because the first heartbeat comes later.
-    fn note_registered(&self, response: &MetaResponse) {
+    fn note_registered(&self, response: &ExtendedResponse) {
         for reply in response.outcomes().flatten() {
             // A term that has ended needs no record of it.
             if let OpReply::Registered { node, .. } = reply
@@ -324,8 +324,13 @@ fn check_is_gone(record: &NodeRecord, wanted: &str, presence: Presence) -> Resul
 }
 
 #[async_trait]
+#[warn(clippy::missing_trait_methods)]
 impl MetaService for MetadataServer {
     async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
+        self.apply_extended(command).await.map(ExtendedResponse::into_base)
+    }
+
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
         self.check_delegations(&command).await?;
@@ -357,10 +362,31 @@ impl MetaService for MetadataServer {
             let number = self.state.feed().last_change_by_others(client, position.index);
             self.leases.seen_by_all(number).await;
         }
-        Ok(if is_lock { reply.for_client(client) } else { reply })
+        Ok(match reply {
+            ExtendedResponse::Base(reply) if is_lock => ExtendedResponse::Base(reply.for_client(client)),
+            reply => reply,
+        })
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        self.read_barrier().await?;
+        match query {
+            ExtendedQuery::Names { holder, query } => {
+                self.read_names(Some(holder), query).await.map(ExtendedAnswer::Names)
+            }
+            ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
+            ExtendedQuery::Origin(_)
+            | ExtendedQuery::OriginObjects(_)
+            | ExtendedQuery::OriginTotals
+            | ExtendedQuery::WriteBack(_)
+            | ExtendedQuery::IsDelegated(_) => Ok(self.read(move |view| state::query_extended(view, &query)).await?),
+        }
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+        if let Some(query) = ExtendedQuery::of_base(&query) {
+            return Ok(self.query_extended(query).await?.into_base()?);
+        }
         if let MetaQuery::Abandoned(stripes) = &query {
             check_shards(stripes.len())?;
         }
@@ -384,7 +410,7 @@ impl MetaService for MetadataServer {
                     ..state
                 }))
             }
-            _ if query.reads_names() => self.read_names(query).await,
+            _ if query.reads_names() => self.read_names(None, query).await,
             // These read many records; the others one or a few.
             MetaQuery::Abandoned(_)
             | MetaQuery::StripeConditions(_)
@@ -397,8 +423,6 @@ impl MetaService for MetadataServer {
             | MetaQuery::Versions { .. }
             | MetaQuery::Retention(_)
             | MetaQuery::Profile(_) => Ok(self.read(move |view| state::query(view, &query)).await?),
-            _ if AddedQuery::of(&query) == Some(AddedQuery::Holders) => Ok(AddedQuery::reply(&self.holders()?)?),
-            _ if AddedQuery::of(&query).is_some() => Ok(self.read(move |view| state::query(view, &query)).await?),
             MetaQuery::Lock { lock, .. } => match state::query(&*self.state.view()?, &query)? {
                 QueryReply::Lock(conflict) => {
                     Ok(QueryReply::Lock(conflict.map(|conflict| conflict.for_client(lock.owner.client))))

@@ -118,6 +118,16 @@ impl ErrorKind {
     }
 }
 
+/// Tells failures of one [`ErrorKind`] apart. Earlier releases cannot decode a new kind, so a new failure is a new detail.
+/// Only the extended service of metadata sends it; other peers get the kind and the text. The encoding depends on the
+/// order of the variants.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ErrorDetail {
+    /// `Unavailable`: see [`Error::is_busy`].
+    Busy,
+}
+
 /// A failure: its kind, the failed operation, and the cause.
 ///
 /// ```
@@ -134,20 +144,18 @@ struct Inner {
     kind: ErrorKind,
     message: String,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
-    is_busy: bool,
+    detail: Option<ErrorDetail>,
 }
 
 impl Error {
     /// Creates an error. The message is lower case, names the object, and has no full stop.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Error(Box::new(Inner { kind, message: message.into(), source: None, is_busy: false }))
+        Error(Box::new(Inner { kind, message: message.into(), source: None, detail: None }))
     }
 
     /// Creates the error of a node that refused a request because it has too many others.
     pub fn busy(message: impl Into<String>) -> Self {
-        let mut error = Error::new(ErrorKind::Unavailable, message);
-        error.0.is_busy = true;
-        error
+        Error::new(ErrorKind::Unavailable, message).with_detail(Some(ErrorDetail::Busy))
     }
 
     /// Creates an error with the error that caused it.
@@ -156,7 +164,7 @@ impl Error {
         message: impl Into<String>,
         source: impl std::error::Error + Send + Sync + 'static,
     ) -> Self {
-        Error(Box::new(Inner { kind, message: message.into(), source: Some(Arc::new(source)), is_busy: false }))
+        Error(Box::new(Inner { kind, message: message.into(), source: Some(Arc::new(source)), detail: None }))
     }
 
     /// Creates an error of the local operating system for the operation `what`. ENOSPC and EDQUOT become
@@ -187,7 +195,22 @@ impl Error {
     /// the request after a pause.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.0.is_busy
+        self.0.detail == Some(ErrorDetail::Busy)
+    }
+
+    /// What is known beyond the kind.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn detail(&self) -> Option<ErrorDetail> {
+        self.0.detail
+    }
+
+    /// Replaces the detail.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_detail(mut self, detail: Option<ErrorDetail>) -> Self {
+        self.0.detail = detail;
+        self
     }
 
     /// The errno of the local operating system that caused the failure. Errors from other machines have none.

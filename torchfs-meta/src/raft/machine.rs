@@ -7,7 +7,7 @@
 //! The state itself is Raft's snapshot. Taking one writes nothing, and a follower is sent a view of the latest state.
 
 use super::snapshot::{SnapshotFile, SnapshotMeta};
-use super::{LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
+use super::{ExtendedOutcome, LogId, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
 use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
@@ -287,7 +287,7 @@ impl StateStore {
                     let (time, wall, command) = proposal.decode()?;
                     let times = self.entry_times(record.time, time, wall);
                     changed.time = times.cluster;
-                    (batch, outcome) = state::apply(&*kv, times, &command)?;
+                    (batch, outcome) = state::apply_extended(&*kv, times, &command)?;
                     sets_level =
                         matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. })));
                     changed_keys = Some(RequestChanges { by: command.request, what: state::changes(&batch) });
@@ -309,7 +309,7 @@ impl StateStore {
                 self.feed.push(record.index(), changed_keys);
             }
             if let Some(responder) = responder {
-                responder.send(ProposalOutcome(outcome));
+                responder.send(ExtendedOutcome(outcome));
             }
         }
         self.learn_cluster()

@@ -45,14 +45,14 @@ pub use crate::settings::Compaction;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use torchfs_protocol::meta::{Command, MetaResponse, Timestamp};
+use torchfs_protocol::meta::{Command, ExtendedResponse, MetaResponse, Timestamp};
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.
     pub TypeConfig:
         D = Proposal,
-        R = ProposalOutcome,
+        R = ExtendedOutcome,
 );
 
 /// An entry of the log.
@@ -122,6 +122,11 @@ impl fmt::Debug for Proposal {
 /// The outcome of a proposal, which is sent to its proposer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProposalOutcome(pub Result<MetaResponse, Error>);
+
+/// A [`ProposalOutcome`] with the answers that `OpReply` lacks.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ExtendedOutcome(pub Result<ExtendedResponse, Error>);
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_allocvec(value).map_err(|error| Error::caused(ErrorKind::Protocol, "encode", error))

@@ -70,22 +70,25 @@ impl MetadataServer {
         Err(Error::new(ErrorKind::Conflict, reason).into())
     }
 
-    /// Answers a query for names, after the delegations that it meets have ended.
-    pub(super) async fn read_names(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
-        let blocking = match self.try_read_names(&query).await? {
+    /// Answers a query for names, after the delegations that it meets have ended. Those of `holder` do not count.
+    pub(super) async fn read_names(&self, holder: Option<ClientId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+        let blocking = match self.try_read_names(holder, &query).await? {
             Ok(reply) => return Ok(reply),
             Err(blocking) => blocking,
         };
         self.recall(blocking).await?;
-        match self.try_read_names(&query).await? {
+        match self.try_read_names(holder, &query).await? {
             Ok(reply) => Ok(reply),
             Err(blocking) => Err(self.blocked(blocking)?.into()),
         }
     }
 
-    async fn try_read_names(&self, query: &MetaQuery) -> Result<Result<QueryReply, BlockingDelegation>> {
-        let (client, query) =
-            query.holder().map_or_else(|| (None, query.clone()), |(client, query)| (Some(client), query));
+    async fn try_read_names(
+        &self,
+        client: Option<ClientId>,
+        query: &MetaQuery,
+    ) -> Result<Result<QueryReply, BlockingDelegation>> {
+        let query = query.clone();
         match query {
             MetaQuery::Lookup { .. } => state::query_names(&*self.state.view()?, client, &query),
             // These read many records.
@@ -130,7 +133,7 @@ impl MetadataServer {
         Ok(blocked_error(blocking.ino, &holder.to_string()))
     }
 
-    /// The answer to [`AddedQuery::Holders`](torchfs_protocol::meta::AddedQuery::Holders).
+    /// The answer to `ExtendedQuery::Holders`.
     pub(super) fn holders(&self) -> Result<Vec<DelegationHolder>> {
         let (all, tracker) = (state::delegations(&*self.state.view()?)?, self.recalls.lock());
         Ok(all.into_iter().map(|(client, ..)| tracker.holders.describe(client)).collect())

@@ -9,7 +9,7 @@ use super::tx::{Tx, TxResult, broken, encode, fail};
 use crate::kv::KvRead;
 use std::ops::Range;
 use std::time::Duration;
-use torchfs_protocol::meta::{Command, MetaResponse, Timestamp};
+use torchfs_protocol::meta::{Command, ExtendedResponse, StoredOutcome, Timestamp};
 use torchfs_protocol::{ClientId, ErrorKind, RequestId, Result};
 
 /// The accuracy of the time at which a client was last heard of. It saves a write per request.
@@ -41,9 +41,10 @@ pub fn is_answered(view: &dyn KvRead, request: RequestId) -> Result<bool> {
 }
 
 /// The stored answer to this request, if there is one.
-pub(super) fn recall(tx: &Tx<'_>, request: RequestId) -> TxResult<Option<Result<MetaResponse>>> {
-    if let Some(answer) = tx.get(&keys::answer(request.client, request.sequence))? {
-        return Ok(Some(answer));
+pub(super) fn recall(tx: &Tx<'_>, command: &Command) -> TxResult<Option<Result<ExtendedResponse>>> {
+    let request = command.request;
+    if let Some(stored) = tx.get::<StoredOutcome>(&keys::answer(request.client, request.sequence))? {
+        return Ok(Some(stored.into_outcome(&command.op)));
     }
     let client: Option<ClientRecord> = tx.get(&keys::client(request.client))?;
     if client.is_some_and(|client| request.sequence < client.floor) {
@@ -58,12 +59,12 @@ pub(super) fn remember(
     tx: &mut Tx<'_>,
     time: Timestamp,
     command: &Command,
-    answer: &Result<MetaResponse>,
+    answer: &Result<ExtendedResponse>,
 ) -> TxResult<()> {
     let RequestId { client, sequence } = command.request;
     let known: Option<ClientRecord> = tx.get(&keys::client(client))?;
     let old_floor = known.map_or(0, |known| known.floor);
-    let answer = encode(answer)?;
+    let answer = encode(&StoredOutcome::new(answer.clone()))?;
     let (kept_from, released_max) = match tx.format_level()? {
         ..2 => (0, usize::MAX),
         _ => (sequence.saturating_sub(ANSWERS_MAX.min(ANSWER_BYTES_MAX / answer.len() as u64)), RELEASED_MAX),

@@ -6,8 +6,8 @@ use crate::kv::{Durability, Kv};
 use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AttrChange, DelegationId, FileKind, IfExists, MetaQuery, NewInode, NewKind, QueryReply, RESERVED_INODES,
-    RenameMode, RestoredBackup, SequenceStep,
+    AttrChange, DelegationId, ExtendedQuery, FileKind, IfExists, MetaQuery, NewInode, NewKind, ORIGIN_OBJECTS_MAX,
+    OriginObjectId, QueryReply, RESERVED_INODES, RenameMode, RestoredBackup, SequenceStep,
 };
 use torchfs_protocol::{ClientId, MetaId, RequestId, Version};
 
@@ -331,6 +331,37 @@ fn other_clients_wait_and_can_repeat_their_requests() {
         state.machine.send(command).expect("the same request succeeds");
     }
     state.machine.sound();
+}
+
+#[test]
+fn a_repeated_reservation_gets_the_same_numbers() {
+    let mut state = DelegatedState::new();
+    let command = state.command(MetaRequest::Single(AddedOp::ReserveInodes(FIRST).into()));
+    for _ in 0..2 {
+        let (batch, outcome) = apply_extended(&state.machine.kv, time(100).into(), &command).expect("is sound");
+        assert_eq!(outcome, Ok(ExtendedResponse::ReservedInodes(InodeId(state.reserved + RESERVED_INODES))));
+        state.machine.kv.write(batch, Durability::Process).expect("writes");
+    }
+}
+
+#[test]
+fn no_bytes_in_an_extended_query_crash_a_metadata_node() {
+    let state = DelegatedState::new();
+    let answer = |query: &ExtendedQuery| query_extended(&state.machine.kv, query).map_err(|error| error.kind());
+    let names = |query| ExtendedQuery::Names { holder: HOLDER, query };
+    let objects = |count| ExtendedQuery::OriginObjects(vec![OriginObjectId(1); count]);
+    assert_eq!(answer(&names(MetaQuery::Open(state.held))), Err(ErrorKind::InvalidInput));
+    assert_eq!(answer(&objects(ORIGIN_OBJECTS_MAX + 1)), Err(ErrorKind::InvalidInput));
+    let queries = [
+        names(MetaQuery::List { ino: state.held, after: None, limit: 10, extents: true }),
+        names(MetaQuery::Resolve { from: InodeId::ROOT, path: b"held/own".to_vec(), follow: true }),
+        objects(ORIGIN_OBJECTS_MAX),
+        ExtendedQuery::WriteBack(state.held),
+        ExtendedQuery::IsDelegated(FIRST),
+    ];
+    assert!(queries.iter().all(|query| answer(query).is_ok()), "the originals are valid");
+    let inputs = queries.iter().map(|query| postcard::to_allocvec(query).expect("encodes"));
+    Corpus::of("extended_query", inputs).fuzz(|bytes| drop(postcard::from_bytes(bytes).map(|query| answer(&query))));
 }
 
 #[test]

@@ -74,7 +74,7 @@ pub use lock::lock_holders;
 pub use members::{last_meta_id, restore, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
-pub(crate) use query::query_names;
+pub(crate) use query::{query_extended, query_names};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub(crate) use security::is_unlisted;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
@@ -88,11 +88,12 @@ pub use version::next_versions;
 
 use crate::kv::{KvRead, WriteBatch};
 use torchfs_protocol::meta::{
-    AddedOp, Attr, ChangedObject, Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp,
+    AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
+    OpReply, Timestamp,
 };
 use torchfs_protocol::settings::BATCH_OPS_MAX;
-use torchfs_protocol::{Error, ErrorKind, InodeId, Result, StripeId};
-use tx::{Tx, TxError, TxResult, broken, fail};
+use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
+use tx::{Tx, TxError, TxResult, fail};
 
 /// Maximum length of an error text in a stored answer.
 const ERROR_CHARS_MAX: usize = 1024;
@@ -122,6 +123,16 @@ impl From<Timestamp> for EntryTimes {
 /// # Errors
 /// If the store fails or holds an invalid record. No further command may be applied then.
 pub fn apply(view: &dyn KvRead, times: EntryTimes, command: &Command) -> Result<(WriteBatch, Result<MetaResponse>)> {
+    let (batch, outcome) = apply_extended(view, times, command)?;
+    Ok((batch, outcome.map(ExtendedResponse::into_base)))
+}
+
+/// [`apply`] with the answers that [`OpReply`] lacks.
+pub(crate) fn apply_extended(
+    view: &dyn KvRead,
+    times: EntryTimes,
+    command: &Command,
+) -> Result<(WriteBatch, Result<ExtendedResponse>)> {
     let mut tx = Tx::new(view);
     match apply_once(&mut tx, times, command) {
         Ok(reply) => Ok((tx.into_batch(), reply)),
@@ -140,7 +151,7 @@ pub fn changes(batch: &WriteBatch) -> Vec<ChangedObject> {
     changes
 }
 
-fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult<Result<MetaResponse>> {
+fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult<Result<ExtendedResponse>> {
     let is_first = matches!(
         command.op,
         MetaRequest::Single(MetaOp::Internal(InternalOp::Found { .. } | InternalOp::SetFormatLevel { .. }))
@@ -148,7 +159,7 @@ fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult
     if !is_first {
         cluster::require_founded(tx)?;
     }
-    if let Some(answer) = dedup::recall(tx, command.request)? {
+    if let Some(answer) = dedup::recall(tx, command)? {
         return Ok(answer);
     }
     tx.client = Some(command.request.client);
@@ -157,8 +168,11 @@ fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult
         return Err(blocking.error().into());
     }
     let answer = match &command.op {
-        MetaRequest::Single(op) => attempt(tx, times, op)?.map(MetaResponse::Single),
-        MetaRequest::Batch(ops) => batch(tx, times, ops)?,
+        MetaRequest::Single(op) => match op.extended() {
+            Some(op) => or_rollback(tx, |tx| run_extended(tx, times, op))?,
+            None => attempt(tx, times, op)?.map(ExtendedResponse::from),
+        },
+        MetaRequest::Batch(ops) => batch(tx, times, ops)?.map(ExtendedResponse::Base),
     };
     dedup::remember(tx, times.cluster, command, &answer)?;
     Ok(answer)
@@ -200,7 +214,7 @@ fn shortened(error: Error) -> Error {
         return error;
     }
     let beginning: String = text.chars().take(ERROR_CHARS_MAX).collect();
-    Error::new(error.kind(), format!("{beginning}..."))
+    Error::new(error.kind(), format!("{beginning}...")).with_detail(error.detail())
 }
 
 fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
@@ -238,8 +252,8 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
             delegation::recall_all(tx)?;
             inode::set_profile(tx, times, *ino, *profile).map(done)
         }
-        MetaOp::NestedBatch(_) => match op.added() {
-            Some(op) => run_added(tx, times, op),
+        MetaOp::NestedBatch(_) => match op.extended() {
+            Some(op) => Ok(run_extended(tx, times, op)?.into_base().into_single()?),
             None => fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves"),
         },
         MetaOp::ReportShards(shards) => stripe::mark_bad(tx, shards).map(done),
@@ -263,8 +277,14 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
     }
 }
 
-fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<OpReply> {
+fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult<ExtendedResponse> {
     match op {
+        ExtendedOp::Added(op) => run_added(tx, times, op),
+    }
+}
+
+fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<ExtendedResponse> {
+    let reply = match op {
         AddedOp::CreateOrigin(record) => origin::create(tx, record).map(done),
         AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
             let attr = lazy_file::create(tx, times, (*parent, name), inode, *if_exists, object, xattr.as_ref())?;
@@ -275,13 +295,13 @@ fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<OpRep
             delegation::delegate(tx, times, (*delegation, *is_new), *directory, *time).map(OpReply::Attr)
         }
         AddedOp::ReserveInodes(id) => {
-            delegation::reserve_inodes(tx, *id).map(|first| OpReply::Stripes(StripeId(first)))
+            return delegation::reserve_inodes(tx, *id).map(|first| ExtendedResponse::ReservedInodes(InodeId(first)));
         }
         AddedOp::ReturnDelegation(id) => delegation::give_back(tx, *id).map(done),
         AddedOp::RecallDelegation { delegation, revokes } => delegation::recall(tx, *delegation, *revokes).map(done),
         AddedOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must be the first operation of a batch"),
-        _ => broken(format!("the state machine cannot apply {op:?}")),
-    }
+    };
+    reply.map(ExtendedResponse::from)
 }
 
 fn run_internal(tx: &mut Tx<'_>, times: EntryTimes, op: &InternalOp) -> TxResult<OpReply> {

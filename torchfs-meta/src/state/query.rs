@@ -12,8 +12,10 @@ use crate::kv::KvRead;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
-use torchfs_protocol::meta::{AddedQuery, Content, MetaQuery, Name, OriginObjectId, QueryReply};
-use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result, StripeId};
+use torchfs_protocol::meta::{
+    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply,
+};
+use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 
 /// Answers a query. [`MetaQuery::FsStat`], [`MetaQuery::Status`] and [`MetaQuery::Health`] also need data from
 /// heartbeats and are `Unsupported` here: see [`totals`](super::totals()), [`fs_stat`](super::fs_stat()) and
@@ -22,12 +24,8 @@ use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result, StripeId};
 /// # Errors
 /// The error of the query; [`ErrorKind::Corrupt`] or an error of the store if the store fails.
 pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
-    let tx = Tx::new(view);
-    if let Some(query) = AddedQuery::of(query) {
-        return Ok(answer_added(&tx, &query)?);
-    }
-    if let Some((client, query)) = query.holder() {
-        return query_names(view, Some(client), &query)?.map_err(BlockingDelegation::error);
+    if let Some(query) = ExtendedQuery::of_base(query) {
+        return query_extended(view, &query)?.into_base();
     }
     match query {
         MetaQuery::Map => return totals::map(view).map(QueryReply::Map),
@@ -47,7 +45,27 @@ pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
         }
         _ => {}
     }
-    Ok(answer(&tx, query)?)
+    Ok(answer(&Tx::new(view), query)?)
+}
+
+/// Answers a query of the extended service. Only the leader can describe the holders, so that is `Unsupported` here.
+pub(crate) fn query_extended(view: &dyn KvRead, query: &ExtendedQuery) -> Result<ExtendedAnswer> {
+    let tx = &Tx::new(view);
+    Ok(match query {
+        ExtendedQuery::Origin(id) => ExtendedAnswer::Origin(origin::get(tx, *id)?),
+        ExtendedQuery::OriginObjects(ids) if ids.len() > ORIGIN_OBJECTS_MAX => {
+            let message = format!("{} objects in one query; at most {ORIGIN_OBJECTS_MAX} are possible", ids.len());
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        ExtendedQuery::OriginObjects(ids) => ExtendedAnswer::OriginObjects(origin::objects(tx, ids)?),
+        ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(origin::totals(tx)?),
+        ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(delegation::setting(tx, *ino)?),
+        ExtendedQuery::Holders => return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot answer this")),
+        ExtendedQuery::IsDelegated(id) => ExtendedAnswer::IsDelegated(delegation::exists(tx, *id)?),
+        ExtendedQuery::Names { holder, query } => {
+            ExtendedAnswer::Names(query_names(view, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
+        }
+    })
 }
 
 /// Answers a query for names, or returns the delegation that it must wait for. Those of `client` do not count.
@@ -56,6 +74,9 @@ pub(crate) fn query_names(
     client: Option<ClientId>,
     query: &MetaQuery,
 ) -> Result<Result<QueryReply, BlockingDelegation>> {
+    if !query.reads_names() {
+        return Err(Error::new(ErrorKind::InvalidInput, "a holder's query must be a lookup, a listing or a path"));
+    }
     let mut tx = Tx::new(view);
     tx.client = client;
     let answer = answer(&tx, query);
@@ -111,17 +132,6 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         | MetaQuery::NodeShards { .. }
         | MetaQuery::Security => fail(ErrorKind::Unsupported, "the state alone cannot answer this"),
     }
-}
-
-fn answer_added(tx: &Tx<'_>, query: &AddedQuery) -> TxResult<QueryReply> {
-    Ok(match query {
-        AddedQuery::Origin(id) => AddedQuery::reply(&origin::get(tx, *id)?)?,
-        AddedQuery::WriteBack(ino) => AddedQuery::reply(&delegation::setting(tx, *ino)?)?,
-        AddedQuery::OriginObjects(ids) => AddedQuery::reply(&origin::objects(tx, ids)?)?,
-        AddedQuery::IsDelegated(id) => AddedQuery::reply(&delegation::exists(tx, *id)?)?,
-        AddedQuery::OriginTotals => AddedQuery::reply(&origin::totals(tx)?)?,
-        _ => return fail(ErrorKind::Unsupported, format!("the state cannot answer {query:?}")),
-    })
 }
 
 fn lookup(tx: &Tx<'_>, parent: InodeId, name: &Name) -> TxResult<QueryReply> {

@@ -1,7 +1,4 @@
-//! [`AddedOp`]: the operations that are newer than [`MetaOp`](super::MetaOp), which programs match without a wildcard.
-//!
-//! Their encoding depends on the order of the variants, so append new ones, and give them their rules in `op.rs`. A
-//! variant may contain other operations only if its decoder limits the depth.
+//! [`AddedOp`]: the operations that release 0.2 added to [`MetaOp`](super::MetaOp). New ones belong to `ExtendedOp`.
 
 use super::delegation::{DelegationId, SequenceStep};
 use super::name::{Name, XattrName};
@@ -13,7 +10,6 @@ use serde::{Deserialize, Serialize};
 /// A mutation that has no variant in [`MetaOp`](super::MetaOp). `into` converts it to one, and
 /// [`added`](super::MetaOp::added) back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[expect(clippy::large_enum_variant, reason = "a `MetaOp` holds it in a box")]
 pub enum AddedOp {
     /// Stores an origin under [its id](OriginRecord::id), unless it exists. Answers `Done`. Only for administrators,
@@ -56,7 +52,8 @@ pub enum AddedOp {
         /// The sender's time, which must be within a minute of the leader's.
         time: Timestamp,
     },
-    /// Adds 4,096 unused inode numbers to the sender's delegation. Answers `Stripes` with the first number.
+    /// Adds 4,096 unused inode numbers to the sender's delegation. As an `OpReply`, the answer is `Stripes` with
+    /// the first number.
     ReserveInodes(DelegationId),
     /// Ends the sender's delegation, unless it is a later one. Answers `Done`.
     ReturnDelegation(DelegationId),

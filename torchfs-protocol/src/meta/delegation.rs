@@ -5,9 +5,8 @@
 
 use super::query::MetaQuery;
 use super::types::{Attr, Timestamp};
-use crate::error::{Error, ErrorKind, Result};
 use crate::holder_waits::UNKNOWN_HOLDER;
-use crate::ids::{ClientId, InodeId};
+use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::text::printable;
 use serde::{Deserialize, Serialize};
@@ -125,23 +124,5 @@ impl MetaQuery {
     #[must_use]
     pub fn reads_names(&self) -> bool {
         matches!(self, MetaQuery::Lookup { .. } | MetaQuery::List { .. } | MetaQuery::Resolve { .. })
-    }
-
-    /// The same query from a client that may hold a delegation, which it does not wait for. It travels as a path below
-    /// inode 0, which does not exist.
-    pub(super) fn of_holder(self, holder: Option<ClientId>) -> Result<MetaQuery> {
-        let Some(client) = holder.filter(|_| self.reads_names()) else { return Ok(self) };
-        let path = postcard::to_allocvec(&(client, self));
-        let path = path.map_err(|error| Error::caused(ErrorKind::Protocol, "encode a query", error))?;
-        Ok(MetaQuery::Resolve { from: WRITE_BACK_INODE, path, follow: false })
-    }
-
-    /// The client and its query, if a holder of delegations has sent this one.
-    #[must_use]
-    pub fn holder(&self) -> Option<(ClientId, MetaQuery)> {
-        let MetaQuery::Resolve { from: WRITE_BACK_INODE, path, .. } = self else { return None };
-        postcard::from_bytes(path).ok().filter(|(_, query): &(ClientId, MetaQuery)| {
-            query.reads_names() && !matches!(query, MetaQuery::Resolve { from: WRITE_BACK_INODE, .. })
-        })
     }
 }

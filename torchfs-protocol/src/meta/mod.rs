@@ -5,10 +5,15 @@
 
 mod added_op;
 mod added_query;
+mod appended;
 mod cache;
 #[cfg(any(test, feature = "test-util"))]
 pub mod conformance;
 mod delegation;
+mod extended_op;
+mod extended_query;
+mod extended_request;
+mod extended_response;
 mod feed;
 mod health;
 mod internal_op;
@@ -19,6 +24,7 @@ mod members;
 pub mod memory;
 mod name;
 mod nested_batch;
+mod old_encodings;
 mod op;
 mod open_files;
 mod origin;
@@ -37,11 +43,20 @@ mod versions;
 
 pub use added_op::AddedOp;
 pub use added_query::AddedQuery;
+pub(crate) use appended::Appended;
 #[doc(hidden)]
 pub use delegation::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, RESERVED_INODES, WRITE_BACK_INODE};
 pub use delegation::{
     DelegationHolder, DelegationId, FORMAT_LEVEL_WRITE_BACK, HolderIdentity, SequenceStep, WriteBackSetting,
 };
+#[doc(hidden)]
+pub use extended_op::ExtendedOp;
+#[doc(hidden)]
+pub use extended_query::{ExtendedAnswer, ExtendedQuery, ORIGIN_OBJECTS_MAX};
+pub(crate) use extended_request::ExtendedRequest;
+pub(crate) use extended_response::DetailedError;
+#[doc(hidden)]
+pub use extended_response::ExtendedResponse;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
@@ -52,6 +67,8 @@ pub use lock::{FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwne
 pub use members::{BACKUP_HOLD, BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
 pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
+#[doc(hidden)]
+pub use old_encodings::StoredOutcome;
 pub use op::{
     FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, MetaOp,
     OpReply, OpRules, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level,
@@ -77,6 +94,7 @@ pub use versions::{
 };
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::ClientId;
 use async_trait::async_trait;
 use std::fmt::Debug;
 
@@ -132,5 +150,27 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
     /// Lists or changes the metadata nodes, or reads a backup. A store that is no cluster does not support it.
     async fn change_members(&self, _request: MembersRequest) -> Result<MembersReply> {
         Err(Error::new(ErrorKind::Unsupported, "this metadata is not in a cluster"))
+    }
+
+    /// [`MetaStore::apply`] with the answers that [`OpReply`] lacks. The default knows those of release 0.2.
+    #[doc(hidden)]
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
+        let read = ExtendedResponse::of_base(&command.op);
+        self.apply(command).await.map(read)
+    }
+
+    /// Answers a query that [`MetaQuery`] lacks. The default knows those of release 0.2, and uses their old encodings.
+    #[doc(hidden)]
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?)
+    }
+}
+
+/// Sends a query. If it reads names, it does not wait for the delegations of `holder`.
+async fn query_as(store: &dyn MetaStore, holder: Option<ClientId>, query: MetaQuery) -> Result<QueryReply> {
+    let Some(holder) = holder.filter(|_| query.reads_names()) else { return store.query(query).await };
+    match store.query_extended(ExtendedQuery::Names { holder, query }).await? {
+        ExtendedAnswer::Names(reply) => Ok(reply),
+        _ => Err(Error::new(ErrorKind::Protocol, "metadata gave an answer of the wrong kind")),
     }
 }

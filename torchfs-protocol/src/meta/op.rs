@@ -2,10 +2,11 @@
 //!
 //! [`MetaOp`] is the write request, the Raft log entry, the input of the state machine's `match`, and the alphabet of
 //! the property tests. [`MetaOp::rules`] is a table of their permissions and format levels. Programs match the enum
-//! without a wildcard, so new operations belong to [`AddedOp`]. CONTRIBUTING.md lists the steps.
+//! without a wildcard, so new operations belong to [`ExtendedOp`]. CONTRIBUTING.md lists the steps.
 
 use super::added_op::AddedOp;
 use super::delegation::FORMAT_LEVEL_WRITE_BACK;
+use super::extended_op::ExtendedOp;
 use super::feed::ChangedObject;
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
@@ -163,7 +164,7 @@ pub enum MetaOp {
         /// The profile.
         profile: Option<Profile>,
     },
-    /// Carries an [added operation](MetaOp::added). Otherwise it is refused; see [`NestedBatch`].
+    /// Carries a newer operation, such as an [added one](MetaOp::added). Otherwise it is refused; see [`NestedBatch`].
     NestedBatch(NestedBatch),
     /// Reports shards that a client found damaged or missing. Answers `Done`. Shards of unknown stripes are ignored.
     ReportShards(Vec<ShardId>),
@@ -347,16 +348,23 @@ fn is_short(change: &ContentChange) -> bool {
 }
 
 impl MetaOp {
-    /// The operation that this one carries, if that is newer than this enum.
+    /// The operation of release 0.2 that this one carries.
     #[must_use]
     pub fn added(&self) -> Option<&AddedOp> {
-        if let MetaOp::NestedBatch(NestedBatch(NestedContent::Added(op))) = self { Some(op) } else { None }
+        self.extended()?.added()
+    }
+
+    /// The operation that this one carries, if that is newer than this enum.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extended(&self) -> Option<&ExtendedOp> {
+        if let MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) = self { Some(op) } else { None }
     }
 
     /// Whether clients may propose the operation.
     #[must_use]
     pub fn is_public(&self) -> bool {
-        !matches!(self, MetaOp::Internal(_))
+        !matches!(self, MetaOp::Internal(_)) && self.extended().is_none_or(ExtendedOp::is_public)
     }
 
     /// The table of all operations. Every operation needs a row. Its format level is the one that its first release
@@ -410,7 +418,7 @@ impl MetaOp {
             MetaOp::Security(SecurityOp::ReplaceAuthority(_)) => OpRules { format_level: 5, ..cluster },
             MetaOp::Security(_) => OpRules { format_level: 4, ..cluster },
             MetaOp::Internal(op) => OpRules { format_level: op.format_level(), ..cluster },
-            MetaOp::NestedBatch(_) => self.added().map_or(cluster, |op| op.rules(file, cluster)),
+            MetaOp::NestedBatch(_) => self.extended().map_or(cluster, |op| op.rules(file, cluster)),
         }
     }
 
@@ -469,7 +477,7 @@ impl MetaOp {
             | MetaOp::RemoveXattr { ino, .. }
             | MetaOp::SetProfile { ino, .. }
             | MetaOp::SetRetention { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            MetaOp::NestedBatch(_) => self.added().map(AddedOp::touches).unwrap_or_default(),
+            MetaOp::NestedBatch(_) => self.extended().map(ExtendedOp::touches).unwrap_or_default(),
             MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
             MetaOp::MoveShard { .. } | MetaOp::ReportHashes { .. } | MetaOp::SetDraining { .. } => Vec::new(),
@@ -496,7 +504,7 @@ impl MetaOp {
             | MetaOp::SetProfile { ino, .. }
             | MetaOp::SetRetention { ino, .. }
             | MetaOp::SetLock { ino, .. } => vec![ino],
-            MetaOp::NestedBatch(NestedBatch(NestedContent::Added(op))) => op.inodes_mut(),
+            MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) => op.inodes_mut(),
             MetaOp::NestedBatch(_) | MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
             MetaOp::Security(_) => Vec::new(),
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
@@ -508,12 +516,49 @@ impl MetaOp {
 
 impl From<AddedOp> for MetaOp {
     fn from(op: AddedOp) -> Self {
-        MetaOp::NestedBatch(NestedBatch(NestedContent::Added(Box::new(op))))
+        ExtendedOp::Added(op).into()
+    }
+}
+
+#[doc(hidden)]
+impl From<ExtendedOp> for MetaOp {
+    fn from(op: ExtendedOp) -> Self {
+        MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(Box::new(op))))
+    }
+}
+
+impl ExtendedOp {
+    /// The rows of [`MetaOp::rules`]. `file` and `cluster` are the usual rules for changes of files and of the cluster.
+    fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
+        match self {
+            ExtendedOp::Added(op) => op.rules(file, cluster),
+        }
+    }
+
+    /// See [`MetaOp::is_public`].
+    fn is_public(&self) -> bool {
+        match self {
+            ExtendedOp::Added(_) => true,
+        }
+    }
+
+    /// See [`MetaOp::touches`].
+    fn touches(&self) -> Vec<ChangedObject> {
+        match self {
+            ExtendedOp::Added(op) => op.touches(),
+        }
+    }
+
+    /// The inode numbers in the operation.
+    fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
+        match self {
+            ExtendedOp::Added(op) => op.inodes_mut(),
+        }
     }
 }
 
 impl AddedOp {
-    /// The rows of [`MetaOp::rules`]. `file` and `cluster` are the usual rules for changes of files and of the cluster.
+    /// See [`ExtendedOp::rules`].
     fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
         let write_back = OpRules { format_level: FORMAT_LEVEL_WRITE_BACK, is_batched: false, ..file };
         match self {

@@ -1,6 +1,6 @@
 //! All queries of metadata, and their answers.
 //!
-//! Programs match these enums without a wildcard, so new queries belong to [`AddedQuery`](super::AddedQuery).
+//! Programs match these enums without a wildcard, so new queries belong to `ExtendedQuery`.
 
 use super::health::{Health, NodeShard, StripeCondition, StripeUsage};
 use super::lock::FileLock;

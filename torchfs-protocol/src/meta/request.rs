@@ -1,24 +1,12 @@
 //! The content of a [`Command`](super::Command) and its answer: one operation or a batch.
 //!
-//! The types rule out a batch inside a batch, so input cannot nest deeply. The encoding is that of earlier releases, in
-//! which a batch was a variant of [`MetaOp`] and of [`OpReply`].
+//! The types rule out a batch inside a batch, so input cannot nest deeply. `old_encodings.rs` has their encoding.
 
-use super::added_op::AddedOp;
 use super::feed::ChangedObject;
-use super::nested_batch::{ADDED_OP_MARK, NestedBatch, NestedContent, next};
 use super::op::{MetaOp, OpReply};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, RequestId};
-use serde::de::value::EnumAccessDeserializer;
-use serde::de::{DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::fmt;
-
-/// The variant number of a batch in the encoding of [`MetaOp`].
-const BATCH_OP: u32 = 10;
-
-/// The variant number of a batch in the encoding of [`OpReply`].
-const BATCH_REPLY: u32 = 2;
+use serde::{Deserialize, Serialize};
 
 /// A mutation as a client sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,121 +143,3 @@ impl From<OpReply> for MetaResponse {
         MetaResponse::Single(reply)
     }
 }
-
-impl Serialize for MetaRequest {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            MetaRequest::Single(op) => op.serialize(serializer),
-            MetaRequest::Batch(ops) => serializer.serialize_newtype_variant("MetaOp", BATCH_OP, "Batch", ops),
-        }
-    }
-}
-
-impl Serialize for MetaResponse {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            MetaResponse::Single(reply) => reply.serialize(serializer),
-            MetaResponse::Batch(replies) => {
-                serializer.serialize_newtype_variant("OpReply", BATCH_REPLY, "Batch", replies)
-            }
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for MetaRequest {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let batch = |BatchOps(request)| request;
-        let visitor = SingleOrBatch { batch_variant: BATCH_OP, single: MetaRequest::Single, batch };
-        deserializer.deserialize_enum("MetaOp", &[], visitor)
-    }
-}
-
-impl<'de> Deserialize<'de> for MetaResponse {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let visitor =
-            SingleOrBatch { batch_variant: BATCH_REPLY, single: MetaResponse::Single, batch: MetaResponse::Batch };
-        deserializer.deserialize_enum("OpReply", &[], visitor)
-    }
-}
-
-/// Decodes an enum with one variant for a batch. All other variants are those of a single item.
-struct SingleOrBatch<T, Single, Batch> {
-    batch_variant: u32,
-    single: fn(Single) -> T,
-    batch: fn(Batch) -> T,
-}
-
-impl<'de, T, Single: Deserialize<'de>, Batch: Deserialize<'de>> Visitor<'de> for SingleOrBatch<T, Single, Batch> {
-    type Value = T;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("one item or a batch")
-    }
-
-    fn visit_enum<A: EnumAccess<'de>>(self, access: A) -> Result<T, A::Error> {
-        let (variant, content) = access.variant::<u32>()?;
-        if variant == self.batch_variant {
-            return content.newtype_variant().map(self.batch);
-        }
-        Single::deserialize(EnumAccessDeserializer::new(KnownVariant(variant, content))).map(self.single)
-    }
-}
-
-/// An enum whose variant number has already been read.
-struct KnownVariant<A>(u32, A);
-
-impl<'de, A: VariantAccess<'de>> EnumAccess<'de> for KnownVariant<A> {
-    type Error = A::Error;
-    type Variant = A;
-
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, A), A::Error> {
-        Ok((seed.deserialize(self.0.into_deserializer())?, self.1))
-    }
-}
-
-/// The operations of a batch, or a single [`AddedOp`], which has the same variant number. Nested batches are read and
-/// dropped without recursion, whatever their depth.
-struct BatchOps(MetaRequest);
-
-impl<'de> Deserialize<'de> for BatchOps {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // A sequence is its length followed by its items. Read as a tuple, it ends where the visitor stops.
-        deserializer.deserialize_tuple(usize::MAX, BatchOpsVisitor)
-    }
-}
-
-struct BatchOpsVisitor;
-
-impl<'de> Visitor<'de> for BatchOpsVisitor {
-    type Value = BatchOps;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a batch of operations")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<BatchOps, A::Error> {
-        let count: u64 = next(&mut items)?;
-        if count == ADDED_OP_MARK {
-            return Ok(BatchOps(MetaRequest::Single(next::<AddedOp, A>(&mut items)?.into())));
-        }
-        let mut ops = Vec::new();
-        for _ in 0..count {
-            let mut op: MetaOp = next(&mut items)?;
-            if let MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(nested))) = &mut op {
-                let mut dropped = std::mem::take(nested);
-                while dropped > 0 {
-                    dropped -= 1;
-                    if let MetaOp::NestedBatch(NestedBatch(NestedContent::Batch(nested))) = next(&mut items)? {
-                        dropped = dropped.saturating_add(nested);
-                    }
-                }
-            }
-            ops.push(op);
-        }
-        Ok(BatchOps(MetaRequest::Batch(ops)))
-    }
-}
-
-#[cfg(test)]
-#[path = "request_test.rs"]
-mod request_test;

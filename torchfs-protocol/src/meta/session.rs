@@ -5,8 +5,8 @@ use super::cache::MetaCache;
 use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
-    Attr, AttrChange, ChangedObject, Command, Content, ContentChange, FileLock, IfExists, LeaseRequest, Listing,
-    LockAction, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewInode, OpReply, QueryReply,
+    Attr, AttrChange, ChangedObject, Command, Content, ContentChange, ExtendedOp, ExtendedResponse, FileLock, IfExists,
+    LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore, Name, NewInode, OpReply, QueryReply,
     RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
@@ -77,14 +77,14 @@ impl RequestSender {
         self.layer.get()?.upgrade()
     }
 
-    async fn send(&self, op: MetaRequest) -> Result<MetaResponse> {
+    async fn send(&self, op: MetaRequest) -> Result<ExtendedResponse> {
         match self.layer() {
             Some(layer) => layer.send(op).await,
             None => self.send_now(op).await,
         }
     }
 
-    async fn send_now(&self, op: MetaRequest) -> Result<MetaResponse> {
+    async fn send_now(&self, op: MetaRequest) -> Result<ExtendedResponse> {
         let (sequence, answered_below) = {
             let mut numbers = self.numbers.lock();
             numbers.last += 1;
@@ -98,13 +98,13 @@ impl RequestSender {
     }
 
     async fn send_single(&self, op: MetaOp) -> Result<OpReply> {
-        self.send(op.into()).await?.into_single()
+        self.send(op.into()).await?.into_base().into_single()
     }
 
     async fn send_batch(&self, mut ops: Vec<MetaOp>) -> Result<Vec<Result<OpReply>>> {
         let count = ops.len();
         remove_repeated_hashes(&mut ops);
-        self.send(MetaRequest::Batch(ops)).await?.into_batch(count)
+        self.send(MetaRequest::Batch(ops)).await?.into_base().into_batch(count)
     }
 
     async fn send_group(&self, mut ops: Vec<MetaOp>) -> Vec<Result<OpReply>> {
@@ -178,6 +178,12 @@ impl MetaSession {
         let answer = answer.await;
         commit_guard.answered(std::slice::from_ref(&answer));
         answer
+    }
+
+    /// As [`MetaSession::apply`], for operations with an answer of their own. They are neither queued nor batched.
+    #[doc(hidden)]
+    pub async fn apply_extended(&self, op: ExtendedOp) -> Result<ExtendedResponse> {
+        waiting_for(WaitCause::Metadata, self.sender.send(MetaOp::from(op).into())).await
     }
 
     /// As [`MetaSession::apply`], for operations that answer with an inode.
@@ -568,7 +574,7 @@ impl MetaSession {
         }
     }
 
-    pub async fn send_below_layer(&self, request: MetaRequest) -> Result<MetaResponse> {
+    pub async fn send_below_layer(&self, request: MetaRequest) -> Result<ExtendedResponse> {
         self.sender.send_now(request).await
     }
 

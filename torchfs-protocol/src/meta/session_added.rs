@@ -1,19 +1,23 @@
-//! The methods of [`MetaSession`] for added operations and queries.
+//! The methods of [`MetaSession`] for the operations and queries of the extended service.
+//!
+//! These queries bypass the cache, because watching does not report when their answers change.
 
+#[cfg(doc)]
+use super::AddedQuery;
+use super::session::{expect_variant, unexpected};
 use super::{
-    AddedOp, AddedQuery, DelegationHolder, DelegationId, MetaSession, OriginId, OriginObject, OriginObjectId,
-    OriginRecord, OriginTotals, WriteBackSetting,
+    AddedOp, DelegationHolder, DelegationId, ExtendedAnswer, ExtendedQuery, MetaSession, OriginId, OriginObject,
+    OriginObjectId, OriginRecord, OriginTotals, WriteBackSetting,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use futures::{StreamExt, TryStreamExt, stream};
-use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of queries in flight for one call.
 const QUERIES_MAX: usize = 16;
 
-/// An id has up to ten bytes, and a query up to 127.
+/// So many ids fit into the old encoding, which a leader of release 0.2 needs.
 const QUERY_OBJECTS_MAX: usize = 12;
 
 impl MetaSession {
@@ -35,7 +39,8 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn origin(&self, id: OriginId) -> Result<OriginRecord> {
-        self.query_added(AddedQuery::Origin(id)).await
+        let answer = self.store().query_extended(ExtendedQuery::Origin(id)).await?;
+        expect_variant!(answer, ExtendedAnswer::Origin(record) => record)
     }
 
     /// Returns the records of objects. An object is left out if no extent names it any more, because its file was
@@ -48,11 +53,12 @@ impl MetaSession {
         ids: &BTreeSet<OriginObjectId>,
     ) -> Result<BTreeMap<OriginObjectId, OriginObject>> {
         let ids = Vec::from_iter(ids.iter().copied());
-        let queries = Vec::from_iter(ids.chunks(QUERY_OBJECTS_MAX).map(|ids| AddedQuery::OriginObjects(ids.to_vec())));
-        let read = |query| self.query_added::<Vec<(OriginObjectId, OriginObject)>>(query);
+        let queries =
+            Vec::from_iter(ids.chunks(QUERY_OBJECTS_MAX).map(|ids| ExtendedQuery::OriginObjects(ids.to_vec())));
+        let read = |query| self.store().query_extended(query);
         let (mut pages, mut objects) = (stream::iter(queries).map(read).buffer_unordered(QUERIES_MAX), BTreeMap::new());
         while let Some(page) = pages.try_next().await? {
-            objects.extend(page);
+            objects.extend(expect_variant!(page, ExtendedAnswer::OriginObjects(page) => page)?);
         }
         Ok(objects)
     }
@@ -62,10 +68,10 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn origin_totals(&self) -> Result<OriginTotals> {
-        match self.query_added(AddedQuery::OriginTotals).await {
+        match self.store().query_extended(ExtendedQuery::OriginTotals).await {
             // A leader of a release without origins has no such files.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(OriginTotals::default()),
-            totals => totals,
+            answer => expect_variant!(answer?, ExtendedAnswer::OriginTotals(totals) => totals),
         }
     }
 
@@ -74,10 +80,10 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn write_back_setting(&self, ino: InodeId) -> Result<WriteBackSetting> {
-        match self.query_added(AddedQuery::WriteBack(ino)).await {
+        match self.store().query_extended(ExtendedQuery::WriteBack(ino)).await {
             // A leader of a release without write-back.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(WriteBackSetting::default()),
-            setting => setting,
+            answer => expect_variant!(answer?, ExtendedAnswer::WriteBack(setting) => setting),
         }
     }
 
@@ -86,7 +92,8 @@ impl MetaSession {
     /// # Errors
     /// `NotFound` from a leader of an earlier release, or the error of the query.
     pub async fn delegation_holders(&self) -> Result<Vec<DelegationHolder>> {
-        self.query_added(AddedQuery::Holders).await
+        let answer = self.store().query_extended(ExtendedQuery::Holders).await?;
+        expect_variant!(answer, ExtendedAnswer::Holders(holders) => holders)
     }
 
     /// [`AddedQuery::IsDelegated`].
@@ -95,11 +102,7 @@ impl MetaSession {
     /// `NotFound` from a leader of an earlier release, or the error of the query.
     #[doc(hidden)]
     pub async fn is_delegated(&self, delegation: DelegationId) -> Result<bool> {
-        self.query_added(AddedQuery::IsDelegated(delegation)).await
-    }
-
-    /// Bypasses the cache, because watching does not report when these answers change.
-    async fn query_added<T: DeserializeOwned>(&self, query: AddedQuery) -> Result<T> {
-        AddedQuery::answer(&self.store().query(query.to_query()?).await?)
+        let answer = self.store().query_extended(ExtendedQuery::IsDelegated(delegation)).await?;
+        expect_variant!(answer, ExtendedAnswer::IsDelegated(exists) => exists)
     }
 }

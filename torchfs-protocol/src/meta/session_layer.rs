@@ -2,7 +2,7 @@
 
 use super::name::Name;
 use super::types::Attr;
-use super::{MetaOp, MetaQuery, MetaRequest, MetaResponse, OpReply, QueryReply, WatchAnswer};
+use super::{ExtendedResponse, MetaOp, MetaQuery, MetaRequest, OpReply, QueryReply, WatchAnswer};
 use crate::error::Result;
 use crate::ids::InodeId;
 use async_trait::async_trait;
@@ -24,7 +24,7 @@ pub trait SessionLayer: Debug + Send + Sync {
     async fn accept(&self, op: &MetaOp) -> Option<OpReply>;
 
     /// Sends a request after the accepted changes.
-    async fn send(&self, request: MetaRequest) -> Result<MetaResponse>;
+    async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse>;
 
     /// Receives each answer to a watch.
     fn watched(&self, changes: &WatchAnswer);

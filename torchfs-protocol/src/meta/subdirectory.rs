@@ -4,9 +4,9 @@
 //! translated, so clients cannot leave the directory. `..` and absolute links end at its root.
 
 use super::{
-    AddedQuery, Allocate, Allocation, Attr, ChangedObject, Command, FileKind, Heartbeat, HeartbeatReply, MembersReply,
-    MembersRequest, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, OpenFilesReport, QueryReply, Resolved,
-    Watch, WatchAnswer,
+    Allocate, Allocation, Attr, ChangedObject, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FileKind,
+    Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, Name, OpenFilesReport,
+    QueryReply, Resolved, Watch, WatchAnswer, query_as,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
@@ -20,7 +20,7 @@ pub struct Subdirectory {
     inner: Arc<dyn MetaStore>,
     /// The directory's number in `inner`.
     ino: InodeId,
-    /// The client to name in queries: see [`MetaQuery::holder`].
+    /// The client to name in queries: see [`ExtendedQuery::Names`].
     holder: Option<ClientId>,
 }
 
@@ -61,14 +61,22 @@ impl Subdirectory {
         }
     }
 
+    /// Answers a query without leaving the directory.
+    async fn answer(&self, query: MetaQuery) -> Result<QueryReply> {
+        match query {
+            MetaQuery::Resolve { from, path, follow } => {
+                self.resolve(from, path, follow).await.map(QueryReply::Resolved)
+            }
+            MetaQuery::Parent(ino) => self.parent(ino).await,
+            query => self.ask(query).await,
+        }
+    }
+
     async fn ask(&self, mut query: MetaQuery) -> Result<QueryReply> {
         if let Some(ino) = query.inode_mut() {
             self.to_inner(ino);
         }
-        if AddedQuery::of(&query) == Some(AddedQuery::WriteBack(InodeId::ROOT)) {
-            query = AddedQuery::WriteBack(self.ino).to_query()?;
-        }
-        let mut answer = self.inner.query(query.of_holder(self.holder)?).await?;
+        let mut answer = query_as(&*self.inner, self.holder, query).await?;
         match &mut answer {
             QueryReply::Attr(attr) => self.to_outer(&mut attr.ino),
             QueryReply::Resolved(Resolved { parent, attr, .. }) => {
@@ -158,34 +166,49 @@ fn resolved(answer: QueryReply) -> Result<Resolved> {
 }
 
 #[async_trait]
+#[warn(clippy::missing_trait_methods)]
 impl MetaStore for Subdirectory {
-    async fn apply(&self, mut command: Command) -> Result<MetaResponse> {
-        let ops = match &mut command.op {
-            MetaRequest::Single(op) => std::slice::from_mut(op),
-            MetaRequest::Batch(ops) => ops,
-        };
-        ops.iter_mut().flat_map(|op| op.inodes_mut()).for_each(|ino| self.to_inner(ino));
-        let mut response = self.inner.apply(command).await?;
-        match &mut response {
-            MetaResponse::Single(reply) => reply.inodes_mut().into_iter().for_each(|ino| self.to_outer(ino)),
-            MetaResponse::Batch(replies) => {
-                let done = replies.iter_mut().flatten();
-                done.flat_map(|reply| reply.inodes_mut()).for_each(|ino| self.to_outer(ino));
+    async fn apply(&self, command: Command) -> Result<MetaResponse> {
+        self.apply_extended(command).await.map(ExtendedResponse::into_base)
+    }
+
+    async fn apply_extended(&self, mut command: Command) -> Result<ExtendedResponse> {
+        command.op.ops_mut().iter_mut().flat_map(|op| op.inodes_mut()).for_each(|ino| self.to_inner(ino));
+        let mut response = self.inner.apply_extended(command).await?;
+        let inodes = match &mut response {
+            ExtendedResponse::Base(MetaResponse::Single(reply)) => reply.inodes_mut(),
+            ExtendedResponse::Base(MetaResponse::Batch(replies)) => {
+                replies.iter_mut().flatten().flat_map(|reply| reply.inodes_mut()).collect()
             }
-        }
+            ExtendedResponse::ReservedInodes(_) => Vec::new(),
+        };
+        inodes.into_iter().for_each(|ino| self.to_outer(ino));
         Ok(response)
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        if let Some((client, query)) = query.holder() {
-            return Subdirectory { inner: self.inner.clone(), ino: self.ino, holder: Some(client) }.query(query).await;
+        match ExtendedQuery::of_base(&query) {
+            Some(query) => self.query_extended(query).await?.into_base(),
+            None => self.answer(query).await,
         }
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
         match query {
-            MetaQuery::Resolve { from, path, follow } => {
-                self.resolve(from, path, follow).await.map(QueryReply::Resolved)
+            ExtendedQuery::Names { holder, query } => {
+                let of_holder = Subdirectory { inner: self.inner.clone(), ino: self.ino, holder: Some(holder) };
+                of_holder.answer(query).await.map(ExtendedAnswer::Names)
             }
-            MetaQuery::Parent(ino) => self.parent(ino).await,
-            query => self.ask(query).await,
+            ExtendedQuery::WriteBack(mut ino) => {
+                self.to_inner(&mut ino);
+                self.inner.query_extended(ExtendedQuery::WriteBack(ino)).await
+            }
+            // Neither these queries nor their answers have the number of a file or directory.
+            ExtendedQuery::Origin(_)
+            | ExtendedQuery::OriginObjects(_)
+            | ExtendedQuery::OriginTotals
+            | ExtendedQuery::Holders
+            | ExtendedQuery::IsDelegated(_) => self.inner.query_extended(query).await,
         }
     }
 

@@ -2,11 +2,12 @@
 //!
 //! A server checks every request here before its handler sees it. A new request does not compile before it has a line.
 
+use super::extended::{ExtendedRpcRequest, MetaMessage};
 use super::security_settings::Security;
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, NodeUuid};
-use crate::meta::{MembersRequest, MetaOp, MetaQuery};
+use crate::meta::{ExtendedQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
 use crate::security::{CertificateId, Permission, Subject};
 use crate::shard::ScrubRequest;
 use std::fmt;
@@ -55,13 +56,17 @@ pub(super) fn of_raft_request(request: &RaftRpcRequest) -> Permission {
 }
 
 /// What a request to a metadata node needs. `node` returns the id of a storage node by its number.
-pub(super) fn of_meta_request(request: &MetaRpcRequest, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Vec<Permission> {
+pub(super) fn of_meta_message(message: &MetaMessage, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Vec<Permission> {
+    match message {
+        MetaMessage::Base(request) => of_meta_request(request, node),
+        MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => of_ops(&op.0, node),
+        MetaMessage::New(ExtendedRpcRequest::Query(query)) => vec![of_extended_query(query)],
+    }
+}
+
+fn of_meta_request(request: &MetaRpcRequest, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Vec<Permission> {
     match request {
-        MetaRpcRequest::Apply { command } => {
-            // A batch without operations is stored too.
-            let ops = command.op.ops().iter().map(|op| of_op(op, &node));
-            [Permission::ReadCluster].into_iter().chain(ops).collect()
-        }
+        MetaRpcRequest::Apply { command } => of_ops(&command.op, node),
         MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => vec![of_query(query, node)],
         MetaRpcRequest::FormatLevel {}
         | MetaRpcRequest::Introduce { .. }
@@ -74,6 +79,11 @@ pub(super) fn of_meta_request(request: &MetaRpcRequest, node: impl Fn(NodeId) ->
         MetaRpcRequest::ChangeMembers { request: MembersRequest::List } => vec![Permission::ReadCluster],
         MetaRpcRequest::ChangeMembers { .. } => vec![Permission::Administer],
     }
+}
+
+fn of_ops(request: &MetaRequest, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Vec<Permission> {
+    // A batch without operations is stored too.
+    [Permission::ReadCluster].into_iter().chain(request.ops().iter().map(|op| of_op(op, &node))).collect()
 }
 
 /// [`MetaOp::rules`] has the permissions of operations.
@@ -119,6 +129,19 @@ fn of_query(query: &MetaQuery, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Per
             // A follower may not know a new node yet. It then checks the general permission, and names the leader.
             node(*number).map_or(Permission::ReadCluster, Permission::ActAsNode)
         }
+    }
+}
+
+fn of_extended_query(query: &ExtendedQuery) -> Permission {
+    match query {
+        // Their old encodings need the same.
+        ExtendedQuery::Origin(_)
+        | ExtendedQuery::OriginObjects(_)
+        | ExtendedQuery::OriginTotals
+        | ExtendedQuery::WriteBack(_)
+        | ExtendedQuery::Holders
+        | ExtendedQuery::IsDelegated(_)
+        | ExtendedQuery::Names { .. } => Permission::ReadFiles,
     }
 }
 
@@ -179,7 +202,7 @@ impl Authorizer {
 mod tests {
     use super::*;
     use crate::ids::{ClientId, RequestId};
-    use crate::meta::{Command, MetaRequest};
+    use crate::meta::Command;
 
     /// Regression: machines without a certificate could fill the Raft log with batches without operations.
     #[test]

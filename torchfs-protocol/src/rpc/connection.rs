@@ -184,6 +184,15 @@ where
     /// `Timeout` at the deadline, `Unavailable` if the connection fails or the peer is [busy](Error::is_busy), `Protocol`
     /// if the peer violates the protocol, `TooLarge` if request or answer do not fit into a frame.
     pub(super) async fn call(&self, make: impl Fn() -> Req, deadline: Duration) -> Result<Resp> {
+        self.call_as_greeted(|_| Ok(make()), deadline).await
+    }
+
+    /// [`Connection::call`] with a request that depends on the handshake. A new connection may lead to another release.
+    pub(super) async fn call_as_greeted(
+        &self,
+        make: impl Fn(Greeted) -> Result<Req>,
+        deadline: Duration,
+    ) -> Result<Resp> {
         let began = Instant::now();
         let mut may_repeat = true;
         loop {
@@ -195,9 +204,10 @@ where
             let heard = live.heard.load(Ordering::Relaxed);
             let mut context = tarpc::context::current();
             context.deadline = (began + DEADLINE_MAX.max(deadline + GRACE)).into_std();
+            let request = make(live.greeted)?;
             let answer = tokio::select! {
                 biased;
-                answer = live.channel.call(context, make()) => answer,
+                answer = live.channel.call(context, request) => answer,
                 () = self.progress.silent_for(deadline, began) => {
                     if deadline >= SILENCE && live.heard.load(Ordering::Relaxed) == heard {
                         self.forget(&live);

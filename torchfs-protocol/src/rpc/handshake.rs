@@ -21,6 +21,10 @@ const TLS_VERSION: u16 = 2;
 /// The bit among the offered services of a metadata node that accepts introductions. Earlier releases ignore it.
 const KNOWS_PEERS: u8 = 1 << 7;
 
+/// The number of the [extended service](super::extended). Metadata nodes offer it on the connections of [`Service::Meta`],
+/// so no client asks for it.
+const EXTENDED_SERVICE: u8 = 4;
+
 /// Maximum length of an authority's certificate.
 const AUTHORITY_BYTES_MAX: usize = 4096;
 
@@ -46,6 +50,8 @@ pub(super) struct Greeted {
     pub(super) cluster: Option<ClusterId>,
     /// Whether the server is a metadata node that accepts introductions and lists its peers.
     pub(super) knows_peers: bool,
+    /// Whether the server is a metadata node with the extended service.
+    pub(super) is_extended: bool,
 }
 
 /// The client's message.
@@ -184,7 +190,9 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
         let message = format!("{addr} is now storage node {found}, not {wanted}");
         return Err(Error::new(ErrorKind::Unavailable, message));
     }
-    Ok(Greeted { cluster: welcome.peer.cluster, knows_peers: welcome.offered & KNOWS_PEERS != 0 })
+    let offers = |bit| welcome.offered & bit != 0;
+    let (knows_peers, is_extended) = (offers(KNOWS_PEERS), offers(bit(EXTENDED_SERVICE)));
+    Ok(Greeted { cluster: welcome.peer.cluster, knows_peers, is_extended })
 }
 
 async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, addr: &str, hello: Hello) -> Result<Welcome> {
@@ -263,8 +271,8 @@ async fn answer_hello<S: AsyncWrite + Unpin>(
     offered: &[Service],
     own: PeerIdentity,
 ) -> std::io::Result<Welcomed> {
-    let knows_peers = if offered.contains(&Service::Meta) { KNOWS_PEERS } else { 0 };
-    let bits = offered.iter().fold(knows_peers, |bits, &service| bits | bit(service as u8));
+    let of_meta = if offered.contains(&Service::Meta) { KNOWS_PEERS | bit(EXTENDED_SERVICE) } else { 0 };
+    let bits = offered.iter().fold(of_meta, |bits, &service| bits | bit(service as u8));
     stream.write_all(&Welcome { version: PROTOCOL_VERSION, offered: bits, peer: own }.to_bytes()).await?;
     let missed = missed(hello.service, hello.cluster, own.cluster);
     let agreed = hello.version == PROTOCOL_VERSION && missed.is_none() && differ(hello.cluster, own.cluster).is_none();
@@ -354,7 +362,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_learns_the_cluster() {
         let (greeted, welcomed) = meet(Service::Meta, None, &[Service::Meta, Service::Raft], Some(OURS)).await;
-        assert_eq!(greeted.expect("agrees"), Greeted { cluster: Some(OURS), knows_peers: true });
+        assert_eq!(greeted.expect("agrees"), Greeted { cluster: Some(OURS), knows_peers: true, is_extended: true });
         assert_eq!(welcomed, Some(Service::Meta));
         let (greeted, welcomed) = meet(Service::Raft, Some(OURS), &[Service::Raft], None).await;
         assert_eq!(greeted.expect("agrees"), Greeted::default());

@@ -13,14 +13,17 @@ pub(super) use handler::MetaHandler;
 pub use handler::MetaService;
 
 use super::connection::Connection;
+use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
+use super::handshake::Greeted;
 use super::hash_support::{self, HashSupport};
 use super::{Endpoint, LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::meta::{
-    Allocate, Allocation, Command, FORMAT_LEVEL_HASHES, Heartbeat, HeartbeatReply, MembersReply, MembersRequest,
-    MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer, check_format_level,
+    Allocate, Allocation, Appended, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_HASHES,
+    Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport,
+    QueryReply, Watch, WatchAnswer, check_format_level,
 };
 use crate::patience::Patience;
 use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
@@ -76,7 +79,10 @@ pub struct MetaClient {
     member_query: member_addrs::MemberQuery,
 }
 
-type NodeConnection = Connection<MetaRpcRequest, MetaRpcResponse>;
+type NodeConnection = Connection<MetaMessage, MetaReply>;
+
+/// An answer in its old encoding, or from the extended service.
+type EitherEncoding<Base, New> = Appended<Base, New>;
 
 #[derive(Debug)]
 struct NodeConnections {
@@ -87,8 +93,9 @@ struct NodeConnections {
 
 /// A request that can be sent repeatedly, and a function that extracts its answer from the response.
 struct RepeatableRequest<'a, T> {
-    make: &'a (dyn Fn() -> MetaRpcRequest + Send + Sync),
-    take: fn(MetaRpcResponse) -> Option<Result<T, MetaFault>>,
+    /// Makes the request for the release of the node that gets this attempt.
+    make: &'a (dyn Fn(Greeted) -> Result<MetaMessage> + Send + Sync),
+    take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
     /// How long `Unavailable` from the leader is retried.
     patience: Duration,
     /// When the request was first sent to a node that may have executed it without answering.
@@ -145,22 +152,27 @@ impl MetaClient {
 
     /// Whether the cluster stores the hashes of shards.
     async fn supports_hashes(&self) -> bool {
-        if self.hash_support.begin_request() {
-            let answer = self.target().call(|| MetaRpcRequest::FormatLevel {}, PROBE_DEADLINE).await;
-            if let Ok(MetaRpcResponse::FormatLevel(level)) = answer {
-                self.hash_support.note_level(level);
-            }
+        if self.hash_support.begin_request()
+            && let Some(level) = self.probe_format_level().await
+        {
+            self.hash_support.note_level(level);
         }
         self.hash_support.is_known()
     }
 
-    /// Refuses an [added operation](crate::meta::MetaOp::added) below its format level. A node of an earlier release cannot decode
-    /// it, and would close the connection without a reason.
+    /// Asks one node once.
+    async fn probe_format_level(&self) -> Option<u32> {
+        let answer = self.target().call(|| MetaMessage::Base(MetaRpcRequest::FormatLevel {}), PROBE_DEADLINE).await;
+        format_level_in(answer.ok()?)
+    }
+
+    /// Refuses an extended operation or query below its format level. A node of an earlier release cannot decode it, and
+    /// would close the connection without a reason.
     async fn require_format_level(&self, needed: u32) -> Result<()> {
         if self.format_level.load(Ordering::Relaxed) >= needed {
             return Ok(());
         }
-        let take = |response| if let MetaRpcResponse::FormatLevel(level) = response { Some(Ok(level)) } else { None };
+        let take = |reply| format_level_in(reply).map(Ok);
         let attempt = || self.ask_once(&|| MetaRpcRequest::FormatLevel {}, take, META_DEADLINE);
         let active = self.patience.repeat(WaitCause::Metadata, attempt).await?;
         self.format_level.fetch_max(active, Ordering::Relaxed);
@@ -189,9 +201,10 @@ impl MetaClient {
     async fn ask_once<T: Send>(
         &self,
         make: &(dyn Fn() -> MetaRpcRequest + Send + Sync),
-        take: fn(MetaRpcResponse) -> Option<Result<T, MetaFault>>,
+        take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
         patience: Duration,
     ) -> Result<T> {
+        let make = &|_| Ok(MetaMessage::Base(make()));
         self.ask(RepeatableRequest { make, take, patience, unclear_since: &OnceLock::new() }).await
     }
 
@@ -335,11 +348,8 @@ impl MetaClient {
 
 async fn attempt<T>(node: &NodeConnection, ask: &RepeatableRequest<'_, T>, deadline: Duration) -> AttemptOutcome<T> {
     let is_sent = AtomicBool::new(false);
-    let make = || {
-        is_sent.store(true, Ordering::Relaxed);
-        (ask.make)()
-    };
-    let response = match node.call(make, deadline).await {
+    let make = |greeted| (ask.make)(greeted).inspect(|_| is_sent.store(true, Ordering::Relaxed));
+    let response = match node.call_as_greeted(make, deadline).await {
         Ok(response) => response,
         Err(error) if is_final(error.kind()) => {
             return AttemptOutcome::Answer(Err(error));
@@ -367,38 +377,64 @@ async fn attempt<T>(node: &NodeConnection, ask: &RepeatableRequest<'_, T>, deadl
     }
 }
 
-/// Whether all nodes would fail a request in this way.
+/// Whether another attempt is useless. `NameTooLong` and `Unsupported` say that a query has no old encoding.
 fn is_final(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::TooLarge | ErrorKind::InvalidInput | ErrorKind::PermissionDenied)
+    use ErrorKind::{InvalidInput, NameTooLong, PermissionDenied, TooLarge, Unsupported};
+    matches!(kind, TooLarge | InvalidInput | PermissionDenied | NameTooLong | Unsupported)
+}
+
+fn format_level_in(reply: MetaReply) -> Option<u32> {
+    if let MetaReply::Base(MetaRpcResponse::FormatLevel(level)) = reply { Some(level) } else { None }
+}
+
+fn query_request(query: MetaQuery, with_hashes: bool) -> MetaRpcRequest {
+    if with_hashes { MetaRpcRequest::QueryWithHashes { query } } else { MetaRpcRequest::Query { query } }
+}
+
+fn query_reply_in(reply: MetaReply) -> Option<Result<QueryReply, MetaFault>> {
+    match reply {
+        MetaReply::Base(MetaRpcResponse::Query(result) | MetaRpcResponse::QueryWithHashes(result)) => Some(result),
+        _ => None,
+    }
 }
 
 macro_rules! taking {
     ($variant:ident) => {
         |response| match response {
-            MetaRpcResponse::$variant(result) => Some(result),
+            MetaReply::Base(MetaRpcResponse::$variant(result)) => Some(result),
             _ => None,
         }
     };
 }
 
 #[async_trait]
+#[warn(clippy::missing_trait_methods)]
 impl MetaStore for MetaClient {
-    async fn apply(&self, mut command: Command) -> Result<MetaResponse> {
-        if command.op.ops().iter().any(|op| op.added().is_some()) {
+    async fn apply(&self, command: Command) -> Result<MetaResponse> {
+        self.apply_extended(command).await.map(ExtendedResponse::into_base)
+    }
+
+    async fn apply_extended(&self, mut command: Command) -> Result<ExtendedResponse> {
+        if command.op.ops().iter().any(|op| op.extended().is_some()) {
             self.require_format_level(command.op.format_level()).await?;
         }
         if command.op.format_level() >= FORMAT_LEVEL_HASHES && !self.supports_hashes().await {
             hash_support::remove_from_request(&mut command.op);
         }
-        let make = || MetaRpcRequest::Apply { command: command.clone() };
+        let make = |node: Greeted| match node.is_extended {
+            true => Ok(MetaMessage::New(command.clone().into())),
+            false => Ok(MetaMessage::Base(MetaRpcRequest::Apply { command: command.clone() })),
+        };
+        let take: fn(_) -> _ = |reply| match reply {
+            MetaReply::New(ExtendedRpcResponse::Apply(result)) => {
+                Some(result.map(EitherEncoding::New).map_err(ExtendedFault::into_fault))
+            }
+            MetaReply::Base(MetaRpcResponse::Apply(result)) => Some(result.map(EitherEncoding::Base)),
+            _ => None,
+        };
         let unclear_since = OnceLock::new();
         let attempt = || async {
-            let ask = RepeatableRequest {
-                make: &make,
-                take: taking!(Apply),
-                patience: META_DEADLINE,
-                unclear_since: &unclear_since,
-            };
+            let ask = RepeatableRequest { make: &make, take, patience: META_DEADLINE, unclear_since: &unclear_since };
             let answer = self.ask(ask).await;
             let is_too_old = unclear_since.get().is_some_and(|since: &Instant| since.elapsed() >= CHANGE_REPEATED_MAX);
             // Another error kind, so that it is not retried.
@@ -409,21 +445,41 @@ impl MetaStore for MetaClient {
                 _ => error,
             })
         };
-        self.patience.repeat(WaitCause::Metadata, attempt).await
+        Ok(match self.patience.repeat(WaitCause::Metadata, attempt).await? {
+            EitherEncoding::New(response) => response,
+            EitherEncoding::Base(response) => ExtendedResponse::of_base(&command.op)(response),
+        })
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         let with_hashes = hash_support::asks_for_stripes(&query) && self.supports_hashes().await;
-        let make = || match with_hashes {
-            true => MetaRpcRequest::QueryWithHashes { query: query.clone() },
-            false => MetaRpcRequest::Query { query: query.clone() },
-        };
-        let take = |response| match response {
-            MetaRpcResponse::Query(result) | MetaRpcResponse::QueryWithHashes(result) => Some(result),
-            _ => None,
-        };
-        let attempt = || self.ask_once(&make, take, META_DEADLINE);
+        let make = || query_request(query.clone(), with_hashes);
+        let attempt = || self.ask_once(&make, query_reply_in, META_DEADLINE);
         self.patience.repeat(WaitCause::Metadata, attempt).await
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        if let Some(level) = query.format_level() {
+            self.require_format_level(level).await?;
+        }
+        let with_hashes = matches!(&query, ExtendedQuery::Names { query, .. } if hash_support::asks_for_stripes(query))
+            && self.supports_hashes().await;
+        let make = |node: Greeted| match node.is_extended {
+            true => Ok(MetaMessage::New(ExtendedRpcRequest::Query(query.clone()))),
+            false => Ok(MetaMessage::Base(query_request(query.to_base()?, with_hashes))),
+        };
+        let take: fn(_) -> _ = |reply| match reply {
+            MetaReply::New(ExtendedRpcResponse::Query(result)) => {
+                Some(result.map(EitherEncoding::New).map_err(ExtendedFault::into_fault))
+            }
+            reply => Some(query_reply_in(reply)?.map(EitherEncoding::Base)),
+        };
+        let unclear_since = &OnceLock::new();
+        let attempt = || self.ask(RepeatableRequest { make: &make, take, patience: META_DEADLINE, unclear_since });
+        match self.patience.repeat(WaitCause::Metadata, attempt).await? {
+            EitherEncoding::New(answer) => Ok(answer),
+            EitherEncoding::Base(reply) => ExtendedAnswer::of_base(&query, reply),
+        }
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
@@ -455,7 +511,7 @@ impl MetaStore for MetaClient {
     /// Sends the report to all nodes, because each may become leader. Nodes of releases without this request return an
     /// error.
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<()> {
-        let make = || MetaRpcRequest::ReportOpenFiles { report: report.clone() };
+        let make = |_| Ok(MetaMessage::Base(MetaRpcRequest::ReportOpenFiles { report: report.clone() }));
         let unclear_since = OnceLock::new();
         let (take, patience) = (taking!(ReportOpenFiles), Duration::ZERO);
         let ask = RepeatableRequest { make: &make, take, patience, unclear_since: &unclear_since };

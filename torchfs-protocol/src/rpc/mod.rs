@@ -16,6 +16,9 @@ mod connection_limiter;
 mod crowd_test;
 mod endpoint;
 mod expected_cluster;
+mod extended;
+#[cfg(test)]
+mod extended_test;
 mod handshake;
 mod hash_support;
 mod joining;

@@ -2,6 +2,7 @@
 
 use super::authorization::Peer;
 use super::connection::Connection;
+use super::extended::{ExtendedRpcRequest, MetaMessage, MetaReply};
 use super::peers::Introducing;
 use super::store_test::{Running, content, shard, whole};
 use super::*;
@@ -9,8 +10,9 @@ use crate::checksum::block_checksums;
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, StripeId};
 use crate::layout::Profile;
 use crate::meta::{
-    AttrChange, ContentChange, FileLock, IfExists, InternalOp, LeaseRequest, LockAction, LockMode, LockOwner, MetaOp,
-    NewInode, NewKind, NodeLoad, RenameMode, XattrMode,
+    AddedOp, AttrChange, ContentChange, DelegationId, ExtendedQuery, FileLock, IfExists, InternalOp, LeaseRequest,
+    LockAction, LockMode, LockOwner, MetaOp, NewInode, NewKind, NodeLoad, OriginId, OriginRecord, RenameMode,
+    XattrMode,
 };
 use crate::placement::FailureDomain;
 use crate::security::{
@@ -34,6 +36,7 @@ use tokio::sync::watch;
 const CLUSTER: ClusterId = ClusterId(7);
 const OWN: NodeUuid = NodeUuid(1);
 const OTHER: NodeUuid = NodeUuid(2);
+const DELEGATION: DelegationId = DelegationId { notice: InodeId(9), number: 1 };
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 const ALL: &[Role] = &[
@@ -208,6 +211,9 @@ fn operations() -> Vec<(MetaOp, &'static [Role])> {
         (MetaOp::RemoveNode(NodeId(1)), ADMIN),
         (MetaOp::Internal(InternalOp::CountStripes), ADMIN),
         (MetaOp::Security(SecurityOp::RevokeToken(TokenId(1))), ADMIN),
+        (AddedOp::CreateOrigin(OriginRecord::new("s3://bucket", "")).into(), ADMIN),
+        (AddedOp::ReserveInodes(DELEGATION).into(), WRITERS),
+        (AddedOp::RecallDelegation { delegation: DELEGATION, revokes: true }.into(), ADMIN),
     ]
 }
 
@@ -289,6 +295,31 @@ fn meta_requests() -> Vec<(MetaRpcRequest, &'static [Role])> {
     requests
 }
 
+/// Every command in the encoding of the extended service, and every query of that service in both encodings.
+fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
+    let mut requests = Vec::new();
+    for (request, roles) in meta_requests() {
+        if let MetaRpcRequest::Apply { command } = request {
+            requests.push((MetaMessage::New(command.into()), roles));
+        }
+    }
+    let lookup = MetaQuery::Lookup { parent: InodeId::ROOT, name: name("a") };
+    for query in [
+        ExtendedQuery::Origin(OriginId(1)),
+        ExtendedQuery::OriginObjects(Vec::new()),
+        ExtendedQuery::OriginTotals,
+        ExtendedQuery::WriteBack(InodeId::ROOT),
+        ExtendedQuery::Holders,
+        ExtendedQuery::IsDelegated(DELEGATION),
+        ExtendedQuery::Names { holder: ClientId(1), query: lookup },
+    ] {
+        let old = MetaRpcRequest::Query { query: query.to_base().expect("has an old encoding") };
+        requests.push((MetaMessage::Base(old), READERS));
+        requests.push((MetaMessage::New(ExtendedRpcRequest::Query(query)), READERS));
+    }
+    requests
+}
+
 fn store_requests() -> Vec<(StoreRpcRequest, &'static [Role])> {
     let data = content(10);
     let checksums = block_checksums(&data);
@@ -316,6 +347,11 @@ async fn each_role_sends_each_request() {
             let shown = format!("{role}: {request:?}");
             let found =
                 is_permitted::<_, MetaRpcResponse>(&metadata.addr, Service::Meta, endpoint.clone(), request).await;
+            assert_eq!(found, permitted.contains(&role), "{shown}");
+        }
+        for (request, permitted) in extended_requests() {
+            let shown = format!("{role}: {request:?}");
+            let found = is_permitted::<_, MetaReply>(&metadata.addr, Service::Meta, endpoint.clone(), request).await;
             assert_eq!(found, permitted.contains(&role), "{shown}");
         }
         for (request, permitted) in store_requests() {

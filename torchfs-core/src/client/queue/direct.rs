@@ -4,7 +4,7 @@ use super::state::DirectRequest;
 use super::{ChangeQueue, is_recovering};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, ChangedObject, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
+use crate::meta::{AddedOp, ChangedObject, ExtendedResponse, FileKind, MetaOp, MetaRequest, OpReply};
 use std::collections::BTreeSet;
 
 /// Whether a request may overtake the queue: it changes no files, or belongs to the queue.
@@ -51,7 +51,7 @@ impl Drop for DirectGuard<'_> {
 }
 
 impl ChangeQueue {
-    pub(super) async fn send_in_order(&self, request: MetaRequest) -> Result<MetaResponse> {
+    pub(super) async fn send_in_order(&self, request: MetaRequest) -> Result<ExtendedResponse> {
         if overtakes(&request) {
             return self.namespace.send_below_layer(request).await;
         }
@@ -80,7 +80,7 @@ impl ChangeQueue {
         let is_unknown =
             response.as_ref().is_err_and(|error| error.kind().is_transient() || error.kind() == ErrorKind::Io);
         guard.ends_grant = changes_settings || is_unknown;
-        for reply in response.iter().flat_map(MetaResponse::outcomes).flatten() {
+        for reply in response.iter().flat_map(ExtendedResponse::outcomes).flatten() {
             if let OpReply::Renamed { moved, other } = reply {
                 exposed.extend([moved.ino].into_iter().chain(*other));
                 // After an exchange, the other inode may be a directory too.

@@ -4,7 +4,7 @@ use super::ChangeQueue;
 use super::state::{Grant, HeldDirectory};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, OpReply, RESERVED_INODES};
+use crate::meta::{AddedOp, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, ExtendedOp, ExtendedResponse, RESERVED_INODES};
 use crate::settings::META_ATTEMPT_DEADLINE;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -148,7 +148,9 @@ impl ChangeQueue {
         if !has_grant {
             return Ok(true);
         }
-        let OpReply::Stripes(first) = self.extend(AddedOp::ReserveInodes(delegation)).await? else { return Ok(false) };
+        let ExtendedResponse::ReservedInodes(first) = self.extend(AddedOp::ReserveInodes(delegation)).await? else {
+            return Ok(false);
+        };
         if let Some(grant) = &mut self.state.lock().grant {
             grant.unused = first.0..first.0 + RESERVED_INODES;
             grant.reserved.push(grant.unused.clone());
@@ -157,8 +159,8 @@ impl ChangeQueue {
     }
 
     /// Adds a part to the delegation. Ends it if the client can no longer be sure what it has.
-    async fn extend(&self, op: AddedOp) -> Result<OpReply> {
-        let reply = self.namespace.apply(op.into()).await;
+    async fn extend(&self, op: AddedOp) -> Result<ExtendedResponse> {
+        let reply = self.namespace.apply_extended(ExtendedOp::Added(op)).await;
         if let Some(grant) = &mut self.state.lock().grant {
             match &reply {
                 Ok(_) => (grant.parts, grant.used) = (grant.parts + 1, Instant::now()),

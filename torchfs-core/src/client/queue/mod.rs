@@ -28,7 +28,7 @@ use super::{Client, Inner, Vfs};
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
 use crate::meta::{
-    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, MetaResponse, Name, OpReply, QueryReply,
+    AddedOp, Attr, ChangedObject, ExtendedResponse, MetaOp, MetaQuery, MetaRequest, Name, OpReply, QueryReply,
     SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
 };
 use crate::namespace::{Namespace, shown};
@@ -254,7 +254,7 @@ impl SessionLayer for ChangeQueue {
         if op.content().is_some() { None } else { self.enqueue(op, &FirstContent::default()).await }
     }
 
-    async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
+    async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse> {
         self.send_in_order(request).await
     }
 

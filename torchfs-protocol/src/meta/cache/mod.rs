@@ -14,8 +14,8 @@ mod updates;
 
 use super::uncommitted_stripes::is_decided;
 use super::{
-    Attr, ChangedObject, Command, LeaseRequest, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, QueryReply,
-    RequestChanges, Watch, WatchAnswer,
+    Attr, ChangedObject, Command, ExtendedResponse, LeaseRequest, MetaQuery, MetaRequest, MetaStore, Name, QueryReply,
+    RequestChanges, Watch, WatchAnswer, query_as,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
@@ -147,10 +147,12 @@ struct SentRequest<'a> {
 }
 
 impl SentRequest<'_> {
-    fn answered(mut self, answer: &Result<MetaResponse>) {
+    fn answered(mut self, answer: &Result<ExtendedResponse>) {
         self.is_answered = answer.as_ref().map_or_else(|error| is_decided(error.kind()), |_| true);
         match answer {
-            Ok(response) => self.cache.state.lock().answers.done(self.at, &self.op, response),
+            Ok(ExtendedResponse::Base(response)) => self.cache.state.lock().answers.done(self.at, &self.op, response),
+            // The operation has changed nothing that is cached.
+            Ok(ExtendedResponse::ReservedInodes(_)) => {}
             // Another client has created or removed the name, and this client does not know it yet.
             Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {
                 self.cache.state.lock().answers.forget(&self.op.touches());
@@ -184,7 +186,7 @@ impl MetaCache {
     /// Sends a query to the store.
     fn ask(&self, query: MetaQuery) -> impl Future<Output = Result<QueryReply>> + use<> {
         let (store, holder) = (self.store.clone(), self.holder.get().copied());
-        async move { store.query(query.of_holder(holder)?).await }
+        async move { query_as(&*store, holder, query).await }
     }
 
     /// Whether the lease holds. Asking keeps it from becoming idle.
@@ -221,10 +223,10 @@ impl MetaCache {
     }
 
     /// [`MetaStore::apply`].
-    pub async fn apply(&self, command: Command) -> Result<MetaResponse> {
+    pub async fn apply(&self, command: Command) -> Result<ExtendedResponse> {
         let (op, request, at) = (command.op.clone(), command.request.sequence, self.state.lock().answers.now());
         let sent = SentRequest { cache: self, op, request, at, is_answered: false };
-        let answer = self.store.apply(command).await;
+        let answer = self.store.apply_extended(command).await;
         sent.answered(&answer);
         answer
     }

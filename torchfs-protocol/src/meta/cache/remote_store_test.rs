@@ -1,6 +1,7 @@
 //! A store behind a simulated slow network, and a watcher of its changes, for the tests of the cache.
 
 use super::*;
+use crate::meta::MetaResponse;
 
 /// A store behind a network.
 #[derive(Debug)]

@@ -65,7 +65,7 @@ impl CacheUpdates {
                 self.removed.extend(other);
             }
             (_, OpReply::Attr(attr)) => self.attr(attr),
-            // An added operation may have created each name that it mentions.
+            // An extended operation may have created each name that it mentions.
             (MetaOp::NestedBatch(_), _) => {
                 for touched in op.touches() {
                     if let ChangedObject::Name(parent, name) = touched {

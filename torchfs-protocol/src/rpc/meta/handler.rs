@@ -5,11 +5,13 @@ use crate::ids::{ClientId, NodeId, NodeUuid, StripeId};
 #[cfg(doc)]
 use crate::meta::MetaStore;
 use crate::meta::{
-    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, LockAction, MembersReply, MembersRequest, MetaOp,
-    MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
+    LockAction, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpenFilesReport,
+    QueryReply, Watch, WatchAnswer,
 };
 use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::rpc::authorization::{self, Authorizer, Peer};
+use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use crate::rpc::peers::{ConnectedClient, PeerEntry};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
@@ -27,6 +29,17 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault>;
     /// See [`MetaStore::query`].
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault>;
+    /// See `MetaStore::apply_extended`.
+    #[doc(hidden)]
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        let read = ExtendedResponse::of_base(&command.op);
+        self.apply(command).await.map(read)
+    }
+    /// See `MetaStore::query_extended`.
+    #[doc(hidden)]
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        Ok(ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?)?)
+    }
     /// See [`MetaStore::allocate`].
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault>;
     /// See [`MetaStore::heartbeat`].
@@ -94,6 +107,37 @@ fn keeps_cluster_running(op: &MetaOp) -> bool {
     }
 }
 
+fn is_urgent_change(request: &MetaRequest) -> bool {
+    !request.ops().is_empty() && request.ops().iter().all(keeps_cluster_running)
+}
+
+fn is_failure(fault: &MetaFault) -> bool {
+    matches!(fault, MetaFault::Failed(error) if is_metadata_failure(error))
+}
+
+/// Approximate maximum size of the answer to a query.
+fn answer_bytes(query: &MetaQuery) -> usize {
+    match query {
+        MetaQuery::List { .. } => LIST_BYTES_MAX,
+        // A file of 1 TiB has about this many extents.
+        MetaQuery::Open(_) => LIST_BYTES_MAX / 4,
+        _ => ExtendedQuery::of_base(query).map_or(0, |query| extended_answer_bytes(&query)),
+    }
+}
+
+fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
+    match query {
+        ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
+        ExtendedQuery::Origin(_)
+        | ExtendedQuery::OriginObjects(_)
+        | ExtendedQuery::OriginTotals
+        | ExtendedQuery::WriteBack(_)
+        | ExtendedQuery::Holders
+        | ExtendedQuery::IsDelegated(_)
+        | ExtendedQuery::Names { .. } => 0,
+    }
+}
+
 /// Whether a node that does not lead may act on the request, or tell something about the cluster.
 fn is_served_by_followers(request: &MetaRpcRequest) -> bool {
     matches!(request, MetaRpcRequest::Join { .. } | MetaRpcRequest::Peers {} | MetaRpcRequest::ReportOpenFiles { .. })
@@ -101,14 +145,14 @@ fn is_served_by_followers(request: &MetaRpcRequest) -> bool {
 
 #[async_trait]
 impl RequestHandler for MetaHandler {
-    type Request = MetaRpcRequest;
-    type Response = MetaRpcResponse;
+    type Request = MetaMessage;
+    type Response = MetaReply;
 
-    fn authorize(&self, request: &MetaRpcRequest, authorizer: &Authorizer) -> Result<()> {
+    fn authorize(&self, message: &MetaMessage, authorizer: &Authorizer) -> Result<()> {
         if let Peer::Certified(subject, _) = &self.peer
             && self.meta.is_unlisted(subject)
             // A follower may not know a new token yet. It names the leader.
-            && (self.meta.leads() || is_served_by_followers(request))
+            && (self.meta.leads() || matches!(message, MetaMessage::Base(request) if is_served_by_followers(request)))
         {
             let message = format!(
                 "the metadata was restored from a backup that is older than token {}: get a new token from an \
@@ -117,11 +161,16 @@ impl RequestHandler for MetaHandler {
             );
             return Err(Error::new(ErrorKind::PermissionDenied, message));
         }
-        let needed = authorization::of_meta_request(request, |node| self.meta.node_uuid(node));
+        let needed = authorization::of_meta_message(message, |node| self.meta.node_uuid(node));
         needed.into_iter().try_for_each(|permission| authorizer.require(permission))
     }
 
-    fn is_urgent(request: &MetaRpcRequest) -> bool {
+    fn is_urgent(message: &MetaMessage) -> bool {
+        let request = match message {
+            MetaMessage::Base(request) => request,
+            MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => return is_urgent_change(&op.0),
+            MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
+        };
         match request {
             MetaRpcRequest::Heartbeat { .. }
             | MetaRpcRequest::Watch { .. }
@@ -135,15 +184,17 @@ impl RequestHandler for MetaHandler {
             MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => {
                 matches!(query, MetaQuery::Status | MetaQuery::Health | MetaQuery::ShardMoves(_))
             }
-            MetaRpcRequest::Apply { command } => {
-                let ops = command.op.ops();
-                !ops.is_empty() && ops.iter().all(keeps_cluster_running)
-            }
+            MetaRpcRequest::Apply { command } => is_urgent_change(&command.op),
             MetaRpcRequest::Allocate { .. } => false,
         }
     }
 
-    fn is_change(request: &MetaRpcRequest) -> bool {
+    fn is_change(message: &MetaMessage) -> bool {
+        let request = match message {
+            MetaMessage::Base(request) => request,
+            MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => return true,
+            MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
+        };
         !matches!(
             request,
             MetaRpcRequest::Query { .. }
@@ -157,26 +208,47 @@ impl RequestHandler for MetaHandler {
         )
     }
 
-    fn response_bytes(request: &MetaRpcRequest) -> usize {
-        let (MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query }) = request else { return 0 };
-        match query.holder().as_ref().map_or(query, |(_, query)| query) {
-            MetaQuery::List { .. } => LIST_BYTES_MAX,
-            // A file of 1 TiB has about this many extents.
-            MetaQuery::Open(_) => LIST_BYTES_MAX / 4,
-            _ => 0,
+    fn response_bytes(message: &MetaMessage) -> usize {
+        match message {
+            MetaMessage::Base(MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query }) => {
+                answer_bytes(query)
+            }
+            MetaMessage::New(ExtendedRpcRequest::Query(query)) => extended_answer_bytes(query),
+            MetaMessage::Base(_) | MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => 0,
         }
     }
 
-    async fn handle(self, request: MetaRpcRequest) -> MetaRpcResponse {
-        let (meta, requests) = (self.meta, &*ANSWERED_REQUESTS);
-        let is_failure = |fault: &MetaFault| matches!(fault, MetaFault::Failed(error) if is_metadata_failure(error));
+    async fn handle(self, message: MetaMessage) -> MetaReply {
+        match message {
+            MetaMessage::Base(request) => MetaReply::Base(self.handle_base(request).await),
+            MetaMessage::New(ExtendedRpcRequest::Apply { request, answered_below, op }) => {
+                let answer = self.apply(Command { request, answered_below, op: op.0 }).await;
+                MetaReply::New(ExtendedRpcResponse::Apply(answer.map_err(ExtendedFault::from)))
+            }
+            MetaMessage::New(ExtendedRpcRequest::Query(query)) => {
+                let requests = &*ANSWERED_REQUESTS;
+                let answer =
+                    requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await;
+                MetaReply::New(ExtendedRpcResponse::Query(answer.map_err(ExtendedFault::from)))
+            }
+        }
+    }
+}
+
+impl MetaHandler {
+    async fn apply(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        let (client, requests) = (command.request.client, &*ANSWERED_REQUESTS);
+        let answer = requests.watch(&requests.metadata_writes, self.meta.apply_extended(command), is_failure).await;
+        self.meta.identify_client(client, &|| self.entry.client());
+        answer
+    }
+
+    async fn handle_base(&self, request: MetaRpcRequest) -> MetaRpcResponse {
+        let (meta, requests) = (&self.meta, &*ANSWERED_REQUESTS);
         let answer = |query| requests.watch(&requests.metadata_reads, meta.query(query), is_failure);
         match request {
             MetaRpcRequest::Apply { command } => {
-                let client = command.request.client;
-                let answer = requests.watch(&requests.metadata_writes, meta.apply(command), is_failure).await;
-                meta.identify_client(client, &|| self.entry.client());
-                MetaRpcResponse::Apply(answer)
+                MetaRpcResponse::Apply(self.apply(command).await.map(ExtendedResponse::into_base))
             }
             MetaRpcRequest::Query { query } => {
                 MetaRpcResponse::Query(answer(query).await.map(hash_support::remove_from_answer))

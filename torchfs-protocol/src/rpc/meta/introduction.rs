@@ -1,6 +1,6 @@
 //! Keeps the introduction of a client current while it is connected.
 
-use super::{MetaClient, MetaRpcRequest, PROBE_DEADLINE};
+use super::{MetaClient, MetaMessage, MetaRpcRequest, PROBE_DEADLINE};
 
 impl MetaClient {
     /// Tells the metadata node that it uses how many files have written data that is not committed yet.
@@ -9,7 +9,8 @@ impl MetaClient {
         let node = self.target();
         if introduction.set_unfinished_writes(files) && matches!(node.knows_peers().await, Ok(true)) {
             // After a failure, the next connection begins with the number.
-            drop(node.call(|| MetaRpcRequest::Introduce { info: introduction.info() }, PROBE_DEADLINE).await);
+            let introduce = || MetaMessage::Base(MetaRpcRequest::Introduce { info: introduction.info() });
+            drop(node.call(introduce, PROBE_DEADLINE).await);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The process finds the cluster as long as it knows one member. So it asks more often than members can be replaced.
 
-use super::{MetaClient, MetaRpcRequest, MetaRpcResponse, NodeConnection, PROBE_DEADLINE};
+use super::{MetaClient, NodeConnection, PROBE_DEADLINE};
 use crate::blocking::blocking;
 use crate::error::Result;
 use crate::meta::{FORMAT_LEVEL_MEMBERS, MembersReply, MembersRequest, MetaMember, MetaStore};
@@ -95,8 +95,7 @@ impl MetaClient {
     async fn supports_members(&self) -> bool {
         let is_supported = &self.member_query.is_supported;
         if !is_supported.load(Ordering::Relaxed) && self.supports_hashes().await {
-            let level = self.target().call(|| MetaRpcRequest::FormatLevel {}, PROBE_DEADLINE).await;
-            let is_known = matches!(level, Ok(MetaRpcResponse::FormatLevel(FORMAT_LEVEL_MEMBERS..)));
+            let is_known = matches!(self.probe_format_level().await, Some(FORMAT_LEVEL_MEMBERS..));
             is_supported.fetch_or(is_known, Ordering::Relaxed);
         }
         is_supported.load(Ordering::Relaxed)

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::ids::{ClientId, InodeId, NodeUuid, RequestId, StripeId, Version};
-use crate::meta::{Attr, Command, FileKind, InternalOp, Name, OriginRecord, Timestamp};
+use crate::meta::{
+    Attr, Command, DelegationId, FileKind, InternalOp, Name, OriginId, OriginObjectId, OriginRecord, Timestamp,
+};
 use crate::placement::FailureDomain;
 use serde::de::DeserializeOwned;
 
@@ -106,4 +108,54 @@ fn an_added_operation_is_encoded_alone_and_in_a_batch() {
     is_encoded_as(&added, encoded);
     is_encoded_as(&MetaRequest::Single(added.clone()), encoded);
     is_encoded_as(&MetaRequest::Batch(vec![added, unlink("a")]), &format!("0a02{encoded}02010161"));
+}
+
+/// An operation without an old encoding makes its log entry begin with variant 64.
+#[test]
+fn a_log_entry_may_have_the_encoding_of_the_extended_service() {
+    let added = MetaOp::from(AddedOp::CreateOrigin(OriginRecord::new("u", "o")));
+    let read = postcard::from_bytes::<MetaRequest>(&from_hex("4001020100000175016f0002010161"));
+    assert_eq!(read, Ok(MetaRequest::Batch(vec![added, unlink("a")])));
+    assert!(postcard::from_bytes::<MetaRequest>(&from_hex("4000000a00")).is_ok());
+    assert!(postcard::from_bytes::<MetaRequest>(&from_hex("4000000a01")).is_err(), "announces an operation");
+}
+
+#[test]
+fn an_outcome_is_stored_in_the_old_encoding_unless_that_loses_something() {
+    let id = DelegationId { notice: InodeId(9), number: 1 };
+    let request = MetaRequest::Single(AddedOp::ReserveInodes(id).into());
+    let in_batch = |error| Ok(ExtendedResponse::Base(MetaResponse::Batch(vec![Err(error)])));
+    let detail = |outcome: &Result<ExtendedResponse>| match outcome {
+        Ok(response) => response.outcomes().find_map(|outcome| outcome.err()?.detail()),
+        Err(error) => error.detail(),
+    };
+    for (outcome, encoded) in [
+        (Ok(ExtendedResponse::ReservedInodes(InodeId(900))), "00048407"),
+        (Err(Error::new(ErrorKind::Exists, "no")), "0101026e6f"),
+        (in_batch(Error::new(ErrorKind::Exists, "no")), "0002010101026e6f"),
+        (Err(Error::busy("no")), "400113026e6f0100"),
+        (in_batch(Error::busy("no")), "40000001010113026e6f0100"),
+    ] {
+        assert_eq!(hex(&postcard::to_allocvec(&StoredOutcome::new(outcome.clone())).expect("encodes")), encoded);
+        let read = postcard::from_bytes::<StoredOutcome>(&from_hex(encoded)).expect("decodes").into_outcome(&request);
+        assert_eq!((detail(&read), read), (detail(&outcome), outcome));
+    }
+}
+
+#[test]
+fn queries_of_release_0_2_have_their_encodings() {
+    let lookup = MetaQuery::Lookup { parent: InodeId::ROOT, name: Name::new("a").expect("a name") };
+    for (query, encoded) in [
+        (ExtendedQuery::Origin(OriginId(7)), "07000430303037"),
+        (ExtendedQuery::OriginObjects(vec![OriginObjectId(7)]), "070006303130313037"),
+        (ExtendedQuery::OriginTotals, "0700023032"),
+        (ExtendedQuery::WriteBack(InodeId(7)), "07000430333037"),
+        (ExtendedQuery::Holders, "0700023034"),
+        (ExtendedQuery::IsDelegated(DelegationId { notice: InodeId(9), number: 1 }), "070006303530393031"),
+        (ExtendedQuery::Names { holder: ClientId(5), query: lookup }, "040005050001016100"),
+    ] {
+        let old = query.to_base().expect("has an old encoding");
+        is_encoded_as(&old, encoded);
+        assert_eq!(ExtendedQuery::of_base(&old), Some(query));
+    }
 }

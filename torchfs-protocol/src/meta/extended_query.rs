@@ -1,0 +1,68 @@
+//! [`ExtendedQuery`]: the queries that have no variant in [`MetaQuery`]. It is no API, so it can grow.
+//!
+//! The encodings depend on the order of the variants, so append new ones.
+
+use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
+use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+use super::query::{MetaQuery, QueryReply};
+use crate::ids::{ClientId, InodeId};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of ids in [`ExtendedQuery::OriginObjects`].
+#[doc(hidden)]
+pub const ORIGIN_OBJECTS_MAX: usize = 128;
+
+/// A query of the extended service. It is answered with the [`ExtendedAnswer`] of the same name.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExtendedQuery {
+    /// The record of an origin. Fails with `NotFound` if there is none.
+    Origin(OriginId),
+    /// The objects with these ids that exist, in the same order.
+    OriginObjects(Vec<OriginObjectId>),
+    /// What exists only at origins.
+    OriginTotals,
+    /// The write-back setting of a directory, or of the directory of a file.
+    WriteBack(InodeId),
+    /// The clients that hold a delegation.
+    Holders,
+    /// Whether a delegation exists.
+    IsDelegated(DelegationId),
+    /// A query for names that does not wait for the delegations of its sender.
+    Names {
+        /// The sender.
+        holder: ClientId,
+        /// A query that [reads names](MetaQuery::reads_names). Others are refused.
+        query: MetaQuery,
+    },
+}
+
+/// The answer to the [`ExtendedQuery`] of the same name.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExtendedAnswer {
+    Origin(OriginRecord),
+    OriginObjects(Vec<(OriginObjectId, OriginObject)>),
+    OriginTotals(OriginTotals),
+    WriteBack(WriteBackSetting),
+    Holders(Vec<DelegationHolder>),
+    IsDelegated(bool),
+    Names(QueryReply),
+}
+
+impl ExtendedQuery {
+    /// The format level that a client waits for before it sends the query. A node closes the connection after a query
+    /// that it cannot decode.
+    pub(crate) fn format_level(&self) -> Option<u32> {
+        match self {
+            // Every node with the extended service knows these, and the others get their old encodings.
+            ExtendedQuery::Origin(_)
+            | ExtendedQuery::OriginObjects(_)
+            | ExtendedQuery::OriginTotals
+            | ExtendedQuery::WriteBack(_)
+            | ExtendedQuery::Holders
+            | ExtendedQuery::IsDelegated(_)
+            | ExtendedQuery::Names { .. } => None,
+        }
+    }
+}

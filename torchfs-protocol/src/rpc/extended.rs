@@ -1,0 +1,79 @@
+//! The messages of the extended service of metadata nodes. Its types are no API, so they can grow.
+//!
+//! The service shares the connection of [`MetaRpc`](super::MetaRpc): its messages are one further method there. A client
+//! sends them only if the handshake has offered the service.
+
+use super::peers::{Introducing, PeerInfo};
+use super::{LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse};
+use crate::ids::RequestId;
+use crate::meta::{Appended, Command, DetailedError, ExtendedAnswer, ExtendedQuery, ExtendedRequest, ExtendedResponse};
+use serde::{Deserialize, Serialize};
+use tarpc::RequestName;
+
+/// A request on a connection to a metadata node.
+pub(super) type MetaMessage = Appended<MetaRpcRequest, ExtendedRpcRequest>;
+
+/// The response to a [`MetaMessage`].
+pub(super) type MetaReply = Appended<MetaRpcResponse, ExtendedRpcResponse>;
+
+/// The encoding depends on the order of the variants.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ExtendedRpcRequest {
+    /// The fields of a [`Command`].
+    Apply { request: RequestId, answered_below: u64, op: ExtendedRequest },
+    /// Answers have the hashes of shards.
+    Query(ExtendedQuery),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ExtendedRpcResponse {
+    Apply(Result<ExtendedResponse, ExtendedFault>),
+    Query(Result<ExtendedAnswer, ExtendedFault>),
+}
+
+/// A [`MetaFault`] whose error keeps its detail.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ExtendedFault {
+    NotLeader(Option<LeaderHint>),
+    Failed(DetailedError),
+}
+
+impl From<Command> for ExtendedRpcRequest {
+    fn from(Command { request, answered_below, op }: Command) -> Self {
+        ExtendedRpcRequest::Apply { request, answered_below, op: ExtendedRequest(op) }
+    }
+}
+
+impl From<MetaFault> for ExtendedFault {
+    fn from(fault: MetaFault) -> Self {
+        match fault {
+            MetaFault::NotLeader(hint) => ExtendedFault::NotLeader(hint),
+            MetaFault::Failed(error) => ExtendedFault::Failed(DetailedError(error)),
+        }
+    }
+}
+
+impl ExtendedFault {
+    pub(super) fn into_fault(self) -> MetaFault {
+        match self {
+            ExtendedFault::NotLeader(hint) => MetaFault::NotLeader(hint),
+            ExtendedFault::Failed(DetailedError(error)) => MetaFault::Failed(error),
+        }
+    }
+}
+
+impl RequestName for MetaMessage {
+    fn name(&self) -> &str {
+        match self {
+            MetaMessage::Base(request) => request.name(),
+            MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => "ExtendedRpc.apply",
+            MetaMessage::New(ExtendedRpcRequest::Query(_)) => "ExtendedRpc.query",
+        }
+    }
+}
+
+impl Introducing for MetaMessage {
+    fn introduction(info: PeerInfo) -> Option<Self> {
+        MetaRpcRequest::introduction(info).map(MetaMessage::Base)
+    }
+}
