@@ -2,7 +2,7 @@
 
 use super::name::Name;
 use super::types::Attr;
-use super::{MetaQuery, MetaRequest, MetaResponse, QueryReply, WatchAnswer};
+use super::{MetaQuery, MetaRequest, ExtendedResponse, QueryReply, WatchAnswer};
 use crate::error::Result;
 use crate::ids::InodeId;
 use async_trait::async_trait;
@@ -21,7 +21,7 @@ pub trait SessionLayer: Debug + Send + Sync {
     fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr>;
 
     /// Sends a request after the accepted changes.
-    async fn send(&self, request: MetaRequest) -> Result<MetaResponse>;
+    async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse>;
 
     /// Receives each answer to a watch.
     fn watched(&self, changes: &WatchAnswer);

@@ -30,7 +30,7 @@ use super::{Client, Inner, Vfs};
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
 use crate::meta::{
-    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, Name, OpReply, QueryReply,
+    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, ExtendedResponse, MetaSession, Name, OpReply, QueryReply,
     SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
 };
 use crate::namespace::{ChangeAcceptor, shown};
@@ -243,7 +243,7 @@ impl SessionLayer for ChangeQueue {
         self.known_entry(parent, name)
     }
 
-    async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
+    async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse> {
         self.send_in_order(request).await
     }
 
