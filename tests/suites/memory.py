@@ -29,13 +29,13 @@ def cases(report, cluster, faults):
 class MemoryGroup:
     """A memory cgroup, of version 1 or 2, with the limit."""
 
-    def __init__(self):
+    def __init__(self, limit=LIMIT, name="suite"):
         first, second = Path("/sys/fs/cgroup/memory"), Path("/sys/fs/cgroup")
         self.first = (first / "memory.limit_in_bytes").exists()
-        self.directory = (first if self.first else second) / f"torchfs-suite-{os.getpid()}"
+        self.directory = (first if self.first else second) / f"torchfs-{name}-{os.getpid()}"
         try:
             self.directory.mkdir()
-            (self.directory / ("memory.limit_in_bytes" if self.first else "memory.max")).write_text(str(LIMIT))
+            (self.directory / ("memory.limit_in_bytes" if self.first else "memory.max")).write_text(str(limit))
         except OSError as error:
             raise Skipped(f"no memory cgroup can be made: {error}") from None
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::client::QueueMarkGuard;
 use torchfs_core::meta::Attr;
-use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, Result, Upload, UploadOptions};
+use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
 
 const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up";
 
@@ -24,15 +24,14 @@ const GATHER_TIME: Duration = Duration::from_secs(1);
 /// the first one reports what is wrong with the file.
 const FREQUENT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Most gathered bytes of all files. A further append commits them.
-const GATHERED_BYTES_MAX: usize = 16 << 20;
-
 /// Most files whose appends are gathered.
 const FILES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub struct GatheredAppends {
     client: Client,
+    /// Most gathered bytes of all files. A further append commits them.
+    bytes_max: usize,
     /// See [`AgentState::writing`](crate::state::AgentState::writing).
     writing: Arc<RwLock<()>>,
     state: Mutex<AppendTable>,
@@ -70,8 +69,15 @@ impl GatheredAppends {
     /// Also returns the task that commits them in time.
     pub fn start(client: Client, writing: Arc<RwLock<()>>) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let (commit_turn, commit_needed) = (tokio::sync::Semaphore::new(1), Notify::new());
-        let appends =
-            Arc::new(GatheredAppends { client, writing, state: Mutex::default(), commit_turn, commit_needed });
+        let bytes_max = client.memory().for_agent().share_bytes(MemoryUse::AgentAppends) as usize;
+        let appends = Arc::new(GatheredAppends {
+            client,
+            bytes_max,
+            writing,
+            state: Mutex::default(),
+            commit_turn,
+            commit_needed,
+        });
         (appends.clone(), AbortOnDropHandle::new(tokio::spawn(appends.commit_continually())))
     }
 
@@ -100,7 +106,7 @@ impl GatheredAppends {
         // A commit of its own reports an unsettled queue.
         let Ok(Some(mark)) = client.hold_queue_mark(None).await else { return false };
         let (state, len) = (&mut *self.state.lock(), upload.buffered_bytes());
-        let has_room = state.pending_bytes + len as usize <= GATHERED_BYTES_MAX && state.pending.len() < FILES_MAX;
+        let has_room = state.pending_bytes + len as usize <= self.bytes_max && state.pending.len() < FILES_MAX;
         let is_other_name = state.pending.get(&file.ino).is_some_and(|pending| pending.path != path);
         if len == 0 || !has_room || is_other_name || state.has_failed {
             return false;

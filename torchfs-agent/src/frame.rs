@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 /// How long the peer may take to send a request that it has begun, or to make room for more of an answer.
 const STALL_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Asked of the kernel, which may grant less. A larger buffer needs fewer wake-ups for an answer.
-const SEND_BUFFER_BYTES: usize = 4 << 20;
+/// The kernel's memory for a large send buffer, which needs fewer wake-ups for an answer. It may grant less.
+pub const SEND_BUFFER_BYTES: usize = 8 << 20;
 
 /// The agent's end of a connection.
 #[derive(Debug)]
@@ -26,9 +26,12 @@ async fn in_time<T>(transfer: impl Future<Output = io::Result<T>>) -> io::Result
 
 impl FrameStream {
     pub fn new(socket: UnixStream) -> Self {
-        // The default size works too.
-        rustix::net::sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES).ok();
         FrameStream { socket: BufReader::new(socket) }
+    }
+
+    pub fn enlarge_send_buffer(&self) {
+        // The kernel doubles the number. If it refuses, the default size works too.
+        rustix::net::sockopt::set_socket_send_buffer_size(self.socket.get_ref(), SEND_BUFFER_BYTES / 2).ok();
     }
 
     /// Waits for the next request, and returns the lengths of its header and payload. `None` at the end.

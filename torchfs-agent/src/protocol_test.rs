@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::cache::Cache;
 use torchfs_core::meta::memory::MemoryMeta;
 use torchfs_core::shard::memory::MemoryStores;
-use torchfs_core::{Client, ErrorKind};
+use torchfs_core::{Client, ErrorKind, MemoryBudget};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -39,8 +39,13 @@ async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
 
 impl AgentRig {
     async fn start() -> AgentRig {
+        AgentRig::within(MemoryBudget::default()).await
+    }
+
+    async fn within(memory: MemoryBudget) -> AgentRig {
         let directory = tempfile::tempdir_in("/tmp").unwrap();
-        let builder = Client::builder().cache(Cache::builder(directory.path().join("cache")));
+        let builder =
+            Client::builder().memory(memory.for_agent()).cache(Cache::builder(directory.path().join("cache")));
         let client = builder.build_with(Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
         let client = client.await.unwrap();
         let files = crate::AgentDirectory::below(directory.path()).unwrap().files("test").unwrap();
@@ -341,4 +346,16 @@ async fn oversized_and_stalled_requests_leave_other_readers_alone() {
     assert!(rig.peer().await.read("f".into(), &[(0, -1)]).await == [Ok(vec![7; 1 << 20])]);
     let samples = rig.peer().await.read("f".into(), &[(5, 1); 1000]).await;
     assert_eq!(samples, vec![Ok(vec![7]); 1000]);
+}
+
+#[tokio::test]
+async fn requests_that_are_larger_than_their_pools_get_through() {
+    let rig = AgentRig::within(MemoryBudget::new(MemoryBudget::BYTES_MIN).unwrap()).await;
+    let (mut peer, content) = (rig.peer().await, vec![7; 20 << 20]);
+    peer.send(format!(r#"{{"op": "put", "files": [["f", {}]]}}"#, content.len()).as_bytes(), &content).await;
+    assert_eq!(peer.receive().await.1.to_string(), r#"{"errors":[]}"#);
+    peer.send(br#"{"op": "copy", "from": "f", "to": "g"}"#, b"").await;
+    assert_eq!(peer.receive().await.1["attributes"]["size"], content.len());
+    assert!(peer.read("g".into(), &[(0, -1)]).await == [Ok(content)]);
+    assert_eq!(peer.read("g".into(), &[(0, 0); 10_000]).await.len(), 10_000);
 }

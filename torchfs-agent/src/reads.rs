@@ -116,9 +116,9 @@ fn zeros(len: usize) -> impl Iterator<Item = Bytes> {
 
 /// Gives a batch of so many bytes its share of the memory for answers. It never waits: with less, it reads less ahead.
 pub fn with_window(agent: &AgentState, batch: BatchReader, bytes: u64) -> (BatchReader, Option<OwnedSemaphorePermit>) {
-    let share = agent.answer_pool.available_permits() as u64 / 4;
+    let share = agent.answer_pool.free_bytes() as u64 / 4;
     let wanted = Some(bytes.min(share) as usize).filter(|&wanted| wanted > OWN_BYTES);
-    let memory = wanted.and_then(|wanted| agent.answer_pool.clone().try_acquire_many_owned(wanted as u32).ok());
+    let memory = wanted.and_then(|wanted| agent.answer_pool.try_reserve(wanted));
     let granted = memory.as_ref().map_or(OWN_BYTES, OwnedSemaphorePermit::num_permits) as u64;
     // If all of it fits, all of it may be requested at once.
     (if granted >= bytes { batch } else { batch.with_window_bytes(granted) }, memory)

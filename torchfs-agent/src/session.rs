@@ -1,9 +1,9 @@
 //! Serves one connection: checks the peer, then answers one request after the other.
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, with_queued};
-use crate::frame::FrameStream;
+use crate::frame::{FrameStream, SEND_BUFFER_BYTES};
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
-use crate::state::{AgentPeer, AgentState, reserve};
+use crate::state::{AgentPeer, AgentState};
 use crate::{names, orders, reads, writes};
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -45,6 +45,7 @@ struct AgentSession {
 pub async fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connection: u64) {
     let credentials = socket.peer_cred();
     let mut stream = FrameStream::new(socket);
+    let send_buffer = agent.socket_pool.try_reserve(SEND_BUFFER_BYTES).inspect(|_| stream.enlarge_send_buffer());
     let Some(credentials) = credentials.ok().filter(|peer| peer.uid() == agent.client.owner().0) else {
         // The peer may be gone already.
         stream.answer(RequestError::new(Errno::ACCESS, "this agent belongs to another user").header()).await.ok();
@@ -58,7 +59,7 @@ pub async fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connec
         tracing::debug!(%error, process, "a connection has ended within a request");
     }
     let AgentPeer { agent, orders, .. } = session.peer;
-    drop(session.stream);
+    drop((session.stream, send_buffer));
     let handles = agent.handles.remove_of_connection(connection);
     tokio::join!(agent.close(handles), agent.schedule.withdraw_with(&agent.client, &orders));
 }
@@ -67,13 +68,15 @@ impl AgentSession {
     async fn run(&mut self) -> io::Result<()> {
         let agent = self.peer.agent.clone();
         while let Some((header_bytes, payload_bytes)) = self.stream.next_lengths(&agent.closing).await? {
-            let _memory = match admit(&agent, header_bytes, payload_bytes).await {
+            let memory = match admit(&agent, header_bytes, payload_bytes).await {
                 Ok(memory) => memory,
                 // The next request cannot be found without reading this one.
                 Err(error) => return self.stream.answer(error.header()).await,
             };
             let request = AgentRequest::parse(&self.stream.receive(header_bytes).await?);
             let payload = self.stream.receive(payload_bytes).await?;
+            // Warming may take hours, and must not keep other requests waiting.
+            let _memory = memory.filter(|_| !request.as_ref().is_ok_and(|request| request.op == AgentOp::Control));
             agent.counters.requests.fetch_add(1, Relaxed);
             agent.counters.in_flight.fetch_add(1, Relaxed);
             let began = Instant::now();
@@ -143,7 +146,7 @@ impl AgentSession {
             AgentOp::Copy => writes::COPY_BYTES,
             _ => 0,
         };
-        Ok((request, reserve(&self.peer.agent.work_pool, bytes).await?))
+        Ok((request, self.peer.agent.work_pool.reserve(bytes).await?))
     }
 
     async fn hello(&mut self, request: &AgentRequest) -> RequestResult {
@@ -173,7 +176,7 @@ async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResu
             return Err(RequestError::new(Errno::TOOBIG, message));
         }
     }
-    reserve(&agent.request_pool, payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
+    agent.request_pool.reserve(payload + (PARSED_FACTOR * header).min(PARSED_BYTES_MAX)).await
 }
 
 /// Resolves the entries of a `read`, after committing the appends that are gathered for them.

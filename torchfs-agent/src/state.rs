@@ -17,25 +17,13 @@ use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::Client;
 use torchfs_core::client::unsaved_writes;
 use torchfs_core::control::{self, ControlFile, OrderInput, ScheduleFile};
 use torchfs_core::latency::Latency;
+use torchfs_core::{Client, MemoryUse};
 
 /// Memory that a connection may use for a request, and again for its answer, without a share of a pool.
 pub const OWN_BYTES: usize = 256 << 10;
-
-/// Memory for large requests.
-const REQUEST_POOL_BYTES: usize = 512 << 20;
-
-/// Memory for executing large batches and copies. Peers that stall while they send a request cannot hold it.
-const WORK_POOL_BYTES: usize = 512 << 20;
-
-/// Memory for the bytes of answers between the cache or storage and the socket.
-const ANSWER_POOL_BYTES: usize = 256 << 20;
-
-/// Memory for written bytes that wait for their stripe to fill.
-const UPLOAD_POOL_BYTES: usize = 512 << 20;
 
 /// How long a large request waits for memory.
 const MEMORY_DEADLINE: Duration = Duration::from_secs(300);
@@ -51,10 +39,12 @@ pub struct AgentState {
     pub schedule: ScheduleFile,
     pub control: ControlFile,
     pub handles: HandleTable,
-    pub request_pool: Arc<Semaphore>,
-    pub work_pool: Arc<Semaphore>,
-    pub answer_pool: Arc<Semaphore>,
-    pub upload_pool: Arc<Semaphore>,
+    pub request_pool: MemoryPool,
+    /// Peers that stall while they send a request cannot hold it.
+    pub work_pool: MemoryPool,
+    pub answer_pool: MemoryPool,
+    pub upload_pool: MemoryPool,
+    pub socket_pool: MemoryPool,
     /// Locked for reading by all that have stored stripes and may still commit them.
     pub writing: Arc<RwLock<()>>,
     pub appends: Arc<GatheredAppends>,
@@ -64,6 +54,13 @@ pub struct AgentState {
     /// The agent ends, and takes no further requests.
     pub closing: CancellationToken,
     pub receipt: Receipt,
+}
+
+/// One share of the memory budget.
+#[derive(Debug)]
+pub struct MemoryPool {
+    permits: Arc<Semaphore>,
+    bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -91,7 +88,8 @@ pub struct AgentPeer {
 impl AgentState {
     pub fn new(client: Client, info: AgentInfo, receipt: Receipt) -> Self {
         let (schedule, control) = control::files(Path::new("/"));
-        let pool = |bytes| Arc::new(Semaphore::new(bytes));
+        let memory = client.memory().for_agent();
+        let pool = |purpose| MemoryPool::new(memory.share_bytes(purpose));
         let writing = Arc::<RwLock<()>>::default();
         let (appends, _append_committer) = GatheredAppends::start(client.clone(), writing.clone());
         AgentState {
@@ -101,10 +99,11 @@ impl AgentState {
             schedule,
             control,
             handles: HandleTable::new(),
-            request_pool: pool(REQUEST_POOL_BYTES),
-            work_pool: pool(WORK_POOL_BYTES),
-            answer_pool: pool(ANSWER_POOL_BYTES),
-            upload_pool: pool(UPLOAD_POOL_BYTES),
+            request_pool: pool(MemoryUse::AgentRequests),
+            work_pool: pool(MemoryUse::AgentWork),
+            answer_pool: pool(MemoryUse::AgentAnswers),
+            upload_pool: pool(MemoryUse::AgentUploads),
+            socket_pool: pool(MemoryUse::AgentSockets),
             writing,
             appends,
             _append_committer,
@@ -153,12 +152,30 @@ impl AgentState {
     }
 }
 
-/// Waits for a share of a pool, unless the connection's own memory is enough.
-pub async fn reserve(pool: &Arc<Semaphore>, bytes: usize) -> RequestResult<Option<OwnedSemaphorePermit>> {
-    if bytes <= OWN_BYTES {
-        return Ok(None);
+impl MemoryPool {
+    fn new(bytes: u64) -> Self {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+        MemoryPool { permits: Arc::new(Semaphore::new(bytes)), bytes }
     }
-    let taking = pool.clone().acquire_many_owned(bytes as u32);
-    let busy = || RequestError::new(Errno::NOMEM, "other large requests keep the memory of the agent in use");
-    timeout(MEMORY_DEADLINE, taking).await.ok().and_then(Result::ok).map(Some).ok_or_else(busy)
+
+    pub fn free_bytes(&self) -> usize {
+        self.permits.available_permits()
+    }
+
+    /// `None` if the pool has fewer bytes left.
+    pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        self.permits.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+    }
+
+    /// Waits for a share, unless the connection's own memory is enough. A request that is larger than the pool takes all
+    /// of it, and so runs alone.
+    pub async fn reserve(&self, bytes: usize) -> RequestResult<Option<OwnedSemaphorePermit>> {
+        if bytes <= OWN_BYTES {
+            return Ok(None);
+        }
+        let taking = self.permits.clone().acquire_many_owned(bytes.min(self.bytes) as u32);
+        let message = "other large requests keep the memory of the agent in use: give it more with TORCHFS_MEMORY";
+        let busy = || RequestError::new(Errno::NOMEM, message);
+        timeout(MEMORY_DEADLINE, taking).await.ok().and_then(Result::ok).map(Some).ok_or_else(busy)
+    }
 }

@@ -76,7 +76,7 @@ pub async fn write(agent: &AgentState, request: AgentRequest, payload: Bytes) ->
     agent.counters.bytes_written.fetch_add(payload.len() as u64, Relaxed);
     open.upload.write(payload).await?;
     open.memory = None;
-    open.memory = agent.upload_pool.clone().try_acquire_many_owned(open.upload.buffered_bytes() as u32).ok();
+    open.memory = agent.upload_pool.try_reserve(open.upload.buffered_bytes() as usize);
     if open.memory.is_none() {
         open.upload.flush().await?;
     }

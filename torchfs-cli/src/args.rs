@@ -33,7 +33,7 @@ pub use sim::{ReadOrder, SimArgs};
 pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
-pub use units::{ByteSize, CacheSize, KeepTime, TimeSpan};
+pub use units::{ByteSize, CacheSize, KeepTime, MemorySize, TimeSpan};
 pub use unpack::UnpackArgs;
 pub use values::{Peers, address};
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
@@ -358,8 +358,10 @@ Mount options for -o, as in fstab(5):
   allow_other              other users may use the mount (default for root)
   noallow_other            only the user who mounts may use it
   cache_dir=DIR, cache_size=SIZE, eviction=POLICY, prefetch=POLICY,
-  metrics=ADDR             like the flags of these names
-  read_buffers=SIZE        memory for the readahead of all files (default 256M)
+  memory=SIZE, metrics=ADDR
+                           like the flags of these names
+  read_buffers=SIZE        memory for the readahead of all files
+                           (default: a share of --memory, at most 256M)
   exec, noexec             allow (default) or forbid running programs
   remount                  change ro, rw, exec and noexec of an existing mount
   commit=SECONDS           how often data appended to open files is committed
@@ -393,6 +395,10 @@ pub struct MountArgs {
     /// 4 KiB more. 5 % of the disk, but at most 1 GiB, always stays free
     #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
+    /// Memory for all buffers and caches, like 2G; at least 256M. With less, reads and writes are slower. Orders and the
+    /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
+    #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
+    pub memory: Option<MemorySize>,
     /// Which files leave a full cache first; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = EvictionKind::Schedule)]
     pub eviction: EvictionKind,

@@ -49,6 +49,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return args::report_refusal(error),
     };
+    memory::limit_heaps(&cli.command);
     if let Err(error) = torchfs_core::descriptors::raise_limit() {
         note!("torchfs: warning: {error}");
     }

@@ -2,6 +2,12 @@
 //! on many threads. By default, glibc keeps them: a mount that used 65 MiB held 300 MiB, which may exceed the limit of
 //! a container.
 
+use crate::args::{AgentAction, AgentArgs, CliCommand, MemorySize};
+use torchfs_core::MemoryUse;
+
+/// What a heap keeps: its free end, and as much in gaps.
+const HEAP_BYTES: u64 = 8 << 20;
+
 /// Allocations of at least this size (whole stripes) are mapped separately and unmapped when freed. Shards stay below:
 /// clearing their pages each time costs more than it saves.
 #[cfg(target_env = "gnu")]
@@ -19,5 +25,24 @@ pub fn return_freed_memory() {
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, OWN_BYTES_MIN);
         libc::mallopt(libc::M_TRIM_THRESHOLD, KEPT_BYTES_MAX);
+    }
+}
+
+/// Makes the threads of a mount or agent with a tight budget share heaps. By default there are eight for each core.
+pub fn limit_heaps(command: &CliCommand) {
+    let budget = match command {
+        CliCommand::Mount(args) => MemorySize::budget(args.memory()),
+        CliCommand::Agent(AgentArgs { action: Some(AgentAction::Run { options, .. }) }) => options.memory_budget(),
+        _ => return,
+    };
+    if budget.is_tight() {
+        #[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "only glibc has many heaps"))]
+        let heaps = budget.share_bytes(MemoryUse::Allocator) / HEAP_BYTES;
+        #[cfg(target_env = "gnu")]
+        #[expect(unsafe_code, reason = "mallopt only sets a number that malloc reads, and nothing else runs yet")]
+        // SAFETY: mallopt(3) takes two integers and no pointers. `main` calls this before other threads exist.
+        unsafe {
+            libc::mallopt(libc::M_ARENA_MAX, heaps as libc::c_int);
+        }
     }
 }

@@ -139,6 +139,8 @@ pub mod control;
 #[cfg(feature = "erasure")]
 pub mod erasure;
 #[cfg(feature = "client")]
+mod memory;
+#[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod messages;
 #[cfg(feature = "client")]
@@ -160,6 +162,11 @@ pub use client::{
     FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
     RecordRange, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
 };
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub use memory::MemoryUse;
+#[cfg(feature = "client")]
+pub use memory::{MemoryBudget, MemoryStats};
 #[cfg(feature = "client")]
 pub use progress::Progress;
 #[cfg(feature = "client")]

@@ -23,6 +23,7 @@ mod leases;
 mod lock_expiry;
 mod locks;
 mod memory;
+mod memory_budget;
 mod metadata_failures;
 mod metadata_nodes;
 mod metrics;

@@ -1,15 +1,17 @@
 //! The arguments of `torchfs agent`.
 
-use super::units::{CacheSize, TimeSpan};
+use super::units::{CacheSize, MemorySize, TimeSpan};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
+use torchfs_core::MemoryBudget;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   torchfs agent                          lists the agents of this user
   torchfs agent start --cache-size 200G  before the first Python program
+  torchfs agent start --memory 1G        leaves more memory to the training
   torchfs stats torchfs:// --epochs      what its cache has done
   torchfs agent stop
 
@@ -65,6 +67,10 @@ pub struct AgentOptions {
     /// Maximum sum of the lengths of cached files, like 200G or 25% of the disk
     #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
+    /// Memory for all buffers and caches, like 2G; at least 256M. With less, reads and writes are slower. Orders and the
+    /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
+    #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
+    pub memory: Option<MemorySize>,
     /// End after this time without a connection
     #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_IDLE", default_value = "5m")]
     pub idle: TimeSpan,
@@ -76,7 +82,13 @@ pub struct AgentOptions {
 impl Default for AgentOptions {
     fn default() -> Self {
         let (idle, timeout) = (TimeSpan(Duration::from_secs(300)), TimeSpan(Duration::from_secs(60)));
-        AgentOptions { cache_dir: None, cache_size: CacheSize::Bytes(10 << 30), idle, timeout }
+        AgentOptions { cache_dir: None, cache_size: CacheSize::Bytes(10 << 30), memory: None, idle, timeout }
+    }
+}
+
+impl AgentOptions {
+    pub fn memory_budget(&self) -> MemoryBudget {
+        MemorySize::budget(self.memory).for_agent()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Mount options in the syntax of fstab(5) and `mount -o`, and the translation of the command line of mount(8) helpers.
 
-use super::{ByteSize, CacheSize, MountArgs, address, units};
+use super::{ByteSize, CacheSize, MemorySize, MountArgs, address, units};
 use std::ffi::{OsStr, OsString};
 use std::ops::{Deref, RangeInclusive};
 use std::os::unix::ffi::OsStrExt;
@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 use torchfs_core::Error;
-use torchfs_core::cache::READ_BUFFER_BYTES_DEFAULT;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
 use torchfs_fuse::UNMOUNT_PATIENCE;
@@ -30,6 +29,8 @@ pub enum MountOption {
     CacheDir(PathBuf),
     /// `cache_size=SIZE`
     CacheSize(CacheSize),
+    /// `memory=SIZE`
+    Memory(MemorySize),
     /// `read_buffers=SIZE`
     ReadBuffers(u64),
     /// `eviction=POLICY`
@@ -128,6 +129,7 @@ impl FromStr for MountOption {
             }
             ("cache_dir", Some(dir)) if !dir.is_empty() => Ok(MountOption::CacheDir(dir.into())),
             ("cache_size", Some(size)) => size.parse().map(MountOption::CacheSize),
+            ("memory", Some(size)) => size.parse().map(MountOption::Memory),
             ("read_buffers", Some(size)) => match size.parse()? {
                 ByteSize(1..READ_BUFFER_BYTES_MIN) => {
                     Err(format!("'{size}' is less than 1 MiB: write a size like 512M"))
@@ -147,7 +149,8 @@ impl FromStr for MountOption {
             _ => {
                 let known = "ro, rw, allow_other, noallow_other, cache_dir=DIR, cache_size=SIZE, eviction=POLICY";
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
-                            hard, soft, timeo=SECONDS, umount_timeo=SECONDS, read_buffers=SIZE, instance_credentials";
+                            hard, soft, timeo=SECONDS, umount_timeo=SECONDS, memory=SIZE, read_buffers=SIZE, \
+                            instance_credentials";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -178,9 +181,14 @@ impl MountArgs {
         last!(self, CacheSize).copied().unwrap_or(self.cache_size)
     }
 
-    /// The memory for readahead.
-    pub fn read_buffer_bytes(&self) -> u64 {
-        last!(self, ReadBuffers).copied().unwrap_or(READ_BUFFER_BYTES_DEFAULT)
+    /// The memory budget, if given.
+    pub fn memory(&self) -> Option<MemorySize> {
+        last!(self, Memory).copied().or(self.memory)
+    }
+
+    /// The memory for readahead, if given.
+    pub fn read_buffer_bytes(&self) -> Option<u64> {
+        last!(self, ReadBuffers).copied()
     }
 
     /// The eviction policy.
@@ -324,7 +332,10 @@ mod tests {
         let (_, given) = mount(&["torchfs", "mount", "--eviction", "fifo", "-o", words, "/m"]).expect("parses");
         assert!(given.has_local_locks());
         assert_eq!((plain.commit_interval(), given.commit_interval()), (None, Some(Duration::from_secs(30))));
-        assert_eq!(given.read_buffer_bytes(), 64 << 20);
+        assert_eq!(given.read_buffer_bytes(), Some(64 << 20));
+        let (_, limited) = mount(&["torchfs", "mount", "--memory", "1G", "-o", "memory=2G", "/m"]).expect("parses");
+        assert_eq!(limited.memory(), "2G".parse().ok());
+        assert!("memory=512".parse::<MountOption>().expect_err("it has no unit").contains("the minimum is 256 MiB"));
         "read_buffers=256".parse::<MountOption>().expect_err("it has no unit");
         assert_eq!((given.cache_size(), given.eviction()), (CacheSize::Percent(25.0), EvictionKind::Lfu));
         assert_eq!((plain.prefetch(), given.prefetch()), (Prefetch::Auto, Prefetch::History));

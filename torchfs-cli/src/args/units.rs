@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
+use torchfs_core::MemoryBudget;
 
 /// The minimum size of a file on most disks.
 const BLOCK_BYTES: u64 = 4096;
@@ -43,6 +44,37 @@ impl FromStr for ByteSize {
             let text = shown(text);
             format!("{text} is not a size: write bytes, or a number with K, M, G, T (binary) or KB, MB, GB, TB")
         })
+    }
+}
+
+/// A [`ByteSize`] that is enough for a mount or an agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemorySize {
+    bytes: u64,
+    budget: MemoryBudget,
+}
+
+impl MemorySize {
+    /// The budget of this size, or the default one.
+    pub fn budget(size: Option<MemorySize>) -> MemoryBudget {
+        size.map_or_else(MemoryBudget::of_process, |size| size.budget)
+    }
+}
+
+impl FromStr for MemorySize {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let ByteSize(bytes) = text.parse()?;
+        let budget = MemoryBudget::new(bytes).map_err(|error| format!("{error}; write a size like 512M or 2G"))?;
+        Ok(MemorySize { bytes, budget })
+    }
+}
+
+/// In the format that is parsed.
+impl fmt::Display for MemorySize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.bytes)
     }
 }
 

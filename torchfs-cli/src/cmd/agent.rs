@@ -172,12 +172,13 @@ async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> Co
 
 /// The settings that count only when an agent starts, by the names of their variables.
 fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
-    let AgentOptions { cache_dir, cache_size, idle, timeout } = options;
+    let AgentOptions { cache_dir, cache_size, memory, idle, timeout } = options;
     let cache_dir = cache_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
     let cache_dir = cache_dir.map(|dir| dir.components().collect::<PathBuf>().display().to_string());
     let settings = [
         ("TORCHFS_CACHE_DIR", cache_dir.unwrap_or_else(|| "the default".to_owned())),
         ("TORCHFS_CACHE_SIZE", cache_size.to_string()),
+        ("TORCHFS_MEMORY", memory.map_or_else(|| "the default".to_owned(), |size| size.to_string())),
         ("TORCHFS_AGENT_IDLE", format!("{}s", idle.0.as_secs())),
         ("TORCHFS_AGENT_TIMEOUT", format!("{}s", timeout.0.as_secs())),
     ];
@@ -240,7 +241,7 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
         let dir = cache_dir(options, cluster)?;
         let cache = Cache::builder(&dir).max_bytes(options.cache_size.of(disk_bytes(&dir)?));
         let client = Client::builder().metadata_addrs(metas(global)?).encryption(global.encryption).cache(cache);
-        let client = client.origin_access(global.origin_access.clone());
+        let client = client.origin_access(global.origin_access.clone()).memory(options.memory_budget());
         let client = client.patience(options.timeout.0).listed_as(PeerKind::Program("torchfs agent".to_owned()));
         Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running))
     };

@@ -8,7 +8,7 @@ pub use log_file::LogFile;
 use super::compact::run_daily;
 use super::unsaved::check_unsaved_writes;
 use super::{CLEANUP_DEADLINE, blocking, cannot_connect, disk_bytes, endpoint, make_files_private, metas, metrics};
-use crate::args::{GlobalArgs, MountArgs, MountOption};
+use crate::args::{GlobalArgs, MemorySize, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
 use crate::signal::StopSignals;
@@ -124,7 +124,10 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
     let cache = Cache::builder(&cache_dir).max_bytes(cache_bytes).eviction(args.eviction()).prefetch(args.prefetch());
     let listed_as = PeerKind::Mount(mountpoint.display().to_string());
     let mut client = Client::builder().metadata_addrs(metas).cache(cache).listed_as(listed_as);
-    client = client.read_buffer_bytes(args.read_buffer_bytes());
+    client = client.memory(MemorySize::budget(args.memory()));
+    if let Some(bytes) = args.read_buffer_bytes() {
+        client = client.read_buffer_bytes(bytes);
+    }
     client = client.patience(args.patience()).encryption(global.encryption);
     let mut access = global.origin_access.clone();
     access.instance_credentials |= args.has_instance_credentials();

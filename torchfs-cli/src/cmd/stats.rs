@@ -18,7 +18,7 @@ use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
-use torchfs_core::{Error, ErrorKind, WriteBackStats};
+use torchfs_core::{Error, ErrorKind, MemoryStats, WriteBackStats};
 use torchfs_fuse::control::{MountReport, MountStats};
 
 /// Lines between repeated table headers.
@@ -97,6 +97,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
         json::write(out, report)?;
     } else {
         write_text(out, owner, &report.stats, report.traffic, report.awaited_holder.as_ref())?;
+        report.memory.iter().try_for_each(|memory| write_memory(out, memory))?;
         write_origin(out, report.origin.unwrap_or_default())?;
         write_queue(out, &report.write_back.clone().unwrap_or_default())?;
     }
@@ -175,6 +176,17 @@ fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()>
     }
     let spares = counted(traffic.spare_requests, "spare request", "spare requests");
     writeln!(out, "\n{spares} for late, missing or damaged shards, {} of them won", count_text(traffic.spares_won))
+}
+
+fn write_memory(out: &mut impl Write, memory: &MemoryStats) -> io::Result<()> {
+    write!(out, "\nmemory: a budget of {}", size_text(memory.budget_bytes))?;
+    match memory.limit_bytes {
+        Some(limit) => {
+            let (limit, source) = (size_text(limit), printable(memory.source.as_bytes()));
+            writeln!(out, ", the default for a {source} with {limit}; --memory or TORCHFS_MEMORY sets another")
+        }
+        None => writeln!(out, ", set by --memory or TORCHFS_MEMORY"),
+    }
 }
 
 fn write_origin(out: &mut impl Write, origin: OriginStats) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! [`MemoryBudget`]: the memory of one client for bytes that were fetched before a reader asked for them.
+//! [`BufferBudget`]: the memory of one client for bytes that were fetched before a reader asked for them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,12 +16,12 @@ pub(super) enum BufferUse {
 
 /// Counts bytes against a limit. Clones share the count.
 #[derive(Clone, Debug)]
-pub(super) struct MemoryBudget {
+pub(super) struct BufferBudget {
     limit_bytes: u64,
     used_bytes: Arc<AtomicU64>,
 }
 
-/// Bytes of a [`MemoryBudget`], until this is dropped.
+/// Bytes of a [`BufferBudget`], until this is dropped.
 #[derive(Debug)]
 pub(super) struct MemoryPermit {
     used_bytes: Arc<AtomicU64>,
@@ -34,9 +34,9 @@ impl Drop for MemoryPermit {
     }
 }
 
-impl MemoryBudget {
+impl BufferBudget {
     pub fn new(limit_bytes: u64) -> Self {
-        MemoryBudget { limit_bytes, used_bytes: Arc::default() }
+        BufferBudget { limit_bytes, used_bytes: Arc::default() }
     }
 
     pub fn used_bytes(&self) -> u64 {

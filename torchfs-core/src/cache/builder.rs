@@ -1,7 +1,6 @@
 //! [`CacheBuilder`]: the settings of a [`Cache`].
 
 use super::Cache;
-use super::readahead::READ_BUFFER_BYTES_DEFAULT;
 use crate::error::Result;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
 use crate::policy::prefetch::Prefetch;
@@ -18,7 +17,7 @@ pub struct CacheBuilder {
     pub(super) eviction: Box<dyn EvictionPolicy>,
     pub(super) prefetch: Prefetch,
     pub(super) source_id: u128,
-    pub(super) read_buffer_bytes: u64,
+    pub(crate) read_buffer_bytes: Option<u64>,
 }
 
 impl CacheBuilder {
@@ -26,8 +25,7 @@ impl CacheBuilder {
         // Later changes of the working directory must not affect the path.
         let dir = std::path::absolute(&dir).unwrap_or(dir);
         let (eviction, prefetch) = (EvictionKind::default().policy(), Prefetch::default());
-        let read_buffer_bytes = READ_BUFFER_BYTES_DEFAULT;
-        CacheBuilder { dir, max_bytes: CACHE_BYTES_DEFAULT, eviction, prefetch, source_id: 0, read_buffer_bytes }
+        CacheBuilder { dir, max_bytes: CACHE_BYTES_DEFAULT, eviction, prefetch, source_id: 0, read_buffer_bytes: None }
     }
 
     /// Limits the size of the cached files. Default: 10 GiB. In any case 5 % of the disk, at most 1 GiB, stay free.
@@ -38,10 +36,10 @@ impl CacheBuilder {
     }
 
     /// Limits the memory for bytes that were fetched before they are read: the readahead of all files, and prefetched
-    /// files that are not on the disk yet. Default: 256 MiB.
+    /// files that are not on the disk yet. Default: 256 MiB, or less in a client with a memory budget.
     #[must_use]
     pub fn read_buffer_bytes(mut self, bytes: u64) -> Self {
-        self.read_buffer_bytes = bytes;
+        self.read_buffer_bytes = Some(bytes);
         self
     }
 

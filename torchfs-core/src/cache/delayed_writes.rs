@@ -3,7 +3,7 @@
 //! An epoch that is larger than the cache replaces most files soon after their only read. Those are never written. The
 //! oldest content is written when the read buffers are full, or when it has been in memory for [`AGE_MAX`].
 
-use super::budget::{BufferUse, MemoryBudget};
+use super::budget::{BufferBudget, BufferUse};
 use super::entry::PendingWrite;
 use super::{Cache, Shared, unwritten_units};
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ const AGE_MAX: Duration = Duration::from_secs(5);
 pub(super) struct DelayedWrites {
     queue: Mutex<PendingWrites>,
     bytes_max: u64,
-    budget: MemoryBudget,
+    budget: BufferBudget,
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl PendingWrites {
 
 impl DelayedWrites {
     /// For a cache that holds so many bytes.
-    pub fn new(limit_bytes: u64, budget: MemoryBudget) -> Self {
+    pub fn new(limit_bytes: u64, budget: BufferBudget) -> Self {
         DelayedWrites { queue: Mutex::default(), bytes_max: limit_bytes / LIMIT_PART, budget }
     }
 

@@ -138,7 +138,7 @@ const CACHED_FILE_BYTES_MAX: u64 = 4 << 40;
 const READAHEAD_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// Most chunks that readers have received and that are not written to the disk yet.
-const UNWRITTEN_UNITS_MAX: usize = 32;
+pub(crate) const UNWRITTEN_UNITS_MAX: usize = 32;
 
 /// At most this part of the limit is on the disk in addition to it: files that left the cache and wait to be reused.
 const SPARE_PART: u64 = 16;
@@ -329,7 +329,7 @@ impl Cache {
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
         };
         records.into_iter().for_each(|record| index.add_found(record));
-        let buffers = ReadBuffers::new(read_buffer_bytes);
+        let buffers = ReadBuffers::new(read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let shared = Arc::new(Shared {
             peers: PeerCaches::new(&dir, disk.dir(), cluster),
             disk,

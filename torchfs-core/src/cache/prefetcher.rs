@@ -18,7 +18,7 @@ const BATCH_FILES_MAX: usize = 256;
 const BATCH_BYTES_MAX: u64 = 16 << 20;
 
 /// Batches in flight with the smallest window: while one is written to the disk, the next is on the network.
-const BATCHES_MIN: u64 = 3;
+const BATCHES_MIN: u64 = 2;
 
 /// How far ahead of the reader files are fetched, if the cache is large enough: some tenths of a second of a fast
 /// network.
@@ -36,7 +36,7 @@ pub trait BatchSource: Debug + Send + Sync + 'static {
 
     /// Bytes in flight that keep the source busy. The prefetcher starts more batches for a larger window.
     fn window_bytes(&self) -> u64 {
-        BATCHES_MIN * BATCH_BYTES_MAX
+        (BATCHES_MIN + 1) * BATCH_BYTES_MAX
     }
 }
 

@@ -3,7 +3,7 @@
 //! The bytes stay in memory until they are read, whether or not the cache can keep them. All streams of a client share one
 //! budget in equal parts, and together they request only as much as keeps the storage nodes busy.
 
-use super::budget::{BufferUse, MemoryBudget, MemoryPermit};
+use super::budget::{BufferBudget, BufferUse, MemoryPermit};
 use super::chunks::{cut, uncovered};
 use super::inflight::SharedFetch;
 use super::stream::{REORDER_BYTES_MAX, ReadStream};
@@ -35,7 +35,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The read buffers of one client.
 #[derive(Debug)]
 pub(crate) struct ReadBuffers {
-    pub(super) budget: MemoryBudget,
+    pub(super) budget: BufferBudget,
     ticks: AtomicU64,
     /// Each stream that needs a share of the budget has a clone.
     shares: Arc<()>,
@@ -140,7 +140,7 @@ struct ReadBuffer {
 
 impl ReadBuffers {
     pub fn new(limit_bytes: u64) -> Arc<Self> {
-        let (budget, files) = (MemoryBudget::new(limit_bytes), Mutex::new((Vec::new(), Instant::now())));
+        let (budget, files) = (BufferBudget::new(limit_bytes), Mutex::new((Vec::new(), Instant::now())));
         Arc::new(ReadBuffers { budget, ticks: AtomicU64::new(1), shares: Arc::default(), files })
     }
 

@@ -10,15 +10,16 @@ use super::recovery::store::RecoveryStore;
 use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner};
-use crate::cache::{Cache, CacheBuilder, PinnedPath, READ_BUFFER_BYTES_DEFAULT, ReadBuffers};
+use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers};
 use crate::content::{FillPolicy, OriginParts, RangeReader};
 use crate::error::{Context, Result};
 use crate::ids::{ClusterId, InodeId};
+use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::{MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
-use crate::rpc::{ClientCredentials, PeerKind, StorePool};
+use crate::rpc::{ClientCredentials, PeerKind, StorePool, limit_receive_buffers};
 use crate::security::{Encryption, Keyring};
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
 use crate::shard::ShardStores;
@@ -38,6 +39,7 @@ pub struct ClientBuilder {
     metas: Vec<String>,
     directory: Option<Vec<u8>>,
     cache: Option<CacheBuilder>,
+    memory: MemoryBudget,
     read_buffer_bytes: Option<u64>,
     owner: Option<(u32, u32)>,
     report_interval: Option<Duration>,
@@ -79,8 +81,16 @@ impl ClientBuilder {
         self
     }
 
+    /// Makes all buffers and caches in memory fit into one budget. Writers then wait sooner, and readers fetch less
+    /// ahead. Default: none, so each has its largest size.
+    #[must_use]
+    pub fn memory(mut self, budget: MemoryBudget) -> Self {
+        self.memory = budget;
+        self
+    }
+
     /// Limits the memory for the readahead of all files, with or without a cache: see
-    /// [`CacheBuilder::read_buffer_bytes`]. Default: 256 MiB.
+    /// [`CacheBuilder::read_buffer_bytes`]. Default: a share of the [budget](ClientBuilder::memory), at most 256 MiB.
     #[must_use]
     pub fn read_buffer_bytes(mut self, bytes: u64) -> Self {
         self.read_buffer_bytes = Some(bytes);
@@ -221,23 +231,28 @@ impl ClientBuilder {
         let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
         let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
         let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
-        let stripes = StripeIo::new(namespace.session().clone(), stores);
+        let memory = self.memory;
+        namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
+        limit_receive_buffers(memory.share_bytes(MemoryUse::ReceiveBuffers) as usize);
+        let chosen = self.read_buffer_bytes.or(self.cache.as_ref().and_then(|cache| cache.read_buffer_bytes));
+        let read_buffer_bytes = chosen.unwrap_or(memory.share_bytes(MemoryUse::ReadBuffers));
+        let stripes = StripeIo::within(memory, namespace.session().clone(), stores);
         let catalogs = Arc::<Catalogs>::default();
         let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
-        let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy);
+        let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy, memory);
         let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
         let content = RangeReader::new(namespace.clone(), stripes.clone(), origins);
         let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (cache, recovery, pins) = match self.cache {
             Some(cache) => {
-                let cache = self.read_buffer_bytes.into_iter().fold(cache, CacheBuilder::read_buffer_bytes);
+                let cache = cache.read_buffer_bytes(read_buffer_bytes);
                 let (cache, recovery, pins) = open_cache(cache, namespace.cluster_id().await?).await?;
                 (Some(cache), Some(Arc::new(recovery)), pins)
             }
             None => (None, None, Vec::new()),
         };
-        let staging = Staging::open(cache.clone()).await;
-        let without_cache = || ReadBuffers::new(self.read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
+        let staging = Staging::open(cache.clone(), memory.share_bytes(MemoryUse::Staging)).await;
+        let without_cache = || ReadBuffers::new(read_buffer_bytes);
         let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
         let read_buffers = cache.as_ref().map_or_else(without_cache, Cache::read_buffers);
         let umask = self.umask.unwrap_or(UMASK_DEFAULT) & 0o777;
@@ -245,12 +260,13 @@ impl ClientBuilder {
         let pins = cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
         let inner = Arc::new_cyclic(|client| Inner {
             orders: Orders::start(&content, cache.as_ref(), read_buffers.clone(), catalogs, pins, caches_metadata),
-            writing: Writing::new(stripes.clone(), staging),
+            writing: Writing::new(stripes.clone(), staging, memory),
             namespace,
             content,
             root,
             stripes,
             creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
+            memory,
             read_buffers,
             open: Mutex::default(),
             filler,

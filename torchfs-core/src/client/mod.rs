@@ -61,6 +61,7 @@ use crate::cache::{Cache, ReadBuffers};
 use crate::content::RangeReader;
 use crate::error::Result;
 use crate::ids::InodeId;
+use crate::memory::MemoryBudget;
 use crate::meta::MetaSession;
 use crate::namespace::Namespace;
 use crate::observe::RequestCounters;
@@ -106,6 +107,7 @@ struct Inner {
     writing: Writing,
     open: Mutex<OpenFiles>,
     cache: Option<Cache>,
+    memory: MemoryBudget,
     read_buffers: Arc<ReadBuffers>,
     orders: Orders,
     /// Stores what was fetched from origins.

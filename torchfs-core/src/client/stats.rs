@@ -4,6 +4,7 @@ use super::Client;
 use crate::cache::{Cache, CacheStats, EpochRow, EpochStats};
 use crate::content::OriginStats;
 use crate::error::Result;
+use crate::memory::MemoryBudget;
 use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
 use crate::policy::prefetch::Prefetch;
@@ -14,6 +15,12 @@ impl Client {
     #[must_use]
     pub fn cache_stats(&self) -> Option<CacheStats> {
         self.inner.cache.as_ref().map(Cache::stats)
+    }
+
+    /// The [memory budget](super::ClientBuilder::memory).
+    #[must_use]
+    pub fn memory(&self) -> MemoryBudget {
+        self.inner.memory
     }
 
     /// The name of the eviction policy and the prefetch policy of the cache; `None` without a cache.

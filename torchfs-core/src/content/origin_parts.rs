@@ -8,6 +8,7 @@ use super::location::{FileRange, OriginPart};
 use super::origin_objects::OriginObjects;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::{OriginObject, OriginObjectId};
 use crate::namespace::Namespace;
 use bytes::Bytes;
@@ -24,14 +25,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use torchfs_objects::Access;
 
-/// Memory for parts that are being fetched or stored.
-const PENDING_BYTES_MAX: usize = 256 << 20;
-
 /// A part counts as at least this much, which limits the number of pending parts.
 const PART_BYTES_MIN: u64 = 16 << 10;
 
-/// Bytes that readers keep requested from origins: one connection is slow, so eight parts are fetched at a time.
-const WINDOW_BYTES: u64 = 128 << 20;
+/// Readers keep this part of the memory requested from origins. One connection is slow, so that is up to eight parts.
+const WINDOW_PART: u64 = 2;
 
 /// Readers keep that window for this long after a fetch.
 const WINDOW_LIFETIME: Duration = Duration::from_secs(5);
@@ -79,7 +77,9 @@ pub(super) enum PartContent {
 pub(crate) struct OriginParts {
     shared: Arc<PartFetcher>,
     policy: FillPolicy,
+    /// For parts that are being fetched or stored. It has room for at least one.
     memory: Arc<Semaphore>,
+    window_bytes: u64,
     fetches: Mutex<JoinSet<()>>,
 }
 
@@ -182,12 +182,18 @@ impl PartTable {
 }
 
 impl OriginParts {
-    pub fn new(namespace: Namespace, access: Access, policy: FillPolicy) -> (Arc<Self>, FetchedParts) {
+    pub fn new(
+        namespace: Namespace,
+        access: Access,
+        policy: FillPolicy,
+        budget: MemoryBudget,
+    ) -> (Arc<Self>, FetchedParts) {
         let (queue, fetched) = mpsc::unbounded_channel();
         let objects = OriginObjects::new(namespace.session().clone(), access);
         let shared = Arc::new(PartFetcher { namespace, objects, queue, table: Arc::default() });
-        let memory = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
-        (Arc::new(OriginParts { shared, policy, memory, fetches: Mutex::default() }), fetched)
+        let bytes = budget.share_bytes(MemoryUse::OriginParts);
+        let (memory, window_bytes) = (Arc::new(Semaphore::new(bytes as usize)), bytes / WINDOW_PART);
+        (Arc::new(OriginParts { shared, policy, memory, window_bytes, fetches: Mutex::default() }), fetched)
     }
 
     pub fn stats(&self) -> OriginStats {
@@ -197,7 +203,7 @@ impl OriginParts {
     /// The bytes that readers should keep requested. Zero while no origin is read.
     pub fn window_bytes(&self) -> u64 {
         let fetched_at = self.shared.table.lock().fetched_at;
-        if fetched_at.is_some_and(|at| at.elapsed() < WINDOW_LIFETIME) { WINDOW_BYTES } else { 0 }
+        if fetched_at.is_some_and(|at| at.elapsed() < WINDOW_LIFETIME) { self.window_bytes } else { 0 }
     }
 
     pub(super) async fn url(&self, id: OriginObjectId) -> Result<Option<String>> {

@@ -5,6 +5,7 @@ use crate::cache::{CacheStats, EpochRow, EpochStats};
 use crate::client::{Client, Outage, WriteBackStats};
 use crate::content::OriginStats;
 use crate::latency::LatencyStats;
+use crate::memory::MemoryStats;
 use crate::observe::RequestStats;
 use crate::traffic::TrafficStats;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
@@ -68,6 +69,8 @@ pub struct MountReport {
     pub write_back: Option<WriteBackStats>,
     /// The client whose write-back queue operations wait for, if there is one.
     pub awaited_holder: Option<OutageStats>,
+    /// The memory budget. `None` without one.
+    pub memory: Option<MemoryStats>,
 }
 
 impl MountReport {
@@ -91,7 +94,8 @@ impl MountReport {
         };
         let (traffic, origin) = (Some(client.traffic()), Some(client.origin_stats()));
         let awaited_holder = client.awaited_holder().map(|(part, time)| OutageStats { part, seconds: time.as_secs() });
-        MountReport { stats, epochs, traffic, origin, write_back: client.write_back_stats(), awaited_holder }
+        let (write_back, memory) = (client.write_back_stats(), client.memory().stats());
+        MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory }
     }
 
     /// Returns the report as text.
@@ -109,6 +113,7 @@ impl Serialize for MountReport {
         fields["origin"] = serde_json::to_value(self.origin).map_err(ser::Error::custom)?;
         fields["write_back"] = serde_json::to_value(&self.write_back).map_err(ser::Error::custom)?;
         fields["awaited_holder"] = serde_json::to_value(&self.awaited_holder).map_err(ser::Error::custom)?;
+        fields["memory"] = serde_json::to_value(&self.memory).map_err(ser::Error::custom)?;
         fields.serialize(out)
     }
 }
@@ -122,7 +127,9 @@ impl<'de> Deserialize<'de> for MountReport {
         let origin = Deserialize::deserialize(&fields["origin"]).map_err(de::Error::custom)?;
         let write_back = Deserialize::deserialize(&fields["write_back"]).map_err(de::Error::custom)?;
         let awaited_holder = Deserialize::deserialize(&fields["awaited_holder"]).map_err(de::Error::custom)?;
-        Ok(MountReport { stats, epochs: epochs.unwrap_or_default(), traffic, origin, write_back, awaited_holder })
+        let memory = Deserialize::deserialize(&fields["memory"]).map_err(de::Error::custom)?;
+        let epochs = epochs.unwrap_or_default();
+        Ok(MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory })
     }
 }
 

@@ -53,6 +53,7 @@ pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_strip
 use crate::blocking::spawn_blocking;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe};
+use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::MetaSession;
 use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, CLIENT_USED_BYTES, InstanceCounter};
 use crate::settings::SHARD_BYTES_MAX;
@@ -68,11 +69,11 @@ use std::sync::Arc;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Limits of [`StripeIo::read_window_bytes`]: three stripes of the default profile, and the memory that a reader may take.
-const READ_WINDOW_BYTES: Range<u64> = 48 << 20..256 << 20;
+/// The smallest [`StripeIo::read_window_bytes`], if memory allows: three stripes of the default profile.
+const READ_WINDOW_BYTES_MIN: u64 = 48 << 20;
 
-/// Limits of [`StripeIo::write_window_bytes`].
-const WRITE_WINDOW_BYTES: Range<u64> = 32 << 20..256 << 20;
+/// The smallest [`StripeIo::write_window_bytes`], if memory allows.
+const WRITE_WINDOW_BYTES_MIN: u64 = 32 << 20;
 
 /// Work on more bytes than this (checksums, copies, decoding: about 0.2 ms) leaves the runtime's threads.
 const INLINE_BYTES_MAX: usize = 512 * 1024;
@@ -87,6 +88,8 @@ pub struct StripeIo {
 struct StripeIoState {
     meta: MetaSession,
     stores: Arc<dyn ShardStores>,
+    read_window_bytes_max: u64,
+    write_window_bytes_max: u64,
     reads: Arc<FlowControl>,
     sends: Arc<FlowControl>,
     relocated: Arc<RelocatedStripes>,
@@ -113,6 +116,11 @@ impl StripeIo {
     /// Creates the reader and writer. `meta` allocates stripes and receives damage reports.
     #[must_use]
     pub fn new(meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
+        StripeIo::within(MemoryBudget::default(), meta, stores)
+    }
+
+    /// As [`StripeIo::new`], with windows that fit into a budget.
+    pub(crate) fn within(memory: MemoryBudget, meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
         let relocated = Arc::<RelocatedStripes>::default();
         let reporter = DamageReporter::new(meta.clone(), relocated.clone());
         // Two requests fit into the smallest window, so that one is on the link while the node works on the other.
@@ -126,6 +134,8 @@ impl StripeIo {
         let shared = StripeIoState {
             meta,
             stores,
+            read_window_bytes_max: memory.share_bytes(MemoryUse::Prefetches),
+            write_window_bytes_max: memory.share_bytes(MemoryUse::SentStripes),
             reads,
             sends,
             relocated,
@@ -155,7 +165,7 @@ impl StripeIo {
     /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.
     #[must_use]
     pub fn read_window_bytes(&self) -> u64 {
-        self.shared.reads.busy_bytes().clamp(READ_WINDOW_BYTES.start, READ_WINDOW_BYTES.end)
+        self.shared.reads.busy_bytes().max(READ_WINDOW_BYTES_MIN).min(self.shared.read_window_bytes_max)
     }
 
     /// The part of [`StripeIo::write_window_bytes`] that gives each node two shards. It leaves out what delay adds, which
@@ -169,7 +179,7 @@ impl StripeIo {
     #[must_use]
     pub fn write_window_bytes(&self, profile: Profile) -> u64 {
         let content_bytes = self.shared.sends.busy_bytes() * u64::from(profile.data) / profile.shards().max(1) as u64;
-        content_bytes.clamp(WRITE_WINDOW_BYTES.start, WRITE_WINDOW_BYTES.end)
+        content_bytes.max(WRITE_WINDOW_BYTES_MIN).min(self.shared.write_window_bytes_max)
     }
 }
 

@@ -366,6 +366,12 @@ impl MetaSession {
         &self.sender.cache
     }
 
+    /// Limits the cached answers to `bytes`, and the listed files to as much again.
+    #[doc(hidden)]
+    pub fn limit_cache(&self, bytes: usize) {
+        self.sender.cache.set_limit(bytes);
+    }
+
     /// Number of queries answered from memory.
     #[must_use]
     pub fn remembered(&self) -> u64 {

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Minimum size of pooled buffers. The allocator serves smaller ones without page faults.
 const POOLED_BYTES_MIN: usize = 64 * 1024;
@@ -13,7 +14,7 @@ const POOLED_BYTES_MIN: usize = 64 * 1024;
 const POOLED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Maximum bytes of unused buffers in the pool.
-const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
+static KEPT_BYTES_MAX: AtomicUsize = AtomicUsize::new(64 * 1024 * 1024);
 
 static UNUSED: Mutex<Unused> = Mutex::new(Unused { buffers: Vec::new(), bytes: 0 });
 
@@ -33,7 +34,7 @@ impl Unused {
     }
 
     fn give_back(&mut self, mut buffer: Vec<u8>) {
-        if self.bytes + buffer.capacity() <= KEPT_BYTES_MAX {
+        if self.bytes + buffer.capacity() <= KEPT_BYTES_MAX.load(Ordering::Relaxed) {
             buffer.clear();
             self.bytes += buffer.capacity();
             self.buffers.push(buffer);
@@ -43,6 +44,11 @@ impl Unused {
 
 fn unused() -> MutexGuard<'static, Unused> {
     UNUSED.lock()
+}
+
+/// Lowers the bytes of unused receive buffers that this process keeps.
+pub fn limit_receive_buffers(bytes: usize) {
+    KEPT_BYTES_MAX.fetch_min(bytes, Ordering::Relaxed);
 }
 
 fn is_pooled(capacity: usize) -> bool {
@@ -111,6 +117,6 @@ mod tests {
         for _ in 0..100 {
             unused.give_back(Vec::with_capacity(1 << 20));
         }
-        assert_eq!(unused.bytes, KEPT_BYTES_MAX);
+        assert_eq!(unused.bytes, KEPT_BYTES_MAX.load(Ordering::Relaxed));
     }
 }

@@ -49,6 +49,8 @@ mod store_test;
 mod transport;
 
 pub use authorization::Peer;
+#[doc(hidden)]
+pub use buffer::limit_receive_buffers;
 pub use client_credentials::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials};
 pub use endpoint::Endpoint;
 pub use expected_cluster::{ClusterRequest, ExpectedCluster};

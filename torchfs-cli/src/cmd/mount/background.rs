@@ -83,7 +83,8 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
     if let Some(interval) = args.commit_interval() {
         command.arg(format!("-ocommit={}", interval.as_secs()));
     }
-    command.arg(format!("-oread_buffers={}", args.read_buffer_bytes()));
+    command.args(args.memory().map(|size| format!("--memory={size}")));
+    command.args(args.read_buffer_bytes().map(|bytes| format!("-oread_buffers={bytes}")));
     let (patience, unmount_patience) = (args.patience(), args.unmount_patience().as_secs());
     if patience < Duration::MAX {
         command.arg(format!("-osoft,timeo={}", patience.as_secs()));

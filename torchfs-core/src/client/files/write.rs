@@ -3,10 +3,10 @@
 use super::File;
 use super::shared::{BackgroundUploads, OpenFileState, SharedFile};
 use crate::blocking::blocking;
+use crate::client::writing::UPLOAD_UNIT_BYTES;
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::sequential::BlockPart;
 use crate::client::writing::staging::FILE_MEMORY_BYTES_MAX;
-use crate::client::writing::{UPLOAD_UNIT_BYTES, UPLOAD_UNITS_PER_STRIPE_MAX};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::patience::Patience;
@@ -250,7 +250,7 @@ impl crate::client::Client {
 
     /// Permission to hold a stripe of `bytes` bytes in memory during its upload.
     pub(in crate::client) async fn upload_permit(&self, bytes: u64) -> Option<tokio::sync::OwnedSemaphorePermit> {
-        let units = bytes.div_ceil(UPLOAD_UNIT_BYTES).clamp(1, UPLOAD_UNITS_PER_STRIPE_MAX);
+        let units = bytes.div_ceil(UPLOAD_UNIT_BYTES).clamp(1, self.inner.writing.stripe_units_max);
         self.inner.writing.uploads.acquire(units as u32).await
     }
 }

@@ -48,8 +48,6 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Callers wait while this much content is queued, or half of what `recover` can keep.
-const QUEUE_BYTES_MAX: u64 = 64 << 20;
 /// Obstacles that an operation tries to overcome before it goes to metadata. Waits for room do not count.
 const OBSTACLES_MAX: usize = 8;
 /// Maximum number of callers in the line for a delegation.
@@ -86,6 +84,8 @@ impl ChangeQueue {
     fn start(client: &Arc<Inner>) -> (Arc<ChangeQueue>, DropGuard) {
         let (grant_requests, requests) = mpsc::channel(GRANT_REQUESTS_MAX);
         let saved_bytes_max = client.recovery.as_ref().map_or(u64::MAX, |recovery| recovery.limit_bytes);
+        // Callers wait while this much content is queued.
+        let bytes_max = client.memory.share_bytes(crate::memory::MemoryUse::WriteBack).min(saved_bytes_max / 2);
         let refusals = client.recovery.as_deref().map(refusal::inherited).unwrap_or_default();
         let queue = Arc::new(ChangeQueue {
             namespace: client.namespace.clone(),
@@ -95,7 +95,7 @@ impl ChangeQueue {
             staging: client.writing.staging.clone(),
             root: client.root,
             client: Arc::downgrade(client),
-            state: Mutex::new(QueueState::new(QUEUE_BYTES_MAX.min(saved_bytes_max / 2), refusals)),
+            state: Mutex::new(QueueState::new(bytes_max, refusals)),
             is_empty: AtomicBool::new(true),
             mark: Mutex::default(),
             refusal_added: Notify::new(),

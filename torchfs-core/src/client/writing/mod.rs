@@ -13,6 +13,7 @@ pub(super) mod staging;
 pub(super) mod upload;
 pub(super) mod upload_limit;
 
+use crate::memory::{MemoryBudget, MemoryUse};
 use crate::stripe::StripeIo;
 use small_writes::SmallWrites;
 use staging::Staging;
@@ -20,13 +21,13 @@ use std::sync::Arc;
 use upload_limit::UploadLimit;
 
 /// Memory for uploads of all files together, in units of [`UPLOAD_UNIT_BYTES`]. It grows with the window of writes.
-const UPLOAD_UNITS_MIN: usize = 64;
+const UPLOAD_UNITS_MIN: u64 = 64;
 
 /// A stripe takes at least one unit.
 pub(super) const UPLOAD_UNIT_BYTES: u64 = 1024 * 1024;
 
-/// A stripe takes at most this many units, so that four stripes of any size can be uploaded at once.
-pub(super) const UPLOAD_UNITS_PER_STRIPE_MAX: u64 = 16;
+/// With ample memory, a stripe takes at most this many units, so that four stripes of any size can be uploaded at once.
+const UPLOAD_UNITS_PER_STRIPE_MAX: u64 = 16;
 
 /// What all writers of one client share.
 #[derive(Debug)]
@@ -34,13 +35,17 @@ pub(super) struct Writing {
     pub small: SmallWrites,
     pub staging: Arc<Staging>,
     pub uploads: UploadLimit,
+    /// A stripe takes at most so many units of `uploads`, which has at least as many.
+    pub stripe_units_max: u64,
     /// Each [`StripeRetention`](retention::StripeRetention) holds a clone.
     pub retentions: Arc<()>,
 }
 
 impl Writing {
-    pub fn new(stripes: StripeIo, staging: Arc<Staging>) -> Self {
-        let (small, uploads) = (SmallWrites::new(stripes), UploadLimit::new(UPLOAD_UNITS_MIN));
-        Writing { small, staging, uploads, retentions: Arc::default() }
+    pub fn new(stripes: StripeIo, staging: Arc<Staging>, memory: MemoryBudget) -> Self {
+        let units = UPLOAD_UNITS_MIN.min(memory.share_bytes(MemoryUse::SentStripes) / UPLOAD_UNIT_BYTES);
+        let stripe_units_max = if memory.is_tight() { units } else { UPLOAD_UNITS_PER_STRIPE_MAX };
+        let (small, uploads) = (SmallWrites::new(stripes), UploadLimit::new(units as usize));
+        Writing { small, staging, uploads, stripe_units_max, retentions: Arc::default() }
     }
 }

@@ -46,6 +46,8 @@ pub(in crate::client) struct Staging {
     /// The cache on the same disk.
     cache: Option<Cache>,
     memory_bytes: AtomicU64,
+    /// Its share of the memory budget, which lowers the other limits.
+    share_bytes: u64,
     buffers: Arc<ShardBuffers>,
     /// Sequential writes get no buffer that would raise the staged memory above this.
     sequential_bytes_max: AtomicU64,
@@ -91,12 +93,19 @@ pub(in crate::client) enum PreferredStorage {
 }
 
 impl Staging {
-    /// Creates staging space in a directory, which need not exist yet. `cache` is the cache on the same disk.
+    /// Creates staging space without a memory budget.
+    #[cfg(test)]
     pub fn new(dir: impl Into<PathBuf>, cache: Option<Cache>) -> Arc<Self> {
+        Staging::within(u64::MAX, dir, cache)
+    }
+
+    /// Creates staging space in a directory, which need not exist yet. `cache` is the cache on the same disk.
+    fn within(share_bytes: u64, dir: impl Into<PathBuf>, cache: Option<Cache>) -> Arc<Self> {
         Arc::new(Staging {
             dir: dir.into(),
             cache,
             memory_bytes: AtomicU64::new(0),
+            share_bytes,
             buffers: Arc::default(),
             sequential_bytes_max: AtomicU64::new(MEMORY_BYTES_MAX),
             spool: Mutex::default(),
@@ -104,9 +113,9 @@ impl Staging {
     }
 
     /// The staging space of a client: in the directory of its cache, or in the temporary directory.
-    pub async fn open(cache: Option<Cache>) -> Arc<Self> {
-        let Some(cache) = cache else { return Staging::new(std::env::temp_dir(), None) };
-        let staging = Staging::new(cache.dir().join("staging"), Some(cache));
+    pub async fn open(cache: Option<Cache>, share_bytes: u64) -> Arc<Self> {
+        let Some(cache) = cache else { return Staging::within(share_bytes, std::env::temp_dir(), None) };
+        let staging = Staging::within(share_bytes, cache.dir().join("staging"), Some(cache));
         // Then writes need no descriptor later. After a failure, the first write tries again and reports the error.
         let opening = staging.clone();
         crate::blocking::blocking(move || opening.take_disk(0).map(drop)).await.ok();
@@ -148,7 +157,7 @@ impl Staging {
 
     /// Allocates a block in memory for `len` bytes of one shard. Returns `None` if memory is short.
     pub fn shard_block(self: &Arc<Self>, len: usize) -> Option<Arc<Block>> {
-        let bytes_max = self.sequential_bytes_max.load(Ordering::Relaxed);
+        let bytes_max = self.sequential_bytes_max.load(Ordering::Relaxed).min(self.share_bytes);
         let buffer = self.buffers.take(bytes_max.saturating_sub(self.memory_bytes.load(Ordering::Relaxed)))?;
         let place = BlockStorage::Shard(Mutex::new(ShardMemory::Filling(buffer)));
         Some(Arc::new(Block { staging: self.clone(), len: len as u32, place }))
@@ -167,10 +176,11 @@ impl Staging {
 
     fn take_memory(&self, len: u64) -> bool {
         let taken = self.memory_bytes.fetch_add(len, Ordering::Relaxed) + len;
-        if taken > MEMORY_BYTES_MAX {
+        let fits = taken <= MEMORY_BYTES_MAX && taken + self.buffers.used_bytes() <= self.share_bytes;
+        if !fits {
             self.memory_bytes.fetch_sub(len, Ordering::Relaxed);
         }
-        taken <= MEMORY_BYTES_MAX
+        fits
     }
 
     fn take_disk(&self, len: u64) -> Result<BlockStorage> {
@@ -365,6 +375,16 @@ mod tests {
         assert_eq!(blocks.iter().filter(|block| block.is_memory()).count(), 64);
         drop(blocks);
         assert!(staging.block(1 << 20, PreferredStorage::Memory).expect("block").is_memory());
+    }
+
+    #[test]
+    fn small_and_sequential_writes_stay_within_the_share_together() {
+        let dir = tempfile::tempdir().expect("directory");
+        let staging = Staging::within(10 << 20, dir.path(), None);
+        staging.grow_sequential_memory(1 << 30);
+        let shards: Vec<_> = (0..3).filter_map(|_| staging.shard_block(1)).collect();
+        let blocks: Vec<_> = (0..3).map(|_| staging.block(1 << 20, PreferredStorage::Memory).expect("block")).collect();
+        assert_eq!((shards.len(), blocks.iter().filter(|block| block.is_memory()).count()), (2, 2));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //!
 //! While no leader answers, outdated answers are better than none. Then only changes by this client count.
 
+use super::CacheLimit;
 use super::answer_part::{AnswerKey, AnswerPart, ListedName, Moment};
 use super::directory_names::DirectoryNames;
 use super::listed::{ListedFiles, is_listed};
@@ -23,9 +24,6 @@ use std::mem::size_of;
 
 /// Twice the number of changes in a very busy moment.
 const SLOTS: usize = 65_536;
-
-/// Maximum size, without [`ListedFiles`]: about 400,000 opened files.
-const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug)]
 struct CachedAnswer {
@@ -51,6 +49,7 @@ pub struct AnswerCache {
     old: HashMap<AnswerKey, CachedAnswer>,
     names: DirectoryNames,
     listed: ListedFiles,
+    limit: CacheLimit,
 }
 
 impl AnswerKey {
@@ -77,6 +76,10 @@ impl AnswerKey {
 }
 
 impl AnswerCache {
+    pub fn set_limit(&mut self, limit: CacheLimit) {
+        (self.limit, self.names.limit, self.listed.limit) = (limit, limit, limit);
+    }
+
     /// The current time, for [`AnswerCache::learn`].
     pub fn now(&self) -> Moment {
         self.now
@@ -102,6 +105,7 @@ impl AnswerCache {
         (self.young, self.old, self.young_bytes) = (HashMap::new(), HashMap::new(), 0);
         self.names = DirectoryNames::default();
         self.listed = ListedFiles::default();
+        self.set_limit(self.limit);
     }
 
     /// Processes the answer to this client's own request, which was sent at `sent`. Forgets what the request changed,
@@ -326,10 +330,10 @@ impl AnswerCache {
 
     fn keep(&mut self, key: AnswerKey, kept: CachedAnswer) {
         let bytes = bytes_of(&key, &kept.piece);
-        if bytes > BYTES_MAX / 4 {
+        if bytes > self.limit.bytes / 4 {
             return;
         }
-        if self.young_bytes + bytes > BYTES_MAX / 2 {
+        if self.young_bytes + bytes > self.limit.bytes / 2 {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;
         }

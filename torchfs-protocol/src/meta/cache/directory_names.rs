@@ -3,14 +3,15 @@
 //!
 //! Extra names do no harm, but a missing one would. So removed names stay. Only a hash of each name is stored.
 
+use super::CacheLimit;
 use super::answer_part::Moment;
 use crate::ids::InodeId;
 use crate::meta::{Listing, Name};
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Maximum number of names: some 30 MB.
-const NAMES_MAX: usize = 1 << 20;
+/// One name is kept for so many bytes of the limit. It takes an eighth of them.
+const LIMIT_BYTES_PER_NAME: usize = 256;
 
 /// Maximum number of directories. Beyond it, the names of all directories are dropped.
 const DIRECTORIES_MAX: usize = 4096;
@@ -20,6 +21,7 @@ const DIRECTORIES_MAX: usize = 4096;
 pub struct DirectoryNames {
     directories: FxHashMap<InodeId, KnownNames>,
     names: usize,
+    pub limit: CacheLimit,
 }
 
 #[derive(Debug)]
@@ -75,8 +77,8 @@ impl DirectoryNames {
         if let Some(known) = self.directories.get_mut(&directory) {
             self.names += usize::from(known.hashes.insert(hash(name)));
         }
-        if self.names > NAMES_MAX || self.directories.len() > DIRECTORIES_MAX {
-            *self = DirectoryNames::default();
+        if self.names > self.limit.bytes / LIMIT_BYTES_PER_NAME || self.directories.len() > DIRECTORIES_MAX {
+            *self = DirectoryNames { limit: self.limit, ..DirectoryNames::default() };
         }
     }
 
@@ -155,6 +157,7 @@ mod tests {
     #[test]
     #[ignore = "long tier"]
     fn it_is_bounded() {
+        const NAMES_MAX: usize = 1 << 20;
         let mut names = DirectoryNames::default();
         names.made(Moment::default(), DIRECTORY);
         for number in 0..NAMES_MAX + 10 {

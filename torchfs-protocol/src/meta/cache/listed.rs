@@ -3,6 +3,7 @@
 //! Whole pages are stored, which takes about a quarter of the memory of one answer per file. After one listing of a
 //! large data set, its files can be opened without a request.
 
+use super::CacheLimit;
 use super::answer_part::Moment;
 use crate::ids::{InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
@@ -10,9 +11,6 @@ use crate::meta::{Attr, Content, DirEntry, FileKind, Listing, Name, OriginObject
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 use std::mem::size_of;
-
-/// Maximum size of all pages: 1.5 million files. The oldest pages are dropped first.
-const BYTES_MAX: usize = 256 << 20;
 
 /// The position of a file: the number of the page, and the index in it.
 type FilePosition = (u32, u32);
@@ -26,6 +24,8 @@ pub struct ListedFiles {
     by_inode: FxHashMap<InodeId, FilePosition>,
     last_page: u32,
     bytes: usize,
+    /// The oldest pages are dropped first.
+    pub limit: CacheLimit,
 }
 
 /// Files of a directory, sorted by name.
@@ -82,7 +82,7 @@ impl ListedFiles {
         self.by_name.insert((directory, page.last.clone()), number);
         self.bytes += page.bytes();
         self.pages.insert(number, page);
-        while self.bytes > BYTES_MAX
+        while self.bytes > self.limit.bytes
             && let Some(&oldest) = self.pages.keys().next()
         {
             self.remove(oldest);
@@ -286,7 +286,7 @@ mod tests {
         let large = page(0..4000);
         for directory in 0..600 {
             files.add(Moment::default(), InodeId(directory), &large);
-            assert!(files.bytes <= BYTES_MAX);
+            assert!(files.bytes <= files.limit.bytes);
         }
         assert!(files.pages.len() > 100 && files.pages.len() < 600, "{} pages", files.pages.len());
     }

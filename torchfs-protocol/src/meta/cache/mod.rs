@@ -47,6 +47,19 @@ pub(super) struct MetaCache {
     holder: OnceLock<ClientId>,
 }
 
+/// Maximum size of the answers, and again of the listed files.
+#[derive(Clone, Copy, Debug)]
+struct CacheLimit {
+    bytes: usize,
+}
+
+impl Default for CacheLimit {
+    /// About 400,000 opened files, and 1.5 million listed ones.
+    fn default() -> Self {
+        CacheLimit { bytes: 256 << 20 }
+    }
+}
+
 #[derive(Debug, Default)]
 struct CacheState {
     answers: AnswerCache,
@@ -174,6 +187,10 @@ impl MetaCache {
     pub fn new(store: Arc<dyn MetaStore>) -> Self {
         let hits = InstanceCounter::new(&CLIENT_METADATA_HITS);
         MetaCache { store, state: Mutex::default(), hits, holder: OnceLock::new() }
+    }
+
+    pub fn set_limit(&self, bytes: usize) {
+        self.state.lock().answers.set_limit(CacheLimit { bytes });
     }
 
     /// Names the client in later queries.

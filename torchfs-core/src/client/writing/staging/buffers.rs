@@ -43,6 +43,11 @@ impl ShardBuffers {
         Some(ShardBuffer { bytes, pool: self.clone() })
     }
 
+    /// The memory of the buffers in use.
+    pub fn used_bytes(&self) -> u64 {
+        (self.counts.lock().in_use * SHARD_BYTES_MAX) as u64
+    }
+
     /// Ends the use of one buffer, so that another one can be taken.
     pub fn release(&self) {
         let mut counts = self.counts.lock();

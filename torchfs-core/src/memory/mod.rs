@@ -1,0 +1,243 @@
+//! [`MemoryBudget`]: one limit for the memory of a client, and the table that divides it.
+//!
+//! Each use has a cap of its own, so none waits for another. What grows with the dataset or with the number of readers
+//! comes on top: docs/limits.md has its sizes.
+
+mod limit;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::messages::size_text;
+use limit::ProcessLimit;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+const MIB: u64 = 1 << 20;
+
+/// The default budget is this part of what the process may use. The rest is for the training and the page cache.
+const LIMIT_PART: u64 = 4;
+
+/// The memory that a [`Client`](crate::Client) and its program may use for buffers and caches.
+///
+/// ```
+/// use torchfs_core::{Client, MemoryBudget};
+/// # fn main() -> torchfs_core::Result<()> {
+/// let chosen = Client::builder().memory(MemoryBudget::new(1 << 30)?);
+/// let as_a_mount = Client::builder().memory(MemoryBudget::of_process());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryBudget {
+    /// `None` gives each use its largest cap.
+    bytes: Option<u64>,
+    /// The limit from which `bytes` follows, unless it was chosen.
+    limit: Option<ProcessLimit>,
+    is_agent: bool,
+}
+
+/// A budget, and where it came from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct MemoryStats {
+    /// The budget.
+    pub budget_bytes: u64,
+    /// `setting`, or what has the limit from which the budget follows: `cgroup` or `machine`.
+    pub source: String,
+    /// That limit.
+    pub limit_bytes: Option<u64>,
+}
+
+/// What gets a part of a [`MemoryBudget`].
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemoryUse {
+    /// Code, stacks, connections to nodes, buffers of FUSE.
+    Program,
+    /// Freed memory that the allocator keeps.
+    Allocator,
+    /// Unused buffers for answers of nodes.
+    ReceiveBuffers,
+    /// Cached answers of metadata. Listed files get as much again, and known names an eighth.
+    Metadata,
+    /// Readahead, prefetched records, and prefetched files that are not on the disk yet.
+    ReadBuffers,
+    /// Prefetches on the network.
+    Prefetches,
+    /// Fetched bytes on their way to the disk of the cache.
+    CacheWrites,
+    /// Parts of lazy files that are being fetched or stored.
+    OriginParts,
+    /// Written bytes of open and queued files.
+    Staging,
+    /// The content of stripes that are being sent.
+    SentStripes,
+    /// The content in the write-back queue.
+    WriteBack,
+    /// Large requests to an agent.
+    AgentRequests,
+    /// The execution of large batches and copies.
+    AgentWork,
+    /// Answers between the cache or storage and the socket.
+    AgentAnswers,
+    /// Written bytes that wait for their stripe to fill.
+    AgentUploads,
+    /// Small appends that share a commit.
+    AgentAppends,
+    /// Large send buffers of sockets. They also get what exceeds the largest caps of all uses.
+    AgentSockets,
+}
+
+/// A use, its smallest and largest cap in MiB, and the memory that a cap of 100 bytes takes with copies and parity.
+type ShareRow = (MemoryUse, u64, u64, u64);
+
+const COMMON_SHARES: [ShareRow; 10] = [
+    (MemoryUse::Program, 32, 128, 100),
+    (MemoryUse::Allocator, 16, 256, 100),
+    (MemoryUse::ReceiveBuffers, 4, 64, 100),
+    (MemoryUse::Metadata, 4, 256, 213),
+    (MemoryUse::ReadBuffers, 16, 256, 100),
+    (MemoryUse::Prefetches, 32, 256, 125),
+    (MemoryUse::CacheWrites, 32, 32, 100),
+    (MemoryUse::OriginParts, 16, 256, 150),
+    (MemoryUse::SentStripes, 16, 256, 250),
+    (MemoryUse::WriteBack, 2, 64, 200),
+];
+
+/// Sequential writes fill one stripe while others are sent.
+const MOUNT_SHARES: [ShareRow; 1] = [(MemoryUse::Staging, 20, 512, 100)];
+
+/// An agent stages only queued files.
+const AGENT_SHARES: [ShareRow; 7] = [
+    (MemoryUse::Staging, 4, 64, 100),
+    (MemoryUse::AgentRequests, 8, 512, 100),
+    (MemoryUse::AgentWork, 4, 512, 100),
+    (MemoryUse::AgentAnswers, 4, 256, 100),
+    (MemoryUse::AgentUploads, 16, 512, 100),
+    (MemoryUse::AgentAppends, 1, 16, 200),
+    (MemoryUse::AgentSockets, 0, 256, 100),
+];
+
+impl MemoryBudget {
+    /// The smallest budget: 256 MiB.
+    pub const BYTES_MIN: u64 = 256 * MIB;
+
+    /// A budget of so many bytes.
+    ///
+    /// # Errors
+    /// `InvalidInput` below [`MemoryBudget::BYTES_MIN`].
+    pub fn new(bytes: u64) -> Result<Self> {
+        if bytes < Self::BYTES_MIN {
+            let (given, least) = (size_text(bytes), size_text(Self::BYTES_MIN));
+            let message = format!("{given} is too little memory: the minimum is {least} ({} bytes)", Self::BYTES_MIN);
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(MemoryBudget { bytes: Some(bytes), ..MemoryBudget::default() })
+    }
+
+    /// A quarter of the smallest limit of this process's cgroups and its machine, and at least the minimum. Without
+    /// `/proc`, there is no budget.
+    #[must_use]
+    pub fn of_process() -> Self {
+        MemoryBudget::within(ProcessLimit::read(Path::new("/")))
+    }
+
+    fn within(limit: Option<ProcessLimit>) -> Self {
+        let bytes = limit.map(|limit| (limit.bytes / LIMIT_PART / MIB * MIB).max(Self::BYTES_MIN));
+        MemoryBudget { bytes, limit, is_agent: false }
+    }
+
+    /// The budget and its source; `None` for the default, which sets no limit.
+    #[must_use]
+    pub fn stats(self) -> Option<MemoryStats> {
+        let source = self.limit.map_or("setting", |limit| limit.source).to_owned();
+        Some(MemoryStats { budget_bytes: self.bytes?, source, limit_bytes: self.limit.map(|limit| limit.bytes) })
+    }
+
+    /// The same budget, of which the pools of an agent get parts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_agent(self) -> Self {
+        MemoryBudget { is_agent: true, ..self }
+    }
+
+    /// The cap of a use. All caps lie at the same point between their smallest and largest size.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn share_bytes(self, purpose: MemoryUse) -> u64 {
+        let Some(&(_, min, max, _)) = self.rows().find(|row| row.0 == purpose) else { return 0 };
+        let (bytes, (least, most)) = (self.bytes.unwrap_or(u64::MAX), self.sums());
+        let surplus = if purpose == MemoryUse::AgentSockets { bytes.saturating_sub(most) } else { 0 };
+        min * MIB + (max - min) * (bytes.min(most) - least) / ((most - least) / MIB) + surplus
+    }
+
+    /// Whether the caps are below their largest size.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_tight(self) -> bool {
+        self.bytes.is_some_and(|bytes| bytes < self.sums().1)
+    }
+
+    fn rows(self) -> impl Iterator<Item = &'static ShareRow> {
+        COMMON_SHARES.iter().chain(if self.is_agent { &AGENT_SHARES[..] } else { &MOUNT_SHARES[..] })
+    }
+
+    /// The memory that the smallest and the largest caps take, in whole MiB.
+    fn sums(self) -> (u64, u64) {
+        let add = |(least, growth): (u64, u64), &(_, min, max, percent): &ShareRow| {
+            (least + min * percent, growth + (max - min) * percent)
+        };
+        let (least, growth) = self.rows().fold((0, 0), add);
+        (least.div_ceil(100) * MIB, (least.div_ceil(100) + growth.div_ceil(100)) * MIB)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn both(bytes: u64) -> [MemoryBudget; 2] {
+        let budget = MemoryBudget::new(bytes).expect("is enough");
+        [budget, budget.for_agent()]
+    }
+
+    #[test]
+    fn the_shares_fill_the_budget_and_do_not_exceed_it() {
+        for bytes in (MemoryBudget::BYTES_MIN..8 << 30).step_by(37_000_001) {
+            for budget in both(bytes) {
+                let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
+                assert!(sum <= bytes, "{budget:?}: {sum}");
+                assert!(!budget.is_tight() || sum + 2 * MIB > bytes, "{budget:?}: {sum}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_machine_of_20_gib_has_the_caps_of_a_client_without_a_budget() {
+        let budget = MemoryBudget::within(Some(ProcessLimit { bytes: 20 << 30, source: "machine" }));
+        for (budget, none) in [(budget, MemoryBudget::default()), (budget.for_agent(), both(u64::MAX)[1])] {
+            for &(purpose, _, max, _) in budget.rows().filter(|row| row.0 != MemoryUse::AgentSockets) {
+                assert_eq!((budget.share_bytes(purpose), none.share_bytes(purpose)), (max * MIB, max * MIB));
+            }
+        }
+        let read_buffers = MemoryBudget::default().share_bytes(MemoryUse::ReadBuffers);
+        assert_eq!(read_buffers, crate::cache::READ_BUFFER_BYTES_DEFAULT);
+        let cache_writes = both(MemoryBudget::BYTES_MIN)[0].share_bytes(MemoryUse::CacheWrites);
+        assert_eq!(cache_writes, crate::cache::UNWRITTEN_UNITS_MAX as u64 * crate::cache::CHUNK_BYTES);
+    }
+
+    #[test]
+    fn the_smallest_budget_has_room_for_a_part_of_an_origin() {
+        for budget in both(MemoryBudget::BYTES_MIN) {
+            assert!(budget.share_bytes(MemoryUse::OriginParts) >= crate::content::ORIGIN_PART_BYTES);
+        }
+    }
+
+    #[test]
+    fn a_chosen_budget_below_the_minimum_is_refused_and_a_default_one_is_raised() {
+        let error = MemoryBudget::new(MemoryBudget::BYTES_MIN - 1).expect_err("is too small");
+        assert!(error.to_string().contains("the minimum is 256 MiB"), "{error}");
+        let of = |bytes| MemoryBudget::within(Some(ProcessLimit { bytes, source: "cgroup" })).stats().expect("is set");
+        assert_eq!((of(512 * MIB).budget_bytes, of(8 << 30).budget_bytes), (256 * MIB, 2 << 30));
+    }
+}
