@@ -21,6 +21,7 @@ mod lazy_import;
 mod leases;
 mod locks;
 mod memory;
+mod memory_budget;
 mod metadata_failures;
 mod metadata_nodes;
 mod metrics;
