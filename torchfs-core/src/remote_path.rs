@@ -27,7 +27,8 @@ impl RemotePath {
     }
 
     /// Like [`RemotePath::parse`], for the paths that a client accepts: with or without a leading `/`.
-    pub(crate) fn new(bytes: &[u8]) -> RemotePath {
+    #[doc(hidden)]
+    pub fn new(bytes: &[u8]) -> RemotePath {
         let begin = bytes.iter().position(|&byte| byte != b'/').unwrap_or(0);
         let end = bytes.iter().rposition(|&byte| byte != b'/').map_or(0, |at| at + 1);
         RemotePath { path: [b"/", &bytes[begin..end]].concat(), has_trailing_slash: bytes.len() > end }

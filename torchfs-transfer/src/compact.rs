@@ -11,20 +11,22 @@
 mod source_file;
 
 use crate::Progress;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use source_file::{SourceFile, SourceStripe, saves_space, stored_bytes};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
+use torchfs_core::client::bulk::write_packed;
 use torchfs_core::content::ListedStripes;
 use torchfs_core::layout::{Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
     Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
 };
+use torchfs_core::namespace::{TreePage, TreePages};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
-use torchfs_core::{Client, Error, ErrorKind, InodeId, Result, StripeId};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result, StripeId};
 
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;
@@ -71,7 +73,7 @@ pub async fn compact_tree(
     progress: &Progress,
 ) -> Result<CompactReport> {
     let root = client.stat(&path).await?;
-    let path = String::from_utf8_lossy(path.as_ref());
+    let path = RemotePath::new(path.as_ref());
     if root.kind != FileKind::Directory {
         return Err(Error::new(ErrorKind::NotDirectory, format!("{path} is not a directory")));
     }
@@ -79,14 +81,7 @@ pub async fn compact_tree(
         check_moves_allowed(client, &root).await?;
     }
     let mut compactor = Compactor::new(client, options, progress);
-    let mut directories = vec![(root.ino, path.trim_end_matches('/').to_owned())];
-    while let Some((ino, path)) = directories.pop() {
-        match compactor.compact_directory(ino, &path).await {
-            // The stack returns the last one first.
-            Ok(below) => directories.extend(below.into_iter().rev().map(|(ino, name)| (ino, format!("{path}/{name}")))),
-            Err(error) => compactor.report.failed.push((path, error)),
-        }
-    }
+    compactor.collect(root.ino, path).await;
     compactor.finish().await;
     Ok(compactor.report)
 }
@@ -117,20 +112,26 @@ impl<'a> Compactor<'a> {
         Compactor { client, options, progress, packers, linked, report }
     }
 
-    /// Collects the small files of a directory. Returns its subdirectories.
-    async fn compact_directory(&mut self, ino: InodeId, path: &str) -> Result<Vec<(InodeId, String)>> {
-        let (mut directories, mut pages) = (Vec::new(), self.client.namespace().list(ino).with_extents());
-        while let Some(Listing { entries, stripes, .. }) = self.with_pause(pages.next_page()).await? {
-            let (stripes, listed) = (self.source_stripes(&stripes).await?, ListedStripes::new(stripes));
-            for entry in entries {
-                match entry.attr.kind {
-                    FileKind::Directory => directories.push((entry.attr.ino, entry.name.to_string())),
-                    FileKind::File => self.add(path, entry, &listed, &stripes).await,
-                    _ => {}
+    /// Collects the files below a directory, and moves those that fill a stripe.
+    async fn collect(&mut self, ino: InodeId, path: RemotePath) {
+        let mut tree = TreePages::with_extents(self.client.namespace(), ino, path).depth_first().one_at_a_time();
+        while let Some(page) = self.with_pause(tree.next_page_entering(&|_, _| true)).await {
+            let (path, added) = match page {
+                Ok(TreePage { directory, listing, .. }) => {
+                    (directory.clone(), self.add_page(&directory, listing).await)
                 }
-            }
+                Err((directory, error)) => (directory, Err(error)),
+            };
+            self.report.failed.extend(added.err().map(|error| (path.to_string(), error)));
         }
-        Ok(directories)
+    }
+
+    async fn add_page(&mut self, directory: &RemotePath, Listing { entries, stripes, .. }: Listing) -> Result<()> {
+        let (stripes, listed) = (self.source_stripes(&stripes).await?, ListedStripes::new(stripes));
+        for entry in entries.into_iter().filter(|entry| entry.attr.kind == FileKind::File) {
+            self.add(directory, entry, &listed, &stripes).await;
+        }
+        Ok(())
     }
 
     /// Runs a step, and leaves the cluster to others for a while.
@@ -159,13 +160,13 @@ impl<'a> Compactor<'a> {
 
     async fn add(
         &mut self,
-        directory: &str,
+        directory: &RemotePath,
         entry: DirEntry,
         listed: &ListedStripes,
         stripes: &BTreeMap<StripeId, SourceStripe>,
     ) {
         self.report.examined += 1;
-        let path = format!("{directory}/{}", entry.name);
+        let path = directory.join(entry.name.as_bytes()).to_string();
         let Some(file) = SourceFile::new(entry, listed, stripes) else {
             let error = Error::new(ErrorKind::Protocol, "metadata sent no record of a stripe of this file");
             return self.report.failed.push((path, error));
@@ -254,14 +255,9 @@ impl<'a> Compactor<'a> {
         let _retained = self.client.retain_uncommitted();
         let reads = packed.places.iter().map(|place| place.file.read_unchanged(self.client));
         let contents: Vec<Option<Bytes>> = futures::stream::iter(reads).buffered(FILES_AT_ONCE).try_collect().await?;
-        let (mut data, mut unchanged) = (BytesMut::zeroed(packed.shape.data_bytes as usize), Vec::new());
-        for (place, content) in packed.places.iter().zip(contents) {
-            let Some(content) = content else { continue };
-            let offset = place.offset as usize;
-            data[offset..offset + content.len()].copy_from_slice(&content);
-            unchanged.push(place);
-        }
-        let stripe = self.client.stripes().write(packed.shape, data.freeze()).await?;
+        let found = packed.places.iter().zip(contents).filter_map(|(place, data)| Some((place, (place.offset, data?))));
+        let (unchanged, contents): (Vec<&_>, Vec<_>) = found.unzip();
+        let stripe = write_packed(self.client.stripes(), packed.shape, contents).await?;
         let commits = unchanged.into_iter().map(|place| self.commit(&place.file, &stripe, place.offset));
         let commits = futures::stream::iter(commits).buffer_unordered(FILES_AT_ONCE);
         commits.try_fold(0, async |sum, is_moved| Ok(sum + u64::from(is_moved))).await
@@ -393,7 +389,7 @@ mod tests {
         }
         let progress = Progress::default();
         let mut compactor = Compactor::new(&client, CompactOptions::default(), &progress);
-        compactor.compact_directory(InodeId::ROOT, "").await.expect("lists");
+        compactor.collect(InodeId::ROOT, RemotePath::new(b"/")).await;
         let ino = client.stat("/7").await.expect("is there").ino;
         let old = client.meta().open(ino).await.expect("opens").1.stripes.remove(0);
         client.write_file("/7", "new").await.expect("writes");

@@ -33,7 +33,6 @@ mod objects;
 mod op_queue;
 mod options;
 mod put;
-mod replace;
 mod report;
 #[cfg(test)]
 mod rig_test;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 pub use torchfs_core::Progress;
+pub use torchfs_core::client::bulk::ExistingPermissions;
 
 /// Options for copying a tree.
 #[derive(Clone, Debug, Default)]
@@ -39,13 +40,4 @@ pub enum SourceLink {
     Copy,
     /// Copies the target of the link, like `cp`.
     Follow,
-}
-
-/// Whether a copy takes over mode and owner of the file that it replaces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExistingPermissions {
-    /// The copy takes them over, like cp(1).
-    Keep,
-    /// The copy gets those of its source.
-    Ignore,
 }

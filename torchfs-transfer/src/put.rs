@@ -6,14 +6,12 @@
 use crate::local_tree::{FileId, open_source};
 use crate::op_queue::{OpKind, OpOutcome, OpQueue, PendingOp, only_mtime};
 use crate::options::{ExistingPermissions, SourceLink, TreeOptions};
-use crate::replace::replace;
 use crate::report::TreeReport;
-use crate::source::{FileItem, PackedData, SkippedFile, StripeSplitter, extents_at, read_pack, read_part, retry_file};
+use crate::source::{FileItem, PackedData, SkippedFile, StripeSplitter, read_pack, read_part, retry_file};
 use crate::source_walk::{Destination, SourceWalk};
 use crate::stream::store;
 use crate::tasks::{blocking, joined, stripes_in_flight};
 use crate::walk::{EntryContent, Slot, SourceEntry, SourceTree, WalkEvent};
-use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 use std::fs::Metadata;
 use std::ops::Range;
@@ -22,10 +20,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, OriginObject, SetTime};
+use torchfs_core::client::bulk::{ContentPart, WrittenContent, replace_entries, write_part, write_parts};
+use torchfs_core::layout::{Profile, Stripe};
+use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, OriginObject};
 use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
+use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Queued metadata operations; a few megabytes.
@@ -86,14 +85,14 @@ enum UploadTask {
 #[derive(Debug)]
 enum UploadResult {
     Pack(PackedData, Option<Stripe>),
-    PackMemory(Vec<(Box<SourceEntry>, Extent)>, Stripe),
-    Part { file: u64, stored: Result<(Stripe, Vec<Extent>)> },
+    PackMemory(Vec<(Box<SourceEntry>, WrittenContent)>),
+    Part { file: u64, stored: Result<WrittenContent> },
     Again(Result<FileItem, SkippedFile>),
-    Stream(Box<SourceEntry>, Result<ContentChange>),
+    Stream(Box<SourceEntry>, Result<WrittenContent>),
 }
 
 /// A small file with its bytes.
-type MemoryFile = (Box<SourceEntry>, Bytes);
+type MemoryFile = (Box<SourceEntry>, ContentPart);
 
 /// A batch of operations with its replies.
 type BatchReply = (Vec<PendingOp>, Result<Vec<Result<OpReply>>>);
@@ -104,8 +103,7 @@ struct LargeUpload {
     item: Arc<FileItem>,
     all_cut: bool,
     in_flight: usize,
-    extents: Vec<Extent>,
-    stripes: Vec<Stripe>,
+    written: WrittenContent,
     bad: Option<Error>,
 }
 
@@ -274,14 +272,12 @@ impl<'a> TreeUpload<'a> {
                 let what = OpKind::Link { of, parent: entry.parent, name: entry.name };
                 self.submit(PendingOp::new(entry.path, what, entry.slot));
             }
-            EntryContent::Memory(data) if data.is_empty() => self.create_with(entry, 0, Vec::new(), Vec::new()),
+            EntryContent::Memory(data) if data.is_empty() => self.create_dense(entry, WrittenContent::default()),
             EntryContent::Memory(data) => {
-                let len = data.len() as u32;
-                self.tasks.extend(self.memory_packer.push((Box::new(entry), data), len).map(UploadTask::PackMemory));
+                let (len, file) = (data.len() as u32, (Box::new(entry), ContentPart::at(0, data)));
+                self.tasks.extend(self.memory_packer.push(file, len).map(UploadTask::PackMemory));
             }
-            EntryContent::Stored(content) => {
-                self.create_with(entry, content.size_min, content.extents, content.stripes)
-            }
+            EntryContent::Stored(written) => self.create_dense(entry, *written),
             EntryContent::Lazy(object) => self.create_lazy(entry, object),
             _ => self.create(entry, None),
         }
@@ -290,33 +286,28 @@ impl<'a> TreeUpload<'a> {
     fn add_file(&mut self, item: FileItem) {
         let bytes = item.content.data_bytes();
         if bytes == 0 {
-            self.create_file(item, Vec::new(), Vec::new());
+            self.create_file(item, WrittenContent::default());
         } else if bytes <= PACK_BYTES_MAX && item.content.data.len() <= PACKED_PIECES_MAX {
             self.tasks.extend(self.packer.push(item, bytes as u32).map(UploadTask::Pack));
         } else {
             self.large_seen += 1;
             let cutter = StripeSplitter::new(item.content.data.clone(), content_bytes_per_stripe(self.profile));
-            let large = LargeUpload {
-                item: Arc::new(item),
-                all_cut: false,
-                in_flight: 0,
-                extents: Vec::new(),
-                stripes: Vec::new(),
-                bad: None,
-            };
+            let (item, written) = (Arc::new(item), WrittenContent::default());
+            let large = LargeUpload { item, all_cut: false, in_flight: 0, written, bad: None };
             self.large.insert(self.large_seen, large);
             self.cutting.push_back((self.large_seen, cutter));
         }
     }
 
-    fn create_file(&mut self, item: FileItem, extents: Vec<Extent>, stripes: Vec<Stripe>) {
-        self.create_with(*item.entry, item.content.stamp.size, extents, stripes);
+    fn create_file(&mut self, item: FileItem, written: WrittenContent) {
+        let content = written.into_file(item.content.stamp.size, item.entry.inode.mtime);
+        self.create(*item.entry, Some(content));
     }
 
-    fn create_with(&mut self, entry: SourceEntry, size_min: u64, extents: Vec<Extent>, stripes: Vec<Stripe>) {
-        let mtime = mtime_of(&entry);
-        let change = ContentChange { keep_bytes: Some(0), extents, holes: Vec::new(), stripes, size_min, mtime };
-        self.create(entry, Some(change));
+    /// Creates a file without holes.
+    fn create_dense(&mut self, entry: SourceEntry, written: WrittenContent) {
+        let (size, mtime) = (written.data_bytes(), entry.inode.mtime);
+        self.create(entry, Some(written.into_file(size, mtime)));
     }
 
     fn create(&mut self, entry: SourceEntry, content: Option<ContentChange>) {
@@ -399,37 +390,30 @@ impl<'a> TreeUpload<'a> {
         }
         let large = self.large.remove(&file)?;
         let item = Arc::into_inner(large.item);
-        let mut item = item.unwrap_or_else(|| unreachable!("every stripe's task has ended and let go of its file"));
+        let item = item.unwrap_or_else(|| unreachable!("every stripe's task has ended and let go of its file"));
         if let Some(error) = large.bad {
             return Some(UploadTask::Again(Box::new(item), error));
         }
-        let mut extents = large.extents;
-        extents.sort_unstable_by_key(|extent| extent.offset);
-        item.content.data = Vec::new();
-        self.create_file(item, extents, large.stripes);
+        self.create_file(item, large.written);
         None
     }
 
     fn finish_task(&mut self, done: UploadResult) {
         match done {
             UploadResult::Pack(read, stripe) => self.finish_pack(read, stripe),
-            UploadResult::PackMemory(files, stripe) => {
-                for (entry, extent) in files {
-                    self.options.progress.bytes.fetch_add(extent.len.into(), Relaxed);
-                    self.create_with(*entry, extent.len.into(), vec![extent], vec![stripe.clone()]);
+            UploadResult::PackMemory(files) => {
+                for (entry, written) in files {
+                    self.options.progress.bytes.fetch_add(written.data_bytes(), Relaxed);
+                    self.create_dense(*entry, written);
                 }
             }
             UploadResult::Part { file, stored } => {
                 if let Some(large) = self.large.get_mut(&file) {
                     large.in_flight -= 1;
                     match stored {
-                        Ok((stripe, extents)) => {
-                            self.options
-                                .progress
-                                .bytes
-                                .fetch_add(extents.iter().map(|e| u64::from(e.len)).sum(), Relaxed);
-                            large.stripes.push(stripe);
-                            large.extents.extend(extents);
+                        Ok(written) => {
+                            self.options.progress.bytes.fetch_add(written.data_bytes(), Relaxed);
+                            large.written.extend(written);
                         }
                         Err(error) => large.bad = Some(error),
                     }
@@ -439,10 +423,10 @@ impl<'a> TreeUpload<'a> {
             }
             UploadResult::Again(Ok(item)) => self.add_file(item),
             UploadResult::Again(Err(given_up)) => self.skip(*given_up.entry, given_up.error),
-            UploadResult::Stream(entry, Ok(content)) => {
-                self.options.progress.bytes_total.fetch_add(content.size_min, Relaxed);
-                self.options.progress.bytes.fetch_add(content.size_min, Relaxed);
-                self.create(*entry, Some(content));
+            UploadResult::Stream(entry, Ok(written)) => {
+                self.options.progress.bytes_total.fetch_add(written.data_bytes(), Relaxed);
+                self.options.progress.bytes.fetch_add(written.data_bytes(), Relaxed);
+                self.create_dense(*entry, written);
             }
             UploadResult::Stream(entry, Err(error)) => self.skip(*entry, error),
         }
@@ -452,8 +436,8 @@ impl<'a> TreeUpload<'a> {
         for (item, at) in read.whole {
             let Some(stripe) = &stripe else { unreachable!("a stripe with whole files in it was written") };
             self.options.progress.bytes.fetch_add(item.content.data_bytes(), Relaxed);
-            let extents = extents_at(&item.content.data, stripe.id, at);
-            self.create_file(item, extents, vec![stripe.clone()]);
+            let written = WrittenContent::in_stripe(stripe.clone(), at, item.content.data.iter().cloned());
+            self.create_file(item, written);
         }
         self.tasks.extend(read.bad.into_iter().map(|(item, error)| UploadTask::Again(Box::new(item), error)));
     }
@@ -469,28 +453,25 @@ impl<'a> TreeUpload<'a> {
     }
 
     fn process_replies(&mut self, (batch, replies): BatchReply) -> Result<()> {
-        let replies = replies?;
-        if replies.len() != batch.len() {
-            return Err(Error::new(ErrorKind::Protocol, "metadata sent a different number of replies than operations"));
-        }
-        for (op, reply) in batch.into_iter().zip(replies) {
+        let mut taken = Vec::new();
+        for (op, reply) in batch.into_iter().zip(replies?) {
             for outcome in self.ops.process_reply(op, reply)? {
-                self.process_outcome(outcome);
+                match outcome {
+                    OpOutcome::Done(op) => self.count(&op),
+                    OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
+                    OpOutcome::Taken(op) => taken.push(op),
+                }
             }
+        }
+        if !taken.is_empty() {
+            let ops = taken.iter().map(|op| self.ops.to_meta(op)).collect();
+            let (namespace, permissions) = (self.client.namespace().clone(), self.existing_permissions);
+            self.commits.spawn(async move {
+                let replaced = replace_entries(&namespace, ops, permissions).await;
+                (taken, replaced.map(|all| all.into_iter().map(|attr| attr.map(OpReply::Attr)).collect()))
+            });
         }
         Ok(())
-    }
-
-    fn process_outcome(&mut self, outcome: OpOutcome) {
-        match outcome {
-            OpOutcome::Done(op) => self.count(&op),
-            OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
-            OpOutcome::Taken(op) => {
-                let (namespace, what) = (self.client.namespace().clone(), self.ops.to_meta(&op));
-                let permissions = self.existing_permissions;
-                self.commits.spawn(async move { (vec![op], Ok(vec![replace(&namespace, what, permissions).await])) });
-            }
-        }
     }
 
     fn count(&mut self, op: &PendingOp) {
@@ -529,32 +510,14 @@ async fn work(
             let stripe = client.stripes().write(read.shape, std::mem::take(&mut read.data)).await?;
             Ok(UploadResult::Pack(read, Some(stripe)))
         }
-        UploadTask::PackMemory(PackedStripe { shape, places }) => {
-            let (data, places) = blocking(move || {
-                let mut data = vec![0; shape.data_bytes as usize];
-                let copy = |PackedFile::<MemoryFile> { file: (entry, bytes), offset, len }| {
-                    data[offset as usize..][..len as usize].copy_from_slice(&bytes);
-                    (entry, offset, len)
-                };
-                let places: Vec<_> = places.into_iter().map(copy).collect();
-                (data, places)
-            })
-            .await?;
-            let stripe = client.stripes().write(shape, data.into()).await?;
-            let located =
-                |(entry, stripe_offset, len)| (entry, Extent { offset: 0, len, stripe: stripe.id, stripe_offset });
-            Ok(UploadResult::PackMemory(places.into_iter().map(located).collect(), stripe))
-        }
+        UploadTask::PackMemory(packed) => Ok(UploadResult::PackMemory(write_parts(client.stripes(), packed).await?)),
         UploadTask::Part { file, item, ranges } => {
-            let read = blocking(move || (read_part(&item, &ranges), ranges)).await?;
-            let (data, ranges) = match read {
-                (Ok(data), ranges) => (data, ranges),
-                (Err(error), _) => return Ok(UploadResult::Part { file, stored: Err(error) }),
+            let read = blocking(move || read_part(&item, &ranges).map(|data| ContentPart { ranges, data })).await?;
+            let stored = match read {
+                Ok(part) => Ok(write_part(client.stripes(), profile, part).await?),
+                Err(error) => Err(error),
             };
-            let shape = StripeShape::for_content(profile, data.len() as u64);
-            let stripe = client.stripes().write(shape, data).await?;
-            let extents = extents_at(&ranges, stripe.id, 0);
-            Ok(UploadResult::Part { file, stored: Ok((stripe, extents)) })
+            Ok(UploadResult::Part { file, stored })
         }
         UploadTask::Again(item, error) => {
             let Some(source) = source else { unreachable!("only local files are read again") };
@@ -563,7 +526,7 @@ async fn work(
         UploadTask::Stream(entry, file) => {
             let (opened, entry) = blocking(move || (open_stream(&entry.path, file), entry)).await?;
             let content = match opened {
-                Ok(file) => store(&client, profile, tokio::fs::File::from_std(file)).await?.content(mtime_of(&entry)),
+                Ok(file) => store(&client, profile, tokio::fs::File::from_std(file)).await?,
                 Err(error) => Err(error),
             };
             Ok(UploadResult::Stream(entry, content))
@@ -578,8 +541,4 @@ fn open_stream(path: &Path, found: FileId) -> Result<std::fs::File> {
         return Ok(file);
     }
     Err(Error::new(ErrorKind::Conflict, "the file was replaced by another one during the copy"))
-}
-
-fn mtime_of(entry: &SourceEntry) -> SetTime {
-    entry.inode.mtime.map_or(SetTime::Now, SetTime::At)
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use torchfs_core::layout::{Extent, StripeShape};
+use torchfs_core::layout::StripeShape;
 use torchfs_core::stripe::PackedStripe;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
 
@@ -132,16 +132,6 @@ pub fn retry_file(item: FileItem, error: Error, source: &SourceTree) -> Result<F
         Ok(entry) => FileItem::new(Box::new(entry), attempt).map_err(|entry| give_up(entry, changed())),
         Err(error) => Err(give_up(item.entry, error)),
     }
-}
-
-/// The extents of file ranges that are stored contiguously in a stripe, starting at `at`.
-pub fn extents_at(ranges: &[Range<u64>], stripe: torchfs_core::StripeId, mut at: u32) -> Vec<Extent> {
-    let extent = |range: &Range<u64>| {
-        let extent = Extent { offset: range.start, len: (range.end - range.start) as u32, stripe, stripe_offset: at };
-        at += extent.len;
-        extent
-    };
-    ranges.iter().map(extent).collect()
 }
 
 /// Splits the data ranges of a large file into the content of successive stripes.

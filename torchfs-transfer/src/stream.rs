@@ -2,14 +2,14 @@
 //! length.
 
 use crate::content_reader::ContentReader;
-use crate::tasks::{joined, stripes_in_flight};
+use crate::tasks::stripes_in_flight;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::task::JoinSet;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind, SetTime};
+use torchfs_core::client::bulk::{StripeSender, WrittenContent, commit_at_path};
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{Attr, FileKind, NewInode, NewKind};
 use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, ExistingFile, IoContext, Result};
 
 /// Creates or replaces a file with the content of a stream of any length. The file becomes visible only when the stream
 /// has ended and all data is stored. A new file gets the permissions in `mode` that the client's umask leaves.
@@ -29,43 +29,14 @@ pub async fn put_stream(
     if resolved.attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Directory) {
         return Err(Error::new(ErrorKind::IsDirectory, format!("{}: a directory with this name exists", shown())));
     }
-    let name = resolved.name.ok_or_else(|| Error::new(ErrorKind::IsDirectory, "the root is a directory"))?;
     let (profile, _) = client.namespace().profile(resolved.parent).await?;
-    let content = store(client, profile, &mut reader).await.context(shown)?.content(SetTime::Now).context(shown)?;
+    let content = store(client, profile, &mut reader).await.context(shown)?.context(shown)?;
     let (uid, gid) = client.owner();
     let inode = NewInode { kind: NewKind::File, mode: mode & !client.umask() & 0o7777, uid, gid, mtime: None };
-    let inode = match &resolved.attr {
-        Some(there) => inode.with_permissions_of(there),
-        None => inode,
-    };
-    let if_exists = IfExists::Replace;
-    let op = MetaOp::Create { parent: resolved.parent, name, inode, if_exists, content: Some(content) };
-    client.namespace().apply_for_attr(op).await.context(shown)
+    commit_at_path(client.namespace(), target, inode, &content, ExistingFile::Replace).await.context(shown)
 }
 
-/// The content of a stream on storage nodes. Metadata does not know it yet.
-#[derive(Debug)]
-pub struct StoredStream {
-    size: u64,
-    extents: Vec<Extent>,
-    stripes: Vec<Stripe>,
-    /// The result of reading the stream.
-    ended: Result<()>,
-}
-
-impl StoredStream {
-    /// The change that makes it the whole content of a file.
-    ///
-    /// # Errors
-    /// The error of the stream, if reading it failed.
-    pub fn content(self, mtime: SetTime) -> Result<ContentChange> {
-        self.ended?;
-        let (extents, stripes, size_min) = (self.extents, self.stripes, self.size);
-        Ok(ContentChange { keep_bytes: Some(0), extents, holes: Vec::new(), stripes, size_min, mtime })
-    }
-}
-
-/// Stores the content of a stream, one stripe at a time.
+/// Stores the content of a stream, several stripes at a time.
 ///
 /// # Errors
 /// Errors of the cluster. Errors of the stream are inside the result.
@@ -73,34 +44,19 @@ pub async fn store(
     client: &Client,
     profile: Profile,
     mut reader: impl AsyncRead + Unpin + Send,
-) -> Result<StoredStream> {
-    let mut writes = JoinSet::new();
-    let mut stored = Vec::new();
-    let mut size = 0;
+) -> Result<Result<WrittenContent>> {
+    let mut sender = StripeSender::new(client, profile);
     let ended = loop {
-        let data = match read_full(&mut reader, content_bytes_per_stripe(profile) as usize, size).await {
-            Ok(data) if data.is_empty() => break Ok(()),
-            Ok(data) => data,
-            Err(error) => break Err(error),
-        };
-        while writes.len() >= stripes_in_flight(client, profile) {
-            stored.extend(next_stored(&mut writes).await?);
+        match read_full(&mut reader, content_bytes_per_stripe(profile) as usize, sender.sent_bytes()).await {
+            Ok(data) if !data.is_empty() => {
+                sender.wait(stripes_in_flight(client, profile) - 1).await?;
+                sender.send(vec![data], ());
+            }
+            ended => break ended,
         }
-        let (offset, len) = (size, data.len() as u64);
-        let stripes = client.stripes().clone();
-        writes.spawn(async move {
-            let stripe = stripes.write(StripeShape::for_content(profile, len), data).await?;
-            let extent = Extent { offset, len: len as u32, stripe: stripe.id, stripe_offset: 0 };
-            Ok((extent, stripe))
-        });
-        size += len;
     };
-    while let Some(one) = next_stored(&mut writes).await? {
-        stored.push(one);
-    }
-    stored.sort_unstable_by_key(|(extent, _)| extent.offset);
-    let (extents, stripes) = stored.into_iter().unzip();
-    Ok(StoredStream { size, extents, stripes, ended })
+    sender.wait(0).await?;
+    Ok(ended.map(|_| sender.written))
 }
 
 /// Reads until there are `bytes` bytes or the stream ends. It has had `earlier_bytes` so far.
@@ -115,12 +71,6 @@ async fn read_full(reader: &mut (impl AsyncRead + Unpin), bytes: usize, earlier_
         }
     }
     Ok(data.freeze())
-}
-
-type StoredExtent = (Extent, Stripe);
-
-async fn next_stored(writes: &mut JoinSet<Result<StoredExtent>>) -> Result<Option<StoredExtent>> {
-    writes.join_next().await.map(|done| joined(done)?).transpose()
 }
 
 /// Writes a file's content to a stream and returns its size. Data is fetched ahead of the write position.

@@ -428,6 +428,24 @@ async fn streams_are_copied_exactly() {
     assert_eq!(get_stream(&rig.client, "/", &mut Vec::new()).await.unwrap_err().kind(), ErrorKind::IsDirectory);
 }
 
+/// Regression: the file got back the permissions that it had when the stream began.
+#[tokio::test]
+async fn a_stream_keeps_permissions_that_are_set_while_it_runs() {
+    use tokio::io::AsyncWriteExt;
+    let client = TransferRig::new().await.client;
+    client.write_file("/f", "old").await.unwrap();
+    let (mut writer, reader) = tokio::io::duplex(1);
+    let write = async {
+        writer.write_all(b"new").await.unwrap();
+        let private = torchfs_core::meta::AttrChange { mode: Some(0o600), ..Default::default() };
+        client.set_attr("/f", private).await.unwrap();
+        writer.shutdown().await.unwrap();
+    };
+    let (attr, ()) = tokio::join!(put_stream(&client, reader, "/f", 0o666), write);
+    assert_eq!(attr.unwrap().mode, 0o600);
+    assert_eq!(client.read_file("/f").await.unwrap(), "new");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sparse_stream_has_its_zeros() {
     let local = tempfile::tempdir().unwrap();

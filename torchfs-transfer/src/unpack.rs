@@ -4,7 +4,6 @@
 //! archives (`extraction`). Names are resolved one by one from the target directory, so no link is ever followed.
 
 mod archive_file;
-mod commit;
 mod content;
 mod directories;
 mod extraction;

@@ -18,7 +18,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
-use torchfs_core::meta::{AttrChange, ContentChange, Name, NewInode, NewKind, OriginObject, Timestamp};
+use torchfs_core::client::bulk::WrittenContent;
+use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Timestamp};
 use torchfs_core::{ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
@@ -107,7 +108,7 @@ pub enum EntryContent {
     /// The bytes of a file that is small enough to be packed. The sender counts it in the totals of the progress.
     Memory(Bytes),
     /// Content that is on storage nodes already. The sender counts it in the totals and bytes of the progress.
-    Stored(Box<ContentChange>),
+    Stored(Box<WrittenContent>),
     /// An object that stays at its origin. The sender counts it in the totals of the progress.
     Lazy(Box<OriginObject>),
 }

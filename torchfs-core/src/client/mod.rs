@@ -46,6 +46,8 @@ pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
 pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
+#[doc(hidden)]
+pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, VersionDepth};
 pub use recovery::Recovered;
@@ -54,6 +56,8 @@ pub use vfs::Vfs;
 #[doc(hidden)]
 pub use write_back::QueueMarkGuard;
 pub use write_back::WriteBackStats;
+#[doc(hidden)]
+pub use writing::bulk;
 pub use writing::retention::StripeRetention;
 pub use writing::upload::{ExistingFile, Upload, UploadOptions};
 

@@ -21,6 +21,8 @@ pub use pattern::has_wildcards;
 pub(crate) use usage::origin_bytes;
 pub use usage::{TreeUsage, UsageCounter};
 pub use walk::WalkEntry;
+#[doc(hidden)]
+pub use walk::{TreePage, TreePages};
 pub use watch::ChangeSubscription;
 
 use crate::error::Result;

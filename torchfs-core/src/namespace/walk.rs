@@ -1,15 +1,19 @@
-//! [`TreePages`]: the one walk over a tree of directories, level by level.
+//! [`TreePages`]: the one walk over a tree of directories, level by level or depth first.
 
-use super::{DirectoryPages, Namespace};
+use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, Listing};
+use crate::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use crate::remote_path::RemotePath;
+use crate::settings::LIST_ENTRIES_MAX;
 use futures::future::join_all;
 use std::collections::VecDeque;
 
 /// Concurrent listings: enough to hide the round trip, few enough to leave capacity of the leader to others.
 const LISTINGS: usize = 8;
+
+/// Pages that a deep walk keeps for the directories that it has yet to return to.
+const PAGES_AHEAD_MAX: usize = 64;
 
 /// Directory entries per request, if the content of files is requested too.
 const ENTRIES_WITH_EXTENTS: u32 = 1024;
@@ -27,69 +31,182 @@ pub struct WalkEntry {
 }
 
 /// Some entries of a directory.
+#[doc(hidden)]
 #[derive(Debug)]
-pub(crate) struct TreePage {
+pub struct TreePage {
+    pub ino: InodeId,
     pub directory: RemotePath,
     /// The [`WalkEntry::depth`] of the entries.
     pub depth: usize,
     pub listing: Listing,
 }
 
-/// The pages of a directory and of all directories below it. Parents come first.
+/// The pages of a directory and of all directories below it. Parents come first. A directory that is removed meanwhile is
+/// left out.
+///
+/// No request is in flight between two calls, so the caller may take any time for a page. A directory is listed only
+/// after the caller has seen its entry.
+#[doc(hidden)]
 #[derive(Debug)]
-pub(crate) struct TreePages {
+pub struct TreePages {
     namespace: Namespace,
     max_depth: usize,
     has_extents: bool,
-    /// Directories with further pages, and the depth of their entries.
-    waiting: VecDeque<(RemotePath, usize, DirectoryPages)>,
-    fetched: VecDeque<TreePage>,
+    page_entries: u32,
+    listings_max: usize,
+    is_depth_first: bool,
+    /// In the order in which they are returned.
+    waiting: VecDeque<WaitingPage>,
+    /// The subdirectories that wait for the last page of their parent, in a walk that is depth first.
+    below: Vec<WaitingPage>,
+    /// The number of waiting pages with an answer.
+    answered: usize,
+}
+
+/// The next page of a directory.
+#[derive(Debug)]
+struct WaitingPage {
+    ino: InodeId,
+    directory: RemotePath,
+    depth: usize,
+    after: Option<Name>,
+    answer: Option<Result<Listing>>,
+}
+
+impl WaitingPage {
+    fn first(ino: InodeId, directory: RemotePath, depth: usize) -> Self {
+        WaitingPage { ino, directory, depth, after: None, answer: None }
+    }
 }
 
 impl TreePages {
-    /// Lists entries down to `max_depth`.
+    /// Lists entries down to `max_depth`, level by level.
     pub fn new(namespace: &Namespace, ino: InodeId, path: RemotePath, max_depth: usize) -> Self {
-        let waiting = (max_depth > 0).then(|| (path, 1, namespace.list(ino))).into_iter().collect();
-        TreePages { namespace: namespace.clone(), max_depth, has_extents: false, waiting, fetched: VecDeque::new() }
+        TreePages {
+            namespace: namespace.clone(),
+            max_depth,
+            has_extents: false,
+            page_entries: LIST_ENTRIES_MAX as u32,
+            listings_max: LISTINGS,
+            is_depth_first: false,
+            waiting: (max_depth > 0).then(|| WaitingPage::first(ino, path, 1)).into_iter().collect(),
+            below: Vec::new(),
+            answered: 0,
+        }
     }
 
     /// Lists all entries, with the extents and stripes of files.
     pub fn with_extents(namespace: &Namespace, ino: InodeId, path: RemotePath) -> Self {
-        let mut tree =
-            TreePages { has_extents: true, max_depth: usize::MAX, ..Self::new(namespace, ino, path.clone(), 0) };
-        tree.add(ino, path, 1);
+        let tree = Self::new(namespace, ino, path, usize::MAX);
+        TreePages { has_extents: true, page_entries: ENTRIES_WITH_EXTENTS, ..tree }
+    }
+
+    /// Begins with a page that has these entries of a directory, and lists everything below them.
+    pub(crate) fn of_entries(namespace: &Namespace, ino: InodeId, path: RemotePath, entries: Vec<DirEntry>) -> Self {
+        let mut tree = Self::new(namespace, ino, path, usize::MAX);
+        (tree.waiting[0].answer, tree.answered) = (Some(Ok(Listing { entries, stripes: Vec::new(), more: false })), 1);
         tree
     }
 
-    fn add(&mut self, ino: InodeId, path: RemotePath, depth: usize) {
-        let pages = self.namespace.list(ino);
-        let pages = if self.has_extents { pages.with_extents().with_page_entries(ENTRIES_WITH_EXTENTS) } else { pages };
-        self.waiting.push_back((path, depth, pages));
+    /// Returns all pages of a directory, and then the tree of each subdirectory, in the order of their names.
+    #[must_use]
+    pub fn depth_first(self) -> Self {
+        TreePages { is_depth_first: true, ..self }
     }
 
-    /// No request is in flight between two calls, so the caller may take any time for a page.
+    /// Sends one request at a time, for a page of the greatest length. For work in the background.
+    #[must_use]
+    pub fn one_at_a_time(self) -> Self {
+        TreePages { listings_max: 1, page_entries: LIST_ENTRIES_MAX as u32, ..self }
+    }
+
+    /// Returns the next page, or `None` after the last.
+    ///
+    /// # Errors
+    /// Errors of metadata, with the path of the directory.
     pub async fn next_page(&mut self) -> Result<Option<TreePage>> {
-        while self.fetched.is_empty() && !self.waiting.is_empty() {
-            let mut listed: Vec<_> = self.waiting.drain(..LISTINGS.min(self.waiting.len())).collect();
-            let answers = join_all(listed.iter_mut().map(|(_, _, pages)| pages.next_page())).await;
-            let mut unfinished = Vec::new();
-            for ((directory, depth, pages), answer) in listed.into_iter().zip(answers) {
-                let listing = match answer {
-                    // The directory was removed since its parent was listed.
-                    Err(error) if error.kind() == ErrorKind::NotFound && depth > 1 => None,
-                    answer => answer.map_err(|error: Error| error.context(&directory))?,
-                };
-                let Some(listing) = listing else { continue };
-                for entry in &listing.entries {
-                    if entry.attr.kind == FileKind::Directory && depth < self.max_depth {
-                        self.add(entry.attr.ino, directory.join(entry.name.as_bytes()), depth + 1);
-                    }
-                }
-                unfinished.extend(pages.has_more().then(|| (directory.clone(), depth, pages)));
-                self.fetched.push_back(TreePage { directory, depth, listing });
+        self.next_page_entering(&|_, _| true).await.transpose().map_err(|(path, error)| error.context(path))
+    }
+
+    /// Returns the next page, or a directory that cannot be listed. The walk goes on after that. Of the subdirectories on
+    /// this page, it enters only those that `enters` accepts.
+    pub async fn next_page_entering(
+        &mut self,
+        enters: &(dyn Fn(&RemotePath, &Attr) -> bool + Sync),
+    ) -> Option<Result<TreePage, (RemotePath, Error)>> {
+        loop {
+            if self.waiting.front().is_none_or(|next| next.after.is_none()) {
+                self.below.drain(..).rev().for_each(|below| self.waiting.push_front(below));
             }
-            unfinished.into_iter().rev().for_each(|directory| self.waiting.push_front(directory));
+            if self.waiting.front()?.answer.is_none() {
+                self.fetch().await;
+            }
+            let WaitingPage { ino, directory, depth, answer, .. } = self.waiting.pop_front()?;
+            self.answered -= 1;
+            let listing = match answer? {
+                Ok(listing) => listing,
+                Err(error) if error.kind() == ErrorKind::NotFound && depth > 1 => continue,
+                Err(error) => return Some(Err((directory, error))),
+            };
+            for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
+                let below = WaitingPage::first(entry.attr.ino, directory.join(entry.name.as_bytes()), depth + 1);
+                if depth < self.max_depth && enters(&below.directory, &entry.attr) {
+                    if self.is_depth_first { self.below.push(below) } else { self.waiting.push_back(below) }
+                }
+            }
+            if let Some(last) = listing.entries.last().filter(|_| listing.more) {
+                let next =
+                    WaitingPage { after: Some(last.name.clone()), ..WaitingPage::first(ino, directory.clone(), depth) };
+                // Level by level, large directories take turns, so that they are listed at the same time.
+                let is_ahead = |page: &&WaitingPage| page.answer.is_some() || page.after.is_some();
+                let turn = if self.is_depth_first { 0 } else { self.waiting.iter().take_while(is_ahead).count() };
+                self.waiting.insert(turn, next);
+            }
+            return Some(Ok(TreePage { ino, directory, depth, listing }));
         }
-        Ok(self.fetched.pop_front())
+    }
+
+    /// Gets the answers for the first waiting pages.
+    async fn fetch(&mut self) {
+        let count = if self.answered < PAGES_AHEAD_MAX { self.listings_max } else { 1 };
+        let mut fetches = Vec::new();
+        for page in self.waiting.iter_mut().take(count).filter(|page| page.answer.is_none()) {
+            let pages = self.namespace.list(page.ino).after(page.after.clone()).with_page_entries(self.page_entries);
+            let mut pages = if self.has_extents { pages.with_extents() } else { pages };
+            fetches.push(async move { (page, pages.next_page().await) });
+        }
+        // Nothing changes before all have arrived, so the call may be cancelled.
+        for (page, answer) in join_all(fetches).await {
+            (page.answer, self.answered) = (answer.transpose(), self.answered + 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Client;
+
+    /// The entries of each page, with two entries a page. `/b/hidden` is not entered.
+    async fn pages(order: fn(TreePages) -> TreePages) -> String {
+        let client = Client::in_memory().await.expect("builds");
+        for path in ["/a/1/x", "/a/2", "/a/3/y", "/b/4", "/b/5", "/b/hidden/z", "/c/6"] {
+            client.mkdir_all(path).await.expect("creates");
+        }
+        let tree = TreePages::new(client.namespace(), InodeId::ROOT, RemotePath::new(b"/"), usize::MAX);
+        let (mut tree, mut pages) = (TreePages { page_entries: 2, ..order(tree) }, Vec::new());
+        while let Some(page) = tree.next_page_entering(&|path, _| path.bytes() != b"/b/hidden").await {
+            let names: String =
+                page.expect("lists").listing.entries.iter().map(|entry| entry.name.to_string()).collect();
+            pages.extend(Some(names).filter(|names| !names.is_empty()));
+        }
+        pages.join(" ")
+    }
+
+    #[tokio::test]
+    async fn both_orders_return_each_page_once_and_leave_out_what_is_not_entered() {
+        assert_eq!(pages(TreePages::depth_first).await, "ab c 12 3 x y 45 hidden 6");
+        assert_eq!(pages(|tree| tree.depth_first().one_at_a_time()).await, "ab c 12 3 x y 45 hidden 6");
+        assert_eq!(pages(|tree| tree).await, "ab c 12 45 3 hidden 6 x y");
     }
 }

@@ -468,7 +468,7 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
     /// Removes entries with everything below them.
     async fn remove(&mut self, extra: Vec<ExtraEntry>) -> Result<()> {
         let SyncOptions { exclusions, is_dry_run, .. } = self.options;
-        let mut removal = ClusterRemoval::new(self.step.client.namespace(), exclusions, *is_dry_run);
+        let mut removal = ClusterRemoval::new(&self.step.client, exclusions, *is_dry_run);
         for entries in extra.chunk_by(|one, other| one.parent == other.parent) {
             let (parent, directory) = (entries[0].parent, entries[0].path.parent().unwrap_or(Path::new("")));
             if !is_dry_run {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::io::StreamReader;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{DirEntry, OriginObjectId, SetTime};
+use torchfs_core::meta::{DirEntry, OriginObjectId};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
@@ -92,7 +92,7 @@ impl ObjectFetcher {
             self.progress.bytes.fetch_sub(bytes, Relaxed);
             return Ok(Err(error));
         }
-        Ok(stored.content(SetTime::Now).map(|content| EntryContent::Stored(Box::new(content))))
+        Ok(stored.map(|content| EntryContent::Stored(Box::new(content))))
     }
 }
 

@@ -316,8 +316,7 @@ impl<'a> ClusterTarget<'a> {
             self.report.planned.extend(paths.map(|path| (PlannedAction::Delete, path)));
         }
         directory.is_changed = true;
-        let mut removal =
-            ClusterRemoval::new(self.client.namespace(), &self.options.exclusions, self.options.is_dry_run);
+        let mut removal = ClusterRemoval::new(self.client, &self.options.exclusions, self.options.is_dry_run);
         removal.remove(ino, &directory.path, extra).await?;
         self.report.deleted += removal.removed;
         self.report.not_deleted.append(&mut removal.failed);
@@ -334,7 +333,7 @@ impl<'a> ClusterTarget<'a> {
                 removed => Ok(removed),
             };
         }
-        let mut removal = ClusterRemoval::new(self.client.namespace(), &self.options.exclusions, false);
+        let mut removal = ClusterRemoval::new(self.client, &self.options.exclusions, false);
         let above = path.parent().unwrap_or(Path::new(""));
         removal.remove(parent, above, vec![there.clone()]).await?;
         self.report.deleted += removal.removed;

@@ -1,16 +1,15 @@
 //! [`ContentWriter`]: stores the content of members. Bytes that the existing file has already are not written again.
 
-use super::member::{ContentPart, MemberContent};
-use crate::source::extents_at;
+use super::member::MemberContent;
 use crate::tasks::stripes_in_flight;
-use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
+use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_part, write_parts};
 use torchfs_core::content::FileContent;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::layout::{Extent, Profile, StripeShape};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker};
-use torchfs_core::{Client, Result};
+use torchfs_core::{Client, Error, Result};
 
 /// Files that are compared with their member at a time.
 const COMPARISONS_AT_ONCE: usize = 64;
@@ -18,9 +17,7 @@ const COMPARISONS_AT_ONCE: usize = 64;
 /// Where the content of a member is.
 #[derive(Clone, Debug, Default)]
 pub struct MemberExtents {
-    pub extents: Vec<Extent>,
-    /// The stripes that were written for it.
-    pub stripes: Vec<Stripe>,
+    pub content: WrittenContent,
     pub written_bytes: u64,
     /// Whether the archive has failed before the end of the member.
     pub is_partial: bool,
@@ -28,13 +25,13 @@ pub struct MemberExtents {
 
 impl MemberExtents {
     fn shared(extents: Vec<Extent>) -> Self {
-        MemberExtents { extents, ..MemberExtents::default() }
+        MemberExtents { content: WrittenContent { extents, stripes: Vec::new() }, ..MemberExtents::default() }
     }
 
     /// Whether a file consists of the same bytes of the same stripes.
     pub fn are_those_of(&self, file: &FileContent) -> bool {
         let extents = file.range(0..file.attr().size).ok().and_then(|all| all.shared_extents(0));
-        self.written_bytes == 0 && extents.is_some_and(|extents| merged(&extents) == merged(&self.extents))
+        self.written_bytes == 0 && extents.is_some_and(|extents| merged(&extents) == merged(&self.content.extents))
     }
 }
 
@@ -57,7 +54,7 @@ impl ContentWriter<'_> {
         let mut comparisons = Vec::new();
         for (index, (content, existing)) in contents.into_iter().enumerate() {
             match content {
-                MemberContent::Stored(extents) => stored[index].extents = extents,
+                MemberContent::Stored(extents) => stored[index] = MemberExtents::shared(extents),
                 MemberContent::InMemory(part) => {
                     comparisons.push(async move { (index, self.equal_extents(&part, existing).await, part) });
                 }
@@ -68,16 +65,22 @@ impl ContentWriter<'_> {
         }
         let (mut packer, mut stripes) = (StripePacker::new(self.profile), Vec::new());
         for (index, equal, part) in stream::iter(comparisons).buffered(COMPARISONS_AT_ONCE).collect::<Vec<_>>().await {
+            stored[index].written_bytes = part.data.len() as u64;
             match (equal, part.data.len() as u64) {
-                (Some(extents), _) => stored[index].extents = extents,
+                (Some(extents), _) => stored[index] = MemberExtents::shared(extents),
+                (None, _) if self.is_dry_run => {}
                 (None, len @ ..=PACK_BYTES_MAX) => stripes.extend(packer.push((index, part), len as u32)),
-                (None, _) => stripes.push(self.alone(index, part)),
+                (None, len) => {
+                    let places = vec![PackedFile { file: (index, part), offset: 0, len: len as u32 }];
+                    stripes.push(PackedStripe { shape: StripeShape::for_content(self.profile, len), places });
+                }
             }
         }
-        let writes: Vec<_> = stripes.into_iter().chain(packer.finish()).map(|packed| self.write(packed)).collect();
+        let write = |packed| write_parts(self.client.stripes(), packed);
+        let writes: Vec<_> = stripes.into_iter().chain(packer.finish()).map(write).collect();
         let mut written = stream::iter(writes).buffer_unordered(stripes_in_flight(self.client, self.profile));
         while let Some(files) = written.try_next().await? {
-            files.into_iter().for_each(|(index, extents)| stored[index] = extents);
+            files.into_iter().for_each(|(index, content)| stored[index].content = content);
         }
         Ok(stored)
     }
@@ -89,20 +92,22 @@ impl ContentWriter<'_> {
         existing: Option<&FileContent>,
     ) -> Result<MemberExtents> {
         let store = |part: ContentPart| {
-            missing_bytes -= part.data.len() as u64;
+            let written_bytes = part.data.len() as u64;
+            missing_bytes -= written_bytes;
             async move {
-                match self.equal_extents(&part, existing).await {
-                    Some(extents) => Ok(MemberExtents::shared(extents)),
-                    None => self.write(self.alone(0, part)).await.map(|mut files| files.remove(0).1),
-                }
+                let content = match self.equal_extents(&part, existing).await {
+                    Some(extents) => return Ok::<_, Error>(MemberExtents::shared(extents)),
+                    None if self.is_dry_run => WrittenContent::default(),
+                    None => write_part(self.client.stripes(), self.profile, part).await?,
+                };
+                Ok(MemberExtents { content, written_bytes, is_partial: false })
             }
         };
         let parts = stream::poll_fn(|context| parts.poll_recv(context)).map(store);
         let stored: Vec<_> = parts.buffered(stripes_in_flight(self.client, self.profile)).try_collect().await?;
         let mut all = MemberExtents { is_partial: missing_bytes > 0, ..MemberExtents::default() };
         for part in stored {
-            all.extents.extend(part.extents);
-            all.stripes.extend(part.stripes);
+            all.content.extend(part.content);
             all.written_bytes += part.written_bytes;
         }
         Ok(all)
@@ -122,36 +127,6 @@ impl ContentWriter<'_> {
         }
         Some(extents)
     }
-
-    /// The stripe of a part that has one for itself.
-    fn alone(self, index: usize, part: ContentPart) -> PackedStripe<(usize, ContentPart)> {
-        let shape = StripeShape::for_content(self.profile, part.data.len() as u64);
-        PackedStripe { shape, places: vec![PackedFile { file: (index, part), offset: 0, len: shape.data_bytes }] }
-    }
-
-    async fn write(self, packed: PackedStripe<(usize, ContentPart)>) -> Result<Vec<(usize, MemberExtents)>> {
-        let stripe = match self.is_dry_run {
-            true => None,
-            false => Some(self.client.stripes().write(packed.shape, bytes_of(&packed)).await?),
-        };
-        let locate = |PackedFile { file: (index, part), offset, len }: PackedFile<(usize, ContentPart)>| {
-            let extents = stripe.iter().flat_map(|stripe| extents_at(&part.ranges, stripe.id, offset)).collect();
-            let stripes = stripe.iter().cloned().collect();
-            (index, MemberExtents { extents, stripes, written_bytes: len.into(), is_partial: false })
-        };
-        Ok(packed.places.into_iter().map(locate).collect())
-    }
-}
-
-fn bytes_of(packed: &PackedStripe<(usize, ContentPart)>) -> Bytes {
-    if let [only] = &packed.places[..] {
-        return only.file.1.data.clone();
-    }
-    let mut data = vec![0; packed.shape.data_bytes as usize];
-    for place in &packed.places {
-        data[place.offset as usize..][..place.len as usize].copy_from_slice(&place.file.1.data);
-    }
-    data.into()
 }
 
 /// Joins extents that follow each other in the file and in their stripe.

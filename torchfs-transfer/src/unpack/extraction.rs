@@ -1,7 +1,6 @@
 //! [`Extraction`]: creates the members of all archives in their order, and counts what happens to each of them.
 
 use super::archive_file::changed;
-use super::commit::{self, EntryCreation, EntryInode, NameOccupant};
 use super::content::{ContentWriter, MemberExtents};
 use super::directories::{DirectoryTable, REQUESTS_AT_ONCE, if_exists};
 use super::group::{MemberGroup, Omission};
@@ -17,9 +16,10 @@ use std::hash::BuildHasher;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::client::bulk::{EntryCreation, ExistingPermissions, NameOccupant, create_entries, replace_entries};
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, ContentChange, FileKind, Name, NewKind, SetTime};
+use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewKind};
 use torchfs_core::text::printable;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 
@@ -153,7 +153,7 @@ impl<'a> Extraction<'a> {
                 self.count_created(&member, written_bytes, occupant(&place));
             }
         }
-        let results = commit::create_all(self.client.namespace(), entries).await?;
+        let results = create_all(self.client, entries).await?;
         let mut ended = Ok(());
         for ((member, written_bytes), result) in created.into_iter().zip(results) {
             match result {
@@ -290,15 +290,32 @@ impl<'a> Extraction<'a> {
     }
 }
 
+/// Creates different names. Returns for each what it has replaced. An existing file is never written to: it may have
+/// further names outside of the target.
+async fn create_all(client: &Client, entries: Vec<EntryCreation>) -> Result<Vec<Result<NameOccupant>>> {
+    let created = create_entries(client.namespace(), &entries).await?;
+    let (mut results, mut taken, mut ops) = (Vec::new(), Vec::new(), Vec::new());
+    for (EntryCreation { op, occupant }, result) in entries.into_iter().zip(created) {
+        // Another client has taken the name meanwhile.
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Exists) {
+            taken.push(results.len());
+            ops.push(op);
+        }
+        results.push(result.map(|_| occupant));
+    }
+    let replaced = replace_entries(client.namespace(), ops, ExistingPermissions::Ignore).await?;
+    taken.into_iter().zip(replaced).for_each(|(at, result)| results[at] = result.map(|_| NameOccupant::FileOrLink));
+    Ok(results)
+}
+
 fn creation(member: &Member, parent: InodeId, place: &MemberPlace, stored: MemberExtents) -> Result<EntryCreation> {
-    let (MemberExtents { extents, stripes, .. }, size_min) = (stored, member.size);
-    let mtime = member.inode.mtime.map_or(SetTime::Now, SetTime::At);
-    let content = ContentChange { keep_bytes: Some(0), extents, holes: Vec::new(), stripes, size_min, mtime };
-    let inode = match place.linked {
-        Some(ino) => EntryInode::Linked(ino),
-        None => EntryInode::New(member.inode.clone(), member.is_file().then_some(content)),
+    let (name, inode) = (Name::new(split(&member.path).1)?, member.inode.clone());
+    let content = member.is_file().then(|| stored.content.into_file(member.size, inode.mtime));
+    let op = match place.linked {
+        Some(ino) => MetaOp::Link { ino, parent, name },
+        None => MetaOp::Create { parent, name, inode, if_exists: IfExists::Fail, content },
     };
-    Ok(EntryCreation { parent, name: Name::new(split(&member.path).1)?, inode, occupant: occupant(place) })
+    Ok(EntryCreation { op, occupant: occupant(place) })
 }
 
 fn occupant(place: &MemberPlace) -> NameOccupant {

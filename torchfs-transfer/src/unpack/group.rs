@@ -1,7 +1,7 @@
 //! [`GroupSender`]: checks the members that a format finds, reads their content, and sends them in groups of bounded size.
 
 use super::archive_file::ArchiveFile;
-use super::member::{ContentPart, Member, MemberContent, MemberHeader, MemberKind, checked_path, split, with_parents};
+use super::member::{Member, MemberContent, MemberHeader, MemberKind, checked_path, split, with_parents};
 use super::options::UnpackOptions;
 use crate::source::StripeSplitter;
 use std::ffi::OsStr;
@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
+use torchfs_core::client::bulk::ContentPart;
 use torchfs_core::layout::{Extent, Profile};
 use torchfs_core::meta::{NewInode, NewKind};
 use torchfs_core::settings::{FILE_BYTES_MAX, PATH_BYTES_MAX};

@@ -1,9 +1,8 @@
 //! A member of an archive: [`MemberHeader`] is what the archive says, and [`Member`] what is created. A member's path
 //! consists of valid names, so it cannot lead out of a directory.
 
-use bytes::Bytes;
-use std::ops::Range;
 use tokio::sync::mpsc;
+use torchfs_core::client::bulk::ContentPart;
 use torchfs_core::layout::Extent;
 use torchfs_core::meta::{Name, NewInode, NewKind, Timestamp};
 use torchfs_core::settings::PATH_BYTES_MAX;
@@ -55,13 +54,6 @@ pub enum MemberContent {
     InMemory(ContentPart),
     /// They follow in parts, each for one stripe. Fewer than `data_bytes` arrive if the archive fails.
     Following { parts: mpsc::Receiver<ContentPart>, data_bytes: u64 },
-}
-
-/// Ranges of a file, and their bytes one after the other.
-#[derive(Debug)]
-pub struct ContentPart {
-    pub ranges: Vec<Range<u64>>,
-    pub data: Bytes,
 }
 
 impl Member {

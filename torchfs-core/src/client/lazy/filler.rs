@@ -1,11 +1,12 @@
 //! [`Filler`]: stores what a client has fetched from origins. Files keep their versions, so caches stay valid.
 
 use crate::client::orders::catalog::Catalogs;
+use crate::client::writing::bulk::WrittenContent;
 use crate::client::writing::small_writes::{SmallWrites, write_group};
 use crate::content::{FetchedParts, FillMessage, UnstoredPart};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
-use crate::layout::{Extent, Stripe};
+use crate::layout::Stripe;
 use crate::meta::{ContentChange, MetaOp};
 use crate::namespace::Namespace;
 use crate::stripe::StripeIo;
@@ -116,24 +117,14 @@ impl PartWriter {
 
     async fn write_alone(&self, part: &UnstoredPart) -> Result<ContentChange> {
         let stripes = self.stripes.write_all(part.part.file.profile, part.bytes.clone()).await?;
-        let mut offset = part.part.range.start;
-        let extent = |stripe: &Stripe| {
-            let extent = Extent { offset, len: stripe.shape.data_bytes, stripe: stripe.id, stripe_offset: 0 };
-            offset = extent.end();
-            extent
-        };
-        Ok(ContentChange { extents: stripes.iter().map(extent).collect(), stripes, ..ContentChange::nothing() })
+        Ok(WrittenContent::in_stripes(stripes, part.part.range.start).into_change(0))
     }
 
     async fn write_packed(&self, parts: &[UnstoredPart]) -> Vec<Result<ContentChange>> {
         let contents = parts.iter().map(|part| (part.part.file.profile, part.bytes.clone())).collect();
         let mut changes = Vec::with_capacity(parts.len());
         for (part, written) in parts.iter().zip(write_group(&self.stripes, contents).await) {
-            changes.push(written.map(|place| {
-                let (offset, len) = (part.part.range.start, part.bytes.len() as u32);
-                let extents = vec![Extent { offset, len, stripe: place.stripe.id, stripe_offset: place.offset }];
-                ContentChange { extents, stripes: vec![place.stripe], ..ContentChange::nothing() }
-            }));
+            changes.push(written.map(|place| place.written(part.bytes.len()).into_change(part.part.range.start)));
         }
         changes
     }

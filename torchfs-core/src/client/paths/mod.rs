@@ -2,6 +2,7 @@
 //!
 //! Paths are byte strings from the root, with or without a leading `/`. Symbolic links on the way are followed.
 
+pub(super) mod removal;
 pub(super) mod tree;
 pub(super) mod versions;
 mod whole_files;
@@ -11,26 +12,19 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{
-    Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, OpReply, RenameMode,
-    Resolved,
+    Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, RenameMode, Resolved,
 };
-use crate::namespace::shown;
-use crate::settings::{BATCH_OPS_MAX, DIRECTORY_DEPTH_MAX};
+use crate::namespace::{TreePages, shown};
+use crate::remote_path::RemotePath;
+use crate::settings::DIRECTORY_DEPTH_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
+use removal::{Disposal, TreeRemoval};
+use std::path::Path;
 
-/// Passes over a directory that remove nothing before [`Client::remove_all`] fails. Other clients may change entries
-/// between listing and removal.
-const FRUITLESS_PASSES_MAX: u32 = 8;
-
-/// What happens to removed files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Disposal {
-    /// They stay for the retention of their directory.
-    Keep,
-    /// They are deleted at once.
-    Drop,
-}
+/// Further passes over a tree before [`Client::remove_all`] fails. Other clients may change entries between listing and
+/// removal.
+const REPEATED_PASSES_MAX: u32 = 8;
 
 impl Client {
     /// Attributes of the inode at a path. Symbolic links are followed.
@@ -184,7 +178,7 @@ impl Client {
     }
 
     async fn dispose(&self, files: Vec<InodeId>, disposal: Disposal) -> Result<()> {
-        if disposal == Disposal::Keep || files.is_empty() {
+        if disposal != Disposal::Drop || files.is_empty() {
             return Ok(());
         }
         match self.namespace().apply_for_done(MetaOp::DropVersions(files)).await {
@@ -201,76 +195,26 @@ impl Client {
             let removed = self.vfs().unlink(parent, name).await?;
             return self.dispose(vec![removed.ino], disposal).await.map(|()| 1);
         }
-        let mut removed = 0;
-        let mut fruitless_passes = 0;
+        let (mut removed, mut passes) = (0, 0);
         loop {
-            removed += self.remove_contents(attr.ino, disposal).await?;
+            let mut failure = None;
+            let on_failure = &mut |path: &Path, error: Error| {
+                if error.kind() != ErrorKind::NotEmpty {
+                    failure.get_or_insert_with(|| error.context(shown(path.as_os_str().as_encoded_bytes())));
+                }
+                Ok(())
+            };
+            let tree = TreePages::new(self.namespace(), attr.ino, RemotePath::new(b"/"), usize::MAX);
+            let mut removal = TreeRemoval { client: self, disposal, is_kept: &|_, _| false, on_failure };
+            removed += removal.remove_pages(tree).await?;
+            passes += 1;
             match self.namespace().rmdir(parent, name.clone()).await {
                 Ok(()) => return Ok(removed + 1),
-                Err(error) if error.kind() == ErrorKind::NotEmpty && fruitless_passes < FRUITLESS_PASSES_MAX => {
-                    fruitless_passes += 1
-                }
-                Err(error) => return Err(error),
+                Err(error) if error.kind() != ErrorKind::NotEmpty => return Err(error),
+                Err(error) if passes > REPEATED_PASSES_MAX => return Err(failure.unwrap_or(error)),
+                Err(_) => {}
             }
         }
-    }
-
-    /// Removes everything below a directory, depth first. It uses an explicit stack, because trees may be deep.
-    async fn remove_contents(&self, root: InodeId, disposal: Disposal) -> Result<u64> {
-        let mut removed = 0;
-        let mut fruitless_passes = 0;
-        let mut stack = vec![root];
-        while let Some(&directory) = stack.last() {
-            let pass = match self.remove_page(directory, disposal).await {
-                Err(error) if error.kind() == ErrorKind::NotFound && directory != root => RemovalPass::default(),
-                pass => pass?,
-            };
-            removed += pass.removed;
-            if !pass.has_more {
-                stack.pop();
-                continue;
-            }
-            fruitless_passes = if pass.removed > 0 || !pass.directories.is_empty() { 0 } else { fruitless_passes + 1 };
-            if fruitless_passes > FRUITLESS_PASSES_MAX {
-                let failed = || Error::new(ErrorKind::Conflict, "entries keep changing while they are removed");
-                return Err(pass.error.unwrap_or_else(failed));
-            }
-            stack.extend(pass.directories);
-        }
-        Ok(removed)
-    }
-
-    async fn remove_page(&self, directory: InodeId, disposal: Disposal) -> Result<RemovalPass> {
-        let page = self.namespace().list(directory).with_page_entries(BATCH_OPS_MAX as u32).next_page().await?;
-        let Some(page) = page.filter(|page| !page.entries.is_empty()) else { return Ok(RemovalPass::default()) };
-        let op = |entry: &DirEntry| match entry.attr.kind {
-            FileKind::Directory => MetaOp::Rmdir { parent: directory, name: entry.name.clone() },
-            _ => MetaOp::Unlink { parent: directory, name: entry.name.clone() },
-        };
-        let replies = self.namespace().batch(page.entries.iter().map(op).collect()).await?;
-        let removed = replies.iter().flatten().filter_map(OpReply::attr);
-        let files: Vec<InodeId> =
-            removed.filter(|attr| attr.kind != FileKind::Directory).map(|attr| attr.ino).collect();
-        for &ino in &files {
-            self.vfs().name_removed(ino).await;
-        }
-        self.dispose(files, disposal).await?;
-        let mut pass = RemovalPass { has_more: page.more, ..RemovalPass::default() };
-        for (entry, reply) in page.entries.iter().zip(replies) {
-            match reply {
-                Ok(_) => pass.removed += 1,
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => {
-                    pass.has_more = true;
-                    if error.kind() == ErrorKind::NotEmpty {
-                        pass.directories.push(entry.attr.ino);
-                    } else {
-                        pass.error.get_or_insert(error.context(&entry.name));
-                    }
-                }
-            }
-        }
-        Ok(pass)
     }
 
     /// Creates a symbolic link.
@@ -389,17 +333,6 @@ impl Client {
         };
         NewInode { kind, mode, uid, gid, mtime: None }
     }
-}
-
-/// The result of one pass over a page of a directory.
-#[derive(Debug, Default)]
-struct RemovalPass {
-    removed: u64,
-    /// Subdirectories that must be emptied first.
-    directories: Vec<InodeId>,
-    /// Whether the directory may contain more entries.
-    has_more: bool,
-    error: Option<Error>,
 }
 
 pub(super) fn no_such_file() -> Error {

@@ -36,7 +36,7 @@ impl Client {
     /// As [`Client::walk`], but only entries up to this [depth](WalkEntry::depth).
     pub fn walk_to_depth(&self, path: impl AsRef<[u8]>, max_depth: usize) -> BoxStream<'static, Result<WalkEntry>> {
         let (client, root) = (self.clone(), RemotePath::new(path.as_ref()));
-        let entries = |TreePage { directory, depth, listing }| {
+        let entries = |TreePage { directory, depth, listing, .. }| {
             stream::iter(listing.entries).map(move |entry| {
                 Ok(WalkEntry { path: directory.join(entry.name.as_bytes()), depth, attr: entry.attr })
             })

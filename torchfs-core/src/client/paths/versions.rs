@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VERSIONS_DROPPED_MAX, VersionEnd};
-use crate::namespace::shown;
+use crate::namespace::{TreePages, shown};
 use crate::settings::BATCH_OPS_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -254,28 +254,35 @@ impl Client {
 
     /// Restores what was deleted since a time in a directory and in all directories below it.
     async fn restore_below(&self, root: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
-        let mut directories = vec![root];
-        while let Some(directory) = directories.pop() {
-            let mut pages = self.version_pages(directory);
-            while let Some(page) = pages.try_next().await? {
-                let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
-                let (wanted, others): (Vec<_>, Vec<_>) = latest.partition(|version| version.ended >= since);
-                files.left += others.iter().filter(|version| version.end == VersionEnd::Deleted).count() as u64;
-                let ops: Vec<MetaOp> = wanted.into_iter().filter_map(|one| restoration(directory, one)).collect();
-                for ops in ops.chunks(BATCH_OPS_MAX) {
-                    for reply in self.namespace().batch(ops.to_vec()).await? {
-                        match reply {
-                            Ok(_) => files.restored += 1,
-                            // Another client has restored it, or created the name.
-                            Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {}
-                            Err(error) => return Err(error),
-                        }
-                    }
+        self.restore_in(root, since, files).await?;
+        let mut tree = TreePages::new(self.namespace(), root, RemotePath::new(b"/"), usize::MAX);
+        while let Some(page) = tree.next_page_entering(&|_, _| true).await {
+            // The walk lists these later, and so also enters the directories that come back in them.
+            for entry in page.map_err(|(_, error)| error)?.listing.entries {
+                if entry.attr.kind == FileKind::Directory {
+                    self.restore_in(entry.attr.ino, since, files).await?;
                 }
             }
-            let mut entries = self.namespace().list(directory).entries();
-            while let Some(entry) = entries.try_next().await? {
-                directories.extend((entry.attr.kind == FileKind::Directory).then_some(entry.attr.ino));
+        }
+        Ok(())
+    }
+
+    async fn restore_in(&self, directory: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
+        let mut pages = self.version_pages(directory);
+        while let Some(page) = pages.try_next().await? {
+            let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
+            let (wanted, others): (Vec<_>, Vec<_>) = latest.partition(|version| version.ended >= since);
+            files.left += others.iter().filter(|version| version.end == VersionEnd::Deleted).count() as u64;
+            let ops: Vec<MetaOp> = wanted.into_iter().filter_map(|one| restoration(directory, one)).collect();
+            for ops in ops.chunks(BATCH_OPS_MAX) {
+                for reply in self.namespace().batch(ops.to_vec()).await? {
+                    match reply {
+                        Ok(_) => files.restored += 1,
+                        // Another client has restored it, or created the name.
+                        Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
             }
         }
         Ok(())

@@ -1,9 +1,9 @@
 //! Operations on files by path: open them, and read or replace their whole content.
 
+use crate::client::writing::bulk::{WrittenContent, is_directory};
 use crate::client::{Client, File, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::layout::{Extent, Stripe};
-use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind};
+use crate::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 use crate::namespace::shown;
 use bytes::Bytes;
 
@@ -60,11 +60,10 @@ impl Client {
 
     async fn replace_file(&self, path: &[u8], data: Bytes) -> Result<Attr> {
         let resolved = self.namespace().resolve(path).await?;
-        let directory = || Error::new(ErrorKind::IsDirectory, "this is a directory");
-        let name = resolved.name.ok_or_else(directory)?;
+        let name = resolved.name.ok_or_else(is_directory)?;
         let mut inode = self.new_inode(NewKind::File);
         match &resolved.attr {
-            Some(attr) if attr.kind == FileKind::Directory => return Err(directory()),
+            Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
             Some(attr) => inode = inode.with_permissions_of(attr),
             None => {}
         }
@@ -76,7 +75,7 @@ impl Client {
         }
         let (profile, _) = self.namespace().profile(resolved.parent).await?;
         let stripes = if data.is_empty() { Vec::new() } else { self.stripes().write_all(profile, data).await? };
-        let content = ContentChange { extents: in_order(&stripes), stripes, ..ContentChange::nothing() };
+        let content = WrittenContent::in_stripes(stripes, 0).into_change(0);
         let op = MetaOp::Create {
             parent: resolved.parent,
             name,
@@ -86,16 +85,4 @@ impl Client {
         };
         self.namespace().apply_for_attr(op).await
     }
-}
-
-/// The extents of a file that consists of these stripes in order.
-fn in_order(stripes: &[Stripe]) -> Vec<Extent> {
-    let mut offset = 0;
-    let mut extents = Vec::with_capacity(stripes.len());
-    for stripe in stripes {
-        let len = stripe.shape.data_bytes;
-        extents.push(Extent { offset, len, stripe: stripe.id, stripe_offset: 0 });
-        offset += u64::from(len);
-    }
-    extents
 }

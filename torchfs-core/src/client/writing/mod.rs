@@ -2,8 +2,9 @@
 //!
 //! Bytes wait in `staging`, and an `overlay` says where in a file they belong. `small_writes` packs small contents into
 //! shared stripes, `upload_limit` bounds the stripes in flight, and `extent_merge` keeps files from splintering. An `upload`
-//! writes a file that has no name before its commit.
+//! writes a file that has no name before its commit, with the steps in `bulk`.
 
+pub mod bulk;
 pub(super) mod extent_merge;
 pub(super) mod overlay;
 pub(super) mod retention;

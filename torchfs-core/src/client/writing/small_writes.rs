@@ -1,9 +1,10 @@
 //! [`SmallWrites`]: stores small contents that are committed at the same time in shared stripes. Without this, each
 //! small file would need k+m requests.
 
+use super::bulk::{WrittenContent, write_packed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
-use crate::layout::{Extent, Profile, Stripe, StripeShape};
+use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::ContentChange;
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{PackedStripe, StripeIo, StripePacker};
@@ -33,8 +34,12 @@ pub(in crate::client) struct SmallWriteLocation {
 impl SmallWriteLocation {
     /// The content of a file that has these `len` bytes.
     pub fn content(self, len: usize) -> ContentChange {
-        let extent = Extent { offset: 0, len: len as u32, stripe: self.stripe.id, stripe_offset: self.offset };
-        ContentChange { extents: vec![extent], stripes: vec![self.stripe], ..ContentChange::nothing() }
+        self.written(len).into_change(0)
+    }
+
+    /// The same, before it is a change.
+    pub fn written(self, len: usize) -> WrittenContent {
+        WrittenContent::in_stripe(self.stripe, self.offset, std::iter::once(0..len as u64))
     }
 }
 
@@ -68,9 +73,14 @@ pub(in crate::client) async fn write_group(
 ) -> Vec<Result<SmallWriteLocation>> {
     let lost = || Err(Error::new(ErrorKind::Cancelled, "a small write was not executed"));
     let mut answers: Vec<Result<SmallWriteLocation>> = group.iter().map(|_| lost()).collect();
-    let written = join_all(pack(&group).into_iter().map(|packed| write_packed(stripes, packed, &group))).await;
-    for (at, answer) in written.into_iter().flatten() {
-        answers[at] = answer;
+    let write = |PackedStripe::<usize> { shape, places }| {
+        let contents = places.iter().map(|place| (place.offset, group[place.file].1.clone())).collect();
+        async move { (write_packed(stripes, shape, contents).await, places) }
+    };
+    for (written, places) in join_all(pack(&group).into_iter().map(write)).await {
+        for place in places {
+            answers[place.file] = written.clone().map(|stripe| SmallWriteLocation { stripe, offset: place.offset });
+        }
     }
     answers
 }
@@ -96,26 +106,6 @@ fn pack(group: &[(Profile, Bytes)]) -> Vec<PackedStripe<usize>> {
         }
     }
     stripes
-}
-
-async fn write_packed(
-    stripes: &StripeIo,
-    packed: PackedStripe<usize>,
-    group: &[(Profile, Bytes)],
-) -> Vec<(usize, Result<SmallWriteLocation>)> {
-    let data = match packed.places.as_slice() {
-        [only] => group[only.file].1.clone(),
-        places => {
-            let mut data = vec![0; packed.shape.data_bytes as usize];
-            for place in places {
-                data[place.offset as usize..][..place.len as usize].copy_from_slice(&group[place.file].1);
-            }
-            data.into()
-        }
-    };
-    let written = stripes.write(packed.shape, data).await;
-    let answer = |offset: u32| written.clone().map(|stripe| SmallWriteLocation { stripe, offset });
-    packed.places.iter().map(|place| (place.file, answer(place.offset))).collect()
 }
 
 #[cfg(test)]

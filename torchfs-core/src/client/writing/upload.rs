@@ -3,16 +3,15 @@
 mod commit;
 mod merge;
 
+use super::bulk::{StripeSender, is_directory, name_taken};
 use crate::client::{Client, StripeRetention};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::layout::{Extent, Profile, Stripe, StripeShape};
+use crate::layout::Profile;
 use crate::meta::FileKind;
 use crate::namespace::shown;
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::content_bytes_per_stripe;
-use crate::waits::WaitCause;
 use bytes::Bytes;
-use tokio::task::JoinSet;
 
 /// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
 const PIECES_MAX: usize = 1024;
@@ -70,12 +69,10 @@ pub struct Upload {
     /// Whether the name was in use at the beginning.
     has_existed: bool,
     profile: Profile,
-    /// The bytes after `sent_bytes`.
+    /// The bytes after those of `sender`.
     buffered: Vec<Bytes>,
     buffered_bytes: u64,
-    sent_bytes: u64,
-    sending: JoinSet<Result<(Extent, Stripe)>>,
-    stored: Vec<(Extent, Stripe)>,
+    sender: StripeSender,
     /// Why a part of the content is missing.
     failure: Option<Error>,
     _retention: StripeRetention,
@@ -112,14 +109,6 @@ impl Client {
     }
 }
 
-fn name_taken() -> Error {
-    Error::new(ErrorKind::Exists, "the name is taken")
-}
-
-fn is_directory() -> Error {
-    Error::new(ErrorKind::IsDirectory, "this is a directory")
-}
-
 /// The directory and the name of a file.
 fn split_path(path: &[u8]) -> Result<(&[u8], &[u8])> {
     let start = path.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
@@ -139,9 +128,7 @@ impl Upload {
             profile,
             buffered: Vec::new(),
             buffered_bytes: 0,
-            sent_bytes: 0,
-            sending: JoinSet::new(),
-            stored: Vec::new(),
+            sender: StripeSender::new(client, profile),
             failure: None,
             _retention: client.retain_uncommitted(),
         }
@@ -162,10 +149,7 @@ impl Upload {
         }
         // A small rest must not keep a large buffer in memory.
         self.buffer(if data.len() < given { Bytes::copy_from_slice(&data) } else { data });
-        self.failure = None;
-        while let Some(sent) = self.sending.try_join_next() {
-            self.note_sent(sent);
-        }
+        self.failure = self.sender.wait(usize::MAX).await.err();
         self.check()
     }
 
@@ -178,7 +162,7 @@ impl Upload {
     /// Whether the commit would store the buffered bytes in a stripe that other small files share.
     #[must_use]
     pub fn is_small(&self) -> bool {
-        self.sent_bytes == 0 && self.buffered_bytes <= PACK_BYTES_MAX
+        self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
     }
 
     /// The path, options and bytes of a [small](Upload::is_small) append.
@@ -199,9 +183,7 @@ impl Upload {
         if self.buffered_bytes > 0 {
             self.send_buffered().await;
         }
-        while let Some(sent) = self.sending.join_next().await {
-            self.note_sent(sent);
-        }
+        self.failure = self.sender.wait(0).await.err();
         self.check()
     }
 
@@ -218,23 +200,9 @@ impl Upload {
     }
 
     async fn send_buffered(&mut self) {
-        let (client, profile, len) = (self.client.clone(), self.profile, self.buffered_bytes);
-        client.grow_upload_limit(profile);
-        let permit = client.upload_permit(len).await;
-        let (pieces, offset) = (std::mem::take(&mut self.buffered), self.sent_bytes);
-        (self.sent_bytes, self.buffered_bytes) = (offset + len, 0);
-        self.sending.spawn(async move {
-            let write = || client.stripes().write_pieces(StripeShape::for_content(profile, len), pieces.clone());
-            let stripe = client.inner.patience.repeat(WaitCause::Storage, write).await?;
-            drop(permit);
-            Ok((Extent { offset, len: len as u32, stripe: stripe.id, stripe_offset: 0 }, stripe))
-        });
-    }
-
-    fn note_sent(&mut self, sent: Result<Result<(Extent, Stripe)>, tokio::task::JoinError>) {
-        match sent.unwrap_or_else(|error| Err(Error::caused(ErrorKind::Cancelled, "store a stripe", error))) {
-            Ok(stored) => self.stored.push(stored),
-            Err(error) => drop(self.failure.get_or_insert(error)),
-        }
+        self.client.grow_upload_limit(self.profile);
+        let permit = self.client.upload_permit(self.buffered_bytes).await;
+        self.buffered_bytes = 0;
+        self.sender.send(std::mem::take(&mut self.buffered), permit);
     }
 }

@@ -1,12 +1,13 @@
 //! Commits uploads: small ones share stripes, and new names share requests to metadata.
 
-use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
+use super::{ExistingFile, Upload, UploadOptions, split_path};
 use crate::client::Client;
+use crate::client::writing::bulk::{EntryCreation, NameOccupant, commit_at_path, create_entries, name_taken};
 use crate::client::writing::small_writes::write_group;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::layout::{Extent, Profile};
-use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
+use crate::layout::Profile;
+use crate::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
 use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
 use crate::stripe::content_bytes_per_stripe;
@@ -24,9 +25,6 @@ const GROUPS_AT_A_TIME: usize = 3;
 
 /// Concurrent metadata requests for directories and for existing files.
 const REQUESTS_AT_A_TIME: usize = 128;
-
-/// How often an append is repeated while other clients change the file.
-const APPEND_ATTEMPTS: usize = 64;
 
 /// An upload whose content is stored, with its directory and name.
 type StoredUpload = (Upload, InodeId, Name);
@@ -136,8 +134,7 @@ impl Client {
         let (places, _) = tokio::join!(packing, join_all(large.into_iter().map(Upload::flush)));
         match places {
             Ok(places) => small.into_iter().zip(places).for_each(|(upload, place)| {
-                let (len, stripe) = (upload.buffered_bytes as u32, place.stripe);
-                upload.stored.push((Extent { offset: 0, len, stripe: stripe.id, stripe_offset: place.offset }, stripe));
+                upload.sender.written = place.written(upload.buffered_bytes as usize);
             }),
             Err(error) => small.into_iter().for_each(|upload| upload.failure = Some(error.clone())),
         }
@@ -147,8 +144,8 @@ impl Client {
     /// Creates the files in batches. Those whose names are taken need a request each.
     async fn commit_group(&self, group: Vec<Result<StoredUpload>>) -> Vec<Result<Attr>> {
         let new = group.iter().flatten().filter(|(upload, ..)| !upload.has_existed);
-        let ops: Vec<MetaOp> = new.map(|(upload, parent, name)| upload.create(*parent, name.clone(), None)).collect();
-        let created = join_all(ops.chunks(BATCH_OPS_MAX).map(|ops| self.create_all(ops.to_vec()))).await;
+        let new: Vec<_> = new.map(|(upload, parent, name)| upload.creation(*parent, name.clone())).collect();
+        let created = join_all(new.chunks(BATCH_OPS_MAX).map(|entries| self.create_all(entries))).await;
         let (mut created, mut finishing) = (created.into_iter().flatten(), Vec::new());
         for stored in group {
             let is_sent = stored.as_ref().is_ok_and(|(upload, ..)| !upload.has_existed);
@@ -158,18 +155,12 @@ impl Client {
         stream::iter(finishing).buffered(REQUESTS_AT_A_TIME).collect().await
     }
 
-    async fn create_all(&self, mut ops: Vec<MetaOp>) -> Vec<Result<Attr>> {
-        let count = ops.len();
-        if count == 1 {
-            return vec![self.namespace().apply_for_attr(ops.remove(0)).await];
+    async fn create_all(&self, entries: &[EntryCreation]) -> Vec<Result<Attr>> {
+        // It may share a request with the files of other callers.
+        if let [only] = entries {
+            return vec![self.namespace().apply_for_attr(only.op.clone()).await];
         }
-        let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not answer with the new files");
-        match self.namespace().batch(ops).await {
-            Ok(replies) if replies.len() == count => {
-                replies.into_iter().map(|reply| reply?.attr().cloned().ok_or_else(unexpected)).collect()
-            }
-            failed => vec![Err(failed.err().unwrap_or_else(unexpected)); count],
-        }
+        create_entries(self.namespace(), entries).await.unwrap_or_else(|error| vec![Err(error); entries.len()])
     }
 }
 
@@ -211,45 +202,18 @@ impl Upload {
     }
 
     async fn change_existing(&self) -> Result<Attr> {
-        let namespace = self.client.namespace();
-        for _ in 0..APPEND_ATTEMPTS {
-            let resolved = namespace.resolve(&self.path).await?;
-            let op = match &resolved.attr {
-                Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
-                Some(attr) if attr.kind != FileKind::File => return Err(name_taken()),
-                Some(attr) if self.options.existing == ExistingFile::Append => {
-                    MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change: self.content(attr.size) }
-                }
-                existing => self.create(resolved.parent, resolved.name.ok_or_else(is_directory)?, existing.as_ref()),
-            };
-            match namespace.apply_for_attr(op).await {
-                Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::Exists) => {}
-                changed => return Ok(self.merge_appends(changed?).await),
-            }
-        }
-        Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
+        let (namespace, content) = (self.client.namespace(), &self.sender.written);
+        let changed = commit_at_path(namespace, &self.path, self.new_inode(), content, self.options.existing).await?;
+        Ok(self.merge_appends(changed).await)
     }
 
     fn new_inode(&self) -> NewInode {
         NewInode { mode: self.options.mode & !self.client.umask() & 0o7777, ..self.client.new_inode(NewKind::File) }
     }
 
-    /// The operation that creates the file, or replaces an existing one.
-    fn create(&self, parent: InodeId, name: Name, existing: Option<&Attr>) -> MetaOp {
-        let inode = self.new_inode();
-        let (inode, if_exists) = match existing {
-            Some(attr) => (inode.with_permissions_of(attr), IfExists::Replace),
-            None => (inode, IfExists::Fail),
-        };
-        MetaOp::Create { parent, name, inode, if_exists, content: Some(self.content(0)) }
-    }
-
-    /// The stored content, beginning at byte `start` of the file.
-    pub(super) fn content(&self, start: u64) -> ContentChange {
-        let mut extents: Vec<Extent> =
-            self.stored.iter().map(|(extent, _)| Extent { offset: start + extent.offset, ..*extent }).collect();
-        extents.sort_unstable_by_key(|extent| extent.offset);
-        let stripes = self.stored.iter().map(|(_, stripe)| stripe.clone()).collect();
-        ContentChange { extents, stripes, ..ContentChange::nothing() }
+    fn creation(&self, parent: InodeId, name: Name) -> EntryCreation {
+        let content = Some(self.sender.written.clone().into_change(0));
+        let op = MetaOp::Create { parent, name, inode: self.new_inode(), if_exists: IfExists::Fail, content };
+        EntryCreation { op, occupant: NameOccupant::Nothing }
     }
 }

@@ -32,7 +32,8 @@ impl Upload {
             copy.write(piece).await?;
         }
         copy.flush().await?;
-        let change = ContentChange { mtime: SetTime::At(appended.mtime), ..copy.content(tail.start) };
+        let change =
+            ContentChange { mtime: SetTime::At(appended.mtime), ..copy.sender.written.into_change(tail.start) };
         let commit = MetaOp::CommitIfVersion { ino: appended.ino, version: appended.version, change };
         self.client.namespace().apply_for_attr(commit).await.map(Some)
     }

@@ -1,0 +1,13 @@
+//! The steps that all writers of whole files share: [`Upload`](crate::Upload), `put`, `sync`, `unpack` and compaction.
+//!
+//! `content` stores one stripe, `sender` the stripes of a stream, and `entries` gives stored content a name. The callers
+//! choose the order of these steps, and how many run at a time.
+
+mod content;
+mod entries;
+mod sender;
+
+pub use content::{ContentPart, WrittenContent, write_packed, write_part, write_parts};
+pub use entries::{EntryCreation, ExistingPermissions, NameOccupant, commit_at_path, create_entries, replace_entries};
+pub(in crate::client) use entries::{is_directory, name_taken};
+pub use sender::StripeSender;
