@@ -1,486 +1,27 @@
 //! Runs random operations on the state machine and on the reference model. All answers and the visible state must be
 //! equal.
 
-use super::{StandaloneMetaStore, fsck};
+mod holders;
+mod operations;
+mod stores;
+
 use crate::kv::memory::MemoryKv;
-use crate::kv::{Durability, KeyValue, KvRead};
+use crate::kv::{Durability, KeyValue, Kv, KvRead};
+use holders::{HolderRun, run_step};
+use operations::{ino, path};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use std::collections::BTreeSet;
-use std::sync::LazyLock;
-use std::time::Duration;
-use torchfs_protocol::integrity::ShardHash;
-use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_protocol::meta::memory::MemoryMeta;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::{Config, TestRunner};
+use std::cell::RefCell;
+use stores::{ComparedStores, OutcomeCounts, step};
+use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AddedOp, AddedQuery, AttrChange, Command, ContentChange, FileLock, IfExists, InternalOp, Listing, LockAction,
-    LockMode, LockOwner, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewInode, NewKind, NodeState,
-    OriginObject, OriginObjectId, OriginRecord, QueryReply, RenameMode, SetTime, Timestamp, XattrMode, XattrName,
+    AddedOp, Command, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, FORMAT_LEVEL, IfExists, InternalOp,
+    MetaOp, MetaRequest, MetaResponse, Name, NewInode, NewKind, OpReply, Timestamp,
 };
-use torchfs_protocol::placement::FailureDomain;
-use torchfs_protocol::security::{
-    AuthorityPem, ClientAccess, NewToken, PendingKey, PublicKey, SecurityOp, TokenGrant, TokenId, TokenSecret,
-    TokenSecretHash,
-};
-use torchfs_protocol::{
-    ClientId, ClusterId, ErrorKind, InodeId, MetaId, NodeId, NodeUuid, RequestId, Result, ShardId, StripeId, Version,
-};
-
-/// A step of a test run.
-#[derive(Clone, Debug)]
-enum ModelStep {
-    Op(Box<MetaRequest>),
-    /// Repeats the command that was sent this many commands ago.
-    Retry(usize),
-    Wait(i64),
-}
-
-impl ModelStep {
-    fn single(op: MetaOp) -> Self {
-        ModelStep::Op(Box::new(op.into()))
-    }
-}
-
-fn name() -> impl Strategy<Value = Name> {
-    select(vec!["a", "b", "c", "d"]).prop_map(|text| Name::new(text).expect("a name"))
-}
-
-/// Few inodes, so that operations affect each other. Some do not exist.
-fn ino() -> impl Strategy<Value = InodeId> {
-    prop_oneof![2 => Just(InodeId::ROOT), 7 => (2u64..10).prop_map(InodeId), 1 => (0u64..20).prop_map(InodeId)]
-}
-
-/// Mostly a directory.
-fn directory() -> impl Strategy<Value = InodeId> {
-    prop_oneof![3 => Just(InodeId::ROOT), 6 => (2u64..5).prop_map(InodeId), 2 => ino()]
-}
-
-/// Mostly a file.
-fn file() -> impl Strategy<Value = InodeId> {
-    prop_oneof![6 => (5u64..8).prop_map(InodeId), 2 => ino()]
-}
-
-/// An inode that may be an earlier version.
-fn version() -> impl Strategy<Value = InodeId> {
-    prop_oneof![3 => file(), 1 => directory(), 3 => (9u64..20).prop_map(InodeId)]
-}
-
-/// The tree that every run starts with: directories 2 to 4, files 5 to 7, a link 8.
-fn start() -> Vec<MetaOp> {
-    let make = |parent: u64, text: &str, kind: NewKind| MetaOp::Create {
-        parent: InodeId(parent),
-        name: Name::new(text).expect("a name"),
-        inode: NewInode { kind, mode: 0o755, uid: 1, gid: 1, mtime: None },
-        if_exists: IfExists::Fail,
-        content: None,
-    };
-    let (directory, file) = (NewKind::Directory, NewKind::File);
-    vec![
-        make(1, "a", directory.clone()),
-        make(1, "b", directory.clone()),
-        make(2, "a", directory),
-        make(1, "c", file.clone()),
-        make(2, "b", file.clone()),
-        make(4, "c", file),
-        make(3, "d", NewKind::Symlink(b"../a/a".to_vec())),
-        AddedOp::CreateOrigin(origin(1)).into(),
-    ]
-}
-
-fn time() -> impl Strategy<Value = SetTime> {
-    let at = (-5i64..5, prop_oneof![9 => 0u32..1_000_000_000, 1 => Just(u32::MAX)]);
-    prop_oneof![Just(SetTime::Now), at.prop_map(|(seconds, nanos)| SetTime::At(Timestamp { seconds, nanos }))]
-}
-
-fn new_inode() -> impl Strategy<Value = NewInode> {
-    let target = prop_oneof![
-        8 => select(vec![&b"a"[..], b"/a/b", b"../c", b"./a/", b"/", b"..", b"b/../d"]).prop_map(<[u8]>::to_vec),
-        1 => vec(any::<u8>(), 0..3),
-        1 => Just(vec![b'x'; 4096]),
-    ];
-    let kind = prop_oneof![
-        6 => Just(NewKind::File),
-        5 => Just(NewKind::Directory),
-        2 => target.prop_map(NewKind::Symlink),
-        1 => Just(NewKind::Fifo),
-        1 => any::<u32>().prop_map(NewKind::CharDevice),
-    ];
-    let mode = prop_oneof![8 => Just(0o644), 4 => Just(0o2755), 1 => any::<u32>()];
-    (kind, mode, 0u32..3, 0u32..3, proptest::option::weighted(0.2, time())).prop_map(|(kind, mode, uid, gid, mtime)| {
-        let mtime = mtime.and_then(|time| if let SetTime::At(time) = time { Some(time) } else { None });
-        NewInode { kind, mode, uid, gid, mtime }
-    })
-}
-
-/// The record of a stripe, which is the same wherever it is used. Some stripes are packed, some degraded, some invalid.
-fn stripe(id: u64) -> Stripe {
-    let profile = if id == 8 { Profile { parity: 1, ..Profile::DEFAULT } } else { Profile::DEFAULT };
-    let shape = StripeShape::for_content(profile, 100 + id * 30_000);
-    let place = |index: usize| match (id % 5, index) {
-        _ if shape.shard_len(index) == 0 => None,
-        (1, 5) => None,
-        (2, 5) => Some(NodeId(5)),
-        (4, _) if id == 14 => Some(NodeId(77)),
-        _ => Some(NodeId(index as u32 + 1)),
-    };
-    // Some clients are of earlier releases, which compute no hashes.
-    let hash = |index: usize| (shape.shard_len(index) > 0).then(|| ShardHash::of(&[id as u8, index as u8]));
-    let hashes = if id.is_multiple_of(3) { Vec::new() } else { (0..profile.shards()).map(hash).collect() };
-    Stripe { id: StripeId(id), shape, nodes: (0..profile.shards()).map(place).collect(), hashes }
-}
-
-fn offset() -> impl Strategy<Value = u64> {
-    prop_oneof![60 => 0u64..400, 1 => Just(u64::MAX - 10), 1 => Just(i64::MAX as u64 - 20)]
-}
-
-fn content() -> impl Strategy<Value = ContentChange> {
-    let extent = (0u64..120, 1u32..90, prop_oneof![15 => 1u64..14, 1 => 14u64..16], 0u32..40);
-    let edges = (proptest::option::of(offset()), vec((offset(), 0u64..100), 0..2), offset(), time());
-    let slips = prop_oneof![15 => Just(0), 1 => 1u32..5];
-    (vec(extent, 0..4), edges, slips).prop_map(|(extents, (keep_bytes, holes, size_min, mtime), slip)| {
-        let mut at = 0;
-        let extents: Vec<Extent> = extents
-            .into_iter()
-            .map(|(gap, len, id, stripe_offset)| {
-                let offset = at + gap;
-                at = offset + u64::from(len);
-                Extent { offset, len, stripe: StripeId(id), stripe_offset }
-            })
-            .collect();
-        let named: BTreeSet<u64> = extents.iter().map(|extent| extent.stripe.0).collect();
-        let stripes = named.into_iter().map(stripe).collect();
-        let size_min = if size_min < 300 { 0 } else { size_min };
-        slipped(ContentChange { keep_bytes, extents, holes, stripes, size_min, mtime }, slip)
-    })
-}
-
-/// A change with one mistake.
-fn slipped(mut change: ContentChange, slip: u32) -> ContentChange {
-    match slip {
-        1 => change.stripes.clear(),
-        2 => change.extents.clear(),
-        3 => change.extents.reverse(),
-        4 => change.stripes.iter_mut().for_each(|stripe| stripe.nodes.truncate(3)),
-        _ => {}
-    }
-    change
-}
-
-fn shards() -> impl Strategy<Value = Vec<ShardId>> {
-    let shard = (1u64..16, 0u8..8).prop_map(|(id, index)| ShardId { stripe: StripeId(id), index });
-    vec(shard, 1..20)
-}
-
-fn attribute() -> impl Strategy<Value = XattrName> {
-    select(vec!["user.a", "user.b", "user.a/b", "."]).prop_map(|text| XattrName::new(text).expect("a name"))
-}
-
-fn lock_action() -> impl Strategy<Value = LockAction> {
-    use LockAction::{Cancel, Close, Queue, Release, Try};
-    select(vec![Try, Try, Queue, Queue, Queue, Release, Cancel, Close])
-}
-
-fn lock() -> impl Strategy<Value = FileLock> {
-    let mode = select(vec![LockMode::Shared, LockMode::Exclusive]);
-    (0u64..4, mode, 0u64..4, 0u64..9).prop_map(|(number, mode, start, end)| FileLock {
-        owner: LockOwner { client: ClientId(number % 2), number },
-        pid: 1,
-        mode,
-        start,
-        end,
-    })
-}
-
-static KEYS: LazyLock<[PublicKey; 2]> =
-    LazyLock::new(|| [(); 2].map(|()| PendingKey::generate().expect("random numbers").public_key()));
-
-fn security() -> impl Strategy<Value = SecurityOp> {
-    let grant = select(vec![TokenGrant::Store, TokenGrant::Client(ClientAccess::ReadOnly)]);
-    let new = (0u32..4, grant, 0u64..90).prop_map(|(id, grant, seconds)| {
-        let secret = TokenSecretHash::of(&TokenSecret([0; 16]));
-        SecurityOp::CreateToken(NewToken { id: TokenId(id), secret, grant, lifetime: Duration::from_secs(seconds) })
-    });
-    prop_oneof![
-        4 => new,
-        1 => (0u32..4).prop_map(|id| SecurityOp::RevokeToken(TokenId(id))),
-        1 => any::<bool>().prop_map(SecurityOp::SetPlainAccess),
-        1 => Just(SecurityOp::ReplaceAuthority(AuthorityPem("key".to_owned()))),
-    ]
-}
-
-/// The first one is invalid.
-fn origin(number: usize) -> OriginRecord {
-    OriginRecord::new(["", "s3://a", "s3://b"][number], "options")
-}
-
-fn added_op() -> impl Strategy<Value = AddedOp> {
-    let exists = select(vec![IfExists::Fail, IfExists::Keep, IfExists::Replace, IfExists::Replace]);
-    let size = prop_oneof![12 => 0u64..600, 1 => Just(5 << 30), 1 => Just(u64::MAX)];
-    let object = (select(vec![1, 1, 1, 2]), size).prop_map(|(at, size)| OriginObject::new(origin(at).id(), "k", size));
-    let xattr = proptest::option::of((attribute(), vec(any::<u8>(), 0..4)));
-    let create = (directory(), name(), new_inode(), exists, object, xattr);
-    prop_oneof![
-        1 => (0usize..3).prop_map(|number| AddedOp::CreateOrigin(origin(number))),
-        9 => create.prop_map(|(parent, name, mut inode, if_exists, object, xattr)| {
-            if name.as_bytes() != b"d" {
-                inode.kind = NewKind::File;
-            }
-            AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr }
-        }),
-    ]
-}
-
-fn simple_op() -> impl Strategy<Value = MetaOp> {
-    let exists = select(vec![IfExists::Fail, IfExists::Keep, IfExists::Replace]);
-    let create = (directory(), name(), new_inode(), exists, proptest::option::weighted(0.4, content()));
-    let rename_mode =
-        select(vec![RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange]);
-    let xattr_mode = select(vec![XattrMode::Either, XattrMode::Create, XattrMode::Replace]);
-    let attrs = (proptest::option::of(0u32..0o10100), proptest::option::of(0u32..3), proptest::option::of(time()));
-    let profile = (0u8..5, 0u8..3).prop_map(|(data, parity)| Profile { data, parity, ..Profile::DEFAULT });
-    let value = prop_oneof![9 => vec(any::<u8>(), 0..4), 1 => Just(vec![0; 70_000])];
-    prop_oneof![
-        10 => create.prop_map(|(parent, name, inode, if_exists, content)| {
-            let content = content.filter(|_| inode.kind == NewKind::File || name.as_bytes() == b"d");
-            MetaOp::Create { parent, name, inode, if_exists, content }
-        }),
-        6 => added_op().prop_map(MetaOp::from),
-        3 => (file(), directory(), name()).prop_map(|(ino, parent, name)| MetaOp::Link { ino, parent, name }),
-        3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Unlink { parent, name }),
-        3 => (directory(), name()).prop_map(|(parent, name)| MetaOp::Rmdir { parent, name }),
-        8 => (directory(), name(), directory(), name(), rename_mode).prop_map(
-            |(parent, name, new_parent, new_name, mode)| MetaOp::Rename { parent, name, new_parent, new_name, mode }
-        ),
-        2 => (ino(), attrs).prop_map(|(ino, (mode, uid, mtime))| {
-            MetaOp::SetAttr { ino, change: AttrChange { mode, uid, gid: uid, atime: mtime, mtime } }
-        }),
-        8 => (file(), content()).prop_map(|(ino, change)| MetaOp::Commit { ino, change }),
-        3 => (file(), 1u64..6, content()).prop_map(|(ino, version, change)| {
-            MetaOp::CommitIfVersion { ino, version: Version(version), change }
-        }),
-        3 => (file(), 1u64..4, content(), any::<bool>()).prop_map(|(ino, version, mut change, has_only_extents)| {
-            if has_only_extents {
-                (change.keep_bytes, change.holes, change.size_min) = (None, Vec::new(), 0);
-            }
-            MetaOp::MoveExtents { ino, version: Version(version), change }
-        }),
-        3 => (file(), attribute(), value, xattr_mode).prop_map(|(ino, name, value, mode)| {
-            MetaOp::SetXattr { ino, name, value, mode }
-        }),
-        2 => (file(), attribute()).prop_map(|(ino, name)| MetaOp::RemoveXattr { ino, name }),
-        1 => (directory(), proptest::option::of(profile))
-            .prop_map(|(ino, profile)| MetaOp::SetProfile { ino, profile }),
-        1 => shards().prop_map(MetaOp::ReportShards),
-        1 => shards().prop_map(MetaOp::ReportGoodShards),
-        1 => (1u128..9, 1u32..9).prop_map(|(uuid, addr)| register(uuid, addr)),
-        4 => (1u32..9).prop_map(|node| MetaOp::RemoveNode(NodeId(node))),
-        3 => internal().prop_map(MetaOp::Internal),
-        8 => (file(), lock_action(), lock()).prop_map(|(ino, action, lock)| MetaOp::SetLock { ino, action, lock }),
-        1 => security().prop_map(MetaOp::Security),
-        6 => (1u64..16, 0u8..8, 0u32..9, 1u32..9).prop_map(|(stripe, index, from, to)| {
-            // Most shards are on the node of the same number.
-            let from = if from == 0 { None } else { Some(NodeId(if from < 8 { u32::from(index) + 1 } else { from })) };
-            MetaOp::MoveShard { shard: ShardId { stripe: StripeId(stripe), index }, from, to: NodeId(to) }
-        }),
-        1 => (1u32..9, shards()).prop_map(|(node, shards)| {
-            let hash = |shard: ShardId| (shard, ShardHash::of(&[shard.index]));
-            MetaOp::ReportHashes { node: NodeId(node), hashes: shards.into_iter().map(hash).collect() }
-        }),
-        1 => any::<bool>().prop_map(MetaOp::SetRebalancing),
-        6 => (version(), directory(), name(), any::<bool>()).prop_map(|(version, parent, name, may_replace)| {
-            MetaOp::RestoreVersion { version, parent, name, may_replace }
-        }),
-        1 => vec(version(), 0..4).prop_map(MetaOp::DropVersions),
-        2 => (directory(), proptest::option::of(0u64..60)).prop_map(|(ino, seconds)| {
-            MetaOp::SetRetention { ino, retention: seconds.map(Duration::from_secs) }
-        }),
-        1 => (1u32..9, any::<bool>())
-            .prop_map(|(node, is_draining)| MetaOp::SetDraining { node: NodeId(node), is_draining }),
-    ]
-}
-
-fn register(uuid: u128, addr: u32) -> MetaOp {
-    let domain = FailureDomain::default();
-    MetaOp::Register { uuid: NodeUuid(uuid), addr: format!("n{addr}:1"), domain, capacity_bytes: 1 << 30 }
-}
-
-fn internal() -> impl Strategy<Value = InternalOp> {
-    let state = select(vec![NodeState::Up, NodeState::Down, NodeState::Draining]);
-    // Clients are never forgotten in this test, because the model and the state machine record their last contact with
-    // different accuracy.
-    let clients_before = Timestamp { seconds: i64::MIN, nanos: 0 };
-    prop_oneof![
-        3 => (1u32..9, state).prop_map(|(node, state)| InternalOp::SetNodeState { node: NodeId(node), state }),
-        1 => (0u32..2).prop_map(|count| InternalOp::ReserveStripes { count }),
-        1 => (0u64..6).prop_map(|stripe| InternalOp::AdvanceHorizon { stripe: StripeId(stripe) }),
-        1 => shards().prop_map(InternalOp::Deleted),
-        1 => shards().prop_map(InternalOp::Damaged),
-        2 => shards().prop_map(InternalOp::DropShards),
-        1 => (1u32..9, any::<bool>())
-            .prop_map(|(node, has_begun)| InternalOp::SetRemoval { node: NodeId(node), has_begun }),
-        1 => (1u32..9).prop_map(|node| InternalOp::ForgetNode(NodeId(node))),
-        1 => (0u64..6).prop_map(|first| InternalOp::SkipNumbers { first }),
-        1 => (0u64..2).prop_map(|client| InternalOp::ExpireLocks(ClientId(client))),
-        3 => (0u32..4, 0usize..3)
-            .prop_map(|(id, key)| InternalOp::UseToken { token: TokenId(id), key: KEYS.get(key).cloned() }),
-        1 => (1u64..9).prop_map(|id| InternalOp::UseMetaId(MetaId(id))),
-        1 => Just(InternalOp::ConfirmRestore),
-        1 => Just(InternalOp::BeginBackup),
-        1 => Just(InternalOp::ShareAuthority(AuthorityPem("key".to_owned()))),
-        1 => vec(1u64..12, 0..4)
-            .prop_map(|inodes| InternalOp::CollectInodes(inodes.into_iter().map(InodeId).collect())),
-        1 => (0i64..200).prop_map(move |seconds| {
-            InternalOp::Collect { before: Timestamp { seconds, nanos: 0 }, clients_before }
-        }),
-    ]
-}
-
-fn step() -> impl Strategy<Value = ModelStep> {
-    prop_oneof![
-        20 => simple_op().prop_map(ModelStep::single),
-        2 => vec(simple_op(), 0..5).prop_map(|ops| ModelStep::Op(Box::new(MetaRequest::Batch(ops)))),
-        2 => (1usize..6).prop_map(ModelStep::Retry),
-        3 => (0i64..40).prop_map(ModelStep::Wait),
-    ]
-}
-
-/// The state machine and the reference model.
-struct ComparedStores {
-    machine: StandaloneMetaStore,
-    model: MemoryMeta,
-    sent: Vec<Command>,
-    now: i64,
-}
-
-impl ComparedStores {
-    fn new() -> Self {
-        let (cluster, profile) = (ClusterId(7), Profile::DEFAULT);
-        let kv = Box::new(MemoryKv::new());
-        let machine = StandaloneMetaStore::open(kv, Durability::Process, cluster, profile).expect("opens");
-        let mut pair = ComparedStores { machine, model: MemoryMeta::new(cluster, profile), sent: Vec::new(), now: 0 };
-        (1..=6).for_each(|number| pair.same(&ModelStep::single(register(number, number as u32))));
-        start().into_iter().for_each(|op| pair.same(&ModelStep::single(op)));
-        pair.same(&ModelStep::single(MetaOp::Internal(InternalOp::ReserveStripes { count: 14 })));
-        pair
-    }
-
-    fn same(&mut self, step: &ModelStep) {
-        let command = match step {
-            ModelStep::Wait(seconds) => {
-                self.now += seconds;
-                let now = Timestamp { seconds: self.now, nanos: 7 };
-                self.machine.set_time(now);
-                return self.model.set_time(now);
-            }
-            ModelStep::Retry(back) => match self.sent.len().checked_sub(*back) {
-                Some(at) => self.sent[at].clone(),
-                None => return,
-            },
-            ModelStep::Op(op) => {
-                if let MetaRequest::Single(MetaOp::Internal(op)) = &**op {
-                    return compare(self.machine.internal(op.clone()), self.model.internal(op.clone()), op);
-                }
-                let sequence = self.sent.len() as u64 + 1;
-                let request = RequestId { client: ClientId(sequence % 2), sequence };
-                Command { request, answered_below: sequence.saturating_sub(4), op: (**op).clone() }
-            }
-        };
-        compare(self.machine.apply_now(&command), self.model.apply_now(&command), &command);
-        self.sent.push(command);
-    }
-
-    fn ask(&self, query: MetaQuery) -> Result<QueryReply> {
-        let asked = format!("{query:?}");
-        let ours = futures::executor::block_on(self.machine.query(query.clone()));
-        compare(ours.clone(), self.model.query_now(&query), asked);
-        ours
-    }
-
-    /// Compares the answers to all queries.
-    fn all_the_same(&self) {
-        for number in 0..40 {
-            let ino = InodeId(number);
-            for query in [MetaQuery::Attr(ino), MetaQuery::Open(ino), MetaQuery::Parent(ino), MetaQuery::ReadLink(ino)]
-            {
-                drop(self.ask(query));
-            }
-            drop(self.ask(MetaQuery::Profile(ino)));
-            drop(self.ask(MetaQuery::Retention(ino)));
-            drop(self.ask(MetaQuery::Versions { ino, name: None, after: None }));
-            for text in ["a", "b", "c", "d"] {
-                let name = Name::new(text).ok();
-                drop(self.ask(MetaQuery::Versions { ino, name: name.clone(), after: None }));
-                drop(self.ask(MetaQuery::Versions { ino, name: None, after: name }));
-            }
-            for number in 0..4 {
-                let owner = LockOwner { client: ClientId(number % 2), number };
-                let lock = FileLock { owner, pid: 1, mode: LockMode::Exclusive, start: number, end: 8 };
-                drop(self.ask(MetaQuery::Lock { ino, lock }));
-            }
-            if let Ok(QueryReply::Names(names)) = self.ask(MetaQuery::Xattrs(ino)) {
-                names.into_iter().for_each(|name| drop(self.ask(MetaQuery::Xattr { ino, name })));
-            }
-            self.same_pages(ino);
-        }
-        let stripes = (0..20).map(StripeId).collect();
-        let (abandoned, records) = (MetaQuery::Abandoned(stripes), (0..20).map(StripeId).collect::<Vec<_>>());
-        for query in [
-            MetaQuery::Map,
-            MetaQuery::Status,
-            MetaQuery::Health,
-            MetaQuery::FsStat,
-            MetaQuery::Security,
-            MetaQuery::StripeUsage(records.clone()),
-            MetaQuery::StripeRecords(records),
-            MetaQuery::BadShards,
-            MetaQuery::RetainedTotals,
-            abandoned,
-        ] {
-            self.ask(query).expect("answers");
-        }
-        let objects = |first: u64| AddedQuery::OriginObjects((first..first + 32).map(OriginObjectId).collect());
-        let objects = (0..256).step_by(32).map(objects);
-        for query in objects.chain([AddedQuery::Origin(origin(1).id()), AddedQuery::OriginTotals]) {
-            self.ask(query.to_query().expect("encodes")).expect("answers");
-        }
-    }
-
-    fn same_pages(&self, ino: InodeId) {
-        for limit in [1, 3, 4096] {
-            let mut after = None;
-            loop {
-                let page = self.ask(MetaQuery::List { ino, after: after.clone(), limit, extents: limit != 3 });
-                match page {
-                    Ok(QueryReply::Listing(Listing { entries, more: true, .. })) => {
-                        after = entries.last().map(|entry| entry.name.clone());
-                    }
-                    _ => break,
-                }
-            }
-        }
-    }
-
-    fn same_path(&self, from: InodeId, path: &[u8]) {
-        for follow in [true, false] {
-            drop(self.ask(MetaQuery::Resolve { from, path: path.to_vec(), follow }));
-        }
-    }
-
-    fn sound(&self) {
-        assert_eq!(fsck(self.machine.kv()).expect("reads"), Vec::<String>::new());
-    }
-}
-
-fn compare<T: PartialEq + std::fmt::Debug>(ours: Result<T>, model: Result<T>, what: impl std::fmt::Debug) {
-    assert_eq!(ours, model, "state machine left, model right: {what:?}");
-    assert_ne!(ours.err().map(|error| error.kind()), Some(ErrorKind::Corrupt), "{what:?}");
-}
-
-fn path() -> impl Strategy<Value = Vec<u8>> {
-    let part = select(vec![&b"a"[..], b"b", b"c", b"d", b"..", b".", b"", b"e\0"]);
-    vec(part, 0..6).prop_map(|parts| parts.join(&b'/'))
-}
+use torchfs_protocol::{ClientId, ClusterId, InodeId, RequestId, Result};
 
 proptest! {
     #[test]
@@ -499,18 +40,10 @@ proptest! {
 
     /// Two replicas that read from their stores in different ways must be equal byte for byte.
     #[test]
-    fn replicas_hold_the_same_bytes(steps in vec(step(), 1..40)) {
+    fn replicas_hold_the_same_bytes(steps in vec(step(), 1..40), level in select(vec![1, FORMAT_LEVEL])) {
         let mut pair = ComparedStores::new();
-        let mut log = Vec::new();
-        for step in &steps {
-            match step {
-                ModelStep::Wait(seconds) => pair.now += seconds,
-                ModelStep::Op(op) => log.push((pair.now, (**op).clone())),
-                ModelStep::Retry(_) => {}
-            }
-        }
-        let [one, other] = [Replica::Live, Replica::View].map(|replica| replica.run(&log));
-        prop_assert_eq!(one, other);
+        steps.iter().for_each(|step| pair.same(step));
+        prop_assert_eq!(Replica::Live.run(level, &pair.log), Replica::View.run(level, &pair.log));
     }
 }
 
@@ -518,52 +51,80 @@ proptest! {
 #[test]
 #[ignore = "long tier"]
 fn random_operations_often_succeed_and_often_fail() {
-    use proptest::strategy::ValueTree;
-    use proptest::test_runner::TestRunner;
-    let mut runner = TestRunner::deterministic();
-    let mut done: std::collections::BTreeMap<(String, Option<String>), u32> = Default::default();
+    let (mut runner, mut outcomes) = (TestRunner::deterministic(), OutcomeCounts::default());
     for _ in 0..240 {
-        let steps = vec(step(), 80).new_tree(&mut runner).expect("draws").current();
         let mut pair = ComparedStores::new();
-        for step in &steps {
-            pair.same(step);
-            let ModelStep::Op(op) = step else { continue };
-            let Some(sent) = pair.sent.last().filter(|sent| sent.op == **op) else { continue };
-            let kind = pair.machine.apply_now(sent).err().map(|error| format!("{:?}", error.kind()));
-            let MetaRequest::Single(op) = &**op else { continue };
-            let op = format!("{op:?}").split([' ', '(']).next().unwrap_or_default().to_owned();
-            *done.entry((op, kind)).or_default() += 1;
-        }
+        pair.outcomes = OutcomeCounts::default();
+        vec(step(), 80).new_tree(&mut runner).expect("draws").current().iter().for_each(|step| pair.same(step));
+        outcomes.add(pair.outcomes);
     }
-    let count =
-        |op: &str, kind: Option<&str>| done.get(&(op.to_owned(), kind.map(str::to_owned))).copied().unwrap_or(0);
-    let all = [
-        "Create",
-        "Link",
-        "Unlink",
-        "Rmdir",
-        "Rename",
-        "SetAttr",
-        "Commit",
-        "SetXattr",
-        "RemoveXattr",
-        "SetProfile",
-        "SetLock",
-        "Security",
-        "MoveShard",
-        "RestoreVersion",
-        "SetRetention",
-        "NestedBatch",
-    ];
-    for op in all {
-        assert!(count(op, None) >= 5, "{op} succeeds too rarely: {done:?}");
+    outcomes.assert_at_least(5, &["Create ok", "Link ok", "Unlink ok", "Rmdir ok", "Rename ok", "CreateLazy ok"]);
+    outcomes.assert_at_least(5, &["SetAttr ok", "Commit ok", "SetXattr ok", "RemoveXattr ok", "SetProfile ok"]);
+    outcomes.assert_at_least(5, &["SetLock ok", "Security ok", "MoveShard ok", "RestoreVersion ok", "SetRetention ok"]);
+    outcomes.assert_at_least(3, &["Commit Stale", "Commit InvalidInput", "Rename NotEmpty", "Rename InvalidInput"]);
+    outcomes.assert_at_least(1, &["RemoveNode ok"]);
+}
+
+/// It has runs of its own, because delegations block most other operations.
+#[test]
+fn write_back_does_what_the_model_does() {
+    let outcomes = RefCell::new(OutcomeCounts::default());
+    let mut runner = TestRunner::new(Config { cases: 128, failure_persistence: None, ..Config::default() });
+    let result = runner.run(&vec(run_step(), 1..120), |steps| {
+        let mut run = HolderRun::new();
+        run.stores.outcomes = OutcomeCounts::default();
+        steps.iter().for_each(|step| run.same(step));
+        let mut pair = run.stores;
+        outcomes.borrow_mut().add(std::mem::take(&mut pair.outcomes));
+        pair.sound();
+        pair.revoke_all();
+        pair.all_the_same();
+        pair.same_after_collection();
+        prop_assert_eq!(Replica::Live.run(FORMAT_LEVEL, &pair.log), Replica::View.run(FORMAT_LEVEL, &pair.log));
+        Ok(())
+    });
+    result.unwrap_or_else(|error| panic!("{error}"));
+    let outcomes = outcomes.into_inner();
+    for expected in [
+        &["SetWriteBack ok", "SetWriteBack Unavailable", "ReturnDelegation ok", "RecallDelegation ok"][..],
+        &["Delegate ok", "Delegate Conflict", "Delegate Stale", "Delegate Unavailable", "Delegate NotDirectory"],
+        &["ReserveInodes ok", "ReserveInodes Conflict", "ReserveInodes Stale"],
+        &["Sequence ok", "Sequence Stale", "Sequence InvalidInput", "Sequence Exists", "Sequence NotFound"],
+        &["queued Create ok", "queued Commit ok", "queued SetAttr ok"],
+        &["queued Unlink ok", "queued Rmdir ok", "queued Rename ok"],
+        &["Create ok", "Create Unavailable", "Rename Unavailable", "Commit Unavailable"],
+        &["List ok", "List Unavailable", "Lookup ok", "Lookup Unavailable", "Resolve ok", "Resolve Unavailable"],
+    ] {
+        outcomes.assert_at_least(2, expected);
     }
-    assert!(count("RemoveNode", None) >= 1, "no storage node is ever removed: {done:?}");
-    for (op, kind) in
-        [("Commit", "Stale"), ("Commit", "InvalidInput"), ("Rename", "NotEmpty"), ("Rename", "InvalidInput")]
-    {
-        assert!(count(op, Some(kind)) >= 3, "{op} is {kind} too rarely: {done:?}");
+}
+
+/// Random runs are too short to reach these limits.
+#[test]
+fn both_have_the_same_limits_of_delegations() {
+    fn send(pair: &mut ComparedStores, client: u64, op: impl Into<MetaOp>) -> Result<OpReply> {
+        pair.send(ClientId(client), MetaRequest::Single(op.into()))?.into_single()
     }
+    let id = |client: u64| DelegationId { notice: InodeId((1 << 60) + client), number: 1 };
+    // Returns a new directory, if the client gets it as its only one.
+    let delegate_new = |pair: &mut ComparedStores, client: u64, parent: InodeId| {
+        let inode = NewInode { kind: NewKind::Directory, mode: 0o755, uid: 0, gid: 0, mtime: None };
+        let name = Name::new(client.to_string()).expect("a name");
+        let create = MetaOp::Create { parent, name, inode, if_exists: IfExists::Fail, content: None };
+        let directory = send(pair, client, create).expect("creates").attr().expect("an inode").ino;
+        let delegate = AddedOp::Delegate { delegation: id(client), is_new: true, directory, time: pair.now() };
+        send(pair, client, delegate).ok().map(|_| directory)
+    };
+    let mut pair = HolderRun::new().stores;
+    let nested = std::iter::successors(Some(InodeId::ROOT), |parent| delegate_new(&mut pair, 0, *parent));
+    assert_eq!(nested.skip(1).take(99).count(), DELEGATED_DEPTH_MAX);
+    let holders = 1 + (1..140).filter_map(|client| delegate_new(&mut pair, client, InodeId::ROOT)).count();
+    assert_eq!(holders, 128);
+    let mut reserve_all =
+        |client| (0..200).take_while(|_| send(&mut pair, client, AddedOp::ReserveInodes(id(client))).is_ok()).count();
+    let reservations: Vec<usize> = (0..20).map(&mut reserve_all).collect();
+    assert_eq!(reservations[0], DELEGATION_PARTS_MAX - 1);
+    assert_eq!(holders + reservations.iter().sum::<usize>(), 2048);
 }
 
 /// How a replica reads the state to which it applies commands.
@@ -575,24 +136,17 @@ enum Replica {
 }
 
 impl Replica {
-    fn run(self, log: &[(i64, MetaRequest)]) -> (Vec<KeyValue>, Vec<Result<MetaResponse>>) {
-        use crate::kv::Kv;
+    fn run(self, level: u32, log: &[(Timestamp, ClientId, MetaRequest)]) -> (Vec<KeyValue>, Vec<Result<MetaResponse>>) {
         let kv = MemoryKv::new();
-        let found = MetaOp::Internal(InternalOp::Found { cluster: ClusterId(7), profile: Profile::DEFAULT });
-        let setup = (1..=6).map(|number| register(number, number as u32));
-        let reserve = MetaOp::Internal(InternalOp::ReserveStripes { count: 14 });
-        let ops = [found]
-            .into_iter()
-            .chain(setup)
-            .chain(start())
-            .chain([reserve])
-            .map(|op| (0, op.into()))
-            .chain(log.iter().cloned());
+        let setup = [
+            InternalOp::SetFormatLevel { level, release: String::new() },
+            InternalOp::Found { cluster: ClusterId(7), profile: Profile::DEFAULT },
+        ];
+        let setup = setup.map(|op| (Timestamp::default(), ClientId(1), MetaOp::Internal(op).into()));
         let mut answers = Vec::new();
-        for (number, (seconds, op)) in ops.enumerate() {
-            let request = RequestId { client: ClientId(1), sequence: number as u64 + 1 };
+        for (number, (time, client, op)) in setup.into_iter().chain(log.iter().cloned()).enumerate() {
+            let request = RequestId { client, sequence: number as u64 + 1 };
             let command = Command { request, answered_below: number as u64, op };
-            let time = Timestamp { seconds, nanos: 0 };
             let (batch, answer) = match self {
                 Replica::Live => super::apply(&kv, time.into(), &command).expect("applies"),
                 Replica::View => {

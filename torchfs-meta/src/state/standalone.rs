@@ -1,20 +1,27 @@
 //! [`StandaloneMetaStore`]: a [`MetaStore`] that runs the state machine in this process, without a cluster.
 //!
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
+//! Clients get leases and delegations as from a leader.
 
-use super::{apply, are_stripes_counted, changes, fs_stat, garbage_shards, health, horizon, map, nodes, query, totals};
+use super::{
+    apply, are_stripes_counted, changes, delegations, fs_stat, garbage_shards, health, horizon, map, nodes, query,
+    totals,
+};
+use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, Kv, KvRead};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    Allocate, Allocation, ChangeFeed, Command, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, MetaOp,
-    MetaQuery, MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RequestChanges, Status,
-    Timestamp, Watch, WatchAnswer, taken_over,
+    AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, FORMAT_LEVEL, Health, Heartbeat,
+    HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState,
+    OpReply, QueryReply, RecallWaits, RequestChanges, Status, Timestamp, Watch, WatchAnswer, taken_over,
 };
-use torchfs_protocol::settings::{GARBAGE_GRACE, WATCH_GATHER};
-use torchfs_protocol::{ClientId, ClusterId, Error, ErrorKind, MetaId, NodeId, RequestId, Result, StripeId};
+use torchfs_protocol::placement::FailureDomain;
+use torchfs_protocol::settings::{GARBAGE_GRACE, LEASE};
+use torchfs_protocol::{ClientId, ClusterId, Error, ErrorKind, MetaId, NodeId, NodeUuid, RequestId, Result, StripeId};
 
 /// Maximum number of shards that one heartbeat reply names for deletion.
 const DELETE_MAX: usize = 256;
@@ -26,6 +33,8 @@ pub struct StandaloneMetaStore {
     durability: Durability,
     inner: Mutex<StandaloneState>,
     feed: ChangeFeed,
+    leases: Leases,
+    recalls: RecallWaits,
 }
 
 /// State that is not in the key-value store.
@@ -49,7 +58,8 @@ impl StandaloneMetaStore {
         let now = Timestamp::default();
         let inner =
             StandaloneState { now, client: ClientId::random(), sequence: 0, applied: 0, loads: BTreeMap::new() };
-        let store = StandaloneMetaStore { kv, durability, inner: Mutex::new(inner), feed: ChangeFeed::new(0) };
+        let (feed, leases, recalls) = (ChangeFeed::new(0), Leases::new(LEASE), RecallWaits::default());
+        let store = StandaloneMetaStore { kv, durability, inner: Mutex::new(inner), feed, leases, recalls };
         let release = env!("CARGO_PKG_VERSION").to_owned();
         store.internal(InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release })?;
         store.internal(InternalOp::Found { cluster, profile })?;
@@ -57,6 +67,21 @@ impl StandaloneMetaStore {
             store.internal(InternalOp::CountStripes)?;
         }
         Ok(store)
+    }
+
+    /// Creates a cluster in memory for tests, with the default profile and `count` storage nodes, numbered from 1.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_nodes(count: u32) -> Self {
+        let kv = Box::new(MemoryKv::new());
+        let store = StandaloneMetaStore::open(kv, Durability::Process, ClusterId::random(), Profile::DEFAULT);
+        let store = store.expect("a store in memory does not fail");
+        for number in 1..=count {
+            let (uuid, addr, domain) = (NodeUuid(number.into()), format!("node{number}:1"), FailureDomain::default());
+            let register = MetaOp::Register { uuid, addr, domain, capacity_bytes: 1 << 40 };
+            store.apply_own(&mut store.inner.lock(), register).expect("a cluster has room for the nodes of a test");
+        }
+        store
     }
 
     /// Sets the time of all later operations.
@@ -79,7 +104,7 @@ impl StandaloneMetaStore {
         self.apply_internal(&mut inner, op)
     }
 
-    /// Applies a client's command. The change is durable when this returns.
+    /// Applies a client's command. The change is durable when this returns. It waits for no lease and no delegation.
     ///
     /// # Errors
     /// The error of the operation.
@@ -92,9 +117,13 @@ impl StandaloneMetaStore {
     }
 
     fn apply_internal(&self, inner: &mut StandaloneState, op: InternalOp) -> Result<OpReply> {
+        self.apply_own(inner, MetaOp::Internal(op))
+    }
+
+    fn apply_own(&self, inner: &mut StandaloneState, op: MetaOp) -> Result<OpReply> {
         inner.sequence += 1;
         let request = RequestId { client: inner.client, sequence: inner.sequence };
-        let command = Command { request, answered_below: inner.sequence, op: MetaOp::Internal(op).into() };
+        let command = Command { request, answered_below: inner.sequence, op: op.into() };
         self.write(inner, &command)?.into_single()
     }
 
@@ -105,6 +134,43 @@ impl StandaloneMetaStore {
         inner.applied += 1;
         self.feed.push(inner.applied, RequestChanges { by: command.request, what });
         answer
+    }
+
+    /// Recalls the delegations of all clients but one.
+    fn recall_others(&self, client: Option<ClientId>) -> Result<()> {
+        let mut inner = self.inner.lock();
+        for (holder, delegation, is_recalled) in delegations(self.view())? {
+            if Some(holder) != client && !is_recalled {
+                self.apply_own(&mut inner, AddedOp::RecallDelegation { delegation, revokes: false }.into())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// [`MetaStore::query`] without waiting for delegations.
+    pub(super) fn query_now(&self, question: &MetaQuery) -> Result<QueryReply> {
+        let inner = self.inner.lock();
+        match question {
+            MetaQuery::Status => self.status(&inner).map(|status| QueryReply::Status(Box::new(status))),
+            MetaQuery::Health => {
+                let (_, profile, storage) = health(self.view())?;
+                let health = Health { status: self.status(&inner)?, profile, storage, metas: Vec::new() };
+                Ok(QueryReply::Health(Box::new(health)))
+            }
+            MetaQuery::FsStat => fs_stat(self.view(), &inner.loads).map(QueryReply::FsStat),
+            _ if AddedQuery::of(question) == Some(AddedQuery::Holders) => AddedQuery::reply(&self.holders()?),
+            _ => query(self.view(), question),
+        }
+    }
+
+    /// Holders have no names here, and recalls are not timed.
+    fn holders(&self) -> Result<Vec<DelegationHolder>> {
+        let holder = |(_, _, is_recalled): (_, _, bool)| {
+            let mut holder = DelegationHolder::default();
+            holder.recalled_ms = is_recalled.then_some(0);
+            holder
+        };
+        Ok(delegations(self.view())?.into_iter().map(holder).collect())
     }
 
     /// Read access to the state.
@@ -121,21 +187,22 @@ impl StandaloneMetaStore {
         Ok(totals.status(map, leader, metas, |node| inner.loads.get(&node).copied()))
     }
 
-    /// Allocates stripes on the nodes that are up, in rotation.
-    fn place(&self, first: StripeId, count: u32) -> Result<Vec<Allocation>> {
+    /// Allocates stripes on the nodes that are up, in rotation. Those in `avoid` come last.
+    fn place(&self, first: StripeId, count: u32, avoid: &[NodeId]) -> Result<Vec<Allocation>> {
         let up: Vec<NodeId> =
             nodes(self.view())?.iter().filter(|node| node.state == NodeState::Up).map(|node| node.id).collect();
         if up.is_empty() {
             return Err(Error::new(ErrorKind::Unavailable, "no storage node is up"));
         }
-        let stripes = first.0..first.0 + u64::from(count);
-        Ok(stripes.map(|id| Allocation { stripe: StripeId(id), nodes: rotated(&up, id) }).collect())
+        let (avoided, good): (Vec<_>, Vec<_>) = up.into_iter().partition(|node| avoid.contains(node));
+        let allocation = |id| Allocation { stripe: StripeId(id), nodes: [&rotated(&good, id)[..], &avoided].concat() };
+        Ok((first.0..first.0 + u64::from(count)).map(allocation).collect())
     }
 }
 
 fn rotated(nodes: &[NodeId], by: u64) -> Vec<NodeId> {
     let mut nodes = nodes.to_vec();
-    let by = (by % nodes.len() as u64) as usize;
+    let by = (by % nodes.len().max(1) as u64) as usize;
     nodes.rotate_left(by);
     nodes
 }
@@ -143,29 +210,30 @@ fn rotated(nodes: &[NodeId], by: u64) -> Vec<NodeId> {
 #[async_trait]
 impl MetaStore for StandaloneMetaStore {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.apply_now(&command)
+        let client = command.request.client;
+        let (attempt, recall) = (|| self.apply_now(&command), || self.recall_others(Some(client)));
+        let response = self.recalls.apply(&command.op, attempt, recall).await?;
+        let number = self.inner.lock().applied;
+        if !command.op.touches().is_empty() {
+            self.leases.seen_by_others(client, self.feed.last_change_by(client, number)).await;
+        }
+        if RecallWaits::delegates(&command.op) {
+            self.leases.seen_by_all(self.feed.last_change_by_others(client, number)).await;
+        }
+        Ok(response)
     }
 
     async fn query(&self, question: MetaQuery) -> Result<QueryReply> {
-        let inner = self.inner.lock();
-        match question {
-            MetaQuery::Status => self.status(&inner).map(|status| QueryReply::Status(Box::new(status))),
-            MetaQuery::Health => {
-                let (_, profile, storage) = health(self.view())?;
-                let health = Health { status: self.status(&inner)?, profile, storage, metas: Vec::new() };
-                Ok(QueryReply::Health(Box::new(health)))
-            }
-            MetaQuery::FsStat => fs_stat(self.view(), &inner.loads).map(QueryReply::FsStat),
-            question => query(self.view(), &question),
-        }
+        let recall = || self.recall_others(question.holder().map(|(client, _)| client));
+        self.recalls.repeat(|| self.query_now(&question), recall).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
         request.profile.checked()?;
         let mut inner = self.inner.lock();
-        self.place(StripeId(0), 0)?;
+        self.place(StripeId(0), 0, &[])?;
         match self.apply_internal(&mut inner, InternalOp::ReserveStripes { count: request.stripes })? {
-            OpReply::Stripes(first) => self.place(first, request.stripes),
+            OpReply::Stripes(first) => self.place(first, request.stripes, &request.avoid),
             other => Err(Error::new(ErrorKind::Protocol, format!("reserving stripes was answered with {other:?}"))),
         }
     }
@@ -198,6 +266,6 @@ impl MetaStore for StandaloneMetaStore {
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        Ok(self.feed.changes(watch, WATCH_GATHER).await)
+        Ok(self.leases.watch(&self.feed, watch, Some(Duration::ZERO)).await)
     }
 }

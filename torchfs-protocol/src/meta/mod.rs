@@ -11,6 +11,9 @@ pub mod conformance;
 mod delegation;
 mod feed;
 mod health;
+#[cfg(any(test, feature = "test-util"))]
+#[doc(hidden)]
+pub mod hooked;
 mod internal_op;
 mod leases;
 mod lock;
@@ -24,6 +27,7 @@ mod open_files;
 mod origin;
 mod permissions;
 mod query;
+mod recall_waits;
 mod repair;
 mod request;
 mod session;
@@ -59,6 +63,8 @@ pub use op::{
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use origin::{FORMAT_LEVEL_ORIGINS, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 pub use query::{MetaQuery, QueryReply};
+#[doc(hidden)]
+pub use recall_waits::RecallWaits;
 pub use repair::{RepairStatus, ShardMove};
 pub use request::{Command, MetaRequest, MetaResponse};
 pub use session::MetaSession;

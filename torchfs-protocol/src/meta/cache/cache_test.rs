@@ -9,8 +9,8 @@ use crate::ids::{ClusterId, InodeId};
 use crate::layout::Profile;
 use crate::meta::memory::MemoryMeta;
 use crate::meta::{
-    Allocate, Allocation, Attr, AttrChange, Heartbeat, HeartbeatReply, IfExists, MetaOp, MetaSession, Name, NewInode,
-    NewKind, RenameMode, SetTime, Timestamp, XattrMode, XattrName,
+    Attr, AttrChange, IfExists, MetaOp, MetaSession, Name, NewInode, NewKind, RenameMode, SetTime, Timestamp,
+    XattrMode, XattrName,
 };
 use crate::settings::LEASE;
 use async_trait::async_trait;

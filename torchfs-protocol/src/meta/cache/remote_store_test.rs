@@ -1,6 +1,7 @@
 //! A store behind a simulated slow network, and a watcher of its changes, for the tests of the cache.
 
 use super::*;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
 
 /// A store behind a network.
 #[derive(Debug)]
@@ -56,12 +57,16 @@ impl RemoteStore {
     }
 
     pub fn client(self: &Arc<Self>) -> MetaSession {
-        MetaSession::new(self.clone())
+        MetaSession::new(HookedMeta::new(self.clone()))
     }
 }
 
 #[async_trait]
-impl MetaStore for RemoteStore {
+impl MetaHooks for RemoteStore {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.memory
+    }
+
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         if let Some(delayed) = self.delayed.lock().as_mut() {
             delayed.push(command);
@@ -80,14 +85,6 @@ impl MetaStore for RemoteStore {
         let answer = self.memory.query(query).await;
         self.travel().await;
         answer
-    }
-
-    async fn allocate(&self, _: Allocate) -> Result<Vec<Allocation>> {
-        Err(Error::new(ErrorKind::Unsupported, "there are no nodes"))
-    }
-
-    async fn heartbeat(&self, _: Heartbeat) -> Result<HeartbeatReply> {
-        Err(Error::new(ErrorKind::Unsupported, "there are no nodes"))
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {

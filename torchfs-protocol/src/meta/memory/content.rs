@@ -167,7 +167,7 @@ impl NamespaceModel {
                 known.stripe.hashes.clone_from(&given.hashes);
             }
         }
-        let (now, skipped) = (self.now, self.skipped_numbers);
+        let (now, skipped) = (self.file_time(), self.skipped_numbers);
         let inode = self.inode_mut(ino)?;
         if let Some(keep) = change.keep_bytes {
             inode.size = inode.size.min(keep);
@@ -181,7 +181,7 @@ impl NamespaceModel {
         inode.version = Version((inode.version.0 + 1).max(version_min));
         inode.ctime = inode.ctime.after_commit(inode.mtime, change.mtime, now);
         inode.mtime = at(change.mtime, now);
-        self.count_live(now);
+        self.count_live(self.now);
         Ok(())
     }
 

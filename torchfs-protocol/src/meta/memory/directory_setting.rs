@@ -4,7 +4,7 @@ use super::{NamespaceModel, fail};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
-use crate::meta::{FileKind, RETENTION_DEFAULT, RETENTION_MAX};
+use crate::meta::{FileKind, RETENTION_DEFAULT, RETENTION_MAX, WriteBackSetting};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,12 +14,16 @@ const DIRECTORIES_MAX: usize = 1024;
 impl NamespaceModel {
     /// The `own` value of the nearest directory that has one, and whether that is `directory` itself.
     fn inherited<T>(&self, directory: InodeId, default: T, own: impl Fn(InodeId) -> Option<T>) -> (T, bool) {
-        let parent = |at: &InodeId| {
+        self.upwards(directory).find_map(|at| Some((own(at)?, at == directory))).unwrap_or((default, false))
+    }
+
+    /// A directory, and those above it.
+    fn upwards(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
+        let parent = move |at: &InodeId| {
             let inode = self.inodes.get(at).filter(|inode| inode.is_directory());
             (*at != InodeId::ROOT).then(|| inode.map_or(InodeId::ROOT, |inode| inode.parent))
         };
-        let mut upwards = std::iter::successors(Some(directory), parent);
-        upwards.find_map(|at| Some((own(at)?, at == directory))).unwrap_or((default, false))
+        std::iter::successors(Some(directory), parent)
     }
 
     /// The profile in effect, and whether the directory itself sets it.
@@ -44,6 +48,7 @@ impl NamespaceModel {
         let now = self.now;
         let inode = self.inode_mut(ino)?;
         (inode.profile, inode.ctime) = (profile, now);
+        self.recall(|_, _| true);
         Ok(())
     }
 
@@ -58,6 +63,26 @@ impl NamespaceModel {
             return fail(ErrorKind::InvalidInput, "too long");
         }
         set_own(&mut self.retentions, directory, retention.map(|retention| Duration::from_secs(retention.as_secs())))
+    }
+
+    /// The setting of a directory, or of the directory of a regular file. It is off for everything else.
+    pub(super) fn write_back(&self, ino: InodeId) -> WriteBackSetting {
+        let off = WriteBackSetting { is_used: self.write_backs.values().any(|is_on| *is_on), ..Default::default() };
+        let file = self.inodes.get(&ino).filter(|inode| inode.kind.kind() == FileKind::File);
+        let directory = file.map_or(ino, |file| file.parent);
+        let Ok(profile) = self.entries(directory).and_then(|_| self.profile(directory)) else { return off };
+        let is_own = self.write_backs.contains_key(&ino);
+        if !self.inherited(directory, false, |at| self.write_backs.get(&at).copied()).0 {
+            return WriteBackSetting { is_own, ..off };
+        }
+        WriteBackSetting { is_on: true, is_own, depth: self.upwards(directory).count() as u32 - 1, profile, ..off }
+    }
+
+    pub(super) fn set_write_back(&mut self, directory: InodeId, write_back: Option<bool>) -> Result<()> {
+        self.entries(directory)?;
+        set_own(&mut self.write_backs, directory, write_back)?;
+        self.recall(|_, _| true);
+        Ok(())
     }
 }
 

@@ -1,11 +1,12 @@
 //! [`MemoryMeta`]: a simple namespace in maps, in this process.
 //!
-//! The replicated state machine is tested against it, and tests of clients use it. It is written to be obviously
+//! The replicated state machine is tested against it, and examples use it. It is written to be obviously
 //! correct. Totals are computed on request, and every operation checks everything before it changes anything. Nothing
 //! is fast or durable.
 
 mod cluster;
 mod content;
+mod delegations;
 mod directory_setting;
 mod names;
 mod origins;
@@ -14,10 +15,10 @@ mod security;
 mod versions;
 
 use super::{
-    AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, FileKind, FileLocks, Heartbeat,
-    HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name, NewKind,
-    NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, RepairStatus,
-    RequestChanges, Timestamp, Watch, WatchAnswer, XattrName,
+    AddedOp, AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, FileKind, FileLocks,
+    Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name,
+    NewKind, NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, RecallWaits,
+    RepairStatus, RequestChanges, SequenceStep, Timestamp, WRITE_BACK_INODE, Watch, WatchAnswer, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, ShardId, StripeId, Version};
@@ -26,6 +27,7 @@ use crate::placement::FailureDomain;
 use crate::security::{TokenId, TokenRecord};
 use crate::settings::{BATCH_OPS_MAX, LEASE};
 use async_trait::async_trait;
+use delegations::ModelDelegation;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,6 +42,7 @@ pub struct MemoryMeta {
     model: Mutex<NamespaceModel>,
     feed: ChangeFeed,
     leases: Leases,
+    recalls: RecallWaits,
 }
 
 impl MemoryMeta {
@@ -48,7 +51,7 @@ impl MemoryMeta {
     #[must_use]
     pub fn new(cluster: ClusterId, profile: Profile) -> Self {
         let model = Mutex::new(NamespaceModel::new(cluster, profile, Timestamp::default()));
-        MemoryMeta { model, feed: ChangeFeed::new(0), leases: Leases::new(LEASE) }
+        MemoryMeta { model, feed: ChangeFeed::new(0), leases: Leases::new(LEASE), recalls: RecallWaits::default() }
     }
 
     /// Creates a cluster with a random id, the default profile and `count` storage nodes, numbered from 1.
@@ -76,34 +79,53 @@ impl MemoryMeta {
         self.model().run_internal(&op)
     }
 
-    /// [`MetaStore::apply`] without waiting for clients with a lease.
+    /// [`MetaStore::apply`] without waiting for clients with a lease or a delegation.
     ///
     /// # Errors
     /// The error of the operation.
     pub fn apply_now(&self, command: &Command) -> Result<MetaResponse> {
-        self.apply_numbered(command).0
+        self.apply_numbered(command).map(|(response, _)| response)
     }
 
     /// Applies a command, and returns the number of commands so far.
-    fn apply_numbered(&self, command: &Command) -> (Result<MetaResponse>, u64) {
+    fn apply_numbered(&self, command: &Command) -> Result<(MetaResponse, u64)> {
         if !command.op.is_public() {
-            return (fail(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this"), 0);
+            return fail(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this");
         }
         let mut model = self.model();
-        let mut what = model.involved(&command.op);
+        let (mut what, before) = (model.involved(&command.op), model.notices());
         let answer = model.apply(command);
         what.extend(model.involved(&command.op));
-        model.applied += 1;
-        self.feed.push(model.applied, RequestChanges { by: command.request, what: what.into_iter().collect() });
-        (answer, model.applied)
+        if command.op.ops().iter().any(|op| matches!(op.added(), Some(AddedOp::SetWriteBack { .. }))) {
+            what.insert(ChangedObject::Inode(WRITE_BACK_INODE));
+        }
+        what.extend(before.difference(&model.notices()).map(|(notice, ..)| ChangedObject::Inode(*notice)));
+        self.publish(&mut model, RequestChanges { by: command.request, what: what.into_iter().collect() });
+        Ok((answer?, model.applied))
     }
 
-    /// [`MetaStore::query`], synchronously.
+    /// Recalls the delegations of all clients but one.
+    fn recall_others(&self, client: Option<ClientId>) -> Result<()> {
+        let mut model = self.model();
+        let before = model.notices();
+        model.recall(|holder, _| Some(holder) != client);
+        let what = before.difference(&model.notices()).map(|(notice, ..)| ChangedObject::Inode(*notice)).collect();
+        self.publish(&mut model, RequestChanges { by: RequestId { client: ClientId(0), sequence: 0 }, what });
+        Ok(())
+    }
+
+    fn publish(&self, model: &mut NamespaceModel, changes: RequestChanges) {
+        model.applied += 1;
+        self.feed.push(model.applied, changes);
+    }
+
+    /// [`MetaStore::query`] without waiting for clients with a delegation.
     ///
     /// # Errors
     /// The error of the query.
     pub fn query_now(&self, query: &MetaQuery) -> Result<QueryReply> {
-        self.model().query(query)
+        let (client, query) = query.holder().map_or((None, query.clone()), |(client, query)| (Some(client), query));
+        self.model().query(client, &query)
     }
 
     fn model(&self) -> MutexGuard<'_, NamespaceModel> {
@@ -114,15 +136,19 @@ impl MemoryMeta {
 #[async_trait]
 impl MetaStore for MemoryMeta {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        let (answer, number) = self.apply_numbered(&command);
-        let reply = answer?;
         let client = command.request.client;
+        let (attempt, recall) = (|| self.apply_numbered(&command), || self.recall_others(Some(client)));
+        let (reply, number) = self.recalls.apply(&command.op, attempt, recall).await?;
+        if RecallWaits::delegates(&command.op) {
+            self.leases.seen_by_all(self.feed.last_change_by_others(client, number)).await;
+        }
         self.leases.seen_by_others(client, self.feed.last_change_by(client, number)).await;
         Ok(reply)
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.query_now(&query)
+        let recall = || self.recall_others(query.holder().map(|(client, _)| client));
+        self.recalls.repeat(|| self.query_now(&query), recall).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
@@ -138,7 +164,7 @@ impl MetaStore for MemoryMeta {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct NamespaceModel {
     now: Timestamp,
     cluster: ClusterId,
@@ -166,6 +192,11 @@ struct NamespaceModel {
     versions: BTreeMap<VersionKey, Vec<ModelVersion>>,
     /// The directories that set how long versions are kept.
     retentions: BTreeMap<InodeId, Duration>,
+    /// The directories that set whether changes may be queued.
+    write_backs: BTreeMap<InodeId, bool>,
+    delegations: BTreeMap<ClientId, ModelDelegation>,
+    /// The step of the current operation, in a sequence.
+    step: Option<SequenceStep>,
     origins: BTreeMap<OriginId, OriginRecord>,
     /// All objects that ever existed. Queries leave out those that no extent names.
     objects: BTreeMap<OriginObjectId, OriginObject>,
@@ -206,7 +237,7 @@ struct Inode {
     orphan_since: Option<Timestamp>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct StripeState {
     stripe: Stripe,
     bad: BTreeSet<usize>,
@@ -216,7 +247,7 @@ struct StripeState {
     trimmed: Option<Timestamp>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct ClientState {
     floor: u64,
     seen: Timestamp,
@@ -253,6 +284,9 @@ impl NamespaceModel {
             locks: BTreeMap::new(),
             versions: BTreeMap::new(),
             retentions: BTreeMap::new(),
+            write_backs: BTreeMap::new(),
+            delegations: BTreeMap::new(),
+            step: None,
             origins: BTreeMap::new(),
             objects: BTreeMap::new(),
             new_object: None,
@@ -265,6 +299,11 @@ impl NamespaceModel {
         }
     }
 
+    /// The time that files get. Ages are always measured with `now`.
+    fn file_time(&self) -> Timestamp {
+        self.step.as_ref().map_or(self.now, |step| step.time)
+    }
+
     fn apply(&mut self, command: &Command) -> Result<MetaResponse> {
         let RequestId { client, sequence } = command.request;
         if let Some(known) = self.clients.get(&client) {
@@ -273,6 +312,13 @@ impl NamespaceModel {
             }
             if sequence < known.floor {
                 return fail(ErrorKind::Stale, format!("request {sequence} was answered long ago"));
+            }
+        }
+        // A sequence never waits. The answer to another request that must wait is not stored.
+        if !matches!(command.op.ops().first().and_then(MetaOp::added), Some(AddedOp::Sequence { .. })) {
+            for object in self.involved(&command.op) {
+                let (ChangedObject::Inode(ino) | ChangedObject::Name(ino, _)) = object;
+                self.check_free(Some(client), ino)?;
             }
         }
         self.client = client;
@@ -292,7 +338,12 @@ impl NamespaceModel {
             MetaRequest::Batch(ops) if ops.len() > BATCH_OPS_MAX => {
                 fail(ErrorKind::InvalidInput, format!("batch of {} operations", ops.len()))
             }
-            MetaRequest::Batch(ops) => Ok(MetaResponse::Batch(ops.iter().map(|op| self.run(op)).collect())),
+            MetaRequest::Batch(ops) => match ops.first().and_then(MetaOp::added) {
+                Some(AddedOp::Sequence { delegation, steps, is_last }) => {
+                    self.run_sequence((*delegation, *is_last), &ops[1..], steps)
+                }
+                _ => Ok(MetaResponse::Batch(ops.iter().map(|op| self.run(op)).collect())),
+            },
         }
     }
 
@@ -359,6 +410,31 @@ impl NamespaceModel {
             }
             MetaOp::DropVersions(versions) => self.drop_versions(versions).map(done),
             MetaOp::SetRetention { ino, retention } => self.set_retention(*ino, *retention).map(done),
+        }
+    }
+
+    fn run_added(&mut self, op: &AddedOp) -> Result<OpReply> {
+        match op {
+            AddedOp::CreateOrigin(origin) => self.create_origin(origin).map(done),
+            AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
+                let attr = self.create_lazy((*parent, name), inode, *if_exists, object, xattr.as_ref())?;
+                self.named_reply(*parent, attr)
+            }
+            AddedOp::SetWriteBack { ino, write_back } => self.set_write_back(*ino, *write_back).map(done),
+            AddedOp::Delegate { delegation, is_new, directory, time } => {
+                self.delegate((*delegation, *is_new), *directory, *time).map(OpReply::Attr)
+            }
+            AddedOp::ReserveInodes(id) => self.reserve_inodes(*id).map(|first| OpReply::Stripes(StripeId(first))),
+            AddedOp::ReturnDelegation(id) => {
+                self.return_delegation(*id);
+                Ok(OpReply::Done)
+            }
+            AddedOp::RecallDelegation { delegation, revokes } => {
+                self.recall(|_, id| id == *delegation);
+                self.delegations.retain(|_, held| !*revokes || held.id != *delegation);
+                Ok(OpReply::Done)
+            }
+            AddedOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must begin a batch"),
         }
     }
 
@@ -432,21 +508,25 @@ impl NamespaceModel {
         }
     }
 
-    fn query(&self, query: &MetaQuery) -> Result<QueryReply> {
+    /// Answers a query of `client`, which is known if it may hold a delegation.
+    fn query(&self, client: Option<ClientId>, query: &MetaQuery) -> Result<QueryReply> {
         if let Some(query) = AddedQuery::of(query) {
             return self.query_added(&query);
         }
         match query {
             MetaQuery::Lookup { parent, name } => {
+                self.check_free(client, *parent)?;
                 let ino = self.existing(*parent, name)?;
                 self.attr(ino).map(QueryReply::Attr)
             }
             MetaQuery::Attr(ino) => self.attr(*ino).map(QueryReply::Attr),
             MetaQuery::Open(ino) => self.open(*ino),
             MetaQuery::List { ino, after, limit, extents } => {
-                self.list(*ino, after.as_ref(), *limit, *extents).map(QueryReply::Listing)
+                self.list(client, *ino, after.as_ref(), *limit, *extents).map(QueryReply::Listing)
             }
-            MetaQuery::Resolve { from, path, follow } => self.resolve(*from, path, *follow).map(QueryReply::Resolved),
+            MetaQuery::Resolve { from, path, follow } => {
+                self.resolve(client, *from, path, *follow).map(QueryReply::Resolved)
+            }
             MetaQuery::Parent(ino) => {
                 self.entries(*ino)?;
                 self.attr(self.inode(*ino)?.parent).map(QueryReply::Attr)
@@ -500,6 +580,17 @@ impl NamespaceModel {
                 Ok(QueryReply::Retention(retention, own))
             }
             MetaQuery::RetainedTotals => Ok(QueryReply::RetainedTotals(self.retained_totals())),
+        }
+    }
+
+    fn query_added(&self, query: &AddedQuery) -> Result<QueryReply> {
+        match query {
+            AddedQuery::Origin(id) => AddedQuery::reply(self.origin(*id)?),
+            AddedQuery::OriginObjects(ids) => AddedQuery::reply(&self.origin_objects(ids)),
+            AddedQuery::OriginTotals => AddedQuery::reply(&self.origin_totals()),
+            AddedQuery::WriteBack(ino) => AddedQuery::reply(&self.write_back(*ino)),
+            AddedQuery::Holders => AddedQuery::reply(&self.holders()),
+            AddedQuery::IsDelegated(id) => AddedQuery::reply(&self.delegations.values().any(|held| held.id == *id)),
         }
     }
 
@@ -584,6 +675,7 @@ impl Inode {
         self.kind.kind() == FileKind::Directory
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

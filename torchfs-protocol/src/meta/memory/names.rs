@@ -3,7 +3,7 @@
 use super::content::{at, check_time};
 use super::{Inode, NamespaceModel, fail, list_bytes};
 use crate::error::{ErrorKind, Result};
-use crate::ids::InodeId;
+use crate::ids::{ClientId, InodeId};
 use crate::meta::{
     Attr, AttrChange, ContentChange, DirEntry, FileKind, IfExists, Listing, Name, NewInode, NewKind, OpReply,
     RenameMode, SetTime, VersionEnd, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName,
@@ -71,9 +71,10 @@ impl NamespaceModel {
         content: Option<&ContentChange>,
     ) -> Result<Attr> {
         content.map_or(Ok(()), |content| self.check_content(content))?;
-        let ino = InodeId(self.next_inode);
-        self.next_inode += 1;
-        self.inodes.insert(ino, Inode::new(new.kind.clone(), self.now));
+        let reserved = self.step.as_ref().and_then(|step| step.shown.as_ref()).map(|shown| shown.ino);
+        let ino = reserved.unwrap_or(InodeId(self.next_inode));
+        self.next_inode += u64::from(reserved.is_none());
+        self.inodes.insert(ino, Inode::new(new.kind.clone(), self.file_time()));
         if new.kind == NewKind::Directory {
             self.directories.insert(ino, BTreeMap::new());
         }
@@ -95,7 +96,7 @@ impl NamespaceModel {
         inode.profile = (new.kind == NewKind::File).then_some(profile);
         if let Some(content) = content {
             // The mtime of the old content does not apply to the new content.
-            self.inode_mut(ino)?.mtime = self.now;
+            self.inode_mut(ino)?.mtime = self.file_time();
             self.change_content(ino, content)?;
         }
         let inode = self.inode_mut(ino)?;
@@ -104,7 +105,7 @@ impl NamespaceModel {
     }
 
     fn touch(&mut self, directory: InodeId) {
-        let now = self.now;
+        let now = self.file_time();
         if let Some(inode) = self.inodes.get_mut(&directory) {
             (inode.mtime, inode.ctime) = (now, now);
         }
@@ -143,7 +144,7 @@ impl NamespaceModel {
             _ => {
                 self.enter((parent, name), ino);
                 self.unlist_version(ino);
-                let now = self.now;
+                let now = self.file_time();
                 let inode = self.inode_mut(ino)?;
                 (inode.ctime, inode.orphan_since, inode.parent) = (now, None, parent);
                 self.attr(ino)
@@ -162,7 +163,7 @@ impl NamespaceModel {
 
     /// Updates an inode that has lost a name.
     pub(super) fn lose_name(&mut self, ino: InodeId, from: ParentAndName<'_>, end: VersionEnd) -> Result<Attr> {
-        let now = self.now;
+        let now = self.file_time();
         self.directories.remove(&ino);
         let nlink = self.attr(ino)?.nlink;
         let inode = self.inode_mut(ino)?;
@@ -250,7 +251,7 @@ impl NamespaceModel {
     }
 
     pub(super) fn moved(&mut self, ino: InodeId, parent: InodeId) -> Result<()> {
-        let now = self.now;
+        let now = self.file_time();
         let inode = self.inode_mut(ino)?;
         (inode.ctime, inode.parent) = (now, parent);
         Ok(())
@@ -260,7 +261,7 @@ impl NamespaceModel {
         change.mode.map_or(Ok(()), check_mode)?;
         change.atime.map_or(Ok(()), check_time)?;
         change.mtime.map_or(Ok(()), check_time)?;
-        let now = self.now;
+        let now = self.file_time();
         let inode = self.inode_mut(ino)?;
         inode.mode = change.mode.unwrap_or(inode.mode);
         inode.uid = change.uid.unwrap_or(inode.uid);
@@ -273,7 +274,7 @@ impl NamespaceModel {
 
     pub(super) fn set_xattr(&mut self, ino: InodeId, name: &XattrName, value: &[u8], mode: XattrMode) -> Result<()> {
         check_value(name, value)?;
-        let now = self.now;
+        let now = self.file_time();
         let inode = self.inode_mut(ino)?;
         match (mode, inode.xattrs.contains_key(name)) {
             (XattrMode::Create, true) => return fail(ErrorKind::Exists, format!("attribute '{name}' exists")),
@@ -289,7 +290,7 @@ impl NamespaceModel {
     }
 
     pub(super) fn remove_xattr(&mut self, ino: InodeId, name: &XattrName) -> Result<()> {
-        let now = self.now;
+        let now = self.file_time();
         let inode = self.inode_mut(ino)?;
         if inode.xattrs.remove(name).is_none() {
             return fail(ErrorKind::NoAttribute, format!("there is no attribute '{name}'"));
@@ -298,11 +299,19 @@ impl NamespaceModel {
         Ok(())
     }
 
-    pub(super) fn list(&self, ino: InodeId, after: Option<&Name>, limit: u32, extents: bool) -> Result<Listing> {
+    pub(super) fn list(
+        &self,
+        client: Option<ClientId>,
+        ino: InodeId,
+        after: Option<&Name>,
+        limit: u32,
+        extents: bool,
+    ) -> Result<Listing> {
         let limit = limit as usize;
         if limit == 0 || limit > LIST_ENTRIES_MAX {
             return fail(ErrorKind::InvalidInput, format!("a page of {limit} entries"));
         }
+        self.check_free(client, ino)?;
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = self.entries(ino)?.range::<Name, _>((start, Bound::Unbounded)).peekable();
         let mut listing = Listing { entries: Vec::new(), stripes: Vec::new(), more: false };
@@ -343,7 +352,7 @@ fn check_new(new: &NewInode, content: Option<&ContentChange>) -> Result<()> {
     }
 }
 
-fn check_mode(mode: u32) -> Result<()> {
+pub(super) fn check_mode(mode: u32) -> Result<()> {
     if mode <= 0o7777 { Ok(()) } else { fail(ErrorKind::InvalidInput, format!("impossible mode {mode:o}")) }
 }
 

@@ -18,6 +18,8 @@ pub(super) type VersionKey = (InodeId, Option<Name>);
 pub(super) struct ModelVersion {
     ino: InodeId,
     end: VersionEnd,
+    /// When it ended, by the clock that measures ages.
+    since: Timestamp,
     ended: Timestamp,
     retention: Duration,
     bytes: u64,
@@ -39,7 +41,7 @@ impl NamespaceModel {
 
     /// Adds an inode without a name to the versions of `key`, or only marks it as deleted if the retention is zero.
     pub(super) fn end_version(&mut self, ino: InodeId, key: VersionKey, end: VersionEnd, retention: Duration) {
-        let now = self.now;
+        let (now, ended) = (self.now, self.file_time());
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
         inode.orphan_since = Some(now.plus(retention));
         if retention.is_zero() {
@@ -47,9 +49,9 @@ impl NamespaceModel {
         }
         let bytes = bytes_in(inode) - inode.origin_bytes();
         let versions = self.versions.entry(key).or_default();
-        versions.push(ModelVersion { ino, end, ended: now, retention, bytes });
-        let ended: Vec<Timestamp> = versions.iter().map(|version| version.ended).collect();
-        if let Some(surplus) = surplus_version(&ended) {
+        versions.push(ModelVersion { ino, end, since: now, ended, retention, bytes });
+        let times: Vec<Timestamp> = versions.iter().map(|version| version.since).collect();
+        if let Some(surplus) = surplus_version(&times) {
             let surplus = versions[surplus].ino;
             self.drop_version(surplus);
         }
@@ -72,7 +74,7 @@ impl NamespaceModel {
         if let Some(version) = self.unlist_version(ino)
             && let Some(inode) = self.inodes.get_mut(&ino)
         {
-            inode.orphan_since = Some(version.ended);
+            inode.orphan_since = Some(version.since);
         }
     }
 
@@ -181,6 +183,7 @@ impl NamespaceModel {
         self.drop_version(ino);
         let since = self.inodes.get(&ino)?.orphan_since?;
         self.retentions.remove(&ino);
+        self.write_backs.remove(&ino);
         Some(since)
     }
 }
