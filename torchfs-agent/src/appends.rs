@@ -263,14 +263,15 @@ mod tests {
     use tempfile::TempDir;
     use torchfs_core::ExistingFile;
     use torchfs_core::cache::Cache;
-    use torchfs_core::meta::memory::MemoryMeta;
     use torchfs_core::shard::memory::MemoryStores;
+    use torchfs_meta::state::StandaloneMetaStore;
 
     /// Has no timer, so the tests decide when it commits.
     async fn start() -> (Arc<GatheredAppends>, Client, TempDir) {
         let directory = tempfile::tempdir().unwrap();
         let builder = Client::builder().cache(Cache::builder(directory.path().join("cache")));
-        let client = builder.build_with(Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let client =
+            builder.build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
         let client = client.await.unwrap();
         client.allow_write_back().await;
         let (appends, _timer) = GatheredAppends::start(client.clone(), Arc::default());

@@ -80,7 +80,7 @@ pub async fn rename(client: &Client, request: AgentRequest) -> RequestResult {
     let entry = async |path| {
         let resolved = client.namespace().resolve_no_follow(path).await?;
         let root = || Error::new(ErrorKind::InvalidInput, "this is the root directory");
-        Result::Ok((resolved.parent, resolved.name.ok_or_else(root)?))
+        Ok::<_, Error>((resolved.parent, resolved.name.ok_or_else(root)?))
     };
     let renamed =
         async { client.namespace().rename(entry(&from).await?, entry(&to).await?, RenameMode::NoReplace).await };

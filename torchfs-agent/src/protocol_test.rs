@@ -13,9 +13,9 @@ use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::cache::Cache;
-use torchfs_core::meta::memory::MemoryMeta;
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, ErrorKind};
+use torchfs_meta::state::StandaloneMetaStore;
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -41,7 +41,8 @@ impl AgentRig {
     async fn start() -> AgentRig {
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         let builder = Client::builder().cache(Cache::builder(directory.path().join("cache")));
-        let client = builder.build_with(Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let client =
+            builder.build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
         let client = client.await.unwrap();
         let files = crate::AgentDirectory::below(directory.path()).unwrap().files("test").unwrap();
         let (served, own) = (client.clone(), files.clone());

@@ -14,10 +14,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{
-    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, MetaQuery, MetaResponse, MetaSession, MetaStore,
-    QueryReply, ShardMove, Watch, WatchAnswer,
-};
+use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_core::meta::{Command, MetaQuery, MetaResponse, MetaSession, MetaStore, QueryReply, ShardMove};
 use torchfs_core::shard::{ScrubRequest, ShardRead, ShardStores};
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{Error, ErrorKind, NodeId, Result, StripeId};
@@ -60,7 +58,11 @@ impl CrashingMeta {
 }
 
 #[async_trait]
-impl MetaStore for CrashingMeta {
+impl MetaHooks for CrashingMeta {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.meta
+    }
+
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         self.live().await;
         let answer = self.meta.apply(command).await;
@@ -79,18 +81,6 @@ impl MetaStore for CrashingMeta {
         };
         self.live().await;
         answer
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.meta.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.meta.heartbeat(beat).await
-    }
-
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.meta.watch(watch).await
     }
 }
 
@@ -143,7 +133,7 @@ impl CrashCase {
             return false;
         }
         *self.meta.assigned.lock() = vec![ShardMove { stripe, index: self.index }];
-        let meta = MetaSession::new(self.meta.clone());
+        let meta = MetaSession::new(HookedMeta::new(self.meta.clone()));
         let stripes = StripeIo::new(meta.clone(), self.cluster.stores.clone());
         let repairer = BackgroundWork { meta, stripes, ..self.cluster.background() };
         self.meta.run(repairer.repair_next()).await
@@ -151,7 +141,7 @@ impl CrashCase {
 
     /// The node deletes what it does not need. Returns whether it died.
     async fn collect(&self) -> bool {
-        let meta = MetaSession::new(self.meta.clone());
+        let meta = MetaSession::new(HookedMeta::new(self.meta.clone()));
         let stripes = StripeIo::new(meta.clone(), self.cluster.stores.clone());
         let collector = BackgroundWork { meta, stripes, ..self.cluster.background() };
         self.meta.run(collector.collect()).await
@@ -217,7 +207,8 @@ async fn a_scrub_continues_whichever_query_fails() {
     let case = CrashCase::new(i64::MAX).await;
     for queries in 0.. {
         case.meta.queries_left.store(queries, Ordering::SeqCst);
-        let scrubber = BackgroundWork { meta: MetaSession::new(case.meta.clone()), ..case.cluster.background() };
+        let scrubber =
+            BackgroundWork { meta: MetaSession::new(HookedMeta::new(case.meta.clone())), ..case.cluster.background() };
         scrubber.full_pass().await;
         let status = scrubber.control.answer(ScrubRequest::Status);
         assert_eq!((status.read_shards, status.total_shards), (1, 1), "failure after {queries} queries");

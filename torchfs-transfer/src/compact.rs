@@ -288,13 +288,13 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
     use torchfs_core::OpenOptions;
-    use torchfs_core::meta::memory::MemoryMeta;
     use torchfs_core::meta::{AttrChange, SetTime};
     use torchfs_core::shard::ShardStores;
     use torchfs_core::shard::memory::MemoryStores;
+    use torchfs_meta::state::StandaloneMetaStore;
 
     async fn client() -> Client {
-        let (meta, stores) = (Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
         Client::builder().build_with(meta, stores).await.expect("builds")
     }
 
@@ -386,7 +386,7 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_changes_after_it_was_listed_does_not_prevent_the_others() {
         let stores = Arc::new(MemoryStores::with_nodes(6));
-        let client = Client::builder().build_with(Arc::new(MemoryMeta::with_nodes(6)), stores.clone());
+        let client = Client::builder().build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), stores.clone());
         let client = client.await.expect("builds");
         for number in 0..20 {
             client.write_file(&format!("/{number}"), vec![number; 100_000]).await.expect("writes");
@@ -412,7 +412,7 @@ mod tests {
     #[tokio::test]
     async fn files_are_stored_in_directory_order_and_stay_readable_without_their_old_shards() {
         let stores = Arc::new(MemoryStores::with_nodes(6));
-        let client = Client::builder().build_with(Arc::new(MemoryMeta::with_nodes(6)), stores.clone());
+        let client = Client::builder().build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), stores.clone());
         let client = client.await.expect("builds");
         for number in (10..50).rev() {
             client.write_file(&format!("/{number}"), content(number)).await.expect("writes");
@@ -486,7 +486,7 @@ mod tests {
         use tokio::io::AsyncReadExt;
         for is_changed in [false, true] {
             let stores = Arc::new(MemoryStores::with_nodes(6));
-            let client = Client::builder().build_with(Arc::new(MemoryMeta::with_nodes(6)), stores.clone());
+            let client = Client::builder().build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), stores.clone());
             let client = client.await.expect("builds");
             let file = OpenOptions::new().write(true).create(true).open(&client, "/f").await.expect("creates");
             for number in 0..100 {

@@ -71,12 +71,12 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use std::time::SystemTime;
-    use torchfs_core::meta::memory::MemoryMeta;
     use torchfs_core::shard::memory::MemoryStores;
+    use torchfs_meta::state::StandaloneMetaStore;
 
     #[tokio::test]
     async fn one_client_compacts_once_a_day_and_leaves_new_files_alone() {
-        let (meta, stores) = (Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+        let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
         meta.set_time(SystemTime::now().into());
         let connect = || Client::builder().build_with(meta.clone(), stores.clone());
         let (one, other) = (connect().await.expect("builds"), connect().await.expect("builds"));

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use torchfs_core::layout::Profile;
-use torchfs_core::meta::memory::MemoryMeta;
-use torchfs_core::meta::{Attr, FileKind, MetaOp, MetaSession, Timestamp};
+use torchfs_core::meta::{Attr, FileKind, Timestamp};
 use torchfs_core::shard::fault::{Fault, FaultyStore};
 use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
-use torchfs_core::{Client, ClientBuilder, ClusterId, InodeId, NodeId, NodeUuid, Version};
+use torchfs_core::{Client, ClientBuilder, InodeId, NodeId, Version};
+use torchfs_meta::state::StandaloneMetaStore;
 
 /// Attributes of an inode for tests that only use its number and kind.
 pub fn attr(ino: u64, kind: FileKind) -> Attr {
@@ -54,18 +53,10 @@ impl TransferRig {
     }
 
     pub async fn with_builder(builder: ClientBuilder) -> Self {
-        let meta = Arc::new(MemoryMeta::new(ClusterId(7), Profile::DEFAULT));
-        let session = MetaSession::new(meta.clone());
+        let meta = Arc::new(StandaloneMetaStore::with_nodes(6));
         let stores = Arc::new(MemoryStores::default());
         let mut faults = Vec::new();
         for number in 1..=6 {
-            let register = MetaOp::Register {
-                uuid: NodeUuid(number.into()),
-                addr: format!("node{number}:1"),
-                domain: Default::default(),
-                capacity_bytes: 1 << 40,
-            };
-            session.apply(register).await.expect("registers");
             let store = Arc::new(FaultyStore::new(Arc::new(MemoryStore::default())));
             stores.insert(NodeId(number), store.clone());
             faults.push(store);

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
 use torchfs_core::meta::memory::MemoryMeta;
 use torchfs_core::meta::{
-    Allocate, Allocation, Command as MetaCommand, Heartbeat, HeartbeatReply, IfExists, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, MetaSession, MetaStore, NewInode, NewKind, QueryReply, Watch, WatchAnswer,
+    Command as MetaCommand, IfExists, MetaOp, MetaRequest, MetaResponse, MetaSession, MetaStore, NewInode, NewKind,
 };
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, InodeId, Result};
@@ -33,7 +33,11 @@ struct SlowMeta {
 }
 
 #[async_trait]
-impl MetaStore for SlowMeta {
+impl MetaHooks for SlowMeta {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.inner
+    }
+
     async fn apply(&self, command: MetaCommand) -> Result<MetaResponse> {
         match &command.op {
             MetaRequest::Single(MetaOp::Commit { .. }) if self.delays_commit.swap(false, Ordering::Relaxed) => {
@@ -53,22 +57,6 @@ impl MetaStore for SlowMeta {
         }
         self.inner.apply(command).await
     }
-
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.inner.query(query).await
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.inner.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.inner.heartbeat(beat).await
-    }
-
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.inner.watch(watch).await
-    }
 }
 
 /// A mount of a cluster in memory.
@@ -82,8 +70,10 @@ async fn mounted() -> Option<(Arc<SlowMeta>, MountSession, tempfile::TempDir)> {
         is_committed: Notify::new(),
         is_opened: Notify::new(),
     });
-    let client =
-        Client::builder().build_with(meta.clone(), Arc::new(MemoryStores::with_nodes(6))).await.expect("a client");
+    let client = Client::builder()
+        .build_with(HookedMeta::new(meta.clone()), Arc::new(MemoryStores::with_nodes(6)))
+        .await
+        .expect("a client");
     let directory = tempfile::tempdir().expect("a directory");
     fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).expect("chmod");
     let mount = torchfs_fuse::mount(client, directory.path(), MountOptions::default()).expect("mounts");

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use torchfs_core::layout::Profile;
+use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
 use torchfs_core::meta::{
-    AddedOp, Allocate, Allocation, Attr, AttrChange, Command, Heartbeat, HeartbeatReply, IfExists, MetaOp, MetaQuery,
-    MetaResponse, MetaStore, Name, NewInode, NewKind, QueryReply, Watch, WatchAnswer,
+    AddedOp, Attr, AttrChange, Command, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode, NewKind,
 };
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
@@ -49,7 +49,11 @@ impl InterceptedMeta {
 }
 
 #[async_trait]
-impl MetaStore for InterceptedMeta {
+impl MetaHooks for InterceptedMeta {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.inner
+    }
+
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         let fault = *self.fault.lock();
         match (fault, command.op.ops().first().and_then(MetaOp::added)) {
@@ -67,22 +71,6 @@ impl MetaStore for InterceptedMeta {
             _ => {}
         }
         self.inner.apply(command).await
-    }
-
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.inner.query(query).await
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.inner.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.inner.heartbeat(beat).await
-    }
-
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.inner.watch(watch).await
     }
 }
 
@@ -110,7 +98,7 @@ impl RecallRace {
         let (inner, has_happened, is_released) = (other.namespace().store().clone(), Notify::new(), Notify::new());
         let meta = Arc::new(InterceptedMeta { inner, fault: Mutex::default(), has_happened, is_released });
         // The files stay empty, so the holder needs no real storage nodes.
-        let holder = Client::builder().build_with(meta.clone(), Arc::new(MemoryStores::with_nodes(3)));
+        let holder = Client::builder().build_with(HookedMeta::new(meta.clone()), Arc::new(MemoryStores::with_nodes(3)));
         let holder = Box::pin(holder).await.expect("a client");
         holder.allow_write_back().await;
         let whole = async {

@@ -337,13 +337,13 @@ fn split_version(path: &[u8]) -> Option<(&[u8], u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::memory::MemoryMeta;
     use crate::shard::memory::MemoryStores;
     use std::sync::Arc;
+    use torchfs_meta::state::StandaloneMetaStore;
 
     /// A client whose clock stands still until it is set.
-    async fn client() -> (Client, Arc<MemoryMeta>) {
-        let (meta, stores) = (Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+    async fn client() -> (Client, Arc<StandaloneMetaStore>) {
+        let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
         let client = Client::builder().build_with(meta.clone(), stores).await.expect("builds");
         (client, meta)
     }

@@ -7,11 +7,10 @@ use crate::client::{Client, UnsavedWrite, unsaved_writes};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
 use crate::layout::Profile;
-use crate::meta::memory::MemoryMeta;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::{
-    Allocate, Allocation, Attr, AttrChange, Command, ContentChange, FileKind, Heartbeat, HeartbeatReply, IfExists,
-    MetaOp, MetaQuery, MetaResponse, MetaStore, Name, NewInode, NewKind, QueryReply, RenameMode, Timestamp, Watch,
-    WatchAnswer,
+    Attr, AttrChange, Command, ContentChange, FileKind, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode,
+    NewKind, RenameMode, Timestamp,
 };
 use crate::shard::memory::MemoryStores;
 use async_trait::async_trait;
@@ -22,6 +21,7 @@ use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use torchfs_meta::state::StandaloneMetaStore;
 
 /// All files have this time and one of few sizes, as in shards. Only their bytes differ.
 const MTIME: Timestamp = Timestamp { seconds: 1000, nanos: 0 };
@@ -31,7 +31,7 @@ const THEIRS: &[u8] = b"theirs!!";
 /// Metadata with a clock, which ends a run before or after one of its changes.
 #[derive(Debug)]
 struct InterruptedMeta {
-    inner: MemoryMeta,
+    inner: StandaloneMetaStore,
     seconds: AtomicI64,
     /// Counts down before and after each change. The run ends at 0.
     countdown: AtomicI64,
@@ -53,28 +53,16 @@ impl InterruptedMeta {
 }
 
 #[async_trait]
-impl MetaStore for InterruptedMeta {
+impl MetaHooks for InterruptedMeta {
+    fn inner(&self) -> &dyn MetaStore {
+        &self.inner
+    }
+
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         self.tick();
         self.interrupt()?;
         let response = self.inner.apply(command).await;
         self.interrupt().and(response)
-    }
-
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.inner.query(query).await
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.inner.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.inner.heartbeat(beat).await
-    }
-
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.inner.watch(watch).await
     }
 }
 
@@ -99,10 +87,13 @@ struct QueueModel {
 impl QueueModel {
     async fn new(seed: u64) -> QueueModel {
         let (seconds, countdown) = (AtomicI64::new(2_000_000_000), AtomicI64::new(-1));
-        let meta = Arc::new(InterruptedMeta { inner: MemoryMeta::with_nodes(6), seconds, countdown });
+        let meta = Arc::new(InterruptedMeta { inner: StandaloneMetaStore::with_nodes(6), seconds, countdown });
         let cache = tempfile::tempdir().expect("directory");
         let client = Client::builder().cache(Cache::builder(cache.path()).max_bytes(8 << 20));
-        let client = client.build_with(meta.clone(), Arc::new(MemoryStores::with_nodes(6))).await.expect("client");
+        let client = client
+            .build_with(HookedMeta::new(meta.clone()), Arc::new(MemoryStores::with_nodes(6)))
+            .await
+            .expect("client");
         let mut inodes = BTreeMap::from([(String::new(), (client.mkdir("/wb").await.expect("makes"), Bytes::new()))]);
         let mut committed = BTreeSet::new();
         for (path, content) in [("/a", "old data"), ("/b", ""), ("/c", "")] {
@@ -379,7 +370,10 @@ async fn the_next_client_changes_nothing_until_saved_and_lost_queues_are_settled
 
     // The first client still runs, so this one gets another instance of the cache directory.
     let next = Client::builder().cache(Cache::builder(model.cache.path()).max_bytes(8 << 20));
-    let next = next.build_with(model.meta.clone(), Arc::new(MemoryStores::with_nodes(6))).await.expect("client");
+    let next = next
+        .build_with(HookedMeta::new(model.meta.clone()), Arc::new(MemoryStores::with_nodes(6)))
+        .await
+        .expect("client");
     next.vfs().start_queue();
     let lost =
         unsaved_writes(model.cache.path()).expect("lists").into_iter().find(UnsavedWrite::is_lost).expect("lost");

@@ -1,4 +1,4 @@
-//! Tests of the client over in-memory stores with injected faults.
+//! Tests of the client over the state machine of metadata and shards in memory, with injected faults.
 
 mod async_io;
 mod batch;
@@ -17,6 +17,7 @@ mod periodic;
 mod recover;
 mod sequential;
 mod versions;
+mod write_back;
 mod writes;
 
 use super::{Client, ClientBuilder, File, OpenOptions};
@@ -24,10 +25,10 @@ use crate::cache::Cache;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::layout::{Extent, Profile};
-use crate::meta::memory::MemoryMeta;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::{
-    Allocate, Allocation, Command, ContentChange, Heartbeat, HeartbeatReply, IfExists, LeaseRequest, MetaOp, MetaQuery,
-    MetaRequest, MetaResponse, MetaSession, MetaStore, Name, NewKind, OpReply, QueryReply, Watch, WatchAnswer,
+    AddedOp, Command, ContentChange, DelegationId, IfExists, LeaseRequest, MetaOp, MetaQuery, MetaRequest,
+    MetaResponse, MetaSession, MetaStore, Name, NewKind, OpReply, QueryReply, Watch, WatchAnswer,
 };
 use crate::placement::FailureDomain;
 use crate::shard::ShardStores;
@@ -43,6 +44,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
+use torchfs_meta::kv::Durability;
+use torchfs_meta::kv::memory::MemoryKv;
+use torchfs_meta::state::StandaloneMetaStore;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(11);
 
@@ -56,7 +60,9 @@ pub(super) struct ClientRig {
 /// Metadata with injected commit failures.
 #[derive(Debug)]
 pub(super) struct FaultyMeta {
-    inner: MemoryMeta,
+    inner: StandaloneMetaStore,
+    /// The latest delegation that a client has asked for.
+    delegation: Mutex<Option<DelegationId>>,
     /// Error kinds of the next commits, in reverse order.
     pub commit_faults: Mutex<Vec<ErrorKind>>,
     /// Number of changes and queries so far.
@@ -68,12 +74,19 @@ pub(super) struct FaultyMeta {
 }
 
 #[async_trait]
-impl MetaStore for FaultyMeta {
+impl MetaHooks for FaultyMeta {
+    fn inner(&self) -> &dyn MetaStore {
+        &self.inner
+    }
+
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         if matches!(command.op, MetaRequest::Single(MetaOp::Commit { .. } | MetaOp::CommitIfVersion { .. }))
             && let Some(kind) = self.commit_faults.lock().pop()
         {
             return Err(Error::new(kind, "fault injected"));
+        }
+        if let Some(AddedOp::Delegate { delegation, .. }) = command.op.ops().first().and_then(MetaOp::added) {
+            *self.delegation.lock() = Some(*delegation);
         }
         self.changes.fetch_add(1, Ordering::Relaxed);
         self.inner.apply(command).await
@@ -82,14 +95,6 @@ impl MetaStore for FaultyMeta {
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.questions.fetch_add(1, Ordering::Relaxed);
         self.inner.query(query).await
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.inner.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.inner.heartbeat(beat).await
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
@@ -113,16 +118,18 @@ impl ClientRig {
 
     /// Six storage nodes whose shards are in `stores`.
     pub async fn over(stores: Arc<dyn ShardStores>) -> ClientRig {
-        let inner = MemoryMeta::new(CLUSTER, Profile::DEFAULT);
+        let inner =
+            StandaloneMetaStore::open(Box::new(MemoryKv::new()), Durability::Process, CLUSTER, Profile::DEFAULT);
         let meta = Arc::new(FaultyMeta {
-            inner,
+            inner: inner.expect("founded"),
+            delegation: Mutex::default(),
             commit_faults: Mutex::default(),
             changes: AtomicUsize::new(0),
             questions: AtomicUsize::new(0),
             watches: Mutex::default(),
             watch_stall: tokio::sync::RwLock::default(),
         });
-        let session = MetaSession::new(meta.clone());
+        let session = MetaSession::new(HookedMeta::new(meta.clone()));
         for number in 1..=6u32 {
             let register = MetaOp::Register {
                 uuid: NodeUuid(number.into()),
@@ -136,12 +143,16 @@ impl ClientRig {
         ClientRig { meta, nodes: Vec::new(), stores }
     }
 
+    pub fn store(&self) -> Arc<dyn MetaStore> {
+        HookedMeta::new(self.meta.clone())
+    }
+
     pub async fn client(&self) -> Client {
         self.client_with(Client::builder()).await
     }
 
     pub async fn client_with(&self, builder: ClientBuilder) -> Client {
-        builder.build_with(self.meta.clone(), self.stores.clone()).await.expect("client")
+        builder.build_with(self.store(), self.stores.clone()).await.expect("client")
     }
 
     /// Connects a client that is the only user of the cache directory. Tasks of an earlier client may hold the

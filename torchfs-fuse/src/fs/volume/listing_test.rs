@@ -9,11 +9,10 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::runtime::Runtime;
-use torchfs_core::layout::Profile;
-use torchfs_core::meta::memory::MemoryMeta;
+use torchfs_core::Client;
 use torchfs_core::meta::{IfExists, NewInode, NewKind};
 use torchfs_core::shard::memory::MemoryStores;
-use torchfs_core::{Client, ClusterId};
+use torchfs_meta::state::StandaloneMetaStore;
 
 #[derive(Clone, Debug)]
 enum DirectoryStep {
@@ -168,7 +167,7 @@ impl<'a> DirectoryModel<'a> {
 
 /// A volume of a cluster in memory. With a lease, it may send entries of pages that it fetched earlier.
 fn volume(runtime: &Runtime, has_lease: bool) -> Volume {
-    let meta = Arc::new(MemoryMeta::new(ClusterId(7), Profile::DEFAULT));
+    let meta = Arc::new(StandaloneMetaStore::with_nodes(6));
     let client = runtime.block_on(Client::builder().build_with(meta, Arc::new(MemoryStores::with_nodes(6))));
     let client = client.expect("a client");
     if has_lease {

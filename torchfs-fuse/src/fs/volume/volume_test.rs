@@ -5,9 +5,9 @@ use crate::fs::caller::Caller;
 use crate::fs::kernel_cache::KernelNotifier;
 use std::io;
 use torchfs_core::Version;
-use torchfs_core::meta::memory::MemoryMeta;
 use torchfs_core::meta::{ChangedObject, NewKind};
 use torchfs_core::shard::memory::MemoryStores;
+use torchfs_meta::state::StandaloneMetaStore;
 
 /// Records which inodes were invalidated.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +44,7 @@ impl KernelNotifier for RecordingNotifier {
 
 /// A mount, its kernel, and a client on another machine.
 async fn mount() -> (Volume, RecordingNotifier, Client) {
-    let (meta, stores) = (Arc::new(MemoryMeta::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
+    let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
     let client = Client::builder().build_with(meta.clone(), stores.clone()).await.expect("a client");
     let other = Client::builder().build_with(meta, stores).await.expect("a client");
     let (volume, kernel) = (Volume::new(VolumeSettings::for_tests()), RecordingNotifier::default());
