@@ -2,7 +2,7 @@
 
 use super::name::Name;
 use super::types::Attr;
-use super::{MetaQuery, MetaRequest, ExtendedResponse, QueryReply, WatchAnswer};
+use super::{ExtendedResponse, MetaQuery, MetaRequest, QueryReply, WatchAnswer};
 use crate::error::Result;
 use crate::ids::InodeId;
 use async_trait::async_trait;

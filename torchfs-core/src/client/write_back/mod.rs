@@ -30,8 +30,8 @@ use super::{Client, Inner, Vfs};
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
 use crate::meta::{
-    AddedOp, Attr, ChangedObject, MetaOp, MetaQuery, MetaRequest, ExtendedResponse, MetaSession, Name, OpReply, QueryReply,
-    SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
+    AddedOp, Attr, ChangedObject, ExtendedResponse, MetaOp, MetaQuery, MetaRequest, MetaSession, Name, OpReply,
+    QueryReply, SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
 };
 use crate::namespace::{ChangeAcceptor, shown};
 use crate::patience::Patience;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::meta::MetaResponse;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
 
 /// A store behind a network.
 #[derive(Debug)]
@@ -57,12 +58,16 @@ impl RemoteStore {
     }
 
     pub fn client(self: &Arc<Self>) -> MetaSession {
-        MetaSession::new(self.clone())
+        MetaSession::new(HookedMeta::new(self.clone()))
     }
 }
 
 #[async_trait]
-impl MetaStore for RemoteStore {
+impl MetaHooks for RemoteStore {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.memory
+    }
+
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         if let Some(delayed) = self.delayed.lock().as_mut() {
             delayed.push(command);
@@ -81,14 +86,6 @@ impl MetaStore for RemoteStore {
         let answer = self.memory.query(query).await;
         self.travel().await;
         answer
-    }
-
-    async fn allocate(&self, _: Allocate) -> Result<Vec<Allocation>> {
-        Err(Error::new(ErrorKind::Unsupported, "there are no nodes"))
-    }
-
-    async fn heartbeat(&self, _: Heartbeat) -> Result<HeartbeatReply> {
-        Err(Error::new(ErrorKind::Unsupported, "there are no nodes"))
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
