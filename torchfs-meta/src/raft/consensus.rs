@@ -7,6 +7,7 @@ use super::report::NodeReports;
 use super::{ExtendedOutcome, LogStore, Proposal, ProposalOutcome, StateMachine, StateStore, TypeConfig};
 use crate::identity::Incarnations;
 use crate::settings::Compaction;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
@@ -92,7 +93,8 @@ impl Consensus {
     ///
     /// # Errors
     /// An error of the storage.
-    pub async fn start(
+    // An `async fn` would be compiled in the program that awaits it, and all of Raft with it. Tests optimise only this crate.
+    pub fn start(
         id: MetaId,
         peers: Arc<RaftPeers>,
         log: LogStore,
@@ -100,18 +102,23 @@ impl Consensus {
         incarnations: Arc<Incarnations>,
         reports: NodeReports,
         compaction: Compaction,
-    ) -> Result<Self> {
-        let machine = StateMachine::new(state.clone())?;
-        let is_admitted = incarnations.is_admitted();
-        let config = Config { enable_elect: is_admitted, ..config(compaction)? };
-        let gate =
-            Arc::new(AdmissionGate::new(if is_admitted { RaftAdmission::Admitted } else { RaftAdmission::Unknown }));
-        let raft = Raft::new(id.0, Arc::new(config), Network(peers.clone()), log, machine).await;
-        let raft = raft.map_err(|fatal| Error::new(ErrorKind::Io, format!("start Raft: {fatal}")))?;
-        // The first answer comes after the first metrics, which name the members.
-        raft.is_initialized().await.map_err(super::stopped)?;
-        peers.follow(MembershipReader(raft.metrics()));
-        Ok(Consensus { id, raft, state, peers, gate, incarnations, reports: Arc::new(reports) })
+    ) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let machine = StateMachine::new(state.clone())?;
+            let is_admitted = incarnations.is_admitted();
+            let config = Config { enable_elect: is_admitted, ..config(compaction)? };
+            let gate = Arc::new(AdmissionGate::new(if is_admitted {
+                RaftAdmission::Admitted
+            } else {
+                RaftAdmission::Unknown
+            }));
+            let raft = Raft::new(id.0, Arc::new(config), Network(peers.clone()), log, machine).await;
+            let raft = raft.map_err(|fatal| Error::new(ErrorKind::Io, format!("start Raft: {fatal}")))?;
+            // The first answer comes after the first metrics, which name the members.
+            raft.is_initialized().await.map_err(super::stopped)?;
+            peers.follow(MembershipReader(raft.metrics()));
+            Ok(Consensus { id, raft, state, peers, gate, incarnations, reports: Arc::new(reports) })
+        })
     }
 
     /// Sets the first members on a node that has never run. Every node of a new cluster does this with the same
