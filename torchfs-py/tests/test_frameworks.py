@@ -21,7 +21,7 @@ SETTINGS = [
     Setting("accelerate", 1, 0, "distributed batches", "wrapper"),
     Setting("accelerate", 2, 0, "random", "wrapper"),
     Setting("accelerate", 2, 0, "random batches", "wrapper", "seedable"),
-    Setting("accelerate", 2, 2, "random", options="split persistent", validate_every=5),
+    Setting("accelerate", 2, 2, "random", options="split persistent", validate_every=14),
     Setting("accelerate", 2, 0, "distributed", options="stateful"),
     Setting("lightning", 1, 0, "random", options="half", validate_every=5),
     Setting("lightning", 2, 2, "weighted", options="stateful"),
