@@ -54,7 +54,8 @@ class Connection:
             raise
 
     def __del__(self) -> None:
-        with suppress(AttributeError):
+        # It uses no global name: at the end of the interpreter, these may be None.
+        if hasattr(self, "_socket"):
             self.close()
 
     def close(self) -> None:
