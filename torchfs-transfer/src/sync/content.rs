@@ -44,7 +44,7 @@ async fn has_same_content(client: &Client, pair: FilePair) -> Result<bool> {
         let is_same = blocking(move || {
             let mut here = vec![0; there.len()];
             file.read_exact_at(&mut here, at).io(|| "read a file to compare it")?;
-            Ok(here == there)
+            Ok::<_, torchfs_core::Error>(here == there)
         });
         if !is_same.await?? {
             return Ok(false);

@@ -58,7 +58,7 @@ impl LocalReader {
             };
             let end = last.map_or(names.len(), |last| names.partition_point(|name| *name <= last));
             let rest = names.split_off(end);
-            Ok((describe_entries(&tree, &directory, names)?, LocalNames::Rest(rest)))
+            Ok::<_, Error>((describe_entries(&tree, &directory, names)?, LocalNames::Rest(rest)))
         });
         let (mut entries, rest) = read.await??;
         *names = rest;

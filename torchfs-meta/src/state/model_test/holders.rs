@@ -24,6 +24,7 @@ pub(super) enum RunStep {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a case has few actions")]
 pub(super) enum HolderAction {
     SetWriteBack(InodeId, Option<bool>),
     Delegate {
