@@ -17,16 +17,20 @@ use std::net::IpAddr;
 pub const FORMAT_LEVEL_WRITE_BACK: u32 = 8;
 
 /// Number of inode numbers in one [reservation](super::AddedOp::ReserveInodes).
+#[doc(hidden)]
 pub const RESERVED_INODES: u64 = 4096;
 
 /// Maximum number of directories and reservations in one delegation. Directories with a reserved number do not count.
+#[doc(hidden)]
 pub const DELEGATION_PARTS_MAX: usize = 128;
 
 /// Maximum depth of a delegated directory. Each change in a sequence may walk to the root, and a command has a limited
 /// number of such steps.
+#[doc(hidden)]
 pub const DELEGATED_DEPTH_MAX: usize = 30;
 
 /// No file has this number. Watching clients see it change when the write-back setting of any directory changes.
+#[doc(hidden)]
 pub const WRITE_BACK_INODE: InodeId = InodeId(0);
 
 /// Names a delegation.

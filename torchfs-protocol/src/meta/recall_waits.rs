@@ -17,6 +17,7 @@ const CONTESTED_TIME: Duration = Duration::from_millis(50);
 
 /// The requests that delegations block.
 #[derive(Debug, Default)]
+#[doc(hidden)]
 pub struct RecallWaits {
     contested_until: Mutex<Option<Instant>>,
 }

@@ -47,6 +47,7 @@ fn unused() -> MutexGuard<'static, Unused> {
 }
 
 /// Lowers the bytes of unused receive buffers that this process keeps.
+#[doc(hidden)]
 pub fn limit_receive_buffers(bytes: usize) {
     KEPT_BYTES_MAX.fetch_min(bytes, Ordering::Relaxed);
 }

@@ -174,14 +174,15 @@ fn it_is_bounded_and_keeps_what_is_used() {
     let target = |ino| MetaQuery::ReadLink(InodeId(ino));
     let large = || Ok(QueryReply::Bytes(vec![0; 1 << 20]));
     learn(&mut answers, &target(0), large());
-    for ino in 1..3 * (BYTES_MAX >> 20) as u64 {
+    let bytes_max = answers.limit.bytes;
+    for ino in 1..3 * (bytes_max >> 20) as u64 {
         learn(&mut answers, &target(ino), large());
         assert!(answers.answer(&target(0)).is_some(), "it is asked for all the time, at {ino}");
         let kept = answers.young.len() + answers.old.len();
-        assert!(kept << 20 <= BYTES_MAX, "{kept} MiB");
+        assert!(kept << 20 <= bytes_max, "{kept} MiB");
     }
     assert_eq!(answers.answer(&target(1)), None);
-    let too_large = Ok(QueryReply::Bytes(vec![0; BYTES_MAX]));
+    let too_large = Ok(QueryReply::Bytes(vec![0; bytes_max]));
     answers.learn(answers.now(), target(1), &too_large);
     assert_eq!(answers.answer(&target(1)), None);
 }

@@ -23,7 +23,7 @@ _INSTALL = "install the wheel torchfs-bin with pip, or set TORCHFS_BIN to the pa
 # The variables that choose an agent or its settings. The program has the same list in `identity.rs`.
 _AGENT_VARIABLE = re.compile(
     r"(?!AWS_BATCH_|AWS_OFI_)(AWS_|AZURE_|CLOUDSDK_|GOOGLE_|HF_ENDPOINT|HF_HOME|HF_TOKEN|HUGGING_FACE_HUB_TOKEN"
-    r"|STORAGE_EMULATOR_HOST|TORCHFS_(AGENT_|CACHE_|CREDENTIALS|INSTANCE_CREDENTIALS)"
+    r"|STORAGE_EMULATOR_HOST|TORCHFS_(AGENT_|CACHE_|MEMORY|CREDENTIALS|INSTANCE_CREDENTIALS)"
     r"|(?i:HOME|XDG_(CACHE|CONFIG)_HOME|(ALL|HTTPS?|NO)_PROXY|SSL_CERT_(DIR|FILE))$)"
 )
 _latest_variables: tuple[Any, tuple[tuple[str, str], ...]] = None, ()
