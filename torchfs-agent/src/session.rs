@@ -143,7 +143,7 @@ impl AgentSession {
                 let directory_bytes = request.directory.as_ref().map_or(0, |directory| directory.0.len());
                 request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(READ_BYTES_MAX)
             }
-            AgentOp::Copy => writes::COPY_BYTES,
+            AgentOp::Copy => return Ok((request, self.peer.agent.copy_pool.reserve(writes::COPY_BYTES).await?)),
             _ => 0,
         };
         Ok((request, self.peer.agent.work_pool.reserve(bytes).await?))

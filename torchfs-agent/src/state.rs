@@ -42,6 +42,8 @@ pub struct AgentState {
     pub request_pool: MemoryPool,
     /// Peers that stall while they send a request cannot hold it.
     pub work_pool: MemoryPool,
+    /// Copies hold it for long.
+    pub copy_pool: MemoryPool,
     pub answer_pool: MemoryPool,
     pub upload_pool: MemoryPool,
     pub socket_pool: MemoryPool,
@@ -101,6 +103,7 @@ impl AgentState {
             handles: HandleTable::new(),
             request_pool: pool(MemoryUse::AgentRequests),
             work_pool: pool(MemoryUse::AgentWork),
+            copy_pool: pool(MemoryUse::AgentCopies),
             answer_pool: pool(MemoryUse::AgentAnswers),
             upload_pool: pool(MemoryUse::AgentUploads),
             socket_pool: pool(MemoryUse::AgentSockets),

@@ -70,11 +70,17 @@ pub struct Cli {
 impl Cli {
     /// Parses a command line, and notes the name of its command.
     pub fn from_words(words: Vec<OsString>) -> Result<Cli, clap::Error> {
-        let matches = Cli::command().try_get_matches_from(words)?;
+        let matches = without_empty_variables(Cli::command()).try_get_matches_from(words)?;
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
         cli.global.command = matches.subcommand_name().unwrap_or_default().to_owned();
         Ok(cli)
     }
+}
+
+/// Makes an empty environment variable count as unset, as templates of jobs often leave them.
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(without_empty_variables)
 }
 
 /// Flags of every command.

@@ -5,11 +5,11 @@ use crate::content_reader::ContentReader;
 use crate::tasks::stripes_in_flight;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use torchfs_core::client::bulk::{StripeSender, WrittenContent, commit_at_path};
+use torchfs_core::client::bulk::{StripeSender, WrittenContent};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, FileKind, NewInode, NewKind};
+use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Client, Context, Error, ErrorKind, ExistingFile, IoContext, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, IoContext, Result};
 
 /// Creates or replaces a file with the content of a stream of any length. The file becomes visible only when the stream
 /// has ended and all data is stored. A new file gets the permissions in `mode` that the client's umask leaves.
@@ -29,11 +29,19 @@ pub async fn put_stream(
     if resolved.attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Directory) {
         return Err(Error::new(ErrorKind::IsDirectory, format!("{}: a directory with this name exists", shown())));
     }
+    let name = resolved.name.ok_or_else(|| Error::new(ErrorKind::IsDirectory, "the root is a directory"))?;
     let (profile, _) = client.namespace().profile(resolved.parent).await?;
     let content = store(client, profile, &mut reader).await.context(shown)?.context(shown)?;
     let (uid, gid) = client.owner();
     let inode = NewInode { kind: NewKind::File, mode: mode & !client.umask() & 0o7777, uid, gid, mtime: None };
-    commit_at_path(client.namespace(), target, inode, &content, ExistingFile::Replace).await.context(shown)
+    // A stream cannot be read again. So it goes to the directory of its start, also if that has been renamed.
+    let (parent, size) = (resolved.parent, content.data_bytes());
+    let inode = match client.namespace().lookup(parent, name.clone()).await.if_found().context(shown)? {
+        Some(there) => inode.with_permissions_of(&there),
+        None => inode,
+    };
+    let (if_exists, content) = (IfExists::Replace, Some(content.into_file(size, None)));
+    client.namespace().apply_for_attr(MetaOp::Create { parent, name, inode, if_exists, content }).await.context(shown)
 }
 
 /// Stores the content of a stream, several stripes at a time.

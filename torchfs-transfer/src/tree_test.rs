@@ -446,6 +446,47 @@ async fn a_stream_keeps_permissions_that_are_set_while_it_runs() {
     assert_eq!(client.read_file("/f").await.unwrap(), "new");
 }
 
+#[tokio::test]
+async fn a_stream_goes_to_its_directory_also_if_that_is_renamed_meanwhile() {
+    use tokio::io::AsyncWriteExt;
+    let client = TransferRig::new().await.client;
+    client.mkdir("/run.tmp").await.unwrap();
+    let (mut writer, reader) = tokio::io::duplex(1);
+    let write = async {
+        writer.write_all(b"log").await.unwrap();
+        client.rename("/run.tmp", "/run").await.unwrap();
+        writer.shutdown().await.unwrap();
+    };
+    let (attr, ()) = tokio::join!(put_stream(&client, reader, "/run.tmp/f", 0o666), write);
+    assert_eq!(attr.unwrap().size, 3);
+    assert_eq!(client.read_file("/run/f").await.unwrap(), "log");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn hundreds_of_links_are_replaced_in_a_deep_directory() {
+    let (rig, deep) = (TransferRig::new().await, "/d".repeat(100));
+    rig.client.mkdir_all(&deep).await.unwrap();
+    let parent = rig.client.stat(&deep).await.unwrap().ino;
+    let links = |target: &str| {
+        let kind = torchfs_core::meta::NewKind::Symlink(target.into());
+        let link = |number: u32| torchfs_core::meta::MetaOp::Create {
+            parent,
+            name: torchfs_core::meta::Name::new(number.to_string()).unwrap(),
+            inode: torchfs_core::meta::NewInode { kind: kind.clone(), mode: 0o777, uid: 0, gid: 0, mtime: None },
+            if_exists: torchfs_core::meta::IfExists::Fail,
+            content: None,
+        };
+        (0..400).map(link).collect()
+    };
+    let (namespace, permissions) = (rig.client.namespace(), torchfs_core::client::bulk::ExistingPermissions::Ignore);
+    namespace.batch(links("old")).await.unwrap();
+    let replaced = torchfs_core::client::bulk::replace_entries(namespace, links("newer"), permissions).await;
+    assert_eq!(replaced.unwrap().into_iter().find_map(Result::err), None);
+    let sizes: Vec<u64> = rig.client.list(&deep).await.unwrap().iter().map(|entry| entry.attr.size).collect();
+    assert_eq!(sizes, [5; 400]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sparse_stream_has_its_zeros() {
     let local = tempfile::tempdir().unwrap();

@@ -189,7 +189,8 @@ fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
 fn unapplied_settings(options: &AgentOptions, agent: &RunningAgent) -> Vec<String> {
     let defaults = shown_settings(&AgentOptions::default());
     let warning = |(name, wanted): (String, String)| {
-        let is_chosen = std::env::var_os(&name).is_some() || defaults.get(&name) != Some(&wanted);
+        let is_chosen =
+            std::env::var_os(&name).is_some_and(|value| !value.is_empty()) || defaults.get(&name) != Some(&wanted);
         let used = agent.info().settings.get(&name).filter(|used| is_chosen && **used != wanted)?;
         Some(format!(
             "{name}={wanted} does not apply: the agent in process {} already runs with {used}. Give this job a \

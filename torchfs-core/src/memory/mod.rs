@@ -76,8 +76,10 @@ pub enum MemoryUse {
     WriteBack,
     /// Large requests to an agent.
     AgentRequests,
-    /// The execution of large batches and copies.
+    /// The execution of large batches.
     AgentWork,
+    /// Copies. They take long, so no batch may wait for them.
+    AgentCopies,
     /// Answers between the cache or storage and the socket.
     AgentAnswers,
     /// Written bytes that wait for their stripe to fill.
@@ -108,10 +110,11 @@ const COMMON_SHARES: [ShareRow; 10] = [
 const MOUNT_SHARES: [ShareRow; 1] = [(MemoryUse::Staging, 20, 512, 100)];
 
 /// An agent stages only queued files.
-const AGENT_SHARES: [ShareRow; 7] = [
+const AGENT_SHARES: [ShareRow; 8] = [
     (MemoryUse::Staging, 4, 64, 100),
     (MemoryUse::AgentRequests, 8, 512, 100),
-    (MemoryUse::AgentWork, 4, 512, 100),
+    (MemoryUse::AgentWork, 3, 384, 100),
+    (MemoryUse::AgentCopies, 1, 128, 100),
     (MemoryUse::AgentAnswers, 4, 256, 100),
     (MemoryUse::AgentUploads, 16, 512, 100),
     (MemoryUse::AgentAppends, 1, 16, 200),

@@ -197,7 +197,7 @@ impl Consensus {
         match self.raft.client_write(proposal).await {
             Ok(response) => {
                 let position = LogPosition { term: response.log_id.leader_id.term, index: response.log_id.index };
-                Ok((response.data, position))
+                Ok((self.state.take_extended(position.index, response.data), position))
             }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(not_leader(&forward)),
             Err(error) => Err(unavailable(&error)),

@@ -7,7 +7,7 @@
 //! The state itself is Raft's snapshot. Taking one writes nothing, and a follower is sent a view of the latest state.
 
 use super::snapshot::{SnapshotFile, SnapshotMeta};
-use super::{ExtendedOutcome, LogId, StoredMembership, TypeConfig, decode, encode, storage};
+use super::{ExtendedOutcome, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
 use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
@@ -18,6 +18,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,10 +26,13 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tokio::sync::watch;
 use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::meta::{
-    ChangeFeed, InternalOp, MetaOp, MetaQuery, MetaRequest, OpReply, QueryReply, RequestChanges, RestoredBackup,
-    Timestamp,
+    ChangeFeed, ExtendedResponse, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpReply, QueryReply,
+    RequestChanges, RestoredBackup, Timestamp,
 };
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result, private_dir};
+
+/// Answers that wait for their proposers: more than a node has requests in progress. Those that give up leave theirs.
+const EXTENDED_ANSWERS_MAX: usize = 1 << 16;
 
 /// The key of the [`AppliedRecord`]; the state's own keys never begin with this byte.
 const RECORD: &[u8] = b"\xffapplied";
@@ -74,6 +78,8 @@ pub struct StateStore {
     format_level: AtomicU32,
     cluster_time: Mutex<Timestamp>,
     feed: ChangeFeed,
+    /// The answers that a [`ProposalOutcome`] cannot carry, by log index, until their proposers take them.
+    extended_answers: Mutex<BTreeMap<u64, ExtendedResponse>>,
 }
 
 #[derive(Clone, Debug)]
@@ -122,6 +128,7 @@ impl StateStore {
             current: RwLock::new(current),
             snapshot: Mutex::new(snapshot),
             snapshot_progress: AtomicU64::new(0),
+            extended_answers: Mutex::default(),
             cluster,
             access_rules,
             format_level,
@@ -309,10 +316,28 @@ impl StateStore {
                 self.feed.push(record.index(), changed_keys);
             }
             if let Some(responder) = responder {
-                responder.send(ExtendedOutcome(outcome));
+                responder.send(ProposalOutcome(outcome.map(|response| self.keep_extended(record.index(), response))));
             }
         }
         self.learn_cluster()
+    }
+
+    /// Returns an answer as a [`ProposalOutcome`] carries it, and keeps what that loses.
+    fn keep_extended(&self, index: u64, response: ExtendedResponse) -> MetaResponse {
+        if !matches!(response, ExtendedResponse::Base(_)) {
+            let mut answers = self.extended_answers.lock();
+            answers.insert(index, response.clone());
+            if answers.len() > EXTENDED_ANSWERS_MAX {
+                answers.pop_first();
+            }
+        }
+        response.into_base()
+    }
+
+    /// The whole outcome of this node's proposal with a log index.
+    pub(super) fn take_extended(&self, index: u64, ProposalOutcome(outcome): ProposalOutcome) -> ExtendedOutcome {
+        let kept = self.extended_answers.lock().remove(&index);
+        ExtendedOutcome(outcome.map(|base| kept.unwrap_or(ExtendedResponse::Base(base))))
     }
 
     /// Writes the present state to a file without a name, which exists as long as its handle. Returns the index of the

@@ -52,7 +52,7 @@ openraft::declare_raft_types!(
     /// The type configuration for openraft.
     pub TypeConfig:
         D = Proposal,
-        R = ExtendedOutcome,
+        R = ProposalOutcome,
 );
 
 /// An entry of the log.
@@ -124,9 +124,8 @@ impl fmt::Debug for Proposal {
 pub struct ProposalOutcome(pub Result<MetaResponse, Error>);
 
 /// A [`ProposalOutcome`] with the answers that `OpReply` lacks.
-#[doc(hidden)]
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ExtendedOutcome(pub Result<ExtendedResponse, Error>);
+#[derive(Clone, Debug)]
+pub(crate) struct ExtendedOutcome(pub Result<ExtendedResponse, Error>);
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_allocvec(value).map_err(|error| Error::caused(ErrorKind::Protocol, "encode", error))

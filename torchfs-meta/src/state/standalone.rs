@@ -1,7 +1,6 @@
 //! [`StandaloneMetaStore`]: a [`MetaStore`] that runs the state machine in this process, without a cluster.
 //!
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
-//! Clients get leases and delegations as from a leader.
 
 use super::{
     apply, are_stripes_counted, changes, delegations, fs_stat, garbage_shards, health, horizon, map, nodes, query,
@@ -20,7 +19,7 @@ use torchfs_protocol::meta::{
     OpReply, QueryReply, RecallWaits, RequestChanges, Status, Timestamp, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::FailureDomain;
-use torchfs_protocol::settings::{GARBAGE_GRACE, LEASE};
+use torchfs_protocol::settings::{GARBAGE_GRACE, LEASE, WATCH_GATHER};
 use torchfs_protocol::{ClientId, ClusterId, Error, ErrorKind, MetaId, NodeId, NodeUuid, RequestId, Result, StripeId};
 
 /// Maximum number of shards that one heartbeat reply names for deletion.
@@ -34,6 +33,8 @@ pub struct StandaloneMetaStore {
     inner: Mutex<StandaloneState>,
     feed: ChangeFeed,
     leases: Leases,
+    /// Off for programs, because they expect clients to see [`StandaloneMetaStore::apply_now`] at once.
+    grants_leases: bool,
     recalls: RecallWaits,
 }
 
@@ -59,7 +60,15 @@ impl StandaloneMetaStore {
         let inner =
             StandaloneState { now, client: ClientId::random(), sequence: 0, applied: 0, loads: BTreeMap::new() };
         let (feed, leases, recalls) = (ChangeFeed::new(0), Leases::new(LEASE), RecallWaits::default());
-        let store = StandaloneMetaStore { kv, durability, inner: Mutex::new(inner), feed, leases, recalls };
+        let store = StandaloneMetaStore {
+            kv,
+            durability,
+            inner: Mutex::new(inner),
+            feed,
+            leases,
+            grants_leases: false,
+            recalls,
+        };
         let release = env!("CARGO_PKG_VERSION").to_owned();
         store.internal(InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release })?;
         store.internal(InternalOp::Found { cluster, profile })?;
@@ -70,12 +79,13 @@ impl StandaloneMetaStore {
     }
 
     /// Creates a cluster in memory for tests, with the default profile and `count` storage nodes, numbered from 1.
+    /// Its clients get leases and delegations as from a leader.
     #[doc(hidden)]
     #[must_use]
     pub fn with_nodes(count: u32) -> Self {
         let kv = Box::new(MemoryKv::new());
         let store = StandaloneMetaStore::open(kv, Durability::Process, ClusterId::random(), Profile::DEFAULT);
-        let store = store.expect("a store in memory does not fail");
+        let store = StandaloneMetaStore { grants_leases: true, ..store.expect("a store in memory does not fail") };
         for number in 1..=count {
             let (uuid, addr, domain) = (NodeUuid(number.into()), format!("node{number}:1"), FailureDomain::default());
             let register = MetaOp::Register { uuid, addr, domain, capacity_bytes: 1 << 40 };
@@ -266,6 +276,9 @@ impl MetaStore for StandaloneMetaStore {
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
+        if !self.grants_leases {
+            return Ok(self.feed.changes(watch, WATCH_GATHER).await);
+        }
         Ok(self.leases.watch(&self.feed, watch, Some(Duration::ZERO)).await)
     }
 }

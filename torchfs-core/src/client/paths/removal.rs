@@ -4,7 +4,7 @@
 //! the end of another removal, and would bring the directory back empty.
 
 use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, DirEntry, FileKind, MetaOp, Name, OpReply};
 use crate::namespace::{TreePage, TreePages};
@@ -63,13 +63,26 @@ impl TreeRemoval<'_> {
         // The size of a directory is the number of its entries.
         let enters = |path: &RemotePath, attr: &Attr| attr.size > 0 && !is_kept(relative(path), attr);
         let (mut open, mut ops, mut pages, mut removed) = (Vec::new(), Vec::new(), 0, 0);
+        let mut moved: Option<(InodeId, usize)> = None;
         while let Some(page) = tree.next_page_entering(&enters).await {
             let TreePage { ino, directory, depth, listing } = page.map_err(|(path, error)| match path.file_name() {
                 Some(_) => error.context(relative(&path).display()),
                 None => error,
             })?;
+            moved = moved.filter(|&(top, top_depth)| ino == top || depth > top_depth);
+            if moved.is_some() {
+                continue;
+            }
             let is_open = open.get(depth - 1).is_some_and(|open: &EmptiedDirectory| open.ino == ino);
             close(&mut open, if is_open { depth } else { depth - 1 }, &mut ops)?;
+            // The walk may have seen the entry long ago. A directory that has been moved away since keeps its content.
+            if let Some(parent) = open.last().filter(|_| !is_open) {
+                let found = self.client.namespace().lookup(parent.ino, last_name(&directory)?).await.if_found()?;
+                if found.is_none_or(|found| found.ino != ino) {
+                    moved = Some((ino, depth));
+                    continue;
+                }
+            }
             open.extend((!is_open).then(|| EmptiedDirectory { ino, path: directory.clone(), has_kept_entries: false }));
             for DirEntry { name, attr, .. } in listing.entries {
                 let path = directory.join(name.as_bytes());
@@ -122,11 +135,15 @@ fn close(open: &mut Vec<EmptiedDirectory>, count: usize, ops: &mut Vec<(RemotePa
     while open.len() > count {
         if let (Some(EmptiedDirectory { path, has_kept_entries: false, .. }), Some(parent)) = (open.pop(), open.last())
         {
-            let name = Name::new(path.file_name().unwrap_or_default().as_bytes())?;
+            let name = last_name(&path)?;
             ops.push((path, MetaOp::Rmdir { parent: parent.ino, name }));
         }
     }
     Ok(())
+}
+
+fn last_name(path: &RemotePath) -> Result<Name> {
+    Name::new(path.file_name().unwrap_or_default().as_bytes())
 }
 
 fn relative(path: &RemotePath) -> &Path {
@@ -136,6 +153,20 @@ fn relative(path: &RemotePath) -> &Path {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_directory_that_was_moved_away_after_its_listing_keeps_its_content() {
+        let client = Client::in_memory().await.expect("builds");
+        for path in ["/tree/a/moved/deep", "/tree/b/removed"] {
+            client.mkdir_all(path).await.expect("creates");
+        }
+        let (tree, entries) = (client.stat("/tree").await.expect("exists"), client.list("/tree").await.expect("lists"));
+        client.rename("/tree/a", "/kept").await.expect("renames");
+        let (is_kept, on_failure) = (&|_: &Path, _: &Attr| false, &mut |_: &Path, error| Err(error));
+        let mut removal = TreeRemoval { client: &client, disposal: Disposal::Keep, is_kept, on_failure };
+        assert_eq!(removal.remove(tree.ino, Path::new("tree"), entries).await.expect("removes"), 2);
+        client.stat("/kept/moved/deep").await.expect("is kept");
+    }
 
     #[tokio::test]
     async fn a_directory_is_removed_before_the_walk_has_gone_far_beyond_it() {

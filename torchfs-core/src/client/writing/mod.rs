@@ -44,8 +44,9 @@ pub(super) struct Writing {
 
 impl Writing {
     pub fn new(stripes: StripeIo, staging: Arc<Staging>, memory: MemoryBudget) -> Self {
-        let units = UPLOAD_UNITS_MIN.min(memory.share_bytes(MemoryUse::SentStripes) / UPLOAD_UNIT_BYTES);
-        let stripe_units_max = if memory.is_tight() { units } else { UPLOAD_UNITS_PER_STRIPE_MAX };
+        let share = memory.share_bytes(MemoryUse::SentStripes) / UPLOAD_UNIT_BYTES;
+        let (units, stripe_units_max) =
+            if memory.is_tight() { (share, share) } else { (UPLOAD_UNITS_MIN, UPLOAD_UNITS_PER_STRIPE_MAX) };
         let (small, uploads) = (SmallWrites::new(stripes), UploadLimit::new(units as usize));
         Writing { small, staging, uploads, stripe_units_max, retentions: Arc::default() }
     }

@@ -51,7 +51,8 @@ pub enum ExistingPermissions {
 /// If a whole batch fails.
 pub async fn create_entries(namespace: &Namespace, entries: &[EntryCreation]) -> Result<Vec<Result<Attr>>> {
     let ops_each = if entries.iter().all(|entry| entry.occupant == NameOccupant::Nothing) { 1 } else { 2 };
-    let batches: Vec<_> = entries.chunks(BATCH_OPS_MAX / ops_each).map(|batch| send(namespace, batch)).collect();
+    let batches: Vec<_> =
+        entries.chunks(BATCH_OPS_MAX / ops_each).map(|batch| create_batch(namespace, batch)).collect();
     stream::iter(batches).buffered(BATCHES_AT_A_TIME).try_concat().await
 }
 
@@ -101,6 +102,18 @@ async fn replacement(
     Ok(EntryCreation { op, occupant: NameOccupant::FileOrLink })
 }
 
+/// Metadata limits the steps towards the root that one request may take, and each rename takes them anew. Entries that a
+/// batch in a deep directory has left over are sent alone.
+async fn create_batch(namespace: &Namespace, entries: &[EntryCreation]) -> Result<Vec<Result<Attr>>> {
+    let mut results = send(namespace, entries).await?;
+    for (entry, result) in entries.iter().zip(&mut results).skip(1) {
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooLarge) {
+            *result = send(namespace, std::slice::from_ref(entry)).await?.remove(0);
+        }
+    }
+    Ok(results)
+}
+
 /// Both operations of a replacement are in one batch, so an interruption leaves no temporary name.
 async fn send(namespace: &Namespace, entries: &[EntryCreation]) -> Result<Vec<Result<Attr>>> {
     let (mut ops, mut cleanups) = (Vec::new(), Vec::new());
@@ -130,7 +143,8 @@ async fn send(namespace: &Namespace, entries: &[EntryCreation]) -> Result<Vec<Re
         if entry.occupant != NameOccupant::Nothing {
             let second = replies.next().ok_or_else(unexpected)?;
             unlinks.extend(cleanup.filter(|_| reply.is_ok() && second.is_err()));
-            reply = reply.and(second);
+            // A directory that is gone already is no obstacle.
+            reply = if second.is_ok() { second } else { reply.and(second) };
         }
         results.push(reply.and_then(|reply| reply.attr().cloned().ok_or_else(unexpected)));
     }
@@ -165,7 +179,7 @@ fn with_name(op: &MetaOp, other: Option<&Name>) -> (InodeId, Name, MetaOp) {
 ///
 /// # Errors
 /// `IsDirectory` or `Exists` if something else has the name; errors of metadata.
-pub async fn commit_at_path(
+pub(in crate::client) async fn commit_at_path(
     namespace: &Namespace,
     path: &[u8],
     inode: NewInode,
