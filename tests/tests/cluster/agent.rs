@@ -214,3 +214,12 @@ fn recover_finds_the_refused_queue_of_an_agent_that_has_ended() {
     host.torchfs(&["recover", "drop", id]).ok();
     assert!(!queues(&["recover", "list", "--cache-dir", cache_dir]).contains(&saved[0]));
 }
+
+#[test]
+fn empty_variables_count_as_unset() {
+    let host = AgentHost::new();
+    let mut start = host.command(&["agent", "start"]);
+    start.envs(["TORCHFS_MEMORY", "TORCHFS_CACHE_SIZE", "TORCHFS_AGENT_IDLE"].map(|name| (name, "")));
+    run(&mut start).ok();
+    assert_eq!(host.sockets().len(), 1);
+}
