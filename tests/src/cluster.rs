@@ -43,7 +43,7 @@ pub mod exit {
 pub const CREDENTIALS: &str = "TORCHFS_CREDENTIALS";
 
 /// Maximum time for a command. Generous, because the machine may be busy.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(180);
+const COMMAND_DEADLINE: Duration = Duration::from_secs(600);
 
 /// The `torchfs` binary of the same build as the tests. `cargo test --workspace` builds it for the tests of `torchfs-cli`.
 /// If it is missing or older than the sources, for example when only these tests run, it is built here.

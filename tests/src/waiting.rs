@@ -4,10 +4,10 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// Generous, because the machine may be busy.
-const DEADLINE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Async tests wait for repairs and revocations, which may take a minute by design.
-const DEADLINE_ASYNC: Duration = Duration::from_secs(120);
+const DEADLINE_ASYNC: Duration = Duration::from_secs(180);
 
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(500);

@@ -155,7 +155,7 @@ fn front_ends_do_not_bypass_the_session_of_their_client() {
     // How code uses each way around the session, and how torchfs-protocol defines it.
     let bypasses = [
         (".store()", "pub fn store(&self) -> &Arc<dyn MetaStore>"),
-        ("_below_layer(", "_below_layer("),
+        (".below_layer(", "pub fn below_layer("),
         ("MetaSession::new(", "pub fn new(store: Arc<dyn MetaStore>"),
         ("MetaSession::with_deadline(", "pub fn with_deadline(store: Arc<dyn MetaStore>"),
         ("MetaClient", "pub struct MetaClient"),

@@ -1,6 +1,7 @@
 //! Operations on files by path: open them, and read or replace their whole content.
 
-use crate::client::writing::bulk::{WrittenContent, is_directory};
+use crate::client::writing::bulk::WrittenContent;
+use crate::client::writing::upload::is_directory;
 use crate::client::{Client, File, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};

@@ -23,14 +23,13 @@ mod writes;
 use super::{Client, ClientBuilder, File, OpenOptions};
 use crate::cache::Cache;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, NodeId, NodeUuid};
+use crate::ids::NodeId;
 use crate::layout::{Extent, Profile};
 use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::{
     AddedOp, Command, ContentChange, DelegationId, IfExists, LeaseRequest, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, MetaSession, MetaStore, Name, NewKind, OpReply, QueryReply, Watch, WatchAnswer,
+    MetaResponse, MetaStore, Name, NewKind, QueryReply, Watch, WatchAnswer,
 };
-use crate::placement::FailureDomain;
 use crate::shard::ShardStores;
 use crate::shard::fault::{Fault, FaultyStore};
 use crate::shard::memory::{MemoryStore, MemoryStores};
@@ -44,11 +43,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
-use torchfs_meta::kv::Durability;
-use torchfs_meta::kv::memory::MemoryKv;
 use torchfs_meta::state::StandaloneMetaStore;
-
-pub(super) const CLUSTER: ClusterId = ClusterId(11);
 
 /// A cluster in memory.
 pub(super) struct ClientRig {
@@ -118,10 +113,8 @@ impl ClientRig {
 
     /// Six storage nodes whose shards are in `stores`.
     pub async fn over(stores: Arc<dyn ShardStores>) -> ClientRig {
-        let inner =
-            StandaloneMetaStore::open(Box::new(MemoryKv::new()), Durability::Process, CLUSTER, Profile::DEFAULT);
         let meta = Arc::new(FaultyMeta {
-            inner: inner.expect("founded"),
+            inner: StandaloneMetaStore::with_nodes(6),
             delegation: Mutex::default(),
             commit_faults: Mutex::default(),
             changes: AtomicUsize::new(0),
@@ -129,17 +122,6 @@ impl ClientRig {
             watches: Mutex::default(),
             watch_stall: tokio::sync::RwLock::default(),
         });
-        let session = MetaSession::new(HookedMeta::new(meta.clone()));
-        for number in 1..=6u32 {
-            let register = MetaOp::Register {
-                uuid: NodeUuid(number.into()),
-                addr: format!("node{number}:1"),
-                domain: FailureDomain::default(),
-                capacity_bytes: 1 << 40,
-            };
-            let reply = session.apply(register).await.expect("registered");
-            assert!(matches!(reply, OpReply::Registered { node, .. } if node == NodeId(number)), "{reply:?}");
-        }
         ClientRig { meta, nodes: Vec::new(), stores }
     }
 

@@ -3,7 +3,7 @@
 mod commit;
 mod merge;
 
-use super::bulk::{StripeSender, is_directory, name_taken};
+use super::bulk::StripeSender;
 use crate::client::{Client, StripeRetention};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::Profile;
@@ -107,6 +107,14 @@ impl Client {
         let (profile, _) = self.namespace().profile(resolved.parent).await?;
         Ok(Upload { has_existed: existing.is_some(), ..Upload::new(self, path.to_vec(), options, profile) })
     }
+}
+
+fn name_taken() -> Error {
+    Error::new(ErrorKind::Exists, "the name is taken")
+}
+
+pub(in crate::client) fn is_directory() -> Error {
+    Error::new(ErrorKind::IsDirectory, "this is a directory")
 }
 
 /// The directory and the name of a file.

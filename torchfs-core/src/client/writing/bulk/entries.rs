@@ -1,10 +1,8 @@
 //! Gives new files and links their names, also names that are taken. Readers see the old entry or the new one.
 
-use super::WrittenContent;
-use crate::client::ExistingFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, RenameMode};
+use crate::meta::{AddedOp, Attr, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
 use crate::namespace::Namespace;
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::join_all;
@@ -12,9 +10,6 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 /// Batches in flight.
 const BATCHES_AT_A_TIME: usize = 4;
-
-/// How often a commit is repeated while other clients change the file.
-const COMMIT_ATTEMPTS: usize = 64;
 
 /// A name to create.
 #[derive(Clone, Debug)]
@@ -172,51 +167,6 @@ fn with_name(op: &MetaOp, other: Option<&Name>) -> (InodeId, Name, MetaOp) {
         }
         _ => unreachable!("this operation creates no name: {op:?}"),
     }
-}
-
-/// Creates the file at a path, or changes the content of the one that is there. That file keeps the owner and permissions
-/// that it has now, however long the content took to write.
-///
-/// # Errors
-/// `IsDirectory` or `Exists` if something else has the name; errors of metadata.
-pub(in crate::client) async fn commit_at_path(
-    namespace: &Namespace,
-    path: &[u8],
-    inode: NewInode,
-    content: &WrittenContent,
-    existing: ExistingFile,
-) -> Result<Attr> {
-    for _ in 0..COMMIT_ATTEMPTS {
-        let resolved = namespace.resolve(path).await?;
-        let (parent, name) = (resolved.parent, resolved.name.ok_or_else(is_directory)?);
-        let change = |start| content.clone().into_change(start);
-        let create = |inode, if_exists| MetaOp::Create { parent, name, inode, if_exists, content: Some(change(0)) };
-        let op = match &resolved.attr {
-            None => create(inode.clone(), IfExists::Fail),
-            Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
-            Some(attr) if attr.kind != FileKind::File || existing == ExistingFile::Refuse => return Err(name_taken()),
-            Some(attr) if existing == ExistingFile::Append => {
-                MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change: change(attr.size) }
-            }
-            Some(attr) => create(inode.clone().with_permissions_of(attr), IfExists::Replace),
-        };
-        let is_conditional = matches!(op, MetaOp::CommitIfVersion { .. });
-        match namespace.apply_for_attr(op).await {
-            // For the others, `Stale` says that the stripes are gone.
-            Err(error) if error.kind() == ErrorKind::Stale && is_conditional => {}
-            Err(error) if error.kind() == ErrorKind::Exists => {}
-            changed => return changed,
-        }
-    }
-    Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
-}
-
-pub(in crate::client) fn name_taken() -> Error {
-    Error::new(ErrorKind::Exists, "the name is taken")
-}
-
-pub(in crate::client) fn is_directory() -> Error {
-    Error::new(ErrorKind::IsDirectory, "this is a directory")
 }
 
 #[cfg(test)]

@@ -9,5 +9,4 @@ mod sender;
 
 pub use content::{ContentPart, WrittenContent, write_packed, write_part, write_parts};
 pub use entries::{EntryCreation, ExistingPermissions, NameOccupant, create_entries, replace_entries};
-pub(in crate::client) use entries::{commit_at_path, is_directory, name_taken};
 pub use sender::StripeSender;

@@ -1,14 +1,14 @@
 //! Commits uploads: small ones share stripes, and new names share requests to metadata.
 
-use super::{ExistingFile, Upload, UploadOptions, split_path};
+use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
 use crate::client::Client;
-use crate::client::writing::bulk::{EntryCreation, NameOccupant, commit_at_path, create_entries, name_taken};
+use crate::client::writing::bulk::{EntryCreation, NameOccupant, WrittenContent, create_entries};
 use crate::client::writing::small_writes::write_group;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
-use crate::namespace::shown;
+use crate::namespace::{Namespace, shown};
 use crate::settings::BATCH_OPS_MAX;
 use crate::stripe::content_bytes_per_stripe;
 use crate::waits::WaitCause;
@@ -25,6 +25,9 @@ const GROUPS_AT_A_TIME: usize = 3;
 
 /// Concurrent metadata requests for directories and for existing files.
 const REQUESTS_AT_A_TIME: usize = 128;
+
+/// How often a commit is repeated while other clients change the file.
+const COMMIT_ATTEMPTS: usize = 64;
 
 /// An upload whose content is stored, with its directory and name.
 type StoredUpload = (Upload, InodeId, Name);
@@ -216,4 +219,41 @@ impl Upload {
         let op = MetaOp::Create { parent, name, inode: self.new_inode(), if_exists: IfExists::Fail, content };
         EntryCreation { op, occupant: NameOccupant::Nothing }
     }
+}
+
+/// Creates the file at a path, or changes the content of the one that is there. That file keeps the owner and permissions
+/// that it has now, however long the content took to write.
+///
+/// # Errors
+/// `IsDirectory` or `Exists` if something else has the name; errors of metadata.
+async fn commit_at_path(
+    namespace: &Namespace,
+    path: &[u8],
+    inode: NewInode,
+    content: &WrittenContent,
+    existing: ExistingFile,
+) -> Result<Attr> {
+    for _ in 0..COMMIT_ATTEMPTS {
+        let resolved = namespace.resolve(path).await?;
+        let (parent, name) = (resolved.parent, resolved.name.ok_or_else(is_directory)?);
+        let change = |start| content.clone().into_change(start);
+        let create = |inode, if_exists| MetaOp::Create { parent, name, inode, if_exists, content: Some(change(0)) };
+        let op = match &resolved.attr {
+            None => create(inode.clone(), IfExists::Fail),
+            Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
+            Some(attr) if attr.kind != FileKind::File || existing == ExistingFile::Refuse => return Err(name_taken()),
+            Some(attr) if existing == ExistingFile::Append => {
+                MetaOp::CommitIfVersion { ino: attr.ino, version: attr.version, change: change(attr.size) }
+            }
+            Some(attr) => create(inode.clone().with_permissions_of(attr), IfExists::Replace),
+        };
+        let is_conditional = matches!(op, MetaOp::CommitIfVersion { .. });
+        match namespace.apply_for_attr(op).await {
+            // For the others, `Stale` says that the stripes are gone.
+            Err(error) if error.kind() == ErrorKind::Stale && is_conditional => {}
+            Err(error) if error.kind() == ErrorKind::Exists => {}
+            changed => return changed,
+        }
+    }
+    Err(Error::new(ErrorKind::Conflict, "other clients keep changing the file"))
 }
