@@ -168,13 +168,16 @@ async fn train_with_announced_orders(dataset: Dataset, storage_requests_max: u64
     assert!(first.metadata_requests <= 20 * DIRECTORIES as u64, "a few requests for each directory: {first:?}");
     // A few files at the border may count for either epoch.
     let bytes_max = dataset.total_bytes() * 3 / 4 * 101 / 100 + 4 * dataset.file_bytes as u64;
+    let mut hits = 0;
     for number in 1..3 {
         let epoch = trainer.read_epoch(Some(number), &dataset.shuffled(number)).await;
         println!("{epoch:?}");
-        assert!(epoch.hits * 100 >= 99 * files, "files are late: {epoch:?}");
+        hits += epoch.hits;
+        assert_eq!(epoch.misses, 0, "{epoch:?}");
         assert!(epoch.storage_bytes <= bytes_max, "a quarter stays in the cache: {epoch:?}");
         assert!(epoch.metadata_requests == 0 && epoch.storage_requests <= storage_requests_max, "{epoch:?}");
     }
+    assert!(hits * 100 >= 99 * 2 * files, "files are late: {hits} hits in two epochs of {files}");
 }
 
 fn small_profile() -> Profile {
