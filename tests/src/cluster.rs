@@ -427,12 +427,12 @@ impl Cluster {
         kill(self.stores[number].take());
     }
 
-    /// Suspends a storage node with SIGSTOP, like a hung machine.
+    /// Suspends a storage node with SIGSTOP, like a hung machine. Returns when it can answer no more.
     ///
     /// # Panics
     /// If it does not run.
     pub fn freeze_store(&self, number: usize) {
-        signal(self.stores[number].as_ref(), rustix::process::Signal::STOP);
+        freeze(self.stores[number].as_ref());
     }
 
     /// Resumes a storage node after [`Cluster::freeze_store`].
@@ -443,12 +443,12 @@ impl Cluster {
         signal(self.stores[number].as_ref(), rustix::process::Signal::CONT);
     }
 
-    /// Suspends a metadata node with SIGSTOP.
+    /// Suspends a metadata node with SIGSTOP. Returns when it can answer no more.
     ///
     /// # Panics
     /// If it does not run.
     pub fn freeze_meta(&self, number: usize) {
-        signal(self.metas[number].as_ref(), rustix::process::Signal::STOP);
+        freeze(self.metas[number].as_ref());
     }
 
     /// Resumes a metadata node after [`Cluster::freeze_meta`].
@@ -573,6 +573,18 @@ fn count_stores(status: &Value, state: &str) -> usize {
 fn signal(child: Option<&Child>, signal: rustix::process::Signal) {
     let pid = rustix::process::Pid::from_child(child.expect("the node runs"));
     rustix::process::kill_process(pid, signal).expect("it takes signals");
+}
+
+/// Sends SIGSTOP and waits until no thread runs. The signal takes effect only when its receiving thread is scheduled.
+pub(crate) fn freeze(child: Option<&Child>) {
+    signal(child, rustix::process::Signal::STOP);
+    let threads = format!("/proc/{}/task", child.expect("it runs").id());
+    let is_still = |thread: std::fs::DirEntry| {
+        // A thread that has ended meanwhile has no state.
+        let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        status.is_empty() || status.contains("State:\tT") || status.contains("State:\tZ")
+    };
+    wait_until("all threads are suspended", || std::fs::read_dir(&threads).expect("it runs").flatten().all(is_still));
 }
 
 fn wait_for_end(child: Option<Child>) -> Option<i32> {

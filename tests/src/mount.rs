@@ -1,6 +1,6 @@
 //! A `torchfs mount` process.
 
-use crate::cluster::{Cluster, run};
+use crate::cluster::{Cluster, freeze, run};
 use crate::waiting::wait_until;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -165,16 +165,7 @@ impl Mount {
     /// # Panics
     /// If it does not run.
     pub fn freeze(&self) {
-        self.signal(rustix::process::Signal::STOP);
-        wait_until("all threads of the mount are suspended", || self.is_frozen());
-    }
-
-    fn is_frozen(&self) -> bool {
-        let process = self.process.as_ref().expect("it runs");
-        let threads = std::fs::read_dir(format!("/proc/{}/task", process.id())).expect("it runs");
-        let status = |path: PathBuf| std::fs::read_to_string(path.join("status")).unwrap_or_default();
-        // A thread that has ended meanwhile has no state.
-        threads.flatten().map(|thread| status(thread.path())).all(|text| text.is_empty() || text.contains("State:\tT"))
+        freeze(self.process.as_ref());
     }
 
     /// Resumes the process after [`Mount::freeze`].
