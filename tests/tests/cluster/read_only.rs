@@ -266,6 +266,8 @@ fn change_during_an_outage(mut pair: MountPair) {
 #[ignore = "long tier"]
 fn old_answers_that_it_gave_during_an_outage_do_not_last() {
     let Some(pair) = MountPair::start_or_skip() else { return };
+    // The mount remembers this answer too, but it is the older one.
+    assert!(!pair.reader.join("file").exists());
     let (here, there) = pair.file("file", b"before");
     // The mount is notified of the change, but its kernel does not read the file before the outage.
     fs::write(pair.writer.join("new"), b"after!").expect("writes");

@@ -143,11 +143,16 @@ impl AnswerCache {
     pub fn answer(&mut self, query: &MetaQuery) -> Option<Result<QueryReply>> {
         let answer = match query {
             MetaQuery::Lookup { parent, name } => {
-                if let Some(AnswerPart::Failure(error)) = self.get(AnswerKey::Missing(*parent, name.clone())) {
+                let found = self.inode_named(*parent, name);
+                // While answers may be old, both can be valid. The later one counts.
+                if let Some(CachedAnswer { asked, piece: AnswerPart::Failure(error) }) =
+                    self.cached(AnswerKey::Missing(*parent, name.clone()))
+                    && found.is_none_or(|(found_at, _)| found_at <= *asked)
+                {
                     return Some(Err(error.clone()));
                 }
-                match self.inode_named(*parent, name) {
-                    Some(ino) => QueryReply::Attr(self.attr(ino)?),
+                match found {
+                    Some((_, ino)) => QueryReply::Attr(self.attr(ino)?),
                     None => {
                         let is_missing = self.knows_names(*parent) && self.names.lacks(*parent, name);
                         let missing = || Error::new(ErrorKind::NotFound, format!("there is no '{name}'"));
@@ -182,12 +187,13 @@ impl AnswerCache {
         Some(Ok(answer))
     }
 
-    fn inode_named(&mut self, parent: InodeId, name: &Name) -> Option<InodeId> {
-        if let Some(AnswerPart::Ino(ino)) = self.get(AnswerKey::Entry(parent, name.clone())) {
-            return Some(*ino);
+    /// When the name was requested, and its inode.
+    fn inode_named(&mut self, parent: InodeId, name: &Name) -> Option<(Moment, InodeId)> {
+        let entry = self.cached(AnswerKey::Entry(parent, name.clone()));
+        if let Some(CachedAnswer { asked, piece: AnswerPart::Ino(ino) }) = entry {
+            return Some((*asked, *ino));
         }
-        let (asked, ino) = self.listed.named(parent, name)?;
-        self.is_valid(slot(parent, Some(name)), asked).then_some(ino)
+        self.listed.named(parent, name).filter(|(asked, _)| self.is_valid(slot(parent, Some(name)), *asked))
     }
 
     /// The newer of the attributes from the file itself and from a listing of its directory.
@@ -345,11 +351,14 @@ impl AnswerCache {
     }
 
     fn get(&mut self, key: AnswerKey) -> Option<&AnswerPart> {
+        self.cached(key).map(|kept| &kept.piece)
+    }
+
+    fn cached(&mut self, key: AnswerKey) -> Option<&CachedAnswer> {
         if let Some(kept) = self.old.remove(&key) {
             self.keep(key.clone(), kept);
         }
-        let asked = self.young.get(&key)?.asked;
-        if self.is_valid(key.slot(), asked) { self.young.get(&key).map(|kept| &kept.piece) } else { None }
+        self.young.get(&key).filter(|kept| self.is_valid(key.slot(), kept.asked))
     }
 
     /// Whether an answer requested at this time may be used now.

@@ -104,6 +104,19 @@ fn that_something_is_not_there_is_remembered_and_a_failure_is_not() {
 }
 
 #[test]
+fn in_an_outage_the_later_of_found_and_missing_counts() {
+    let mut answers = remembering();
+    let missing = || Err(Error::new(ErrorKind::NotFound, "none"));
+    for answer in [missing(), found(7), missing(), found(8)] {
+        answers.forget(&[ChangedObject::Inode(InodeId(1)), ChangedObject::Name(InodeId(1), name("a"))]);
+        learn(&mut answers, &lookup("a"), answer.clone());
+        answers.may_be_old = true;
+        assert_eq!(answers.answer(&lookup("a")), Some(answer));
+        answers.may_be_old = false;
+    }
+}
+
+#[test]
 fn a_page_depends_on_its_directory_and_entries() {
     let mut answers = remembering();
     let page = MetaQuery::List { ino: InodeId(1), after: None, limit: 100, extents: false };
