@@ -129,15 +129,20 @@ def is_stopped(pid):
         return False
 
 
-@pytest.fixture
-def stopped(agent, url, no_collection):
-    """An agent that does not answer until the returned function is called."""
-    pid = pid_of(agent)
+def freeze(pid):
+    """Sends SIGSTOP, and waits until all threads are stopped. Until then, one of them may still answer a request."""
     os.kill(pid, signal.SIGSTOP)
     deadline = time.monotonic() + 60
     while not is_stopped(pid):
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+@pytest.fixture
+def stopped(agent, url, no_collection):
+    """An agent that does not answer until the returned function is called."""
+    pid = pid_of(agent)
+    freeze(pid)
     yield lambda: os.kill(pid, signal.SIGCONT)
     os.kill(pid, signal.SIGCONT)
 
@@ -187,7 +192,7 @@ def test_after_a_kill_reads_go_on_and_unfinished_writes_fail(agent, url):
 
 def test_a_read_in_flight_is_sent_to_the_next_agent(agent, url, no_collection):
     pid = pid_of(agent)
-    os.kill(pid, signal.SIGSTOP)
+    freeze(pid)
     with ThreadPoolExecutor(1) as threads:
         reading = threads.submit(torchfs.read_many, [f"{url}/large"])
         time.sleep(0.1)

@@ -37,13 +37,16 @@ def end_agent(connection, number=signal.SIGKILL):
     while not connection.has_ended():
         time.sleep(0.01)
 
+def is_confirmed(connection):
+    return os.path.getsize(f"{os.path.dirname(connection.path)}/{connection.instance}.receipt") > 0
+
 def lose(name):
     # The agent may commit before it is killed.
     for attempt in range(20):
         connection = agent().connect()
         queue(name)
         end_agent(connection)
-        if not os.path.getsize(f"{os.path.dirname(connection.path)}/{connection.instance}.receipt"):
+        if not is_confirmed(connection):
             return
 
 def error_of(call, *arguments):
@@ -172,9 +175,11 @@ queue('stopped')
 subprocess.run([os.environ['TORCHFS_BIN'], '--quiet', 'agent', 'stop'], check=True)
 shutil.rmtree(os.environ['TORCHFS_AGENT_DIR'])
 queue('committed')
-while agent().stats()['write_back']['queued_changes']:
+connection = agent().connect()
+# The receipt follows the commit, and a kill between them counts as a loss.
+while agent().stats()['write_back']['queued_changes'] or not is_confirmed(connection):
     time.sleep(0.05)
-end_agent(agent().connect())"""
+end_agent(connection)"""
     done = job(body)
     assert (done.returncode, done.stderr) == (0, "")
 
