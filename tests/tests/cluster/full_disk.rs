@@ -278,7 +278,8 @@ fn a_metadata_node_with_a_full_disk_goes_on_with_deletions() {
     assert_eq!(names(&cluster).len(), made - 1);
 
     disk.free();
-    wait_until("two of three nodes have room again", || cluster.torchfs(["mkdir", "/last"]).code == Some(0));
+    // An attempt that times out may still create the directory.
+    wait_until("two of three nodes have room again", || cluster.torchfs(["mkdir", "-p", "/last"]).code == Some(0));
     assert_eq!(names(&cluster).len(), made - 1);
 }
 
@@ -303,7 +304,8 @@ fn full_disks_of_all_metadata_nodes_leave_room_for_deletions() {
     cluster.torchfs(["rm", "-r", &format!("/{}", found[0])]).ok();
 
     disk.free();
-    wait_until("there is room again", || cluster.torchfs(["mkdir", "/works-again"]).code == Some(0));
+    // An attempt that times out may still create the directory.
+    wait_until("there is room again", || cluster.torchfs(["mkdir", "-p", "/works-again"]).code == Some(0));
     assert_eq!(names(&cluster).len(), found.len() - 1);
 }
 

@@ -56,7 +56,10 @@ fn copies_of_a_file_that_is_open_for_writing_have_all_bytes_and_no_zeros_instead
     let Some((cluster, mount)) = small_mounted_or_skip() else { return };
     fs::write(cluster.dir().join("noise"), Noise::new(5).bytes(BYTES)).expect("writes");
     // When the writer opens the file, the kernel sees one hole of 1 MiB.
-    shell(mount.path(), "truncate -s 1M map; sleep 0.1; test $(stat -c %b map) = 0; test $(stat -c %b map) = 0");
+    shell(mount.path(), "truncate -s 1M map");
+    // The kernel reports the last close after close(2) has returned.
+    wait_until("the file shows its hole", || fs::metadata(mount.join("map")).expect("stat").blocks() == 0);
+    shell(mount.path(), "test $(stat -c %b map) = 0; test $(stat -c %b map) = 0");
     let writer = Writer::start(mount.path(), &[]);
     shell(
         mount.path(),
