@@ -70,13 +70,16 @@ fn a_mount_uses_a_new_token_after_the_old_one_was_revoked() {
     let Some(mount) = RemoteMount::start_or_skip(&["client"]) else { return };
     let tokens = mount.cluster.torchfs(["token", "ls", "--json"]).ok();
     let tokens: serde_json::Value = serde_json::from_str(&tokens).expect("JSON");
-    let client = tokens["tokens"].as_array().expect("a list").iter().find(|token| token["node"].is_null());
+    let client = tokens["tokens"].as_array().expect("a list").iter().find(|token| token["grant"] == "client");
     let id = client.and_then(|token| token["id"].as_str()).expect("the client's token");
     mount.cluster.torchfs(["token", "revoke", id]).ok();
     let missing = || fs::metadata(mount.mountpoint.join("missing")).expect_err("is missing").kind();
     wait_until("access ends", || missing() == ErrorKind::PermissionDenied);
+    let log = || fs::read_to_string(mount.cluster.dir().join("cache/mount.log")).expect("a log");
+    // A background task writes this, when its own next request is refused.
+    wait_until("the log says so", || log().contains("no access to the cluster"));
     mount.connect(&["client"]);
     wait_until("the new token is used", || missing() == ErrorKind::NotFound);
-    let log = fs::read_to_string(mount.cluster.dir().join("cache/mount.log")).expect("a log");
+    let log = log();
     assert_eq!(log.matches("no access to the cluster").count(), 1, "{log}");
 }

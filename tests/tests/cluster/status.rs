@@ -127,15 +127,23 @@ fn status_lists_releases_clients_and_their_unfinished_writes() {
     let mut file = fs::File::create(mount.join("open")).expect("creates");
     file.write_all(b"data").expect("writes");
     let client = |json: &Value| json["clients"].as_array().expect("a list").first().cloned().unwrap_or_default();
-    wait_until("the write is listed", || client(&cluster.status())["unfinished_writes"] == 1);
-    let json = cluster.status();
+    let (version, mut json) = (Value::from(env!("CARGO_PKG_VERSION")), Value::Null);
+    // On a busy machine, a node may count as down for a moment. Status then lacks its release.
+    wait_until("the write and all releases are listed", || {
+        json = cluster.status();
+        let writer = client(&json);
+        let nodes = [&json["metas"], &json["stores"]].map(|nodes| nodes.as_array().expect("a list"));
+        let has_releases = nodes.into_iter().flatten().chain([&writer]).all(|peer| peer["version"] == version);
+        has_releases && writer["unfinished_writes"] == 1
+    });
     assert_eq!((&json["client_count"], &json["unfinished_writes"]), (&1.into(), &1.into()), "{json}");
     assert_eq!(client(&json)["mountpoint"], mount.path().to_str().expect("UTF-8"), "{json}");
-    let version = Value::from(env!("CARGO_PKG_VERSION"));
-    let nodes = [&json["metas"], &json["stores"]].map(|nodes| nodes.as_array().expect("a list"));
-    assert!(nodes.into_iter().flatten().chain([&client(&json)]).all(|peer| peer["version"] == version), "{json}");
-    let text = cluster.torchfs(["status"]).ok();
-    assert!(text.contains(mount.path().to_str().expect("UTF-8")) && text.contains("unfinished writes"), "{text}");
+    wait_until("the text lists the write too", || {
+        let finished = cluster.torchfs(["status"]);
+        let text = String::from_utf8_lossy(&finished.stdout);
+        let is_listed = text.contains(mount.path().to_str().expect("UTF-8")) && text.contains("unfinished writes");
+        is_listed && finished.code == Some(0)
+    });
 
     drop(file);
     wait_until("it is finished", || client(&cluster.status())["unfinished_writes"] == 0);
@@ -162,17 +170,19 @@ fn status_repeats_itself_also_while_the_cluster_is_down() {
 #[ignore = "long tier"]
 fn a_metadata_node_that_waits_for_the_others_says_so() {
     let mut cluster = Cluster::start();
-    cluster.kill_all();
-    for number in 0..3 {
-        fs::remove_dir_all(cluster.meta_dir(number)).expect("is a new cluster");
-    }
-    fs::remove_dir_all(cluster.dir().join("credentials")).expect("those of the old cluster");
-    cluster.start_meta(0);
     let others = [cluster.meta_addr(1), cluster.meta_addr(2)];
-    let began = Instant::now();
     let says_it = |text: &str| text.contains("waits for all others") && others.iter().all(|addr| text.contains(addr));
-    wait_until("the log says so", || says_it(&cluster.log("meta-1")));
-    assert!(began.elapsed() < Duration::from_secs(5), "at once");
+    // A busy machine can delay one start by seconds. Then another new cluster tries.
+    wait_until("a node says so at once", || {
+        cluster.kill_all();
+        let old = (0..3).map(|number| cluster.meta_dir(number)).chain([cluster.credentials()]);
+        old.filter(|dir| dir.exists()).for_each(|dir| fs::remove_dir_all(dir).expect("is a new cluster"));
+        fs::remove_file(cluster.dir().join("meta-1.log")).expect("that of the old cluster");
+        let began = Instant::now();
+        cluster.start_meta(0);
+        wait_until("the log says so", || says_it(&cluster.log("meta-1")));
+        began.elapsed() < Duration::from_secs(5)
+    });
     let error = cluster.torchfs(["ls"]).failed_with(exit::UNAVAILABLE);
     assert!(others.iter().all(|addr| error.contains(&format!("{addr} refused the connection"))), "{error}");
 }

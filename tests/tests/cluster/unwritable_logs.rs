@@ -3,7 +3,9 @@
 use std::fs::{self, File};
 use std::io::{PipeReader, Write};
 use std::process::{Child, Command, Stdio};
-use torchfs_tests::{CREDENTIALS, Cluster, Mount, command, exit, fuse_or_skip, run, run_with_input, wait_until};
+use torchfs_tests::{
+    CREDENTIALS, Cluster, Mount, command, exit, fuse_or_skip, reserve_ports, run, run_with_input, wait_until,
+};
 
 /// A process that is killed when the test ends.
 struct KilledOnDrop(Child);
@@ -40,7 +42,7 @@ fn a_local_cluster_serves_and_admits_clients_without_its_output() {
         command
     };
     let mut up = as_user("admin", &["up", "--data", "data", "--metas", "1", "--stores", "3", "--ec", "2+1"]);
-    let up = up.args(["--port", "23290"]).stdout(closed_pipe()).stderr(full_disk());
+    let up = up.arg("--port").arg(reserve_ports().to_string()).stdout(closed_pipe()).stderr(full_disk());
     let mut up = KilledOnDrop(up.spawn().expect("starts"));
     wait_until("the cluster runs", || {
         assert_eq!(up.0.try_wait().expect("it can be asked"), None);
