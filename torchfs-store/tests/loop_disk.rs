@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use torchfs_core::checksum::block_checksums;
@@ -97,12 +97,19 @@ async fn get(store: &DiskStore, number: u64) -> Result<Bytes> {
     Ok(blocks.data.0)
 }
 
-/// Puts shards 8·n + `lane` until the disk fails. Returns for each whether it was acknowledged.
-async fn put_until_failure(store: Arc<DiskStore>, lane: u64, stop: Arc<AtomicBool>) -> BTreeMap<u64, bool> {
+/// Puts shards 8·n + `lane` until the disk fails. Returns for each whether it was acknowledged, and counts those in
+/// `stored` meanwhile.
+async fn put_until_failure(
+    store: Arc<DiskStore>,
+    lane: u64,
+    stop: Arc<AtomicBool>,
+    stored: Arc<AtomicUsize>,
+) -> BTreeMap<u64, bool> {
     let mut acknowledged = BTreeMap::new();
     for number in (0..).map(|round| 8 * round + lane) {
         let is_ok = put(&store, number).await.is_ok();
         acknowledged.insert(number, is_ok);
+        stored.fetch_add(usize::from(is_ok), Ordering::SeqCst);
         if !is_ok || stop.load(Ordering::SeqCst) {
             break;
         }
@@ -116,9 +123,15 @@ async fn after_a_power_cut_acknowledged_shards_are_there_and_others_whole_or_abs
     for round in 0..3u64 {
         let store = open(&disk);
         let stop = Arc::new(AtomicBool::new(false));
-        let lanes = (0..8).map(|lane| tokio::spawn(put_until_failure(store.clone(), lane, stop.clone())));
+        let stored = Arc::new(AtomicUsize::new(0));
+        let lanes =
+            (0..8).map(|lane| tokio::spawn(put_until_failure(store.clone(), lane, stop.clone(), stored.clone())));
         let lanes: Vec<_> = lanes.collect();
         tokio::time::sleep(Duration::from_millis(150 + 100 * round)).await;
+        // On a busy machine, the first puts take longer than that.
+        while stored.load(Ordering::SeqCst) <= 8 && !lanes.iter().all(tokio::task::JoinHandle::is_finished) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         if !disk.cut_power() {
             stop.store(true, Ordering::SeqCst);
             torchfs_skip::skip("xfs_io cannot shut the file system down here");

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
-use torchfs_tests::{CREDENTIALS, Cluster, ClusterOptions, command, exit, run, wait_until, write_file};
+use torchfs_tests::{CREDENTIALS, Cluster, ClusterOptions, command, exit, reserve_ports, run, wait_until, write_file};
 
 fn torchfs(args: &[&str]) -> torchfs_tests::CommandOutput {
     let no_credentials = tempfile::tempdir().expect("temp directory");
@@ -195,10 +195,11 @@ fn up_leaves_nothing_behind_when_it_cannot_start_and_is_quiet_when_asked() {
     assert!(data.exists(), "an existing directory stays");
 
     let credentials = directory.path().join("credentials");
+    let free_port = reserve_ports().to_string();
     let mut command = command();
     command
         .env(CREDENTIALS, &credentials)
-        .args(["-q", "up", "--stores", "2", "--metas", "1", "--port", "23190", "--data"])
+        .args(["-q", "up", "--stores", "2", "--metas", "1", "--port", &free_port, "--data"])
         .arg(&data);
     let mut process = command.stderr(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("starts");
     // The new cluster is found without an address.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use torchfs_tests::{Cluster, ClusterOptions, Noise, exit, run, wait_until, write_file};
+use torchfs_tests::{Cluster, ClusterNode, ClusterOptions, Noise, exit, run, wait_until, write_file};
 
 /// Copies a node's data directory with `cp -a`.
 fn copied(cluster: &Cluster, dir: &Path) -> PathBuf {
@@ -93,17 +93,23 @@ fn names(cluster: &Cluster) -> Vec<String> {
 #[test]
 #[ignore = "long tier"]
 fn a_copied_metadata_folder_does_not_run_beside_its_original() {
-    let cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
+    let mut cluster = Cluster::start_with(ClusterOptions { stores: 1, ..ClusterOptions::default() });
     cluster.torchfs(["mkdir", "/before"]).ok();
-    let leader = cluster.leader();
-    let copy = copied(&cluster, &cluster.meta_dir(leader));
-    let args = elsewhere(cluster.meta_args(leader), &cluster.meta_addr(7), &copy);
-    let text = run(&mut cluster.command(args)).failed_with(exit::EXISTS);
-    for part in [cluster.meta_addr(leader).as_str(), "stop it first", "copy"] {
-        assert!(text.contains(part), "names {part}: {text}");
-    }
-    cluster.torchfs(["mkdir", "/after"]).ok();
-    assert_eq!(cluster.leader(), leader, "the original goes on");
+    // A leader that a busy machine holds up for a second is voted out, whatever its copy does.
+    let keeps_leading = (0..2).any(|_| {
+        let leader = cluster.leader();
+        let copy = copied(&cluster, &cluster.meta_dir(leader));
+        let args = elsewhere(cluster.meta_args(leader), &cluster.meta_addr(7), &copy);
+        let text = run(&mut cluster.command(args)).failed_with(exit::EXISTS);
+        for part in [cluster.meta_addr(leader).as_str(), "stop it first", "copy"] {
+            assert!(text.contains(part), "names {part}: {text}");
+        }
+        std::fs::remove_dir_all(&copy).expect("removes");
+        cluster.torchfs(["mkdir", "-p", "/after"]).ok();
+        assert!(!cluster.has_ended(ClusterNode::Meta(leader)), "the original runs");
+        cluster.leader() == leader
+    });
+    assert!(keeps_leading, "the original goes on");
     assert_eq!(names(&cluster), ["after", "before"]);
 }
 

@@ -62,7 +62,8 @@ fn wait_for_status(fixture: &CliFixture, text: &str) -> String {
 #[test]
 #[ignore = "long tier"]
 fn status_shows_what_repair_waits_for() {
-    let fixture = start(3, Duration::from_secs(8));
+    // A node is shown as silent only until repair begins, and one `status` can take seconds on a busy machine.
+    let fixture = start(3, Duration::from_secs(20));
     let healthy = fixture.ok(["status"]);
     assert!(!healthy.contains("repair"), "{healthy}");
     fixture.cluster.stop_store(2).expect("stops");
