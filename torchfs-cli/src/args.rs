@@ -401,7 +401,7 @@ pub struct MountArgs {
     /// 4 KiB more. 5 % of the disk, but at most 1 GiB, always stays free
     #[arg(long, value_name = "SIZE", env = "TORCHFS_CACHE_SIZE", default_value = "10GiB")]
     pub cache_size: CacheSize,
-    /// Memory for all buffers and caches, like 2G; at least 256M. With less, reads and writes are slower. Orders and the
+    /// Memory for all buffers and caches, like 2G; at least 256M. A small budget slows reads and writes. Orders and the
     /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
     #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
     pub memory: Option<MemorySize>,
