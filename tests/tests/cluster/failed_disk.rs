@@ -21,17 +21,22 @@ fn storage_nodes_whose_disks_fail_or_hang_are_down_and_status_says_why() {
         return;
     }
     cluster.wait_for_stores("down", 1);
-    let finished = cluster.torchfs(["status"]);
-    let text = String::from_utf8(finished.stdout).expect("UTF-8");
-    assert_eq!(finished.code, Some(exit::AT_RISK), "{text}");
-    assert!(text.contains("disk-probe: Input/output error"), "{text}");
+    // The status omits the reason of a node that takes more than a second to give it.
+    let wait_for_reason = |reason: &str| {
+        let mut code = None;
+        wait_until(&format!("the status says: {reason}"), || {
+            let finished = cluster.torchfs(["status"]);
+            code = finished.code;
+            String::from_utf8_lossy(&finished.stdout).contains(reason)
+        });
+        code
+    };
+    assert_eq!(wait_for_reason("disk-probe: Input/output error"), Some(exit::AT_RISK));
     assert!(cluster.log("store-0").contains("the disk does not work"));
 
     let Some(hang) = hanging.hang() else { return };
     cluster.wait_for_stores("down", 2);
-    let finished = cluster.torchfs(["status"]);
-    let text = String::from_utf8(finished.stdout).expect("UTF-8");
-    assert!(text.contains("the disk has not answered for"), "{text}");
+    wait_for_reason("the disk has not answered for");
     assert!(cluster.torchfs(["cat", "/file"]).stdout == content);
 
     drop(hang);

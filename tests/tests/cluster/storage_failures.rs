@@ -3,7 +3,8 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use torchfs_tests::{
-    Cluster, Noise, assert_same_tree, exit, soft_mounted_or_skip, wait_until, write_file, write_small_files,
+    Cluster, ClusterOptions, Noise, assert_same_tree, exit, soft_mounted_or_skip, wait_until, write_file,
+    write_small_files,
 };
 
 /// Creates small files, a file of one stripe and a file of several, which are all laid out differently.
@@ -28,7 +29,9 @@ fn get(cluster: &Cluster, source: &str, name: &str) -> std::path::PathBuf {
 #[test]
 #[ignore = "long tier"]
 fn two_of_six_killed_reads_are_exact_and_writes_are_recorded_as_degraded() {
-    let mut cluster = Cluster::start();
+    // At this rate, repair cannot complete the stripes between the return of the nodes and the next status.
+    let store_args = ["--background-rate", "100"].map(str::to_owned).to_vec();
+    let mut cluster = Cluster::start_with(ClusterOptions { store_args, ..ClusterOptions::default() });
     let source = dataset(&cluster);
     put(&cluster, &source, "/before");
     assert_eq!(cluster.status()["degraded_stripes"], 0);
@@ -132,11 +135,14 @@ fn with_three_of_six_hung_writes_fail_clearly_and_with_two_they_are_degraded() {
     cluster.thaw_store(2);
     cluster.wait_for_stores("up", 4);
     assert!(cluster.torchfs(["cat", "/file"]).stdout == fs::read(&old).expect("readable"), "the old version is gone");
+    // The stripes are counted while the two nodes hang, because repair begins when they return.
+    let degraded = || cluster.status()["degraded_stripes"].as_u64().expect("a number");
+    let before = degraded();
     cluster.torchfs(["put", new.to_str().expect("UTF-8"), "/new"]).ok();
+    wait_until("what was written with four nodes is degraded", || degraded() > before);
     cluster.thaw_store(0);
     cluster.thaw_store(3);
     cluster.wait_for_stores("up", 6);
-    assert!(cluster.status()["degraded_stripes"].as_u64() > Some(0), "written with four nodes");
     // Whichever node is lost, acknowledged data is readable.
     for store in 0..6 {
         cluster.freeze_store(store);
