@@ -31,11 +31,15 @@ impl Process {
     }
 
     fn at(pid: u32) -> Option<Process> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // Fields: PID (NAME) STATE ... The 22nd is the start time.
+        Process::with_stat(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    }
+
+    fn with_stat(pid: u32, stat: &str) -> Option<Process> {
+        // Fields: PID (NAME) STATE ... The 20th is the number of threads, and the 22nd the start time.
         let (name, rest) = stat.split_once('(')?.1.rsplit_once(") ")?;
         let words: Vec<&str> = rest.split(' ').collect();
-        let has_ended = matches!(words.first(), Some(&"Z" | &"X"));
+        // The state is that of the main thread. The last thread closes the files, which unlocks the cache directory.
+        let has_ended = matches!(words.first(), Some(&"Z" | &"X")) && matches!(words.get(17), Some(&"0" | &"1"));
         (name == "torchfs" && !has_ended).then_some(Process { pid, started: words.get(19)?.to_string() })
     }
 
@@ -97,4 +101,18 @@ fn process_ids() -> impl Iterator<Item = u32> {
 /// The name of the process or thread with this directory in /proc.
 fn name_in(dir: &Path) -> String {
     String::from_utf8_lossy(&fs::read(dir.join("comm")).unwrap_or_default()).trim_end().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Process;
+
+    #[test]
+    fn a_process_runs_until_its_last_thread_has_ended() {
+        let runs = |state: &str, threads: u32| {
+            let stat = format!("7 (torchfs) {state} 1 7 7 0 -1 4194560 90 0 0 0 3 1 0 0 20 0 {threads} 0 8841 0 0");
+            Process::with_stat(7, &stat).is_some()
+        };
+        assert_eq!([runs("S", 1), runs("Z", 3), runs("Z", 1), runs("X", 0)], [true, true, false, false]);
+    }
 }
