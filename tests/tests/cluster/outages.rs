@@ -308,8 +308,7 @@ time.sleep(1000)\"";
     let text = run(cluster.command(["umount"]).arg(mount.path())).failed_with(exit::FAILED);
     assert!(text.contains("1 file could not be stored"), "{text}");
     assert!(began.elapsed() < Duration::from_secs(40), "{:?}", began.elapsed());
-    // The command returns when the main thread has ended. The process can be waited for only after its last thread.
-    wait_until("the mount's process ends", || mount.has_ended());
+    assert!(mount.has_ended());
     cluster.start_all();
     cluster.wait_until_up();
     let recover = |words: &[&str]| {
