@@ -172,7 +172,9 @@ assert torchfs.find_mount(data.root).announced()["epochs"][-1]["read"] == 0
 def run(program, *arguments):
     """What a program of its own prints, in the end."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    done = subprocess.run([sys.executable, "-c", program, *arguments], env=environment, capture_output=True, text=True, timeout=120)
+    # Python warns of a fork while the threads of a loader's queues are still ending.
+    python = [sys.executable, "-W", "ignore:This process:DeprecationWarning"]
+    done = subprocess.run([*python, "-c", program, *arguments], env=environment, capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout
 

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use torchfs_core::messages::size_text;
 use torchfs_tests::{Cluster, Mount, Noise, exit, fuse_or_skip, mounted_or_skip, small_mounted_or_skip, wait_until};
 
 fn number(stats: &Value, pointer: &str) -> u64 {
@@ -89,18 +90,23 @@ fn small_files_cost_little_on_the_network_and_the_stats_show_it() {
         let stats = read(0);
         let [received, used, spares] =
             ["received_bytes", "used_bytes", "spare_requests"].map(|name| number(&stats, &format!("/traffic/{name}")));
-        assert_eq!((used, number(&stats, "/epochs/0/traffic/used_bytes")), (100 * size as u64, used), "{stats}");
+        // The kernel reads a file again if it has dropped its pages meanwhile. That is a hit.
+        let (content_bytes, repeated_bytes) = (100 * size as u64, number(&stats, "/cache/hits") * size as u64);
+        assert!((content_bytes..=content_bytes + repeated_bytes).contains(&used), "{stats}");
+        assert_eq!(number(&stats, "/epochs/0/traffic/used_bytes"), used, "{stats}");
         // On a busy machine, some requests are late. A spare costs as much as they do.
         let received_max = factor_max * ((100 + spares) * size as u64) as f64;
-        assert!(received > used + 100 * 64 && received as f64 <= received_max, "{stats}");
-        assert!(number(&stats, "/epochs/0/traffic/received_bytes") > used, "{stats}");
+        assert!(received > content_bytes + 100 * 64 && received as f64 <= received_max, "{stats}");
+        assert!(number(&stats, "/epochs/0/traffic/received_bytes") > content_bytes, "{stats}");
 
         let point = mount.path().to_str().expect("UTF-8");
         let (text, epochs) =
             (cluster.torchfs(["stats", point]).ok(), cluster.torchfs(["stats", point, "--epochs"]).ok());
         assert!(text.contains(" used by readers (") && text.contains(" of them won"), "{text}");
-        let used_text = if size == 1000 { "97.7 KiB" } else { "1.14 MiB" };
-        assert!(epochs.contains("received") && epochs.matches(used_text).count() >= 2, "{epochs}");
+        let [fetched_text, used_text] = [content_bytes, used].map(size_text);
+        let columns = if fetched_text == used_text { 2 } else { 1 };
+        assert!(epochs.contains("received") && epochs.contains(&fetched_text), "{epochs}");
+        assert!(epochs.matches(&used_text).count() >= columns, "{epochs}");
         if size == 12_000 {
             // Each of the two stripes loses its first shard.
             let holds_data = |store: &usize| {
