@@ -114,8 +114,11 @@ def test_an_agent_survives_the_loss_of_its_directory(own):
     pid, upload = pid_of(own), Upload(own, "/cleaned")
     upload.write(b"before ")
     for name in ("TORCHFS_AGENT_DIR", "TORCHFS_CACHE_DIR"):
-        os.rename(os.environ[name], f"{os.environ[name]}-removed")
-        shutil.rmtree(f"{os.environ[name]}-removed")
+        directory = Path(os.environ[name])
+        files = [path for path in directory.rglob("*") if not path.is_dir()]
+        # In place, as cleaners of /tmp do. The agent may make its directory again meanwhile.
+        shutil.rmtree(directory, ignore_errors=True)
+        assert not all(path.exists() for path in files)
     assert own.connect().agent_pid == pid
     upload.write(b"after")
     upload.commit()
