@@ -7,6 +7,7 @@ use super::format::{HEADER_BYTES, ShardHeader};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::{Errno, ReadWriteFlags};
+use std::cell::OnceCell;
 use std::fs::File;
 use std::io::{IoSlice, IoSliceMut};
 use std::ops::Range;
@@ -79,23 +80,30 @@ pub enum ShardPart {
     BlockHashes,
 }
 
-/// Reads a part of a shard.
+/// Reads parts of a shard with one open.
 ///
 /// # Errors
 /// `NotFound`, also for the block hashes of a shard of one block. `InvalidInput` for a range outside the shard,
 /// `Corrupt`, `Protocol`, or I/O errors.
-pub fn read(path: &Path, expected: ShardIdentity, part: &ShardPart) -> Result<ShardBlocks> {
-    read_part(path, expected, part, Wait::ForDisk).map_err(|failure| failure.into_error(path))
+pub fn read(path: &Path, expected: ShardIdentity, parts: &[ShardPart]) -> Vec<Result<ShardBlocks>> {
+    match ShardFile::open(path, expected, Wait::ForDisk).map_err(|failure| failure.into_error(path)) {
+        Ok(file) => parts.iter().map(|part| file.part(part).map_err(|failure| failure.into_error(path))).collect(),
+        Err(error) => vec![Err(error); parts.len()],
+    }
 }
 
-/// Like [`read`], if all bytes are in the page cache. Returns `None` if the read would wait for the disk, or fails.
-pub fn read_cached(path: &Path, expected: ShardIdentity, part: &ShardPart) -> Option<Result<ShardBlocks>> {
-    match read_part(path, expected, part, Wait::Never) {
-        Ok(blocks) => Some(Ok(blocks)),
+/// Like [`read`], for the first parts whose bytes are all in the page cache. It ends at a read that would wait for the
+/// disk, or fails.
+pub fn read_cached(path: &Path, expected: ShardIdentity, parts: &[ShardPart]) -> Vec<Result<ShardBlocks>> {
+    let certain = |failure| match failure {
         // EAGAIN: the read would wait. EINVAL, EOPNOTSUPP, ENOSYS and EPERM: the kernel, the file system or a seccomp
         // profile lacks such reads. `read` needs none of them, and reports all other errors.
-        Err(ReadError::Os(errno)) if errno != Errno::NOENT => None,
-        Err(failure) => Some(Err(failure.into_error(path))),
+        ReadError::Os(errno) if errno != Errno::NOENT => None,
+        failure => Some(Err(failure.into_error(path))),
+    };
+    match ShardFile::open(path, expected, Wait::Never) {
+        Ok(file) => parts.iter().map_while(|part| file.part(part).map_or_else(certain, |it| Some(Ok(it)))).collect(),
+        Err(failure) => certain(failure).map_or_else(Vec::new, |error| vec![error; parts.len()]),
     }
 }
 
@@ -139,20 +147,12 @@ impl ReadError {
     }
 }
 
-fn read_part(path: &Path, expected: ShardIdentity, part: &ShardPart, wait: Wait) -> Result<ShardBlocks, ReadError> {
-    let file = ShardFile::open(path, expected, wait)?;
-    match part {
-        ShardPart::Data(range) => file.blocks(range),
-        ShardPart::ProvenChunks(range) => file.proven_chunks(range),
-        ShardPart::BlockHashes => file.block_hashes(),
-    }
-}
-
 /// An open file with a verified header.
 struct ShardFile {
     file: OwnedFd,
     header: ShardHeader,
     wait: Wait,
+    hashes: OnceCell<Vec<u8>>,
 }
 
 impl ShardFile {
@@ -171,7 +171,15 @@ impl ShardFile {
         fixed.copy_from_slice(&head);
         let header = ShardHeader::decode(&fixed)?;
         check_header(&header, expected, file_bytes)?;
-        Ok(ShardFile { file, header, wait })
+        Ok(ShardFile { file, header, wait, hashes: OnceCell::new() })
+    }
+
+    fn part(&self, part: &ShardPart) -> Result<ShardBlocks, ReadError> {
+        match part {
+            ShardPart::Data(range) => self.blocks(range),
+            ShardPart::ProvenChunks(range) => self.proven_chunks(range),
+            ShardPart::BlockHashes => self.block_hashes(),
+        }
     }
 
     /// Reads and verifies the blocks that cover `range`.
@@ -210,8 +218,11 @@ impl ShardFile {
     }
 
     fn proven_chunks(&self, range: &Range<u32>) -> Result<ShardBlocks, ReadError> {
-        let hashes = self.hashes()?;
-        Ok(self.blocks(range)?.into_proven_chunks(range, &hashes)?)
+        let hashes = match self.hashes.get() {
+            Some(hashes) => hashes,
+            None => self.hashes().map(|hashes| self.hashes.get_or_init(|| hashes))?,
+        };
+        Ok(self.blocks(range)?.into_proven_chunks(range, hashes)?)
     }
 
     fn block_hashes(&self) -> Result<ShardBlocks, ReadError> {

@@ -16,6 +16,7 @@ mod format;
 mod identity;
 mod journal;
 mod meter;
+mod reads;
 mod scan;
 mod space;
 #[cfg(test)]
@@ -28,13 +29,12 @@ pub use space::{Capacity, SpaceUsage};
 use crate::disk::damage::DamagedShards;
 use crate::disk::data_dir::{DataDir, StripeGroup};
 use crate::disk::durable::FsyncCoordinator;
-use crate::disk::file::{ShardIdentity, ShardPart};
+use crate::disk::file::ShardIdentity;
 use crate::disk::journal::{Journal, JournalSettings};
 use crate::disk::meter::LoadMeter;
 use crate::disk::space::DiskSpace;
 use crate::engine::StorageEngine;
 use async_trait::async_trait;
-use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -46,8 +46,8 @@ use torchfs_core::disk_monitor::DiskMonitor;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::meta::NodeLoad;
 use torchfs_core::rpc::Payload;
-use torchfs_core::settings::{FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
-use torchfs_core::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, error_of_proven_read};
+use torchfs_core::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_DEADLINE};
+use torchfs_core::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
 use tracing::warn;
 
@@ -58,21 +58,11 @@ const READS_MAX: usize = 64;
 /// Concurrent writes and deletions: enough for a full group commit, few enough that 4 MiB each fit in memory.
 const WRITES_MAX: usize = 32;
 
-/// Concurrent reads of one `get_many`.
-const MANY_READS_AT_ONCE: usize = 16;
-
-/// Maximum number of bytes in the answer to one `get_many`. It must fit in a frame together with the header.
-const MANY_BYTES_MAX: usize = FRAME_BYTES_MAX - (16 << 20);
-
 /// Headers checked in one blocking task, which finishes well within its deadline on the slowest disk.
 const HEADERS_AT_ONCE: usize = 64;
 
 /// How long the disk may take for a few bytes before it counts as failed. An overloaded disk takes seconds.
 const PROBE_DEADLINE: Duration = Duration::from_secs(15);
-
-/// Reads up to this size first try the page cache on the calling thread. Copying and checking them costs less than a
-/// switch to another thread and back.
-const CACHED_READ_BYTES_MAX: u32 = 256 * 1024;
 
 /// Number of locks for shard names: enough that puts rarely wait for each other.
 const NAME_SLOTS: usize = 256;
@@ -177,38 +167,14 @@ impl DiskStore {
             let message = format!("disk of {} did not answer within {SHARD_DEADLINE:?}", self.root().display());
             Err(Error::new(ErrorKind::Timeout, message))
         });
-        if let Err(error) = &result
-            && matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadOnly | ErrorKind::Timeout)
-        {
+        result.inspect_err(|error| self.note_failure(error))
+    }
+
+    /// Has the disk checked if it may have caused an error.
+    fn note_failure(&self, error: &Error) {
+        if matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadOnly | ErrorKind::Timeout) {
             self.0.disk.suspect();
         }
-        result
-    }
-
-    async fn read_one(&self, read: ShardRead) -> Result<ShardBlocks> {
-        let ShardRead { shard, range } = read;
-        let bytes = range.end.saturating_sub(range.start);
-        if let Some(shard) = shard.proven_shard() {
-            return self.read_part(shard, ShardPart::ProvenChunks(range), bytes).await.map_err(error_of_proven_read);
-        }
-        match shard.hashed_shard() {
-            Some(shard) => self.read_part(shard, ShardPart::BlockHashes, bytes).await,
-            None => self.read_part(shard, ShardPart::Data(range), bytes).await,
-        }
-    }
-
-    async fn read_part(&self, shard: ShardId, part: ShardPart, bytes: u32) -> Result<ShardBlocks> {
-        if self.0.reads.is_closed() {
-            return Err(closed());
-        }
-        let expected = self.0.expected(shard)?;
-        let path = self.0.data_dir.shard(shard);
-        if bytes <= CACHED_READ_BYTES_MAX
-            && let Some(result) = file::read_cached(&path, expected, &part)
-        {
-            return self.0.record_damage(shard, result);
-        }
-        self.reading(move |inner| inner.read_shard(shard, || file::read(&path, expected, &part))).await
     }
 }
 
@@ -222,8 +188,13 @@ impl Inner {
 
     /// Reads from a shard's file. If the read fails and the disk works, the shard is damaged. Blocking.
     fn read_shard<T>(&self, shard: ShardId, read: impl Fn() -> Result<T>) -> Result<T> {
+        self.check_read(shard, read(), read)
+    }
+
+    /// As [`Inner::read_shard`], after the first read.
+    fn check_read<T>(&self, shard: ShardId, first: Result<T>, read: impl Fn() -> Result<T>) -> Result<T> {
         let is_unreadable = |error: &Error| error.os_error() == Some(rustix::io::Errno::IO.raw_os_error());
-        let result = match read() {
+        let result = match first {
             Err(error) if is_unreadable(&error) && self.disk.probe().is_ok() => {
                 // Read again, in case the disk failed only for a moment.
                 read().map_err(|error| if is_unreadable(&error) { error.with_kind(ErrorKind::Corrupt) } else { error })
@@ -407,7 +378,7 @@ impl ShardStore for DiskStore {
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
         let _request = self.0.meter.begin();
-        self.read_one(read).await
+        self.read_many(vec![read]).await.remove(0)
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
@@ -416,19 +387,7 @@ impl ShardStore for DiskStore {
             let message = format!("{} reads in one request; at most {GET_MANY_MAX} are possible", reads.len());
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        let mut bytes = 0;
-        let answers = futures::stream::iter(reads).map(|read| {
-            // Counts the requested bytes, not the existing ones, so that the order of disk answers does not matter.
-            bytes += (read.range.len() + 2 * torchfs_core::settings::BLOCK_BYTES).min(SHARD_BYTES_MAX);
-            let fits = bytes <= MANY_BYTES_MAX;
-            async move {
-                match fits {
-                    true => self.read_one(read).await,
-                    false => Err(too_many_bytes()),
-                }
-            }
-        });
-        Ok(answers.buffered(MANY_READS_AT_ONCE).collect().await)
+        Ok(self.read_many(reads).await)
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
@@ -462,11 +421,4 @@ pub(crate) fn wrong_cluster(root: &Path, own: Registration, found: torchfs_core:
 
 fn closed() -> Error {
     Error::new(ErrorKind::Unavailable, "this storage node is stopping")
-}
-
-fn too_many_bytes() -> Error {
-    Error::new(
-        ErrorKind::TooLarge,
-        format!("the answer is limited to {MANY_BYTES_MAX} bytes, which earlier reads fill; request this one again"),
-    )
 }

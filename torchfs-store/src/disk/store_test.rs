@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::integrity::block_hashes;
 use torchfs_core::settings::BLOCK_BYTES;
+use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::shard::conformance;
 use torchfs_core::{ClusterId, NodeId, StripeId};
 
@@ -408,7 +409,7 @@ async fn an_answer_that_would_not_fit_a_frame_is_cut_short_by_errors() {
     let read = ShardRead { shard: id, range: 0..SHARD_BYTES_MAX as u32 };
     let answers = store.get_many(vec![read; 40]).await.expect("answers");
     let good = answers.iter().filter(|answer| answer.is_ok()).count();
-    assert_eq!(good, MANY_BYTES_MAX / SHARD_BYTES_MAX);
+    assert_eq!(good, reads::ANSWER_BYTES_MAX / SHARD_BYTES_MAX);
     assert!(
         answers[good..].iter().all(|answer| answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooLarge))
     );
