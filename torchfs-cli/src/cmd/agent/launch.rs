@@ -36,7 +36,10 @@ pub async fn ensure_running(
     // After the loss of the directory, no lock keeps a second agent from starting beside the first.
     let waiting = Instant::now();
     loop {
-        let is_nameless = AgentFiles::of_processes().contains(files);
+        // A directory that was renamed before it was removed leaves only the name of the socket in common.
+        let is_lost =
+            |other: &AgentFiles| other.socket().file_name() == files.socket().file_name() && !other.socket().exists();
+        let is_nameless = AgentFiles::of_processes().iter().any(|other| other == files || is_lost(other));
         match RunningAgent::at(files).await? {
             Some(agent) => return Ok(agent),
             None if is_nameless && waiting.elapsed() < RESTORE_DEADLINE => sleep(10 * ATTEMPT_INTERVAL).await,
@@ -51,7 +54,13 @@ pub async fn ensure_running(
         // Looked at first: the child also ends when it finds the agent of a caller that was killed.
         let ended = child.try_wait().io(|| "wait for the agent")?;
         match (RunningAgent::at(files).await?, ended) {
-            (Some(agent), _) => return Ok(agent),
+            (Some(agent), _) => {
+                // Beside another agent, the child would wait for the lock, and take over when that one is stopped.
+                if child.id().is_some_and(|own| own != agent.connection.pid()) {
+                    child.kill().await.io(|| "stop a second agent")?;
+                }
+                return Ok(agent);
+            }
             (None, Some(status)) => return Err(start_failure(status, &log, logged_bytes)),
             (None, None) if began.elapsed() < START_DEADLINE => {}
             (None, None) => {
