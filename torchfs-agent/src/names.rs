@@ -1,11 +1,15 @@
 //! The requests about names and attributes.
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, attributes, done, listed, quoted, with_attributes};
-use crate::frame::FrameStream;
+use crate::frame::{FrameStream, header_pieces};
 use crate::request::{AgentRequest, check_entries, required, required_path};
 use crate::state::OWN_BYTES;
 use futures::{StreamExt, stream};
+use serde_json::json;
 use std::io;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::timeout;
 use torchfs_core::meta::{AttrChange, FileKind, RenameMode, SetTime, Timestamp};
 use torchfs_core::{Client, Context, Error, ErrorKind, Result};
 
@@ -14,6 +18,9 @@ const REMOVALS_AT_A_TIME: usize = 128;
 
 /// Trees that are removed at a time. Each sends large batches.
 const TREES_AT_A_TIME: usize = 8;
+
+/// While a listing takes long, an empty answer follows after this time, so that the peer keeps waiting.
+const LISTING_SIGN_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn stat(client: &Client, request: AgentRequest) -> RequestResult {
     let path = required_path(request.path, "path")?;
@@ -46,6 +53,39 @@ pub async fn list(client: &Client, request: AgentRequest, stream: &mut FrameStre
         entries += &listed(last_names(entry.path.bytes(), entry.depth), &entry.attr);
     }
     Ok(Ok(header(&entries, "false")))
+}
+
+/// Sends the sizes and paths of all regular files below a directory, in several answers.
+pub async fn list_files(client: &Client, request: AgentRequest, stream: &mut FrameStream) -> io::Result<()> {
+    let mut listing =
+        pin!(async { RequestResult::Ok(client.list_files(&required_path(request.path, "path")?).await?) });
+    let listing = loop {
+        match timeout(LISTING_SIGN_INTERVAL, &mut listing).await {
+            Ok(Ok(listing)) => break listing,
+            Ok(Err(error)) => return stream.answer(error.header()).await,
+            Err(_) => stream.answer(json!({"count": 0, "more": true}).to_string()).await?,
+        }
+    };
+    let mut files = (0..listing.count()).map(|position| listing.get(position));
+    loop {
+        let (mut sizes, mut ends, mut paths) = (Vec::new(), Vec::new(), Vec::new());
+        while sizes.len() + ends.len() + paths.len() < OWN_BYTES
+            && let Some((size, [directory, name])) = files.next()
+        {
+            [directory, name, b"\0"].iter().for_each(|part| paths.extend_from_slice(part));
+            sizes.extend(size.to_le_bytes());
+            ends.extend((paths.len() as u32).to_le_bytes());
+        }
+        let (count, more) = (ends.len() / 4, files.len() > 0);
+        let header = json!({"count": count, "more": more, "digest": listing.digest(), "links": listing.links()});
+        let length = ((sizes.len() + ends.len() + paths.len()) as u64).to_le_bytes().to_vec();
+        let mut pieces = Vec::from([length, sizes, ends, paths].map(Into::into));
+        pieces.extend(header_pieces(header.to_string()));
+        stream.send(&pieces).await?;
+        if !more {
+            return Ok(());
+        }
+    }
 }
 
 /// The last `count` names of a path.

@@ -2,14 +2,16 @@
 
 use crate::answer::{RequestError, RequestResult, done};
 use crate::frame::FrameStream;
-use crate::request::{AgentRequest, FilesField, required, split_paths, take_column};
+use crate::request::{AgentRequest, FilesField, required, required_path, split_paths, take_column};
 use crate::state::{AgentPeer, AgentState};
 use bytes::Bytes;
+use rustix::io::Errno;
 use serde_json::{Value, json};
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::client::IndexOrder;
 use torchfs_core::control::{ControlAnswer, MountReport, OrderTerms};
-use torchfs_core::{Error, ErrorKind, PathList, RecordOrder, RecordRange, UserCredentials};
+use torchfs_core::{AnnouncedOrder, Error, ErrorKind, PathList, RecordOrder, RecordRange, UserCredentials};
 
 /// All peers are the agent's own user. Like the commands, they may read all that their credentials allow.
 pub const USER: UserCredentials = UserCredentials::ROOT;
@@ -20,14 +22,40 @@ pub async fn announce(peer: &AgentPeer, text: Bytes) -> RequestResult {
 }
 
 pub async fn announce_records(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
-    let mut terms = OrderTerms::default();
-    (terms.begins, terms.ends_with_input) = (request.begins, request.until.is_some());
+    let terms = terms_of(&request);
     let parsed = tokio::task::spawn_blocking(move || parse_records(request, &payload)).await;
     let order = parsed.map_err(|error| Error::caused(ErrorKind::Cancelled, "read the order", error))??;
-    let announced = peer.agent.schedule.announce_records(&peer.client, &peer.orders, order, terms).await?;
-    let (entries, bytes, unknown) = (announced.entries, announced.bytes, announced.unknown);
-    let first = announced.first_unknown;
-    Ok(json!({"entries": entries, "bytes": bytes, "unknown": unknown, "unknown_first": first}).to_string())
+    Ok(announced_header(peer.agent.schedule.announce_records(&peer.client, &peer.orders, order, terms).await?))
+}
+
+pub async fn announce_indices(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> RequestResult {
+    let terms = terms_of(&request);
+    let AgentRequest { workers, batch_size, continues, .. } = request;
+    let (name, epoch) = (required(request.name, "name")?, required(request.epoch, "epoch")?);
+    let (path, digest) = (required_path(request.path, "path")?, required(request.digest, "digest")?);
+    let mut rest = &payload[..];
+    let indices = take_column(&mut rest, required(request.count, "count")?)?;
+    if !rest.is_empty() || request.world_size.is_some() {
+        return Err(RequestError::invalid("expected `count` indices as the payload, all of one rank"));
+    }
+    let listing = peer.client.list_files(&path).await?;
+    if listing.digest() != digest {
+        let message = format!("{}: it has other files since it was listed", String::from_utf8_lossy(&path));
+        return Err(RequestError::new(Errno::STALE, message));
+    }
+    let indices = indices.iter().copied().map(u32::from_le_bytes).collect();
+    let order = IndexOrder { name, epoch, listing, indices, workers, batch_size, continues };
+    Ok(announced_header(peer.agent.schedule.announce_indices(&peer.client, &peer.orders, order, terms).await?))
+}
+
+fn terms_of(request: &AgentRequest) -> OrderTerms {
+    let mut terms = OrderTerms::default();
+    (terms.begins, terms.ends_with_input) = (request.begins, request.until.is_some());
+    terms
+}
+
+fn announced_header(AnnouncedOrder { entries, bytes, unknown, first_unknown, .. }: AnnouncedOrder) -> String {
+    json!({"entries": entries, "bytes": bytes, "unknown": unknown, "unknown_first": first_unknown}).to_string()
 }
 
 fn parse_records(request: AgentRequest, mut payload: &[u8]) -> RequestResult<RecordOrder> {
@@ -49,7 +77,8 @@ fn parse_records(request: AgentRequest, mut payload: &[u8]) -> RequestResult<Rec
     let order = RecordOrder::new(name, epoch, paths, (0..count).map(record).collect());
     Ok(order
         .with_rank(request.rank, request.world_size.unwrap_or(1))?
-        .with_workers(request.workers, request.batch_size))
+        .with_workers(request.workers, request.batch_size)
+        .continuing(request.continues))
 }
 
 pub fn orders(agent: &AgentState) -> String {

@@ -360,3 +360,40 @@ async fn requests_that_are_larger_than_their_pools_get_through() {
     assert!(peer.read("g".into(), &[(0, -1)]).await == [Ok(content)]);
     assert_eq!(peer.read("g".into(), &[(0, 0); 10_000]).await.len(), 10_000);
 }
+
+#[tokio::test]
+async fn a_listing_comes_in_several_answers_and_its_indices_hold_until_its_paths_change() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    let names: Vec<String> = (0..1200).map(|number| format!("{}/{number:0>240}", number / 500)).collect();
+    let files: Vec<Value> = names.iter().map(|name| json!([format!("/d/{name}"), 1])).collect();
+    peer.ok(json!({"op": "put", "files": files}), &[7; 1200]).await;
+
+    peer.send(br#"{"op": "list_files", "path": "/d"}"#, b"").await;
+    let (mut listed, mut answers) = (Vec::new(), 0);
+    let digest = loop {
+        let (payload, mut header) = peer.receive().await;
+        let count = header["count"].as_u64().unwrap() as usize;
+        let (sizes, ends, paths) = (&payload[..8 * count], &payload[8 * count..12 * count], &payload[12 * count..]);
+        assert_eq!(sizes, 1u64.to_le_bytes().repeat(count));
+        let mut start = 0;
+        for end in ends.as_chunks().0.iter().map(|end| u32::from_le_bytes(*end) as usize) {
+            listed.push(String::from_utf8(paths[start..end].strip_suffix(b"\0").unwrap().to_vec()).unwrap());
+            start = end;
+        }
+        answers += usize::from(count > 0);
+        if header["more"] == false {
+            break header["digest"].take();
+        }
+    };
+    assert_eq!((listed, answers), (names, 2));
+
+    let order = json!({"op": "announce_indices", "name": "n", "epoch": 0, "path": "/d", "digest": digest, "count": 2});
+    let indices = [5u32, 9999].map(u32::to_le_bytes).concat();
+    let answer = peer.ok(order.clone(), &indices).await;
+    assert_eq!((&answer["entries"], &answer["unknown"]), (&json!(1), &json!(1)));
+    peer.fails(order.clone(), &indices[..7], Errno::INVAL).await;
+    peer.ok(json!({"op": "put", "files": [["/d/new", 0]]}), b"").await;
+    peer.fails(order, &indices, Errno::STALE).await;
+    peer.fails(json!({"op": "list_files", "path": "/none"}), b"", Errno::NOENT).await;
+}

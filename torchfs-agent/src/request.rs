@@ -21,6 +21,7 @@ pub enum AgentOp {
     Close,
     Stat,
     List,
+    ListFiles,
     Mkdir,
     Rename,
     Copy,
@@ -35,6 +36,7 @@ pub enum AgentOp {
     Sync,
     Announce,
     AnnounceRecords,
+    AnnounceIndices,
     Orders,
     Stats,
     Control,
@@ -89,7 +91,9 @@ pub struct AgentRequest {
     pub world_size: Option<u32>,
     pub workers: usize,
     pub batch_size: usize,
+    pub digest: Option<String>,
     pub begins: bool,
+    pub continues: bool,
     pub until: Option<OrderLifetime>,
 }
 

@@ -106,6 +106,10 @@ impl AgentSession {
                 peer.agent.appends.commit().await.ok();
                 Box::pin(names::list(&peer.client, request, stream)).await?
             }
+            AgentOp::ListFiles => {
+                peer.agent.appends.commit().await.ok();
+                return Box::pin(names::list_files(&peer.client, request, stream)).await;
+            }
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
             _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
             _ => Box::pin(execute(peer, request, payload)).await,
@@ -240,10 +244,11 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Sync => Box::pin(writes::sync(agent)).await,
         AgentOp::Announce => Box::pin(orders::announce(peer, payload)).await,
         AgentOp::AnnounceRecords => Box::pin(orders::announce_records(peer, request, payload)).await,
+        AgentOp::AnnounceIndices => Box::pin(orders::announce_indices(peer, request, payload)).await,
         AgentOp::Orders => Ok(orders::orders(agent)),
         AgentOp::Stats => Ok(orders::stats(agent)),
         AgentOp::Stop => Ok(done()),
-        AgentOp::Hello | AgentOp::Read | AgentOp::List | AgentOp::Control | AgentOp::Unknown => {
+        AgentOp::Hello | AgentOp::Read | AgentOp::List | AgentOp::ListFiles | AgentOp::Control | AgentOp::Unknown => {
             let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);
             Err(RequestError::new(Errno::OPNOTSUPP, message))
         }

@@ -173,6 +173,9 @@ pub use progress::Progress;
 pub use remote_path::RemotePath;
 #[doc(hidden)]
 pub use torchfs_protocol::IfFound;
+#[cfg(feature = "cache")]
+#[doc(hidden)]
+pub use torchfs_protocol::serial;
 #[doc(inline)]
 pub use torchfs_protocol::{
     ClientId, ClusterId, Context, Error, ErrorKind, FileKey, InodeId, IoContext, MapVersion, MetaId, NodeId, NodeUuid,

@@ -52,6 +52,9 @@ pub mod private_dir;
 pub mod rpc;
 #[cfg(feature = "network")]
 pub mod security;
+#[cfg(feature = "runtime")]
+#[doc(hidden)]
+pub mod serial;
 pub mod settings;
 #[cfg(feature = "network")]
 pub mod shard;

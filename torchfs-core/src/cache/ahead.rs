@@ -140,7 +140,7 @@ impl PendingFetch {
         false
     }
 
-    async fn accept(&mut self, data: Bytes) {
+    pub(super) async fn accept(&mut self, data: Bytes) {
         let units = super::unwritten_units(data.len());
         // The semaphore is never closed. If a sender is dropped, readers fetch that part.
         let permit = self.shared.unwritten.clone().acquire_many_owned(units).await;
@@ -372,6 +372,11 @@ impl Shared {
 }
 
 impl PendingFetch {
+    /// A whole file that has its room and is held once. It is written at once, like a warmed one.
+    pub(super) fn of_kept(shared: &Arc<Shared>, entry: &Arc<CacheEntry>) -> PendingFetch {
+        PendingFetch::expected(shared, entry, cut(0..entry.len, PART_BYTES).collect(), FetchCause::Warming)
+    }
+
     /// Makes readers wait for some parts of an entry. The parts have their room, and the entry is held once for this.
     fn expected(
         shared: &Arc<Shared>,

@@ -27,7 +27,11 @@ pub struct CachedFile {
 
 impl CachedFile {
     pub(super) fn new(shared: Arc<Shared>, entry: Arc<CacheEntry>) -> Self {
-        CachedFile { readahead: OnceLock::new(), hold: EntryHold::new(shared, entry), announced: None }
+        CachedFile::held(EntryHold::new(shared, entry))
+    }
+
+    pub(super) fn held(hold: EntryHold) -> Self {
+        CachedFile { readahead: OnceLock::new(), hold, announced: None }
     }
 
     pub(super) fn with_announced(self, announced: Option<AnnouncedOpen>) -> Self {

@@ -58,6 +58,15 @@ impl EntryHold {
         read
     }
 
+    /// Reads the file if all of it is stored. Blocks on the disk.
+    pub fn read_whole(&self) -> Option<Bytes> {
+        let len = self.entry.len;
+        self.entry.state().chunks.touch(&(0..len), self.shared.buffers.tick());
+        let DiskRead::Bytes(bytes) = self.read_blocking(BytesMut::zeroed(len as usize), 0..len) else { return None };
+        self.shared.counters.cache_bytes.add(len);
+        Some(bytes)
+    }
+
     /// Fills `out` with the bytes at `offset`, if they are stored and verified, and the kernel has them in memory.
     pub fn read_nonblocking(&self, out: &mut [u8], offset: u64) -> bool {
         let (EntryHold { shared, entry }, range) = (self, offset..offset + out.len() as u64);

@@ -184,7 +184,10 @@ impl Epochs {
         if epoch.1.is_none() {
             self.detect(file);
         }
+        // An order grows if it is announced in parts.
+        let entries = epoch.1.map_or(0, entries);
         let current = self.of(epoch, entries);
+        current.stats.entries = current.stats.entries.max(entries);
         current.stats.opens += 1;
         match availability {
             Availability::Complete => current.stats.hits += 1,
@@ -302,14 +305,14 @@ impl Epochs {
 
     /// The epoch with this number. A new one becomes the latest. The last files of one epoch may be opened after the
     /// first files of the next.
-    fn of(&mut self, epoch: EpochId<'_>, entries: impl FnOnce(u64) -> u64) -> &mut EpochRecord {
+    fn of(&mut self, epoch: EpochId<'_>, entries: u64) -> &mut EpochRecord {
         match self
             .all
             .iter()
             .rposition(|known| (known.name.as_ref(), known.stats.epoch) == epoch && !known.is_forgotten)
         {
             Some(at) => &mut self.all[at],
-            None => self.begin(epoch, epoch.1.map_or(0, entries)),
+            None => self.begin(epoch, entries),
         }
     }
 

@@ -64,6 +64,7 @@ mod index_file;
 mod inflight;
 mod instance_dir;
 mod pace;
+mod passing;
 mod peer_caches;
 mod pins;
 mod prefetcher;
@@ -87,9 +88,10 @@ pub use instance_dir::check_entries;
 pub(crate) use instance_dir::instance_dirs;
 #[doc(hidden)]
 pub use instance_dir::root_of_instance;
+pub(crate) use passing::{FileWorth, PassingSource};
 pub(crate) use pins::PinnedPath;
 pub use prefetcher::{BatchSource, Prefetcher};
-pub(crate) use ranges::RecordMemory;
+pub(crate) use ranges::{RecordMemory, RecordRead};
 pub use readahead::READ_BUFFER_BYTES_DEFAULT;
 pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
@@ -101,6 +103,7 @@ use crate::ids::{ClusterId, FileKey};
 use crate::metrics::{self, InstanceCounter};
 use crate::policy::prefetch::{FORESEEN_BYTES_MAX, Prefetch};
 use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident};
+use crate::serial::{SerialGuard, SerialMutex};
 use async_trait::async_trait;
 use bytes::Bytes;
 use delayed_writes::DelayedWrites;
@@ -110,7 +113,7 @@ use entry::CacheEntry;
 use epochs::Epochs;
 use index_file::IndexRecord;
 use pace::Pace;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use peer_caches::PeerCaches;
 use pins::PinFile;
 use serde::{Deserialize, Serialize};
@@ -220,7 +223,7 @@ struct Shared {
     peers: PeerCaches,
     limit_bytes: u64,
     policies: (&'static str, Prefetch),
-    index: Mutex<Index>,
+    index: SerialMutex<Index>,
     counters: Counters,
     /// Bounds the bytes that readers have received and that are not on the disk yet.
     unwritten: Arc<Semaphore>,
@@ -337,7 +340,7 @@ impl Cache {
             pins,
             limit_bytes,
             policies,
-            index: Mutex::new(index),
+            index: SerialMutex::new(index),
             counters: Counters::default(),
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
             writers: Arc::default(),
@@ -439,7 +442,7 @@ impl Cache {
 }
 
 impl Shared {
-    fn index(&self) -> MutexGuard<'_, Index> {
+    fn index(&self) -> SerialGuard<'_, Index> {
         self.index.lock()
     }
 

@@ -5,6 +5,7 @@
 //! fetch a file, the reader of the file does.
 
 use super::{BatchLimits, Cache, PendingFetch};
+use crate::serial::serial_task;
 use async_trait::async_trait;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -53,7 +54,8 @@ impl Prefetcher {
     /// Outside a tokio runtime.
     #[must_use = "it ends when it is dropped"]
     pub fn start(cache: Cache, source: Arc<dyn BatchSource>) -> Prefetcher {
-        Prefetcher { _task: AbortOnDropHandle::new(tokio::spawn(run(cache, source))) }
+        let task = serial_task("prefetcher".to_owned(), run(cache, source));
+        Prefetcher { _task: AbortOnDropHandle::new(tokio::spawn(task)) }
     }
 }
 

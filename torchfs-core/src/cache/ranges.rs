@@ -17,6 +17,17 @@ const RECORDS_PART: u64 = 2;
 #[derive(Debug)]
 pub(crate) struct RecordMemory(#[expect(dead_code, reason = "it is only dropped")] MemoryPermit);
 
+/// A read that an order of records or of listed files has expected.
+#[derive(Debug)]
+pub(crate) struct RecordRead {
+    pub name: OrderName,
+    pub epoch: EpochProgress,
+    pub file: InodeId,
+    pub found: Availability,
+    /// Whether its bytes come from the memory of the order. Other reads count as reads when they reach the cache.
+    pub is_prefetched: bool,
+}
+
 impl ReadBuffers {
     /// The memory for the records of all orders.
     pub(crate) fn record_bytes_max(&self) -> u64 {
@@ -41,9 +52,15 @@ impl Cache {
         self.has_range(file, range).then(|| self.open_file(file.key, file.bytes)).flatten()
     }
 
-    /// Counts a record like an opened file of its epoch.
-    pub(crate) fn record_read(&self, name: &OrderName, epoch: EpochProgress, file: InodeId, found: Availability) {
-        self.shared.index().epochs.opened((Some(name), Some(epoch.epoch)), file, |_| epoch.entries, found);
+    /// Counts each read like an opened file of its epoch.
+    pub(crate) fn records_read(&self, reads: &[RecordRead]) {
+        let count = |found| reads.iter().filter(|read| read.is_prefetched && read.found == found).count() as u64;
+        self.shared.counters.hits.add(count(Availability::Complete));
+        self.shared.counters.misses.add(count(Availability::InFlight));
+        let mut index = self.shared.index();
+        for RecordRead { name, epoch, file, found, .. } in reads {
+            index.epochs.opened((Some(name), Some(epoch.epoch)), *file, |_| epoch.entries, *found);
+        }
     }
 
     /// Counts bytes that were fetched from storage and are not cached.

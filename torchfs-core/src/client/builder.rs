@@ -21,11 +21,11 @@ use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
 use crate::rpc::{ClientCredentials, PeerKind, StorePool, limit_receive_buffers};
 use crate::security::{Encryption, Keyring};
+use crate::serial::SerialMutex;
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
 use crate::shard::ShardStores;
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
-use parking_lot::Mutex;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 use torchfs_objects::Access;
@@ -259,7 +259,15 @@ impl ClientBuilder {
         let caches_metadata = !self.is_without_metadata_cache;
         let pins = cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
         let inner = Arc::new_cyclic(|client| Inner {
-            orders: Orders::start(&content, cache.as_ref(), read_buffers.clone(), catalogs, pins, caches_metadata),
+            orders: Orders::start(
+                &content,
+                cache.as_ref(),
+                read_buffers.clone(),
+                memory,
+                catalogs,
+                pins,
+                caches_metadata,
+            ),
             writing: Writing::new(stripes.clone(), staging, memory),
             namespace,
             content,
@@ -268,7 +276,7 @@ impl ClientBuilder {
             creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
             memory,
             read_buffers,
-            open: Mutex::default(),
+            open: SerialMutex::default(),
             filler,
             cache,
             recovery,

@@ -43,6 +43,10 @@ pub use files::periodic::PeriodicCommits;
 pub use files::{File, OpenMode};
 pub use lazy::FillReport;
 pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
+#[doc(hidden)]
+pub use orders::file_listing::FileListing;
+#[doc(hidden)]
+pub use orders::indices::IndexOrder;
 pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
@@ -70,13 +74,13 @@ use crate::meta::MetaSession;
 use crate::namespace::Namespace;
 use crate::observe::RequestCounters;
 use crate::patience::Patience;
+use crate::serial::SerialMutex;
 use crate::stripe::StripeIo;
 use connection::ClusterConnection;
 use files::reporter::OpenFileReporter;
 use files::table::OpenFiles;
 use lazy::filler::Filler;
 use orders::Orders;
-use parking_lot::Mutex;
 use recovery::store::RecoveryStore;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -109,7 +113,7 @@ struct Inner {
     /// As the builder has set it.
     creator: FileCreator,
     writing: Writing,
-    open: Mutex<OpenFiles>,
+    open: SerialMutex<OpenFiles>,
     cache: Option<Cache>,
     memory: MemoryBudget,
     read_buffers: Arc<ReadBuffers>,

@@ -91,13 +91,24 @@ impl NamedOrders {
         ))
     }
 
-    /// Records an epoch that was announced. `end` applies to all epochs of the name from now on.
-    pub fn add(self: &Arc<Self>, client: &Client, name: OrderName, uid: u32, announced: AnnouncedOrder, end: OrderEnd) {
+    /// Records an epoch that was announced, or a part that `continues` one. `end` applies to all epochs of the name from
+    /// now on.
+    pub fn add(
+        self: &Arc<Self>,
+        client: &Client,
+        (name, uid): (OrderName, u32),
+        announced: AnnouncedOrder,
+        continues: bool,
+        end: OrderEnd,
+    ) {
         let followed = client.announced_named();
         let mut names = self.names.lock();
         let mut epochs = names.remove(&name).map(|owner| owner.announced).unwrap_or_default();
         epochs.retain(|&number, _| followed.iter().any(|(other, epoch)| *other == name && epoch.epoch == number));
-        epochs.insert(announced.epoch, announced);
+        match epochs.get_mut(&announced.epoch).filter(|_| continues) {
+            Some(earlier) => earlier.add(announced),
+            None => drop(epochs.insert(announced.epoch, announced)),
+        }
         let mut owner = NameOwner { uid, announced: epochs, open_file: None, exit_watcher: None };
         match end {
             OrderEnd::Never => {}

@@ -21,6 +21,7 @@ struct OrderHeader {
     batch_size: usize,
     name: Option<OrderName>,
     begins: bool,
+    continues: bool,
     until: Option<Until>,
 }
 
@@ -33,6 +34,8 @@ pub(super) struct OrderRequest {
     pub order: Option<EpochOrder>,
     /// The epoch is read from now on.
     pub begins: bool,
+    /// It is a further part of the name's last epoch.
+    pub continues: bool,
     pub until: Option<Until>,
 }
 
@@ -66,14 +69,14 @@ pub(super) fn parse_request(
         }
         None => OrderHeader::default(),
     };
-    let (name, begins, until) = (header.name.clone(), header.begins, header.until);
+    let (name, begins, continues, until) = (header.name.clone(), header.begins, header.continues, header.until);
     let epoch = header.epoch.unwrap_or_else(|| next_epoch(name.as_ref()));
     let has_order = match name {
         Some(_) => lines.clone().any(|(line, _)| !line.trim().is_empty()),
         None => first.is_some() || lines.peek().is_some(),
     };
     let order = has_order.then(|| parse_entries(header, epoch, lines, mountpoint)).transpose()?;
-    Ok(OrderRequest { name, epoch, order, begins, until })
+    Ok(OrderRequest { name, epoch, order, begins, continues, until })
 }
 
 fn parse_header(line: &str, number: usize) -> Result<OrderHeader> {
@@ -81,6 +84,9 @@ fn parse_header(line: &str, number: usize) -> Result<OrderHeader> {
         serde_json::from_str(line.trim()).map_err(|error| wrong(number, &format!("is no header: {error}")))?;
     if header.name.is_none() && (header.begins || header.until.is_some()) {
         return Err(wrong(number, r#"has "begins" or "until", which need a "name""#));
+    }
+    if header.continues && (header.name.is_none() || header.epoch.is_none()) {
+        return Err(wrong(number, r#"has "continues", which needs a "name" and an "epoch""#));
     }
     Ok(header)
 }
@@ -107,7 +113,7 @@ fn parse_entries<'a>(
         }
     };
     let order = order.with_rank(header.rank, header.world_size.unwrap_or(1))?;
-    let order = order.with_workers(header.workers, header.batch_size);
+    let order = order.with_workers(header.workers, header.batch_size).continuing(header.continues);
     Ok(match header.name {
         Some(name) => order.with_name(name),
         None => order,

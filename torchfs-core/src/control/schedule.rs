@@ -7,7 +7,7 @@ use super::named_orders::{NamedOrders, OrderEnd, Until};
 use super::order_text::{OrderRequest, parse_request};
 use crate::UserCredentials;
 use crate::blocking::blocking;
-use crate::client::{AnnouncedOrder, Client, EpochOrder, RecordOrder};
+use crate::client::{AnnouncedOrder, Client, EpochOrder, IndexOrder, RecordOrder};
 use crate::policy::OrderName;
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
@@ -181,12 +181,36 @@ impl ScheduleFile {
         order: RecordOrder,
         terms: OrderTerms,
     ) -> Result<AnnouncedOrder> {
+        let name = (order.name().clone(), order.continues());
+        self.announce_without_text(client, open, name, terms, client.announce_records(order)).await
+    }
+
+    /// As [`ScheduleFile::announce_records`], for the files of a listing.
+    #[doc(hidden)]
+    pub async fn announce_indices(
+        &self,
+        client: &Client,
+        open: &OrderInput,
+        order: IndexOrder,
+        terms: OrderTerms,
+    ) -> Result<AnnouncedOrder> {
+        let name = (order.name.clone(), order.continues);
+        self.announce_without_text(client, open, name, terms, client.announce_indices(order)).await
+    }
+
+    async fn announce_without_text(
+        &self,
+        client: &Client,
+        open: &OrderInput,
+        (name, continues): (OrderName, bool),
+        terms: OrderTerms,
+        announce: impl Future<Output = Result<AnnouncedOrder>>,
+    ) -> Result<AnnouncedOrder> {
         let _turn = self.named.turn.lock().await;
-        let name = order.name().clone();
         self.named.check_owner(&name, &open.user)?;
-        let announced = client.announce_records(order).await?;
+        let announced = announce.await?;
         let end = if terms.ends_with_input { OrderEnd::Close(open.number) } else { OrderEnd::Never };
-        self.named.add(client, name.clone(), open.user.uid, announced.clone(), end);
+        self.named.add(client, (name.clone(), open.user.uid), announced.clone(), continues, end);
         lock(&open.state).holds_orders |= terms.ends_with_input;
         if terms.begins {
             begin_epoch(client, name, announced.epoch).await;
@@ -231,18 +255,19 @@ impl ScheduleFile {
         request: OrderRequest,
         open: &OrderInput,
     ) -> Result<()> {
-        let OrderRequest { epoch, order, begins, until, .. } = request;
+        let OrderRequest { epoch, order, begins, continues, until, .. } = request;
         self.named.check_owner(&name, &open.user)?;
         match order {
             Some(order) => {
                 let end = OrderEnd::new(until, open.process, open.number)?;
                 let announced = announce_for(client, &open.user, order).await?;
-                self.named.add(client, name.clone(), open.user.uid, announced, end);
+                self.named.add(client, (name.clone(), open.user.uid), announced, continues, end);
                 if until == Some(Until::Close) {
                     let input = Arc::new(ControlInput::new(&self.budget, open.user.uid));
                     *lock(&open.state) = OrderText { input, has_changed: false, holds_orders: true };
                 }
             }
+            None if continues && !begins => {}
             None if !begins => self.named.withdraw(client, &name).await,
             None if client.announced_named().iter().any(|(other, known)| *other == name && known.epoch == epoch) => {}
             None => {

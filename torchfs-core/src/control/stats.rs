@@ -7,6 +7,7 @@ use crate::content::OriginStats;
 use crate::latency::LatencyStats;
 use crate::memory::MemoryStats;
 use crate::observe::RequestStats;
+use crate::serial::serial_times;
 use crate::traffic::TrafficStats;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
@@ -114,6 +115,9 @@ impl Serialize for MountReport {
         fields["write_back"] = serde_json::to_value(&self.write_back).map_err(ser::Error::custom)?;
         fields["awaited_holder"] = serde_json::to_value(&self.awaited_holder).map_err(ser::Error::custom)?;
         fields["memory"] = serde_json::to_value(&self.memory).map_err(ser::Error::custom)?;
+        if let Some(times) = serial_times() {
+            fields["serial"] = serde_json::to_value(times).map_err(ser::Error::custom)?;
+        }
         fields.serialize(out)
     }
 }

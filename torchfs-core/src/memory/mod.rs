@@ -86,8 +86,10 @@ pub enum MemoryUse {
     AgentUploads,
     /// Small appends that share a commit.
     AgentAppends,
-    /// Large send buffers of sockets. They also get what exceeds the largest caps of all uses.
+    /// Large send buffers of sockets. They also get a quarter of what exceeds the largest caps of all uses.
     AgentSockets,
+    /// Samples that wait for their turn, beyond those in the read buffers. They get the other three quarters.
+    AgentSamples,
 }
 
 /// A use, its smallest and largest cap in MiB, and the memory that a cap of 100 bytes takes with copies and parity.
@@ -110,7 +112,7 @@ const COMMON_SHARES: [ShareRow; 10] = [
 const MOUNT_SHARES: [ShareRow; 1] = [(MemoryUse::Staging, 20, 512, 100)];
 
 /// An agent stages only queued files.
-const AGENT_SHARES: [ShareRow; 8] = [
+const AGENT_SHARES: [ShareRow; 9] = [
     (MemoryUse::Staging, 4, 64, 100),
     (MemoryUse::AgentRequests, 8, 512, 100),
     (MemoryUse::AgentWork, 3, 384, 100),
@@ -119,6 +121,7 @@ const AGENT_SHARES: [ShareRow; 8] = [
     (MemoryUse::AgentUploads, 16, 512, 100),
     (MemoryUse::AgentAppends, 1, 16, 200),
     (MemoryUse::AgentSockets, 0, 256, 100),
+    (MemoryUse::AgentSamples, 0, 0, 100),
 ];
 
 impl MemoryBudget {
@@ -170,7 +173,11 @@ impl MemoryBudget {
     pub fn share_bytes(self, purpose: MemoryUse) -> u64 {
         let Some(&(_, min, max, _)) = self.rows().find(|row| row.0 == purpose) else { return 0 };
         let (bytes, (least, most)) = (self.bytes.unwrap_or(u64::MAX), self.sums());
-        let surplus = if purpose == MemoryUse::AgentSockets { bytes.saturating_sub(most) } else { 0 };
+        let surplus = match purpose {
+            MemoryUse::AgentSockets => bytes.saturating_sub(most) / 4,
+            MemoryUse::AgentSamples => bytes.saturating_sub(most) / 4 * 3,
+            _ => 0,
+        };
         min * MIB + (max - min) * (bytes.min(most) - least) / ((most - least) / MIB) + surplus
     }
 
@@ -219,7 +226,8 @@ mod tests {
     fn a_machine_of_20_gib_has_the_caps_of_a_client_without_a_budget() {
         let budget = MemoryBudget::within(Some(ProcessLimit { bytes: 20 << 30, source: "machine" }));
         for (budget, none) in [(budget, MemoryBudget::default()), (budget.for_agent(), both(u64::MAX)[1])] {
-            for &(purpose, _, max, _) in budget.rows().filter(|row| row.0 != MemoryUse::AgentSockets) {
+            let has_cap = |row: &&ShareRow| !matches!(row.0, MemoryUse::AgentSockets | MemoryUse::AgentSamples);
+            for &(purpose, _, max, _) in budget.rows().filter(has_cap) {
                 assert_eq!((budget.share_bytes(purpose), none.share_bytes(purpose)), (max * MIB, max * MIB));
             }
         }

@@ -16,6 +16,7 @@ pub struct DirectoryPages {
     after: Option<Name>,
     page_entries: u32,
     has_extents: bool,
+    is_remembered: bool,
     has_more: bool,
 }
 
@@ -24,7 +25,15 @@ impl Namespace {
     #[must_use]
     pub fn list(&self, ino: InodeId) -> DirectoryPages {
         let (namespace, page_entries) = (self.clone(), LIST_ENTRIES_MAX as u32);
-        DirectoryPages { namespace, ino, after: None, page_entries, has_extents: false, has_more: true }
+        DirectoryPages {
+            namespace,
+            ino,
+            after: None,
+            page_entries,
+            has_extents: false,
+            is_remembered: true,
+            has_more: true,
+        }
     }
 }
 
@@ -33,6 +42,11 @@ impl DirectoryPages {
     #[must_use]
     pub fn with_extents(self) -> Self {
         DirectoryPages { has_extents: true, ..self }
+    }
+
+    /// Whether the client's cache of metadata gets pages with extents.
+    pub(super) fn remembered(self, is_remembered: bool) -> Self {
+        DirectoryPages { is_remembered, ..self }
     }
 
     /// Limits the entries of a page. The default is the maximum, 4,096.
@@ -63,7 +77,8 @@ impl DirectoryPages {
         }
         let (session, after) = (self.namespace.session(), self.after.clone());
         let mut page = match self.has_extents {
-            true => session.list_with_extents(self.ino, after, self.page_entries).await?,
+            true if self.is_remembered => session.list_with_extents(self.ino, after, self.page_entries).await?,
+            true => session.list_once(self.ino, after, self.page_entries).await?,
             false => session.list(self.ino, after, self.page_entries).await?,
         };
         // An empty page that claims more entries would cause an endless loop.

@@ -52,6 +52,7 @@ pub struct TreePages {
     namespace: Namespace,
     max_depth: usize,
     has_extents: bool,
+    is_remembered: bool,
     page_entries: u32,
     listings_max: usize,
     is_depth_first: bool,
@@ -86,6 +87,7 @@ impl TreePages {
             namespace: namespace.clone(),
             max_depth,
             has_extents: false,
+            is_remembered: true,
             page_entries: LIST_ENTRIES_MAX as u32,
             listings_max: LISTINGS,
             is_depth_first: false,
@@ -112,6 +114,11 @@ impl TreePages {
     #[must_use]
     pub fn depth_first(self) -> Self {
         TreePages { is_depth_first: true, ..self }
+    }
+
+    /// Keeps extents out of the client's cache of metadata, for a caller that remembers them itself.
+    pub(crate) fn unremembered(self) -> Self {
+        TreePages { is_remembered: false, ..self }
     }
 
     /// Sends one request at a time, for a page of the greatest length. For work in the background.
@@ -172,7 +179,7 @@ impl TreePages {
         let mut fetches = Vec::new();
         for page in self.waiting.iter_mut().take(count).filter(|page| page.answer.is_none()) {
             let pages = self.namespace.list(page.ino).after(page.after.clone()).with_page_entries(self.page_entries);
-            let mut pages = if self.has_extents { pages.with_extents() } else { pages };
+            let mut pages = if self.has_extents { pages.with_extents().remembered(self.is_remembered) } else { pages };
             fetches.push(async move { (page, pages.next_page().await) });
         }
         // Nothing changes before all have arrived, so the call may be cancelled.

@@ -46,6 +46,7 @@ pub use order_name::OrderName;
 pub use pin_set::PinSet;
 pub use planner::AffectedFiles;
 pub use residency::{Fetch, InsertCause, ResidencyEngine, Resident, Usage};
+pub(crate) use timeline::check_continued;
 pub use timeline::{
     AnnouncedOpen, DataFile, Dataset, ENTRIES_MAX, EpochProgress, PreparedSchedule, REORDER_DEFAULT, Schedule,
     Timeline, interleave,

@@ -13,10 +13,10 @@ use super::latency::{NodeLatency, WAIT_MIN};
 use super::window::{NodeWindow, WindowMark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
+use crate::serial::SerialMutex;
 use crate::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
 use crate::shard::ShardStores;
 use crate::waits::ReadPriority;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -44,6 +44,9 @@ const BYTES_PER_SPARE_BYTE: u64 = 32;
 const SPARE_BYTES_FIRST: i64 = 1 << 20;
 const SPARE_BYTES_MAX: i64 = 16 << 20;
 
+/// Connections that share a link get unequal parts of it. A node counts as faster than another at this many times its pace.
+const FASTER_FACTOR: f64 = 4.0;
+
 /// A node counts as in use for this long after its last request.
 const IN_USE: Duration = Duration::from_secs(30);
 
@@ -53,7 +56,7 @@ pub(super) struct FlowControl {
     stores: Arc<dyn ShardStores>,
     window_bytes_min: u64,
     next_number: AtomicU64,
-    state: Mutex<FlowState>,
+    state: SerialMutex<FlowState>,
 }
 
 #[derive(Debug)]
@@ -75,6 +78,8 @@ struct NodeFlow {
     sent: BTreeMap<SlotKey, SentShardRequest>,
     last_request: Instant,
     last_answer: Option<Instant>,
+    /// Bytes per second that it delivered up to its last answer.
+    last_pace: f64,
 }
 
 /// The number of a request's [`FlowPosition`], and its own number.
@@ -128,7 +133,7 @@ pub(super) enum ReadRoute {
 
 impl FlowControl {
     pub(super) fn new(stores: Arc<dyn ShardStores>, window_bytes_min: u64) -> Arc<Self> {
-        let state = Mutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
+        let state = SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
         Arc::new(FlowControl { stores, window_bytes_min, next_number: AtomicU64::new(0), state })
     }
 
@@ -228,18 +233,24 @@ impl FlowState {
         self.nodes[&node].latency.patience(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
     }
 
-    /// Whether most other nodes in use have kept a request for at least half the time since `sent`. Then the network or
-    /// this client is slow, and spare requests would make it slower.
-    fn are_slow_together(&self, node: NodeId, sent: Instant, now: Instant) -> bool {
-        let (halfway, mut slow, mut fast) = (sent + (now - sent) / 2, 0, 0);
+    /// Whether most other nodes in use are as slow as this request. Then the network or this client is slow, and spare
+    /// requests would make it slower.
+    ///
+    /// A node is as slow if it has kept a request for half that time. While the request's own node still sends, a node that
+    /// has answered meanwhile is as slow too, unless its pace was much higher: it may just have had less to send.
+    fn are_slow_together(&self, node: NodeId, sent: &SentShardRequest, progress: Instant, now: Instant) -> bool {
+        let (halfway, mut slow, mut fast) = (sent.at + (now - sent.at) / 2, 0, 0);
+        let (is_sending, pace_max) = (progress > halfway, sent.load_bytes as f64 / (now - sent.at).as_secs_f64());
         for (_, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
-            if other.sent.values().any(|request| request.at <= halfway) {
+            let has_answered = other.last_answer >= Some(sent.at);
+            let has_same_pace = is_sending && has_answered && other.last_pace < FASTER_FACTOR * pace_max;
+            if has_same_pace || other.sent.values().any(|request| request.at <= halfway) {
                 slow += 1;
-            } else if other.last_answer >= Some(sent) {
+            } else if has_answered {
                 fast += 1;
             }
         }
-        slow >= 2 && slow > fast
+        slow > fast && (slow >= 2 || is_sending)
     }
 }
 
@@ -254,6 +265,7 @@ impl NodeFlow {
             sent: BTreeMap::new(),
             last_request: now,
             last_answer: None,
+            last_pace: 0.0,
         }
     }
 
@@ -340,6 +352,7 @@ impl RequestSlot {
         }
         state.spare_bytes = (state.spare_bytes + (self.bytes / BYTES_PER_SPARE_BYTE) as i64).min(SPARE_BYTES_MAX);
         let flow = state.node(self.node);
+        flow.last_pace = sent.load_bytes as f64 / took.as_secs_f64();
         flow.latency.answered(sent.load_bytes, took);
         flow.window.answered(sent.mark, self.bytes, took);
         answer
@@ -365,7 +378,7 @@ impl RequestSlot {
             if now < late_at {
                 return Some(again.min(late_at));
             }
-            if !state.are_slow_together(self.node, sent.at, now) {
+            if !state.are_slow_together(self.node, &sent, silent_since, now) {
                 state.node(self.node).latency.note_late(patience, now);
             } else if now < silent_since + SILENCE_MAX {
                 return Some(again);

@@ -9,10 +9,10 @@ pub use recent_listings::RecentListings;
 use crate::control::{ControlSession, OrderInput};
 use crate::fs::caller::WriterProcesses;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use torchfs_core::serial::SerialMutex;
 use torchfs_core::{Error, ErrorKind, File, Result};
 
 /// The open file or directory behind a handle.
@@ -115,7 +115,7 @@ impl OpenFile {
 /// All handles of one mount.
 #[derive(Debug, Default)]
 pub struct Handles {
-    tables: Mutex<HandleTables>,
+    tables: SerialMutex<HandleTables>,
 }
 
 #[derive(Debug, Default)]

@@ -24,6 +24,16 @@ pub enum ChangedObject {
     Name(InodeId, Name),
 }
 
+/// Learns the changes of all clients, as a session's own cache does. It is called under the lock of that cache.
+#[doc(hidden)]
+pub trait ChangeObserver: std::fmt::Debug + Send + Sync {
+    /// An object may have changed.
+    fn changed(&self, object: &ChangedObject);
+
+    /// Anything may have changed.
+    fn all_changed(&self);
+}
+
 /// The changes of one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestChanges {

@@ -61,6 +61,8 @@ pub(crate) use extended_request::ExtendedRequest;
 pub(crate) use extended_response::DetailedError;
 #[doc(hidden)]
 pub use extended_response::ExtendedResponse;
+#[doc(hidden)]
+pub use feed::ChangeObserver;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,

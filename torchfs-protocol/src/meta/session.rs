@@ -5,9 +5,10 @@ use super::cache::MetaCache;
 use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
-    Attr, AttrChange, ChangedObject, Command, Content, ContentChange, ExtendedOp, ExtendedResponse, FileLock, IfExists,
-    LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore, Name, NewInode, OpReply, QueryReply,
-    RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode, XattrName,
+    Attr, AttrChange, ChangeObserver, ChangedObject, Command, Content, ContentChange, ExtendedOp, ExtendedResponse,
+    FileLock, IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore, Name, NewInode,
+    OpReply, QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode,
+    XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
@@ -603,5 +604,31 @@ impl MetaSession {
     /// Names this client in its queries from now on, so that they do not wait for its own delegations.
     pub fn query_as_holder(&self) {
         self.sender.cache.query_as_holder(self.sender.client);
+    }
+}
+
+/// For callers that remember large answers in a form of their own.
+#[doc(hidden)]
+impl MetaSession {
+    /// Tells an observer of all changes from now on, while it exists.
+    pub fn observe(&self, observer: Weak<dyn ChangeObserver>) {
+        self.sender.cache.observe(observer);
+    }
+
+    /// Whether an answer may be used now if no change of its objects was [observed](MetaSession::observe) since its query.
+    /// Ask this before looking at the changes.
+    #[must_use]
+    pub fn may_recall(&self) -> bool {
+        self.sender.layer().is_none_or(|layer| layer.is_empty()) && self.sender.cache.may_recall()
+    }
+
+    /// As [`MetaSession::list_with_extents`], but the session does not remember the answer.
+    pub async fn list_once(&self, ino: InodeId, after: Option<Name>, limit: u32) -> Result<Listing> {
+        let query = MetaQuery::List { ino, after, limit, extents: true };
+        let answer = match self.sender.layer().filter(|layer| !layer.is_empty()) {
+            Some(layer) => layer.query(query).await?,
+            None => self.sender.cache.query_once(query).await?,
+        };
+        expect_variant!(answer, QueryReply::Listing(listing) => listing)
     }
 }

@@ -13,6 +13,7 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::metrics::InstanceCounter;
+use crate::serial::serial_task;
 use crate::settings::CONNECTION_REQUESTS_MAX;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -40,6 +41,9 @@ const SILENCE: Duration = Duration::from_secs(1);
 
 /// How much later tarpc's own deadline is than the one that is reported, at least.
 const GRACE: Duration = Duration::from_secs(1);
+
+/// Numbers the connections of this process, each of which has one task.
+static CONNECTIONS_MADE: AtomicU64 = AtomicU64::new(0);
 
 /// One service at one address.
 pub(super) struct Connection<Req, Resp> {
@@ -102,7 +106,8 @@ where
         };
         // Waiting requests receive the error that ends the connection.
         let dispatch = async move { drop(tokio::join!(client.dispatch, introduce)) };
-        let dispatch = tokio::spawn(CoalescedWakes::new(dispatch));
+        let name = format!("connection {}", CONNECTIONS_MADE.fetch_add(1, Ordering::Relaxed));
+        let dispatch = tokio::spawn(serial_task(name, CoalescedWakes::new(dispatch)));
         let dispatch = Arc::new(AbortOnDropHandle::new(dispatch));
         EstablishedConnection { channel: client.client, dispatch, heard, greeted, security }
     }

@@ -1,11 +1,14 @@
 //! [`BatchFile`]: one version of a file, from which batches and orders of records read ranges.
 
-use crate::content::{FileContent, RangeReader};
+use crate::cache::ByteSource;
+use crate::content::{FileContent, FileRange, Location, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
+use crate::layout::Stripe;
 use crate::meta::{Attr, FileKind};
 use crate::namespace::{Namespace, shown};
 use crate::policy::DataFile;
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use std::ops::Range;
@@ -21,6 +24,30 @@ pub struct BatchFile {
     path: Box<[u8]>,
     pub file: DataFile,
     content: OnceCell<Arc<FileContent>>,
+    /// Its only stripe and its offset there, if a listing has told them. Then no extents are needed.
+    place: Option<(Arc<Stripe>, u32)>,
+}
+
+/// A listed file as a source for the cache.
+#[derive(Debug)]
+struct PlacedFile {
+    file: Arc<BatchFile>,
+    reader: RangeReader,
+}
+
+#[async_trait]
+impl ByteSource for PlacedFile {
+    async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
+        Ok(self.fetch_pieces(range).await?.concat().into())
+    }
+
+    async fn fetch_pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
+        self.reader.read_pieces(self.file.locate(&self.reader, range).await?).await
+    }
+
+    fn readahead_bytes(&self) -> Option<u64> {
+        Some(self.reader.window_bytes())
+    }
 }
 
 fn data_file(attr: &Attr) -> DataFile {
@@ -37,14 +64,18 @@ impl BatchFile {
     pub fn found(path: &[u8], attr: Option<Attr>) -> Result<BatchFile> {
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such file"))?;
         match attr.kind {
-            FileKind::File => Ok(BatchFile { path: path.into(), file: data_file(&attr), content: OnceCell::new() }),
+            FileKind::File => Ok(BatchFile::listed(path.into(), data_file(&attr), None)),
             FileKind::Directory => Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
             _ => Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
         }
     }
 
     pub fn with_content(path: Box<[u8]>, content: Arc<FileContent>) -> BatchFile {
-        BatchFile { path, file: data_file(&content.attr), content: content.into() }
+        BatchFile { path, file: data_file(&content.attr), content: content.into(), place: None }
+    }
+
+    pub fn listed(path: Box<[u8]>, file: DataFile, place: Option<(Arc<Stripe>, u32)>) -> BatchFile {
+        BatchFile { path, file, content: OnceCell::new(), place }
     }
 
     /// The current version of the same inode, with its extents.
@@ -53,7 +84,7 @@ impl BatchFile {
     }
 
     /// The extents of this version.
-    pub async fn content(&self, reader: &RangeReader) -> Result<&Arc<FileContent>> {
+    async fn content(&self, reader: &RangeReader) -> Result<&Arc<FileContent>> {
         let open = async || {
             let content = Box::pin(reader.open(self.file.key.ino)).await?;
             if data_file(&content.attr) != self.file {
@@ -64,6 +95,21 @@ impl BatchFile {
         self.content.get_or_try_init(open).await
     }
 
+    /// Locates a range that lies within the file.
+    async fn locate(&self, reader: &RangeReader, range: Range<u64>) -> Result<FileRange> {
+        let Some((stripe, at)) = self.place.clone() else { return self.content(reader).await?.range(range) };
+        let at = at.saturating_add(range.start as u32);
+        Ok(FileRange::at(self.file.key, range, Location::Stripe { stripe, at }))
+    }
+
+    /// This version as a source for the cache.
+    pub async fn source(self: &Arc<Self>, reader: &RangeReader) -> Result<Arc<dyn ByteSource>> {
+        Ok(match self.place {
+            Some(_) => Arc::new(PlacedFile { file: self.clone(), reader: reader.clone() }),
+            None => Arc::new(StoredVersion { file: self.content(reader).await?.clone(), reader: reader.clone() }),
+        })
+    }
+
     /// The path for messages.
     pub fn shown(&self) -> String {
         shown(&self.path)
@@ -72,8 +118,7 @@ impl BatchFile {
 
 /// Fetches exactly these ranges from storage, with few requests for each node.
 pub async fn fetch_ranges(reader: &RangeReader, ranges: &[(Arc<BatchFile>, Range<u64>)]) -> Vec<Result<Bytes>> {
-    let locating: Vec<_> =
-        ranges.iter().map(|(file, range)| async { file.content(reader).await?.range(range.clone()) }.boxed()).collect();
+    let locating: Vec<_> = ranges.iter().map(|(file, range)| file.locate(reader, range.clone()).boxed()).collect();
     let located: Vec<Result<_>> = stream::iter(locating).buffered(LOOKUPS_AT_A_TIME).collect().await;
     let mut reads = Vec::with_capacity(located.len());
     let located: Vec<Result<()>> = located.into_iter().map(|range| range.map(|range| reads.push(range))).collect();

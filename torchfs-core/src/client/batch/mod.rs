@@ -9,6 +9,7 @@ mod resolver;
 
 pub use reader::{BatchPart, BatchReader};
 
+use super::orders::records::ExpectedRead;
 use super::{Client, File};
 use crate::cache::CachedFile;
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -108,19 +109,33 @@ impl Client {
                 return Err(Error::new(ErrorKind::Stale, "the file has another version now")).context(|| file.shown());
             }
             let range = within(file.file.bytes, entry.offset, entry.len);
-            let source = match self.inner.orders.records.take(file.file.key, &range) {
-                Some(record) => EntrySource::Record(record),
-                None if range == (0..file.file.bytes) => EntrySource::WholeFile,
-                None => EntrySource::Range,
-            };
-            Ok(LocatedEntry { file, range, source })
+            Ok(LocatedEntry { file, range, source: EntrySource::Range })
         };
-        let located = entries.iter().zip(numbers).map(locate).collect();
-        self.inner.orders.records.prefetch();
+        let mut located: Vec<Result<LocatedEntry>> = entries.iter().zip(numbers).map(locate).collect();
+        let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
+        for (entry, expected) in located.iter_mut().flatten().zip(self.inner.orders.records.take(&reads)) {
+            entry.source = match expected {
+                ExpectedRead::Prefetched(record) => EntrySource::Record(record),
+                ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
+                ExpectedRead::Unexpected | ExpectedRead::Unfetched => EntrySource::Range,
+            };
+        }
         BatchReader::new(self.clone(), located)
     }
 
+    /// Resolves paths from the listings of datasets, and the others from metadata.
     async fn find_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
+        let listed = match self.inner.orders.listings.resolve(self.namespace(), paths).await {
+            Ok(listed) => listed,
+            Err(error) => return paths.iter().map(|path| Err(error.clone()).context(|| shown(path))).collect(),
+        };
+        let others: Vec<&[u8]> =
+            paths.iter().zip(&listed).filter(|(_, it)| it.is_none()).map(|(path, _)| *path).collect();
+        let mut others = self.look_up_sources(&others).await.into_iter();
+        listed.into_iter().filter_map(|file| file.map(|file| Ok(Arc::new(file))).or_else(|| others.next())).collect()
+    }
+
+    async fn look_up_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
         // While metadata does not answer, each path would wait for its own deadline.
         let outage = OnceLock::<Error>::new();
         let resolver = BatchResolver::new(self.namespace(), paths);

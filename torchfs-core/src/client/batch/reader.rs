@@ -2,11 +2,10 @@
 //!
 //! Entries are read in groups. A group whose bytes are all in memory needs no task, and any other group needs one.
 
-use crate::cache::{ByteSource, CachedFile};
+use crate::cache::CachedFile;
 use crate::client::Client;
 use crate::client::batch::file::{BatchFile, fetch_ranges};
 use crate::client::orders::records::PrefetchedRecord;
-use crate::content::StoredVersion;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::waits::{WaitCause, waiting_for};
@@ -165,7 +164,7 @@ impl BatchReader {
             }
             entry.choose_source(&self.client);
             // A record is in memory as a whole anyway.
-            if entry.len() > bytes_max && !matches!(entry.source, EntrySource::Record(_)) {
+            if entry.len() > bytes_max && !entry.is_record() {
                 let (cut, mut rest) = (entry.range.start + bytes_max, entry.clone());
                 (entry.range.end, rest.range.start) = (cut, cut);
                 self.waiting.push_front((index, rest));
@@ -192,6 +191,10 @@ impl PartGroup {
 impl LocatedEntry {
     fn len(&self) -> u64 {
         self.range.end - self.range.start
+    }
+
+    fn is_record(&self) -> bool {
+        matches!(self.source, EntrySource::Record(_))
     }
 
     fn choose_source(&mut self, client: &Client) {
@@ -221,16 +224,14 @@ impl LocatedEntry {
     /// Reads through the cache, or waits for the record. `None` leaves the entry to storage.
     async fn read_prefetched(&self, client: &Client) -> Option<Result<Bytes>> {
         match &self.source {
-            EntrySource::Cache(cached) => Some(self.read_cached(client, cached).await),
+            EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached)).await),
             EntrySource::Record(record) => record.bytes().await.map(Ok),
             _ => None,
         }
     }
 
     async fn read_cached(&self, client: &Client, cached: &CachedFile) -> Result<Bytes> {
-        let file = self.file.content(client.content()).await?.clone();
-        let source: Arc<dyn ByteSource> = Arc::new(StoredVersion { file, reader: client.content().clone() });
-        cached.read(&source, self.range.clone()).await
+        cached.read(&self.file.source(client.content()).await?, self.range.clone()).await
     }
 
     /// Repeats a failed read: compaction may have moved the bytes, or the storage nodes may come back.
@@ -247,6 +248,16 @@ impl LocatedEntry {
 }
 
 async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<Bytes>> {
+    // The entries of an announced batch wait for one or two fetches, which needs no future for each.
+    if entries.iter().all(LocatedEntry::is_record) {
+        let mut records = Vec::with_capacity(entries.len());
+        for entry in &entries {
+            records.extend(entry.read_prefetched(&client).await);
+        }
+        if records.len() == entries.len() {
+            return records;
+        }
+    }
     let is_direct = |entry: &&LocatedEntry| matches!(entry.source, EntrySource::Storage);
     let direct: Vec<&LocatedEntry> = entries.iter().filter(is_direct).collect();
     let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&client)));

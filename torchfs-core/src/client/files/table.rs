@@ -84,7 +84,7 @@ impl Client {
         Ok(Some(state.latest.attr.clone()))
     }
 
-    pub(in crate::client) fn open_files(&self) -> parking_lot::MutexGuard<'_, OpenFiles> {
+    pub(in crate::client) fn open_files(&self) -> crate::serial::SerialGuard<'_, OpenFiles> {
         self.inner.open.lock()
     }
 }

@@ -37,6 +37,7 @@ pub struct EpochOrder {
     workers: usize,
     batch_size: usize,
     reader: UserCredentials,
+    continues: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -111,6 +112,18 @@ pub struct AnnouncedOrder {
 }
 
 impl AnnouncedOrder {
+    /// Adds the result of a further part of the epoch.
+    pub(crate) fn add(&mut self, part: AnnouncedOrder) {
+        self.entries += part.entries;
+        self.bytes = self.bytes.saturating_add(part.bytes);
+        self.unknown += part.unknown;
+        self.not_files += part.not_files;
+        self.repeated += part.repeated;
+        self.first_unknown = self.first_unknown.take().or(part.first_unknown);
+        self.first_not_file = self.first_not_file.take().or(part.first_not_file);
+        self.first_repeated = self.first_repeated.take().or(part.first_repeated);
+    }
+
     /// Returns the result without example entries.
     #[must_use]
     pub fn without_names(self) -> AnnouncedOrder {
@@ -146,6 +159,7 @@ impl EpochOrder {
             workers: 1,
             batch_size: 1,
             reader: UserCredentials::ROOT,
+            continues: false,
         }
     }
 
@@ -176,6 +190,13 @@ impl EpochOrder {
     pub fn with_workers(mut self, workers: usize, batch_size: usize) -> EpochOrder {
         (self.workers, self.batch_size) = (workers.max(1), batch_size.max(1));
         self
+    }
+
+    /// Makes this a further part of the epoch that was announced last under its name, which must have the same number.
+    /// Parts that are read take no memory, so an epoch can have any length.
+    #[must_use]
+    pub fn continuing(self, continues: bool) -> EpochOrder {
+        EpochOrder { continues, ..self }
     }
 
     /// Sets the user who announces the order. Entries that this user may not read count as missing.
@@ -210,8 +231,7 @@ impl EpochOrder {
             return Ok(());
         }
         let message = format!(
-            "epoch {} has {entries} entries for this client, and at most {ENTRIES_MAX} are kept: announce a part at a time, as \
-             epochs of their own",
+            "epoch {} has {entries} entries for this client, and at most {ENTRIES_MAX} are kept: announce a part at a time",
             self.epoch,
         );
         Err(Error::new(ErrorKind::TooLarge, message))
@@ -293,7 +313,8 @@ impl EpochOrder {
             return Err(Error::new(ErrorKind::NotFound, message));
         }
         let schedule = Schedule::new(self.epoch, catalog.dataset().clone(), order)?;
-        let schedule = schedule.with_workers(self.workers, self.batch_size);
+        let mut schedule = schedule.with_workers(self.workers, self.batch_size);
+        schedule.continues = self.continues;
         (announced.entries, announced.bytes) = (schedule.order().len() as u64, schedule.bytes());
         Ok((announced, schedule))
     }
@@ -348,10 +369,14 @@ impl Client {
         })
         .await?;
         let catalog = self.inner.orders.catalogs.get(self.namespace(), scope, &order.reader).await?;
+        let client = self.clone();
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;
             match &order.name {
-                Some(name) => cache.announce_named(name, schedule)?,
+                Some(name) => {
+                    cache.announce_named(name, schedule)?;
+                    client.inner.orders.records.forget_from(name, order.epoch);
+                }
                 None => cache.announce(schedule)?,
             }
             Ok(announced)
@@ -384,7 +409,7 @@ impl Client {
 
     /// Removes all epochs of a name. Cached files stay in the cache.
     pub fn forget_named(&self, name: &OrderName) {
-        self.inner.orders.records.forget(name);
+        self.inner.orders.records.forget_from(name, 0);
         if let Some(cache) = &self.inner.cache {
             cache.forget_named(name);
         }

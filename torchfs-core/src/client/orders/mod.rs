@@ -1,19 +1,25 @@
 //! What a client fetches before it is read: announced `epochs` of files and of `records`, `warm`ed files, and `pins`.
 //!
 //! A `catalog` lists the files that an order names. The policies in [`crate::policy`] decide what to fetch and evict, and
-//! the cache's prefetcher gets the bytes from `cluster_source`.
+//! the cache's prefetcher gets the bytes from `cluster_source`. Readers of batches take a shorter way: a `file_listing`
+//! resolves their paths, and their orders of `indices` wait in memory, like records.
 
 pub(super) mod catalog;
 mod cluster_source;
 pub(super) mod epochs;
+pub(super) mod file_listing;
+mod file_table;
+pub(super) mod indices;
 pub(super) mod pins;
 pub(super) mod records;
 pub(super) mod warm;
 
 use crate::cache::{Cache, Prefetcher, ReadBuffers};
 use crate::content::RangeReader;
+use crate::memory::{MemoryBudget, MemoryUse};
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
+use file_listing::FileListings;
 use pins::PinManager;
 use records::RecordOrders;
 use std::sync::Arc;
@@ -22,6 +28,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct Orders {
     pub catalogs: Arc<Catalogs>,
+    pub listings: FileListings,
     pub records: RecordOrders,
     _prefetcher: Option<Prefetcher>,
     /// Keeps pinned files in the cache.
@@ -35,14 +42,17 @@ impl Orders {
         content: &RangeReader,
         cache: Option<&Cache>,
         read_buffers: Arc<ReadBuffers>,
+        memory: MemoryBudget,
         catalogs: Arc<Catalogs>,
         pin_manager: Option<PinManager>,
         caches_metadata: bool,
     ) -> Self {
         let source = Arc::new(ClusterSource::new(content.clone(), catalogs.clone()));
+        let further_bytes = memory.share_bytes(MemoryUse::AgentSamples);
         Orders {
             catalogs,
-            records: RecordOrders::new(content.clone(), read_buffers, cache.cloned()),
+            listings: FileListings::default(),
+            records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
             _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
             pin_manager,
             caches_metadata,

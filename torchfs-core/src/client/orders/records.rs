@@ -1,92 +1,70 @@
-//! Orders of records: [`Client::announce_records`]. The next records of each order wait in the read buffers.
+//! Orders whose next entries wait in memory: those of [`Client::announce_records`], and small files of a listing.
 //!
 //! A record is read once in an epoch and is much smaller than its file, so it is not written to the cache. Reads start
 //! the next fetches; there is no task between them.
 
+mod fetch;
 mod order;
+mod part;
 mod window;
 
+pub(in crate::client) use fetch::PrefetchedRecord;
 pub use order::{RecordOrder, RecordRange};
+pub(super) use part::{ListedOrder, OrderPart, PartEntries};
 
 use crate::blocking::blocking;
-use crate::cache::{Availability, Cache, ReadBuffers, RecordMemory};
-use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME, fetch_ranges};
+use crate::cache::{Availability, Cache, ReadBuffers, RecordRead};
+use crate::client::batch::file::{BatchFile, LOOKUPS_AT_A_TIME};
 use crate::client::{AnnouncedOrder, Client};
 use crate::content::RangeReader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::namespace::shown;
+use crate::policy::prefetch::PREDICTED_EPOCHS;
 use crate::policy::{DataFile, EpochProgress, OrderName};
-use crate::waits::{ReadPriority, note_announced};
-use bytes::Bytes;
+use crate::serial::SerialMutex;
+use crate::waits::note_announced;
+use fetch::GroupFetcher;
 use futures::{FutureExt, StreamExt, stream};
-use parking_lot::Mutex;
+use part::RecordKey;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
-use window::{AHEAD_RECORDS, RecordEpoch, RecordKey, RecordWindow};
+use window::RecordWindow;
 
-/// Most records of all orders of a client: 1 GiB.
+/// Most unread records of all orders of a client: 1 GiB.
 const RECORDS_MAX: u64 = 1 << 26;
 
 const FILES_MAX: usize = RecordOrder::FILES_MAX as usize;
 
-/// Most epochs of all orders of records.
+/// Most epochs of all orders of records. Each part of an epoch counts.
 const EPOCHS_MAX: usize = 1024;
 
-/// Most bytes that one order has ahead of its reader.
-const AHEAD_BYTES_MAX: u64 = 64 << 20;
+/// Most memory of one order: its lead, and two windows of 512 MiB.
+const SHARE_BYTES_MAX: u64 = (64 + 1024) << 20;
 
-/// The records ahead of a reader are fetched in this many groups. Each group needs few requests for each node.
-const FETCHES_AHEAD: u64 = 8;
-
-/// The orders of records of a client.
+/// The orders of a client whose entries wait in memory.
 #[derive(Debug)]
 pub(in crate::client) struct RecordOrders {
-    state: Mutex<RecordWindows>,
-    reader: RangeReader,
-    buffers: Arc<ReadBuffers>,
-    cache: Option<Cache>,
+    state: SerialMutex<RecordWindows>,
+    fetcher: GroupFetcher,
 }
 
 #[derive(Debug, Default)]
 struct RecordWindows {
     windows: BTreeMap<OrderName, RecordWindow<PrefetchedRecord>>,
-    /// The files of all windows.
+    /// The files of the records of all windows.
     files: FxHashMap<FileKey, Arc<BatchFile>>,
 }
 
-/// A record that is in memory, or on its way there.
-#[derive(Clone, Debug)]
-pub(in crate::client) struct PrefetchedRecord {
-    fetch: Arc<RecordFetch>,
-    index: usize,
-}
-
-/// Records that are fetched together. Their memory is free when all are read.
+/// What the orders have for a read.
 #[derive(Debug)]
-struct RecordFetch {
-    /// `None` for a record that could not be fetched.
-    records: watch::Receiver<Option<Vec<Option<Bytes>>>>,
-    priority: ReadPriority,
-    _memory: RecordMemory,
-    _task: AbortOnDropHandle<()>,
-}
-
-impl PrefetchedRecord {
-    pub fn ready_bytes(&self) -> Option<Bytes> {
-        self.fetch.records.borrow().as_ref()?[self.index].clone()
-    }
-
-    /// Waits for the record. `None` if its fetch has failed.
-    pub async fn bytes(&self) -> Option<Bytes> {
-        self.fetch.priority.raise();
-        self.fetch.records.clone().wait_for(Option::is_some).await.ok()?;
-        self.ready_bytes()
-    }
+pub(in crate::client) enum ExpectedRead {
+    Prefetched(PrefetchedRecord),
+    /// An order names it, but has not fetched it.
+    Unfetched,
+    Unexpected,
 }
 
 impl Client {
@@ -137,14 +115,14 @@ impl Client {
         }
         drop(finding);
         let client = self.clone();
-        let announced = blocking(move || client.inner.orders.records.announce(order, files)).await?;
+        let announced = blocking(move || client.inner.orders.records.announce_records(order, files)).await?;
         self.inner.orders.records.prefetch();
         Ok(announced)
     }
 }
 
 fn too_many(limit: u64, what: &str) -> Error {
-    let message = format!("orders of records may have {limit} {what} in all: announce a part at a time, as an epoch");
+    let message = format!("orders of records may have {limit} {what} in all: announce a part at a time");
     Error::new(ErrorKind::TooLarge, message)
 }
 
@@ -173,36 +151,59 @@ fn keep_readable(order: &mut RecordOrder, files: &[Option<Arc<BatchFile>>]) -> R
 }
 
 impl RecordOrders {
-    pub fn new(reader: RangeReader, buffers: Arc<ReadBuffers>, cache: Option<Cache>) -> Self {
-        RecordOrders { state: Mutex::default(), reader, buffers, cache }
+    /// Entries wait in `further_bytes` of their own, and in a part of the read buffers.
+    pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
+        RecordOrders {
+            state: SerialMutex::default(),
+            fetcher: GroupFetcher::new(reader, cache, buffers, further_bytes),
+        }
     }
 
-    fn announce(&self, mut order: RecordOrder, files: Vec<Option<Arc<BatchFile>>>) -> Result<AnnouncedOrder> {
+    fn announce_records(&self, mut order: RecordOrder, files: Vec<Option<Arc<BatchFile>>>) -> Result<AnnouncedOrder> {
         order.check()?;
         let announced = keep_readable(&mut order, &files)?;
+        let RecordOrder { name, epoch, records, turn_records, continues, .. } = order;
         let keys = files.iter().map(|file| file.as_ref().map(|file| file.file.key)).collect();
-        let mut state = self.state.lock();
-        state.check_room(&order, &files)?;
-        for file in files.into_iter().flatten() {
-            state.files.entry(file.file.key).or_insert(file);
-        }
-        let epoch = RecordEpoch { number: order.epoch, files: keys, records: order.records };
-        state.windows.entry(order.name).or_default().announce(epoch, order.turn_records);
-        state.drop_unused_files();
+        let part = OrderPart { epoch, continues, turn_records, entries: PartEntries::Records { files: keys, records } };
+        self.announce(name, part, files.into_iter().flatten().collect())?;
         Ok(announced)
     }
 
-    pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
-        if let Some(window) = self.state.lock().windows.get_mut(name) {
-            window.begin(epoch);
+    /// Adds a part. `files` are those of its records.
+    pub(super) fn announce(&self, name: OrderName, part: OrderPart, files: Vec<Arc<BatchFile>>) -> Result<()> {
+        if part.epoch >= PREDICTED_EPOCHS {
+            let message = format!("epoch {}: the highest number is {}", part.epoch, PREDICTED_EPOCHS - 1);
+            return Err(Error::new(ErrorKind::InvalidInput, message));
         }
+        let mut state = self.state.lock();
+        state.check_room(&name, &part, &files)?;
+        for file in files {
+            state.files.entry(file.file.key).or_insert(file);
+        }
+        let announced = state.windows.entry(name).or_default().announce(part);
+        state.drop_unused();
+        announced
+    }
+
+    pub fn has(&self, name: &OrderName) -> bool {
+        self.state.lock().windows.contains_key(name)
+    }
+
+    pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
+        self.change(name, |window| window.begin(epoch));
         self.prefetch();
     }
 
-    pub fn forget(&self, name: &OrderName) {
+    /// Removes the epochs of a name from this number on.
+    pub fn forget_from(&self, name: &OrderName, epoch: u64) {
+        self.change(name, |window| window.forget_from(epoch));
+    }
+
+    fn change(&self, name: &OrderName, change: impl FnOnce(&mut RecordWindow<PrefetchedRecord>)) {
         let mut state = self.state.lock();
-        if state.windows.remove(name).is_some() {
-            state.drop_unused_files();
+        if let Some(window) = state.windows.get_mut(name) {
+            change(window);
+            state.drop_unused();
         }
     }
 
@@ -211,104 +212,121 @@ impl RecordOrders {
         state.windows.iter().flat_map(|(name, window)| window.progress().map(|epoch| (name.clone(), epoch))).collect()
     }
 
-    /// This version of a file, if an order has it.
+    /// This version of a file, if an order has records of it.
     pub fn source(&self, file: DataFile) -> Option<Arc<BatchFile>> {
         self.state.lock().files.get(&file.key).filter(|known| known.file == file).cloned()
     }
 
-    /// Counts a read for the order that expects it soonest. Returns the record if it was prefetched.
-    pub fn take(&self, file: FileKey, range: &Range<u64>) -> Option<PrefetchedRecord> {
-        let key = RecordKey { offset: range.start, len: (range.end - range.start).try_into().ok()?, file };
-        let RecordWindows { windows, files } = &mut *self.state.lock();
-        let source = files.get(&file)?.file;
-        let expecting = windows.iter_mut().filter_map(|(name, window)| Some((window.find(key)?, name, window)));
-        let ((place, _), name, window) = expecting.min_by_key(|((_, distance), ..)| *distance)?;
-        let (epoch, record) = window.take(place)?;
-        if let Some(cache) = &self.cache {
+    /// Counts each read of a batch for the order that expects it soonest, and starts the next fetches.
+    pub fn take(&self, reads: &[(DataFile, Range<u64>)]) -> Vec<ExpectedRead> {
+        let mut state = self.state.lock();
+        let taken: Vec<_> = reads.iter().map(|(file, range)| state.take(file.key, range)).collect();
+        self.prefetch_in(&mut state);
+        drop(state);
+        let (mut expected, mut counted) = (Vec::with_capacity(reads.len()), Vec::new());
+        let cache = self.fetcher.cache.as_ref();
+        for ((file, range), taken) in reads.iter().zip(taken) {
+            let Some((name, epoch, record)) = taken else {
+                expected.push(ExpectedRead::Unexpected);
+                continue;
+            };
             let found = match &record {
-                Some(record) if record.fetch.records.borrow().is_some() => Availability::Complete,
+                Some(record) if record.has_arrived() => Availability::Complete,
                 Some(_) => Availability::InFlight,
-                None if cache.has_range(source, range) => Availability::Complete,
+                None if range.is_empty() || cache.is_some_and(|it| it.has_range(*file, range)) => {
+                    Availability::Complete
+                }
                 None => Availability::Missing,
             };
-            cache.record_read(name, epoch, file.ino, found);
+            counted.push(RecordRead { name, epoch, file: file.key.ino, found, is_prefetched: record.is_some() });
+            expected.push(record.map_or(ExpectedRead::Unfetched, ExpectedRead::Prefetched));
         }
-        record
+        if let Some(cache) = cache.filter(|_| !counted.is_empty()) {
+            cache.records_read(&counted);
+        }
+        expected
     }
 
-    /// Starts to fetch the next records of all orders, as far as their shares of the memory allow.
+    /// Starts to fetch the next entries of all orders, as far as their shares of the memory allow.
     pub fn prefetch(&self) {
-        let RecordWindows { windows, files } = &mut *self.state.lock();
+        self.prefetch_in(&mut self.state.lock());
+    }
+
+    fn prefetch_in(&self, RecordWindows { windows, files }: &mut RecordWindows) {
         // Outside of a runtime, the next read starts them.
         if windows.is_empty() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let share_bytes = (self.buffers.record_bytes_max() / windows.len() as u64).min(AHEAD_BYTES_MAX);
+        let share_bytes = (self.fetcher.bytes_max / windows.len() as u64).min(SHARE_BYTES_MAX);
+        windows.values_mut().for_each(|window| window.set_share(share_bytes));
+        if windows.values().all(|window| window.due_bytes().is_none()) {
+            return;
+        }
+        let listed: Vec<_> =
+            windows.values().flat_map(RecordWindow::parts).filter_map(OrderPart::listed).cloned().collect();
         for window in windows.values_mut() {
-            while self.start_fetch(window, files, share_bytes).is_some() {}
+            while window.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
+                let mut group = window.next_group();
+                group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
+                self.start_group(window, &group, files, &listed);
+            }
         }
     }
 
-    /// Starts one group of records if it is due and has room.
-    fn start_fetch(
+    fn start_group(
         &self,
         window: &mut RecordWindow<PrefetchedRecord>,
-        files: &FxHashMap<FileKey, Arc<BatchFile>>,
-        share_bytes: u64,
-    ) -> Option<()> {
-        let (group_bytes, group_records) = (share_bytes / FETCHES_AHEAD, AHEAD_RECORDS / FETCHES_AHEAD);
-        let is_due = window.ahead_records() + group_records <= AHEAD_RECORDS || window.is_near_end();
-        if !is_due || window.ahead_bytes() + group_bytes > share_bytes {
-            return None;
-        }
-        let next = window.unfetched(group_bytes, group_records as usize);
-        let &(last, _) = next.last()?;
-        let (mut places, mut ranges) = (Vec::new(), Vec::new());
-        for (place, key) in next {
-            let (file, range) = (files.get(&key.file)?, key.offset..key.offset + u64::from(key.len));
-            let is_cached = self.cache.as_ref().is_some_and(|cache| cache.has_range(file.file, &range));
-            if !is_cached && u64::from(key.len) <= share_bytes {
-                places.push(place);
+        group: &[(u64, RecordKey)],
+        record_files: &FxHashMap<FileKey, Arc<BatchFile>>,
+        listed: &[Arc<ListedOrder>],
+    ) {
+        let (mut ranges, mut of_ranges, mut files, mut of_files) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for &(place, key) in group {
+            let Some((part, at)) = window.part_at(place) else { continue };
+            let range = key.offset..key.offset + u64::from(key.len);
+            let is_cached = |file| self.fetcher.cache.as_ref().is_some_and(|cache| cache.has_range(file, &range));
+            if let Some(order) = part.listed() {
+                files.push((order.clone(), order.fetched(at)));
+                of_files.push((place, key));
+            } else if let Some(file) = record_files.get(&key.file).filter(|file| !is_cached(file.file)) {
                 ranges.push((file.clone(), range));
+                of_ranges.push((place, key));
             }
         }
-        let bytes: u64 = ranges.iter().map(|(_, range)| range.end - range.start).sum();
-        if window.ahead_bytes() + bytes > share_bytes {
-            return None;
-        }
-        if !ranges.is_empty() {
-            let fetch = Arc::new(self.spawn_fetch(ranges, self.buffers.take_for_records(bytes)?));
-            for (index, place) in places.into_iter().enumerate() {
-                window.offered(place, Some(PrefetchedRecord { fetch: fetch.clone(), index }));
+        let memory = |entries: &[(u64, RecordKey)]| {
+            let bytes: u64 = entries.iter().map(|(_, key)| u64::from(key.len)).sum();
+            Some(bytes).filter(|&bytes| bytes > 0).and_then(|bytes| self.fetcher.take_memory(bytes))
+        };
+        let ranges = memory(&of_ranges).map(|memory| self.fetcher.fetch_records(ranges, memory));
+        let files = memory(&of_files).map(|memory| self.fetcher.fetch_files(files, listed.to_vec(), memory));
+        for (entries, records) in [(of_ranges, ranges), (of_files, files)] {
+            for ((place, _), record) in entries.into_iter().zip(records.into_iter().flatten()) {
+                window.fetching(place, record);
             }
         }
-        window.offered(last, None);
-        Some(())
-    }
-
-    fn spawn_fetch(&self, ranges: Vec<(Arc<BatchFile>, Range<u64>)>, memory: RecordMemory) -> RecordFetch {
-        let (reader, cache, priority) = (self.reader.clone(), self.cache.clone(), ReadPriority::prefetch());
-        let (sender, records) = watch::channel(None);
-        let task = tokio::spawn(priority.clone().scope(async move {
-            // The reader of a failed record tries again, and gets the error.
-            let fetched: Vec<_> = fetch_ranges(&reader, &ranges).await.into_iter().map(Result::ok).collect();
-            if let Some(cache) = cache {
-                cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum());
-            }
-            sender.send_replace(Some(fetched));
-        }));
-        RecordFetch { records, priority, _memory: memory, _task: AbortOnDropHandle::new(task) }
     }
 }
 
 impl RecordWindows {
-    fn check_room(&self, order: &RecordOrder, files: &[Option<Arc<BatchFile>>]) -> Result<()> {
-        let epochs = self.windows.iter().flat_map(|(name, window)| {
-            window.progress().filter(move |epoch| *name != order.name || epoch.epoch < order.epoch)
+    fn take(
+        &mut self,
+        file: FileKey,
+        range: &Range<u64>,
+    ) -> Option<(OrderName, EpochProgress, Option<PrefetchedRecord>)> {
+        let key = RecordKey { offset: range.start, len: (range.end - range.start).try_into().ok()?, file };
+        let expecting = self.windows.iter_mut().filter_map(|(name, window)| Some((window.find(key)?, name, window)));
+        let ((place, _), name, window) = expecting.min_by_key(|((_, distance), ..)| *distance)?;
+        let (epoch, record) = window.take(place)?;
+        Some((name.clone(), epoch, record))
+    }
+
+    fn check_room(&self, name: &OrderName, part: &OrderPart, files: &[Arc<BatchFile>]) -> Result<()> {
+        let staying = self.windows.iter().flat_map(|(other, window)| {
+            window.parts().filter(move |known| other != name || part.continues || known.epoch < part.epoch)
         });
-        let kept: Vec<u64> = epochs.map(|epoch| epoch.entries).collect();
-        let new_files = files.iter().flatten().filter(|file| !self.files.contains_key(&file.file.key));
-        if kept.iter().sum::<u64>() + order.records.len() as u64 > RECORDS_MAX {
+        let kept: Vec<u64> = staying.map(OrderPart::count).collect();
+        let new_files = files.iter().filter(|file| !self.files.contains_key(&file.file.key));
+        if kept.iter().sum::<u64>() + part.count() > RECORDS_MAX {
             Err(too_many(RECORDS_MAX, "records"))
         } else if kept.len() >= EPOCHS_MAX {
             Err(too_many(EPOCHS_MAX as u64, "epochs"))
@@ -319,8 +337,11 @@ impl RecordWindows {
         }
     }
 
-    fn drop_unused_files(&mut self) {
-        let used: FxHashSet<FileKey> = self.windows.values().flat_map(RecordWindow::files).collect();
+    /// Removes names without epochs, and files without records.
+    fn drop_unused(&mut self) {
+        self.windows.retain(|_, window| window.parts().next().is_some());
+        let parts = self.windows.values().flat_map(RecordWindow::parts);
+        let used: FxHashSet<FileKey> = parts.flat_map(OrderPart::record_files).collect();
         self.files.retain(|key, _| used.contains(key));
     }
 }

@@ -5,6 +5,7 @@ mod batch;
 mod cached;
 mod content;
 mod copy;
+mod indices;
 mod integrity;
 mod large;
 mod lazy;

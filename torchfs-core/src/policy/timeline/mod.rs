@@ -19,6 +19,7 @@ mod schedule;
 
 pub(super) use prepared::FileLookup;
 pub use prepared::PreparedSchedule;
+pub(crate) use schedule::check_continued;
 pub use schedule::{DataFile, Dataset, ENTRIES_MAX, REORDER_DEFAULT, Schedule, interleave};
 
 use crate::error::{Error, ErrorKind, Result};
@@ -131,9 +132,13 @@ impl Timeline {
     pub fn announce(&mut self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         let mut prepared: PreparedSchedule = schedule.into();
         prepared.check_beside(std::iter::once((&*self, true)))?;
-        let (schedule, low) = (&prepared.schedule, self.low);
+        if prepared.schedule.continues {
+            check_continued(prepared.schedule.epoch(), self.last_epoch())?;
+            prepared.earlier_entries = self.epochs.back().map_or(0, |last| last.earlier_entries + last.entries());
+        }
+        let low = self.low;
         let unused = self.epochs.back().map_or(self.reached, |last| last.end().max(self.reached));
-        self.epochs.retain(|epoch| epoch.end() > low && epoch.schedule.epoch() < schedule.epoch());
+        self.epochs.retain(|epoch| epoch.end() > low && prepared.follows(epoch));
         match self.epochs.back() {
             Some(last) => self.reached = self.reached.min(last.end()),
             None => (self.low, self.reached) = (unused, unused),
@@ -274,10 +279,16 @@ impl Timeline {
 
     /// How far each announced epoch is read, by number. A finished epoch is removed when the next one begins.
     pub fn progress(&self) -> impl Iterator<Item = EpochProgress> + '_ {
-        self.epochs.iter().map(|epoch| EpochProgress {
-            epoch: epoch.schedule.epoch(),
-            entries: epoch.entries(),
-            read: epoch.read,
+        let mut parts = self.epochs.iter().peekable();
+        std::iter::from_fn(move || {
+            let first = parts.next()?;
+            let (epoch, before) = (first.schedule.epoch(), first.earlier_entries);
+            let mut progress = EpochProgress { epoch, entries: before + first.entries(), read: before + first.read };
+            while let Some(part) = parts.next_if(|part| part.schedule.epoch() == epoch) {
+                progress.entries += part.entries();
+                progress.read += part.read;
+            }
+            Some(progress)
         })
     }
 
@@ -451,7 +462,7 @@ impl PreparedSchedule {
         let (number, files_of) = (self.schedule.epoch(), |epoch: &Self| epoch.schedule.dataset().files().len());
         let (mut entries, mut files) = (0, files_of(self));
         for (timeline, is_own) in timelines {
-            let stays = |epoch: &&Self| !is_own || epoch.end() > timeline.low && epoch.schedule.epoch() < number;
+            let stays = |epoch: &&Self| !is_own || epoch.end() > timeline.low && self.follows(epoch);
             for epoch in timeline.epochs.iter().filter(stays) {
                 (entries, files) = (entries + epoch.schedule.order().len(), files + files_of(epoch));
             }

@@ -16,6 +16,8 @@ pub struct PreparedSchedule {
     pub(super) schedule: Schedule,
     /// The place of its first entry.
     pub(super) first: u64,
+    /// Entries in earlier parts of its epoch.
+    pub(super) earlier_entries: u64,
     /// The first unread entry of each file in the dataset, or a mark.
     unread: Vec<u32>,
     /// For each entry, the next one of the same file, or [`READ`]. Empty if no file occurs twice.
@@ -44,13 +46,18 @@ impl From<Schedule> for PreparedSchedule {
             *unread = entry as u32;
         }
         let names_all = named == unread.len();
-        PreparedSchedule { schedule, first: 0, unread, again, names_all, read: 0 }
+        PreparedSchedule { schedule, first: 0, earlier_entries: 0, unread, again, names_all, read: 0 }
     }
 }
 
 impl PreparedSchedule {
     pub(super) fn entries(&self) -> u64 {
         self.schedule.order().len() as u64
+    }
+
+    /// Whether announcing this leaves another epoch, or an earlier part of its own, in place.
+    pub(super) fn follows(&self, other: &PreparedSchedule) -> bool {
+        self.schedule.continues || other.schedule.epoch() < self.schedule.epoch()
     }
 
     pub(super) fn end(&self) -> u64 {

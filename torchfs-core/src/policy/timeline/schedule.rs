@@ -89,6 +89,8 @@ pub struct Schedule {
     /// Entries that its data loader opens at once: two batches of each worker. 0 if that is unknown.
     loader_entries: u32,
     bytes: u64,
+    /// Whether it is a further part of the epoch that was announced last.
+    pub(crate) continues: bool,
 }
 
 impl Schedule {
@@ -112,7 +114,7 @@ impl Schedule {
                 format!("epoch {epoch} names no file: announce what is read"),
             ));
         }
-        Ok(Schedule { epoch, dataset, order, reorder: REORDER_DEFAULT, loader_entries: 0, bytes })
+        Ok(Schedule { epoch, dataset, order, reorder: REORDER_DEFAULT, loader_entries: 0, bytes, continues: false })
     }
 
     /// Sets how far opens may be out of order: workers × batches that each holds × files per batch. An entry counts as
@@ -181,15 +183,22 @@ pub fn interleave(order: &[u32], workers: usize, batch: usize) -> Vec<u32> {
     opened
 }
 
+/// Refuses a further part of an epoch unless that epoch was announced `last`.
+pub(crate) fn check_continued(epoch: u64, last: Option<u64>) -> Result<()> {
+    if last == Some(epoch) {
+        return Ok(());
+    }
+    let message = format!("epoch {epoch} cannot be continued: it is not the last one announced under this name");
+    Err(Error::new(ErrorKind::InvalidInput, message))
+}
+
 /// Refuses more entries than may be in memory.
 pub(super) fn check_entries(what: &str, entries: usize, announced: usize) -> Result<()> {
     if entries.saturating_add(announced) <= ENTRIES_MAX {
         return Ok(());
     }
     let besides = if announced > 0 { format!(" in addition to {announced} announced ones") } else { String::new() };
-    let message = format!(
-        "{what} has {entries} entries{besides}, and the maximum is {ENTRIES_MAX}: announce it in parts, as separate \
-         epochs"
-    );
+    let message =
+        format!("{what} has {entries} entries{besides}, and the maximum is {ENTRIES_MAX}: announce it in parts");
     Err(Error::new(ErrorKind::TooLarge, message))
 }

@@ -3,7 +3,6 @@
 use super::Volume;
 use crate::fs::caller::Caller;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
 use torchfs_core::meta::Attr;
 use torchfs_core::policy::DataFile;
+use torchfs_core::serial::SerialMutex;
 use torchfs_core::{File, InodeId, Result};
 
 /// Maximum number of files that stay open after a read.
@@ -29,7 +29,7 @@ pub struct AnnouncedRead {
 /// The files of one mount that are read without an open.
 #[derive(Debug, Default)]
 pub struct InodeFiles {
-    tables: Mutex<InodeTables>,
+    tables: SerialMutex<InodeTables>,
     /// The latest read from the beginning of a file, if one reader alone follows the announced order.
     announced_read: watch::Sender<Option<AnnouncedRead>>,
 }

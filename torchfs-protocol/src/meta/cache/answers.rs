@@ -15,12 +15,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
 use crate::layout::Stripe;
 use crate::meta::{
-    Attr, ChangedObject, Content, DirEntry, FileKind, Listing, MetaQuery, MetaRequest, MetaResponse, Name, QueryReply,
-    XattrName,
+    Attr, ChangeObserver, ChangedObject, Content, DirEntry, FileKind, Listing, MetaQuery, MetaRequest, MetaResponse,
+    Name, QueryReply, XattrName,
 };
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::size_of;
+use std::sync::Weak;
 
 /// Twice the number of changes in a very busy moment.
 const SLOTS: usize = 65_536;
@@ -50,6 +51,7 @@ pub struct AnswerCache {
     names: DirectoryNames,
     listed: ListedFiles,
     limit: CacheLimit,
+    observers: Vec<Weak<dyn ChangeObserver>>,
 }
 
 impl AnswerKey {
@@ -85,6 +87,12 @@ impl AnswerCache {
         self.now
     }
 
+    /// Adds an observer. It learns nothing before the first answer to a watch, which says that all has changed.
+    pub fn observe(&mut self, observer: Weak<dyn ChangeObserver>) {
+        self.observers.retain(|other| other.strong_count() > 0);
+        self.observers.push(observer);
+    }
+
     /// Forgets what depends on these objects.
     pub fn forget<'a>(&mut self, changes: impl IntoIterator<Item = &'a ChangedObject>) {
         self.now.0 += 1;
@@ -93,6 +101,7 @@ impl AnswerCache {
         }
         for change in changes {
             self.changed[slot_of(change)] = self.now;
+            self.observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.changed(change));
         }
     }
 
@@ -100,6 +109,7 @@ impl AnswerCache {
     pub fn forget_all(&mut self) {
         self.now.0 += 1;
         self.all_changed = self.now;
+        self.observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.all_changed());
         self.changed = vec![Moment::default(); SLOTS];
         self.changed_here = self.changed.clone();
         (self.young, self.old, self.young_bytes) = (HashMap::new(), HashMap::new(), 0);

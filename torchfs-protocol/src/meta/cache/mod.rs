@@ -14,21 +14,21 @@ mod updates;
 
 use super::uncommitted_stripes::is_decided;
 use super::{
-    Attr, ChangedObject, Command, ExtendedResponse, LeaseRequest, MetaQuery, MetaRequest, MetaStore, Name, QueryReply,
-    RequestChanges, Watch, WatchAnswer, query_as,
+    Attr, ChangeObserver, ChangedObject, Command, ExtendedResponse, LeaseRequest, MetaQuery, MetaRequest, MetaStore,
+    Name, QueryReply, RequestChanges, Watch, WatchAnswer, query_as,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
 use crate::metrics::{CLIENT_METADATA_HITS, InstanceCounter};
+use crate::serial::SerialMutex;
 use crate::settings::{LEADER_SILENCE_MAX, LEASE, LEASE_IDLE, LEASE_MARGIN};
 use crate::waits::{WaitCause, waiting_for};
 use answer_part::Moment;
 use answers::AnswerCache;
 use directory_readahead::DirectoryReadahead;
-use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,7 +41,7 @@ const SILENCE_STEPS: u32 = 10;
 #[derive(Debug)]
 pub(super) struct MetaCache {
     store: Arc<dyn MetaStore>,
-    state: Mutex<CacheState>,
+    state: SerialMutex<CacheState>,
     hits: InstanceCounter,
     /// This client, once it has asked for a delegation.
     holder: OnceLock<ClientId>,
@@ -188,7 +188,7 @@ impl Drop for SentRequest<'_> {
 impl MetaCache {
     pub fn new(store: Arc<dyn MetaStore>) -> Self {
         let hits = InstanceCounter::new(&CLIENT_METADATA_HITS);
-        MetaCache { store, state: Mutex::default(), hits, holder: OnceLock::new() }
+        MetaCache { store, state: SerialMutex::default(), hits, holder: OnceLock::new() }
     }
 
     pub fn set_limit(&self, bytes: usize) {
@@ -211,6 +211,23 @@ impl MetaCache {
         let mut state = self.state.lock();
         state.asked = Some(Instant::now());
         state.has_lease()
+    }
+
+    /// Whether the cache may answer now. Asking keeps the lease from becoming idle.
+    pub fn may_recall(&self) -> bool {
+        let mut state = self.state.lock();
+        state.asked = Some(Instant::now());
+        state.seen.is_some() && state.may_recall()
+    }
+
+    /// Tells an observer all that the cache forgets from now on.
+    pub fn observe(&self, observer: Weak<dyn ChangeObserver>) {
+        self.state.lock().answers.observe(observer);
+    }
+
+    /// Sends a query to the store, and does not cache the answer.
+    pub async fn query_once(&self, query: MetaQuery) -> Result<QueryReply> {
+        waiting_for(WaitCause::Metadata, self.ask(query)).await
     }
 
     /// Returns the cached answer if the lease holds.

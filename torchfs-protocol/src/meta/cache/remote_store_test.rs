@@ -3,6 +3,7 @@
 use super::*;
 use crate::meta::MetaResponse;
 use crate::meta::hooked::{HookedMeta, MetaHooks};
+use parking_lot::Mutex;
 
 /// A store behind a network.
 #[derive(Debug)]

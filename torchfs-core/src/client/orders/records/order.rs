@@ -3,7 +3,6 @@
 use crate::client::orders::epochs::{PathList, check_rank, rank_share};
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
-use crate::policy::prefetch::PREDICTED_EPOCHS;
 
 /// A byte range of one of the files of a [`RecordOrder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +29,7 @@ pub struct RecordOrder {
     pub(super) records: Vec<RecordRange>,
     /// Records that all workers read in one turn.
     pub(super) turn_records: u64,
+    pub(super) continues: bool,
 }
 
 impl RecordOrder {
@@ -39,7 +39,7 @@ impl RecordOrder {
     /// An epoch of the reader with this [name](crate::EpochOrder::with_name). The records refer to `paths`.
     #[must_use]
     pub fn new(name: OrderName, epoch: u64, paths: impl Into<PathList>, records: Vec<RecordRange>) -> RecordOrder {
-        RecordOrder { name, epoch, paths: paths.into(), records, turn_records: 1 }
+        RecordOrder { name, epoch, paths: paths.into(), records, turn_records: 1, continues: false }
     }
 
     /// Keeps the records of one rank, as [`EpochOrder::with_rank`](crate::EpochOrder::with_rank).
@@ -62,17 +62,26 @@ impl RecordOrder {
         self
     }
 
+    /// Makes this a further part of the epoch that was announced last under its name, which must have the same number.
+    /// Parts that are read take no memory, so an epoch can have any length.
+    #[must_use]
+    pub fn continuing(self, continues: bool) -> RecordOrder {
+        RecordOrder { continues, ..self }
+    }
+
     /// The name of its reader.
     #[must_use]
     pub fn name(&self) -> &OrderName {
         &self.name
     }
 
+    pub(crate) fn continues(&self) -> bool {
+        self.continues
+    }
+
     pub(super) fn check(&self) -> Result<()> {
         let files = self.paths.len();
-        let message = if self.epoch >= PREDICTED_EPOCHS {
-            format!("epoch {}: the highest number is {}", self.epoch, PREDICTED_EPOCHS - 1)
-        } else if self.records.is_empty() {
+        let message = if self.records.is_empty() {
             format!("epoch {} has no records", self.epoch)
         } else if let Some(record) = self.records.iter().find(|record| record.file as usize >= files) {
             format!("a record is in file {}, but the order has {files} files, counted from 0", record.file)

@@ -1,15 +1,34 @@
-//! [`RecordWindow`]: follows the reader of one name through its epochs of records. Bookkeeping only: no I/O, no clock.
+//! [`RecordWindow`]: follows the reader of one name through its epochs. Bookkeeping only: no I/O, no clock.
 //!
 //! Only the places near the reader are indexed, so the cost does not depend on the length of an order. A record that is
 //! far behind the latest read counts as skipped.
+//!
+//! Records are fetched in their order, up to the *lead* ahead of the reader. Each takes along its *run*: the records that
+//! are stored next to it and are needed within the *reach*. So a reader that shuffles within a window gets whole shards.
 
-use super::order::RecordRange;
-use crate::ids::FileKey;
-use crate::policy::EpochProgress;
+use super::part::{OrderPart, RecordKey, RecordSite};
+use crate::error::Result;
+use crate::policy::{EpochProgress, check_continued};
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
 
-/// Places ahead of the reader that may be fetched: what a fast reader takes in a tenth of a second.
-pub const AHEAD_RECORDS: u64 = 8192;
+/// The lead in places: what a fast reader takes in a tenth of a second.
+const LEAD_RECORDS: u64 = 8192;
+
+/// The lead in bytes, if there is as much memory.
+const LEAD_BYTES: u64 = 64 << 20;
+
+/// The lead is at least this many turns of all workers.
+const LEAD_TURNS: u64 = 2;
+
+/// The reach in places.
+const REACH_RECORDS: u64 = 1 << 16;
+
+/// The lead is fetched in this many groups or more. Each group needs few requests for each node.
+const GROUPS_AHEAD: u64 = 8;
+
+/// Records count as neighbours if at most so many bytes lie between them, such as the headers of a tar file.
+const GAP_BYTES_MAX: u64 = 2048;
 
 /// A worker may be this many turns behind or ahead of the others.
 const DRIFT_TURNS: u64 = 8;
@@ -17,82 +36,121 @@ const DRIFT_TURNS: u64 = 8;
 /// Limits of that distance in records.
 const DRIFT_RECORDS: (u64, u64) = (64, 1 << 16);
 
-/// Names the bytes of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RecordKey {
-    pub offset: u64,
-    pub len: u32,
-    pub file: FileKey,
-}
-
-/// The records of an epoch. Each has a file.
-#[derive(Debug)]
-pub struct RecordEpoch {
-    pub number: u64,
-    pub files: Vec<Option<FileKey>>,
-    pub records: Vec<RecordRange>,
-}
-
 /// The epochs of one name. `T` is the content of a fetched record.
 #[derive(Debug)]
 pub struct RecordWindow<T> {
-    /// Each with its first place.
-    epochs: VecDeque<(u64, RecordEpoch)>,
-    /// The places from `front` on. `None` if the record was read.
-    slots: VecDeque<Option<RecordSlot<T>>>,
+    parts: VecDeque<PlacedPart>,
+    /// The places from `front` on.
+    slots: VecDeque<RecordSlot<T>>,
     front: u64,
-    /// The records of the slots, with their places.
+    /// The bytes of all places before the end of the slots.
+    planned_bytes: u64,
+    /// The unread records of the slots, with their places.
     unread: BTreeSet<(RecordKey, u64)>,
+    /// Those of them that were not offered for fetching.
+    unoffered: BTreeSet<(RecordSite, u64)>,
     /// The place after the latest that was read.
     read_end: u64,
-    /// The place after the latest that was offered for fetching.
+    /// All places before this one were offered.
     offered_end: u64,
     /// Bytes of the slots with content.
     ahead_bytes: u64,
-    drift: u64,
+    /// Its part of the memory.
+    share_bytes: u64,
+    turn_records: u64,
+}
+
+#[derive(Debug)]
+struct PlacedPart {
+    /// The first place of its epoch, and its own.
+    epoch_start: u64,
+    start: u64,
+    part: OrderPart,
 }
 
 #[derive(Debug)]
 struct RecordSlot<T> {
-    key: RecordKey,
+    /// The bytes of all places before it.
+    start_bytes: u64,
+    /// `None` if it was read.
+    record: Option<(RecordKey, RecordSite)>,
     content: Option<T>,
+}
+
+impl PlacedPart {
+    fn end(&self) -> u64 {
+        self.start + self.part.count()
+    }
 }
 
 impl<T> Default for RecordWindow<T> {
     fn default() -> Self {
-        let (epochs, slots, unread) = Default::default();
-        RecordWindow { epochs, slots, front: 0, unread, read_end: 0, offered_end: 0, ahead_bytes: 0, drift: 0 }
+        RecordWindow {
+            parts: VecDeque::new(),
+            slots: VecDeque::new(),
+            front: 0,
+            planned_bytes: 0,
+            unread: BTreeSet::new(),
+            unoffered: BTreeSet::new(),
+            read_end: 0,
+            offered_end: 0,
+            ahead_bytes: 0,
+            share_bytes: 0,
+            turn_records: 1,
+        }
     }
 }
 
 impl<T> RecordWindow<T> {
-    /// Adds an epoch. It replaces those with the same or a higher number.
-    pub fn announce(&mut self, epoch: RecordEpoch, turn_records: u64) {
-        self.epochs.retain(|(_, other)| other.number < epoch.number);
-        let start = self.end().max(self.front);
-        while self.planned_end() > start {
-            self.clear(self.planned_end() - 1);
-            self.slots.pop_back();
+    /// Adds an epoch, which replaces those with the same or a higher number, or a further part of the last one.
+    ///
+    /// # Errors
+    /// `InvalidInput` for a part of another epoch.
+    pub fn announce(&mut self, part: OrderPart) -> Result<()> {
+        if part.continues {
+            check_continued(part.epoch, self.parts.back().map(|last| last.part.epoch))?;
+        } else {
+            self.forget_from(part.epoch);
         }
-        (self.read_end, self.offered_end) = (self.read_end.min(start), self.offered_end.min(start));
-        self.drift = turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1);
-        self.epochs.push_back((start, epoch));
+        let start = self.end().max(self.front);
+        let epoch_start = self.parts.back().filter(|_| part.continues).map_or(start, |last| last.epoch_start);
+        self.turn_records = part.turn_records;
+        self.parts.push_back(PlacedPart { epoch_start, start, part });
         self.advance();
+        Ok(())
+    }
+
+    /// Removes the epochs with this number or a higher one.
+    pub fn forget_from(&mut self, epoch: u64) {
+        self.parts.retain(|other| other.part.epoch < epoch);
+        let end = self.end().max(self.front);
+        while self.planned_end() > end {
+            self.clear(self.planned_end() - 1);
+            self.planned_bytes = self.slots.pop_back().map_or(0, |slot| slot.start_bytes);
+        }
+        (self.read_end, self.offered_end) = (self.read_end.min(end), self.offered_end.min(end));
     }
 
     /// Skips what is left of the epochs before this one.
-    pub fn begin(&mut self, number: u64) {
-        let Some(&(start, _)) = self.epochs.iter().find(|(_, epoch)| epoch.number == number) else { return };
+    pub fn begin(&mut self, epoch: u64) {
+        let start = self.parts.iter().find(|other| other.part.epoch >= epoch).map_or(self.end(), |first| first.start);
         while self.front < start && !self.slots.is_empty() {
             self.pop_front();
         }
         (self.front, self.read_end) = (self.front.max(start), self.read_end.max(start));
+        self.parts.retain(|other| other.part.epoch >= epoch);
+        self.advance();
+    }
+
+    /// Sets the memory that its records may take.
+    pub fn set_share(&mut self, bytes: u64) {
+        self.share_bytes = bytes;
         self.advance();
     }
 
     /// The first unread place of a record, and how far it is ahead of the reader.
     pub fn find(&self, key: RecordKey) -> Option<(u64, u64)> {
-        let &(_, place) = self.unread.range((key, 0)..=(key, u64::MAX)).next()?;
+        let &(_, place) = self.unread.range((key, 0)..).next().filter(|(found, _)| *found == key)?;
         Some((place, place.saturating_sub(self.read_end)))
     }
 
@@ -100,89 +158,159 @@ impl<T> RecordWindow<T> {
     pub fn take(&mut self, place: u64) -> Option<(EpochProgress, Option<T>)> {
         let content = self.clear(place);
         self.read_end = self.read_end.max(place + 1);
-        let epoch = self.epochs.iter().rfind(|(start, _)| *start <= place).map(|epoch| self.progress_of(epoch));
+        let number = self.part_at(place).map(|(part, _)| part.epoch);
+        let epoch = self.progress().find(|epoch| Some(epoch.epoch) == number);
         self.advance();
         Some((epoch?, content))
     }
 
-    /// The next records to fetch, with their places, while they fit into the limits.
-    pub fn unfetched(&self, bytes_max: u64, records_max: usize) -> Vec<(u64, RecordKey)> {
-        let places = self.offered_end.max(self.front)..self.planned_end().min(self.read_end + AHEAD_RECORDS);
-        let records = places.filter_map(|place| Some((place, self.slots[(place - self.front) as usize].as_ref()?.key)));
-        let mut bytes = 0;
-        let fits = |(_, key): &(u64, RecordKey)| {
-            let is_first = bytes == 0;
-            bytes += u64::from(key.len);
-            is_first || bytes <= bytes_max
-        };
-        records.take(records_max).take_while(fits).collect()
+    /// The most bytes of the next group, if one is due and its share has room.
+    pub fn due_bytes(&self) -> Option<u64> {
+        let (lead_records, lead_bytes) = self.lead();
+        let (group_bytes, next) = (self.group_bytes(), self.offered_end.max(self.front));
+        let has_places = next + LEAD_RECORDS / GROUPS_AHEAD <= self.read_end + lead_records
+            || self.end() <= self.read_end + lead_records;
+        let has_bytes = self.distance_bytes(next) + group_bytes <= lead_bytes;
+        let is_due = next < self.planned_end().min(self.read_end + lead_records) && has_places && has_bytes;
+        (is_due && self.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
     }
 
-    /// Notes the fetch of a record from [`RecordWindow::unfetched`]. Without content, its reader fetches it.
-    pub fn offered(&mut self, place: u64, content: Option<T>) {
-        self.offered_end = place + 1;
-        if let (Some(slot), Some(content)) = (&mut self.slots[(place - self.front) as usize], content) {
-            self.ahead_bytes += u64::from(slot.key.len);
-            slot.content = Some(content);
+    /// Offers the next records for fetching, with their runs. The first may exceed [`RecordWindow::due_bytes`]. Their
+    /// reader fetches those that get no [content](RecordWindow::fetching).
+    pub fn next_group(&mut self) -> Vec<(u64, RecordKey)> {
+        let ((lead_records, lead_bytes), mut room) = (self.lead(), self.group_bytes());
+        let (mut group, first) = (Vec::new(), self.offered_end.max(self.front));
+        let end = self.planned_end().min(self.read_end + lead_records).min(first + LEAD_RECORDS / GROUPS_AHEAD);
+        for place in first..end {
+            let unoffered = self.slot(place).record.filter(|&(_, site)| self.unoffered.contains(&(site, place)));
+            let len = unoffered.map_or(0, |(key, _)| key.len.into());
+            if place > first && (self.distance_bytes(place) >= lead_bytes || (!group.is_empty() && len > room)) {
+                break;
+            }
+            self.offered_end = place + 1;
+            let Some((key, site)) = unoffered else { continue };
+            self.unoffered.remove(&(site, place));
+            group.push((place, key));
+            room = room.saturating_sub(len);
+            if self.reach_bytes() > 0 {
+                self.add_run((site, place), len, &mut room, &mut group);
+            }
+        }
+        group
+    }
+
+    /// Adds the neighbours on both sides of a record, while there is room.
+    fn add_run(&mut self, first: (RecordSite, u64), len: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
+        let (area, mut run) = (first.0.area, first.0.at..first.0.at + len);
+        for is_forward in [true, false] {
+            loop {
+                let next = match is_forward {
+                    true => self.unoffered.range((Bound::Excluded(first), Bound::Unbounded)).next(),
+                    false => self.unoffered.range(..first).next_back(),
+                };
+                let Some(&(site, place)) = next.filter(|(site, _)| site.area == area) else { break };
+                let Some((key, _)) = self.slot(place).record else { break };
+                let (len, end) = (u64::from(key.len), site.at + u64::from(key.len));
+                let is_near = site.at <= run.end + GAP_BYTES_MAX && run.start <= end + GAP_BYTES_MAX;
+                if !is_near || len > *room || self.distance_bytes(place) >= self.reach_bytes() {
+                    break;
+                }
+                self.unoffered.remove(&(site, place));
+                group.push((place, key));
+                (run, *room) = (run.start.min(site.at)..run.end.max(end), *room - len);
+            }
         }
     }
 
-    /// Bytes that were fetched and not read.
-    pub fn ahead_bytes(&self) -> u64 {
-        self.ahead_bytes
-    }
-
-    /// Places ahead of the reader that were offered for fetching.
-    pub fn ahead_records(&self) -> u64 {
-        self.offered_end.saturating_sub(self.read_end)
-    }
-
-    /// Whether all records up to the end of the last epoch may be fetched now.
-    pub fn is_near_end(&self) -> bool {
-        self.end() <= self.read_end + AHEAD_RECORDS
+    /// Notes the fetch of a record from [`RecordWindow::next_group`].
+    pub fn fetching(&mut self, place: u64, content: T) {
+        let slot = &mut self.slots[(place - self.front) as usize];
+        self.ahead_bytes += slot.record.map_or(0, |(key, _)| key.len.into());
+        slot.content = Some(content);
     }
 
     pub fn progress(&self) -> impl Iterator<Item = EpochProgress> {
-        self.epochs.iter().map(|epoch| self.progress_of(epoch))
+        let is_last =
+            |at: usize| self.parts.get(at + 1).is_none_or(|next| next.part.epoch != self.parts[at].part.epoch);
+        self.parts.iter().enumerate().filter(move |(at, _)| is_last(*at)).map(|(_, last)| {
+            let entries = last.end() - last.epoch_start;
+            let read = self.read_end.saturating_sub(last.epoch_start).min(entries);
+            EpochProgress { epoch: last.part.epoch, entries, read }
+        })
     }
 
-    /// The files of all epochs.
-    pub fn files(&self) -> impl Iterator<Item = FileKey> {
-        self.epochs.iter().flat_map(|(_, epoch)| epoch.files.iter().flatten().copied())
+    /// The parts that are not read completely, and the last one.
+    pub fn parts(&self) -> impl Iterator<Item = &OrderPart> {
+        self.parts.iter().map(|placed| &placed.part)
     }
 
-    fn progress_of(&self, (start, epoch): &(u64, RecordEpoch)) -> EpochProgress {
-        let entries = epoch.records.len() as u64;
-        EpochProgress { epoch: epoch.number, entries, read: self.read_end.saturating_sub(*start).min(entries) }
+    /// The part with a place, and the index of the place in it.
+    pub fn part_at(&self, place: u64) -> Option<(&OrderPart, usize)> {
+        let placed = self.parts.iter().rfind(|placed| placed.start <= place)?;
+        Some((&placed.part, (place - placed.start) as usize))
+    }
+
+    /// The lead in places and in bytes.
+    fn lead(&self) -> (u64, u64) {
+        let turns = self.turn_records.saturating_mul(LEAD_TURNS).min(REACH_RECORDS);
+        let lead_bytes = self.distance_bytes(self.read_end + turns).max(LEAD_BYTES);
+        (turns.max(LEAD_RECORDS), lead_bytes.min(self.share_bytes))
+    }
+
+    fn group_bytes(&self) -> u64 {
+        LEAD_BYTES.min(self.share_bytes) / GROUPS_AHEAD
+    }
+
+    /// A group frees its memory when all of its records are read. So runs take up to twice the reach.
+    fn reach_bytes(&self) -> u64 {
+        self.share_bytes.saturating_sub(LEAD_BYTES) / 2
+    }
+
+    /// The bytes of the indexed places between the reader and a place.
+    fn distance_bytes(&self, place: u64) -> u64 {
+        let bytes_before = |place: u64| {
+            let slot = self.slots.get(place.saturating_sub(self.front) as usize);
+            slot.map_or(self.planned_bytes, |slot| slot.start_bytes)
+        };
+        bytes_before(place).saturating_sub(bytes_before(self.read_end))
+    }
+
+    fn slot(&self, place: u64) -> &RecordSlot<T> {
+        &self.slots[(place - self.front) as usize]
     }
 
     fn end(&self) -> u64 {
-        self.epochs.back().map_or(0, |(start, epoch)| start + epoch.records.len() as u64)
+        self.parts.back().map_or(0, PlacedPart::end)
     }
 
     fn planned_end(&self) -> u64 {
         self.front + self.slots.len() as u64
     }
 
-    /// Drops the places and epochs behind the reader, and indexes the next places.
+    /// Drops the places and parts behind the reader, and indexes the next places.
     fn advance(&mut self) {
-        while self.slots.front().is_some_and(|slot| slot.is_none() || self.front + self.drift < self.read_end) {
+        let drift = self.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1);
+        let is_passed = |front: u64, slot: &RecordSlot<T>, read_end: u64| {
+            front < read_end && (slot.record.is_none() || front + drift < read_end)
+        };
+        while self.slots.front().is_some_and(|slot| is_passed(self.front, slot, self.read_end)) {
             self.pop_front();
         }
-        while self.epochs.get(1).is_some_and(|(start, _)| *start <= self.front) {
-            self.epochs.pop_front();
+        while self.parts.get(1).is_some_and(|next| next.start <= self.front) {
+            self.parts.pop_front();
         }
-        for place in self.planned_end()..self.end().min(self.read_end + self.drift.max(AHEAD_RECORDS)) {
-            let slot = self.key_at(place).map(|key| RecordSlot { key, content: None });
-            self.unread.extend(slot.as_ref().map(|slot| (slot.key, place)));
-            self.slots.push_back(slot);
+        for place in self.planned_end()..self.end().min(self.read_end + REACH_RECORDS) {
+            if place >= self.read_end + drift.max(LEAD_RECORDS) && self.distance_bytes(place) >= self.reach_bytes() {
+                break;
+            }
+            let record = self.part_at(place).and_then(|(part, at)| part.entry(at));
+            self.slots.push_back(RecordSlot { start_bytes: self.planned_bytes, record, content: None });
+            if let Some((key, site)) = record {
+                self.planned_bytes += u64::from(key.len);
+                self.unread.insert((key, place));
+                self.unoffered.insert((site, place));
+            }
         }
-    }
-
-    fn key_at(&self, place: u64) -> Option<RecordKey> {
-        let (start, epoch) = self.epochs.iter().rfind(|(start, _)| *start <= place)?;
-        let record = epoch.records.get((place - start) as usize)?;
-        Some(RecordKey { offset: record.offset, len: record.len, file: epoch.files[record.file as usize]? })
     }
 
     fn pop_front(&mut self) {
@@ -192,95 +320,17 @@ impl<T> RecordWindow<T> {
     }
 
     fn clear(&mut self, place: u64) -> Option<T> {
-        let slot = self.slots[(place - self.front) as usize].take()?;
-        self.unread.remove(&(slot.key, place));
-        slot.content.inspect(|_| self.ahead_bytes -= u64::from(slot.key.len))
+        let slot = &mut self.slots[(place - self.front) as usize];
+        let ((key, site), content) = (slot.record.take()?, slot.content.take());
+        self.unread.remove(&(key, place));
+        match content {
+            Some(_) => self.ahead_bytes -= u64::from(key.len),
+            None => _ = self.unoffered.remove(&(site, place)),
+        }
+        content
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    const FILE: FileKey = FileKey::new(7, 1);
-
-    fn key(offset: u64) -> RecordKey {
-        RecordKey { offset, len: 10, file: FILE }
-    }
-
-    fn epoch(number: u64, offsets: impl IntoIterator<Item = u64>) -> RecordEpoch {
-        let records = offsets.into_iter().map(|offset| RecordRange::new(0, offset, 10)).collect();
-        RecordEpoch { number, files: vec![Some(FILE)], records }
-    }
-
-    /// Fetches up to 1,000 bytes ahead. The content of a record is its offset.
-    fn fetch(window: &mut RecordWindow<u64>) {
-        while window.ahead_bytes() < 1000
-            && let Some(&(place, key)) = window.unfetched(10, 1).first()
-        {
-            window.offered(place, Some(key.offset));
-        }
-    }
-
-    /// Returns the epoch that the read counts for, and whether the record was prefetched.
-    fn read(window: &mut RecordWindow<u64>, offset: u64) -> Option<(u64, bool)> {
-        fetch(window);
-        let (epoch, content) = window.take(window.find(key(offset))?.0)?;
-        assert!(content.is_none_or(|content| content == offset));
-        Some((epoch.epoch, content.is_some()))
-    }
-
-    #[test]
-    fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
-        let mut window = RecordWindow::default();
-        window.announce(epoch(0, 0..40_000), 4 * 10);
-        for turn in (0..40_000).step_by(40) {
-            for offset in [3, 1, 0, 2].into_iter().flat_map(|worker| (0..10).map(move |at| turn + 10 * worker + at)) {
-                assert_eq!(read(&mut window, offset), Some((0, true)));
-            }
-            assert!(window.slots.len() as u64 <= AHEAD_RECORDS);
-        }
-        assert_eq!((window.ahead_bytes(), window.unread.len()), (0, 0));
-    }
-
-    #[test]
-    fn skipped_records_free_their_memory() {
-        let mut window = RecordWindow::default();
-        window.announce(epoch(0, 0..5000), 1);
-        assert_eq!(read(&mut window, 1000), Some((0, false)));
-        assert_eq!(read(&mut window, 1001), Some((0, true)));
-        assert_eq!(read(&mut window, 5), None);
-    }
-
-    #[test]
-    fn an_epoch_that_begins_ends_the_one_before() {
-        let mut window = RecordWindow::default();
-        window.announce(epoch(0, 0..50_000), 1);
-        window.announce(epoch(1, (0..50_000).rev()), 1);
-        assert_eq!(read(&mut window, 0), Some((0, true)));
-        window.begin(1);
-        assert_eq!(read(&mut window, 49_999), Some((1, true)));
-        assert_eq!(window.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 1, entries: 50_000, read: 1 }]);
-    }
-
-    proptest! {
-        #[test]
-        fn the_accounts_hold_after_any_steps(steps in prop::collection::vec((0u8..8, 0u64..4, 1u64..300), 1..80)) {
-            let mut window = RecordWindow::default();
-            for (step, number, value) in steps {
-                match step {
-                    0 => window.announce(epoch(number, (0..value).map(|at| at * 7 % 200)), 1),
-                    1 => window.begin(number),
-                    _ => drop(read(&mut window, value)),
-                }
-                let slots = window.slots.iter().flatten();
-                prop_assert_eq!(window.unread.len(), slots.clone().count());
-                prop_assert_eq!(window.ahead_bytes(), 10 * slots.filter(|slot| slot.content.is_some()).count() as u64);
-                for &(key, place) in &window.unread {
-                    prop_assert_eq!(window.key_at(place), Some(key));
-                }
-            }
-        }
-    }
-}
+#[path = "window_test.rs"]
+mod tests;

@@ -1,0 +1,202 @@
+//! Small files that a client holds in memory until their turn. The cache provides those that it has, and keeps others only
+//! if that adds hits.
+//!
+//! An epoch reads each file once, so any file that the next epoch needs is worth one hit. A full cache of such files
+//! therefore stays as it is, and the rest of the epoch passes it without an entry, a task or a write.
+
+use super::entry::{CacheEntry, EntryHold};
+use super::{ByteSource, Cache, CachedFile, Index, PendingFetch, Shared};
+use crate::blocking::blocking;
+use crate::error::Result;
+use crate::ids::FileKey;
+use crate::policy::eviction::NextUse;
+use crate::policy::{DataFile, InsertCause};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::join_all;
+use std::sync::Arc;
+
+/// The search for a file to evict ends after this many in a row that must stay.
+const STAYING_FILES_MAX: usize = 16;
+
+/// What a place in the cache is worth to a file. A file replaces only files that are worth less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FileWorth {
+    /// It is in no dataset that is being read.
+    Foreign,
+    /// It is in such a dataset, but no order names it again.
+    Idle,
+    /// An order names it again.
+    Needed,
+}
+
+/// Where the files of [`Cache::pass_files`] come from. They are named by their index there.
+#[async_trait]
+pub(crate) trait PassingSource: Sync {
+    /// Fetches whole files together.
+    async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>>;
+
+    /// A source for parts of one file.
+    async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>>;
+}
+
+/// The files of a group by their source, each with its index.
+#[derive(Default)]
+struct FileSources {
+    /// The cache has an entry, which is held.
+    cached: Vec<(usize, EntryHold)>,
+    /// Another process has it in its cache.
+    copied: Vec<(usize, Bytes)>,
+    missing: Vec<usize>,
+    /// Those that the cache will keep, of the copied and the missing ones.
+    kept: Vec<(usize, PendingFetch)>,
+}
+
+impl Cache {
+    /// Returns the content of files, or `None` for those that could not be read. `worth` judges the files in the cache.
+    pub(crate) async fn pass_files(
+        &self,
+        files: Vec<(DataFile, FileWorth)>,
+        worth: impl Fn(FileKey) -> FileWorth + Send + 'static,
+        source: &dyn PassingSource,
+    ) -> Vec<Option<Bytes>> {
+        let (shared, mut contents) = (self.shared.clone(), vec![None; files.len()]);
+        let Ok(FileSources { cached, copied, missing, kept }) =
+            blocking(move || Ok(shared.choose_sources(&files, &worth))).await
+        else {
+            return contents;
+        };
+        copied.into_iter().for_each(|(number, bytes)| contents[number] = Some(bytes));
+        // Neither waits for the other: another group may be waiting for the kept files, and this one for its files.
+        let fetch = async {
+            let mut fetched_bytes = 0;
+            for (&number, bytes) in missing.iter().zip(source.fetch_files(&missing).await) {
+                fetched_bytes += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+                contents[number] = bytes.ok();
+            }
+            self.shared.count_fetched(fetched_bytes);
+            for (number, mut pending) in kept {
+                let Some(content) = &contents[number] else { continue };
+                fetched_bytes -= if missing.binary_search(&number).is_ok() { content.len() as u64 } else { 0 };
+                while let Some(range) = pending.next_range() {
+                    pending.accept(content.slice(range.start as usize..range.end as usize)).await;
+                }
+            }
+            self.shared.counters.unkept_bytes.add(fetched_bytes);
+        };
+        let ((), read) = tokio::join!(fetch, read_cached(cached, source));
+        read.into_iter().for_each(|(number, bytes)| contents[number] = bytes);
+        contents
+    }
+}
+
+/// Reads all complete files on one thread, and then waits for the others.
+async fn read_cached(cached: Vec<(usize, EntryHold)>, source: &dyn PassingSource) -> Vec<(usize, Option<Bytes>)> {
+    if cached.is_empty() {
+        return Vec::new();
+    }
+    let read_complete = move || {
+        let (mut read, mut others) = (Vec::with_capacity(cached.len()), Vec::new());
+        for (number, hold) in cached {
+            match hold.read_whole() {
+                Some(bytes) => read.push((number, Some(bytes))),
+                None => others.push((number, hold)),
+            }
+        }
+        Ok((read, others))
+    };
+    let (mut read, others) = blocking(read_complete).await.unwrap_or_default();
+    let wait = async |(number, hold): (usize, EntryHold)| {
+        let whole = 0..hold.entry.len;
+        let Ok(source) = source.source_of(number).await else { return (number, None) };
+        (number, CachedFile::held(hold).read(&source, whole).await.ok())
+    };
+    let mut waiting = Vec::with_capacity(others.len());
+    for other in others {
+        waiting.push(wait(other));
+    }
+    read.extend(join_all(waiting).await);
+    read
+}
+
+impl Shared {
+    /// Holds the cached files, and makes room for those to keep, all under one lock. Blocks on the disk.
+    fn choose_sources(
+        self: &Arc<Self>,
+        files: &[(DataFile, FileWorth)],
+        worth: &dyn Fn(FileKey) -> FileWorth,
+    ) -> FileSources {
+        let (mut sources, mut kept, mut evicted) = (FileSources::default(), Vec::new(), Vec::new());
+        let mut index = self.index();
+        for (number, (file, _)) in files.iter().enumerate() {
+            match index.entry(file.key).filter(|entry| entry.len == file.bytes) {
+                Some(entry) => {
+                    index.residency.used(file.key);
+                    index.hold(&entry);
+                    sources.cached.push((number, EntryHold::new(self.clone(), entry)));
+                }
+                None => sources.missing.push(number),
+            }
+        }
+        // No file that is worth this much or less finds room any more.
+        let mut refused = FileWorth::Foreign;
+        for &number in &sources.missing {
+            let (file, own) = files[number];
+            if own <= refused || file.bytes > self.limit_bytes || index.entry(file.key).is_some() {
+                continue;
+            }
+            if !index.evict_lesser(file.bytes, own, worth, &mut evicted) {
+                refused = own;
+                continue;
+            }
+            let entry = Arc::new(CacheEntry::empty(file.key, file.bytes, self.disk.new_name()));
+            index.residency.insert(file, InsertCause::Read, entry.clone());
+            index.hold(&entry);
+            let older = index.residency.reserve(file.key, file.bytes).unwrap_or_default();
+            evicted.extend(index.evicted(older));
+            kept.push((number, entry));
+        }
+        index.prefetched_files.add(sources.missing.len() as u64);
+        drop(index);
+        sources.kept = kept.into_iter().map(|(number, entry)| (number, PendingFetch::of_kept(self, &entry))).collect();
+        self.remove(&evicted);
+        if !self.peers.are_absent() {
+            sources.missing.retain(|&number| {
+                let DataFile { key, bytes } = files[number].0;
+                let Some(content) = self.peers.read(key, bytes, &(0..bytes)) else { return true };
+                self.counters.sibling_bytes.add(bytes);
+                sources.copied.push((number, content));
+                false
+            });
+        }
+        sources
+    }
+}
+
+impl Index {
+    /// Evicts files that are worth less than `own` until `bytes` fit. Returns whether they do. Files that stay move to
+    /// the end of the line.
+    fn evict_lesser(
+        &mut self,
+        bytes: u64,
+        own: FileWorth,
+        worth: &dyn Fn(FileKey) -> FileWorth,
+        evicted: &mut Vec<Arc<CacheEntry>>,
+    ) -> bool {
+        let mut staying = 0;
+        while self.residency.usage().bytes + bytes > self.residency.limit_bytes() {
+            let Some(victim) = self.residency.next_victim().filter(|_| staying < STAYING_FILES_MAX) else {
+                return false;
+            };
+            if self.residency.next_use(victim) == NextUse::Unknown && worth(victim) < own {
+                let removed = self.residency.remove(victim);
+                evicted.extend(self.evicted(removed));
+                staying = 0;
+            } else {
+                self.residency.touch(victim);
+                staying += 1;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,225 @@
+//! [`FileListing`]: the files of a dataset, listed once for all readers of a client.
+//!
+//! It also resolves the paths of batches, under the same lease as the cache of metadata. A file that has changed, and all
+//! files below a directory that has, are left to metadata until the next listing.
+
+use super::file_table::{FileTable, FileTableBuilder};
+use crate::blocking::blocking;
+use crate::client::batch::file::BatchFile;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{ChangeObserver, ChangedObject, FileKind};
+use crate::namespace::{Namespace, TreePages, plain, shown};
+use crate::policy::ENTRIES_MAX;
+use crate::remote_path::RemotePath;
+use crate::settings::LEASE;
+use parking_lot::Mutex;
+use rustc_hash::FxHashSet;
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Listings that are kept: for the training and validation data of several jobs.
+const LISTINGS_MAX: usize = 16;
+
+/// With more changed inodes, everything counts as changed.
+const CHANGED_INODES_MAX: usize = 1 << 18;
+
+/// Time between two looks at a lease that is being renewed.
+const LEASE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The regular files below a directory, sorted by the bytes of their paths. Cheap to clone.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct FileListing {
+    pub(super) table: Arc<FileTable>,
+    changes: Arc<ListingChanges>,
+}
+
+/// What has changed since a listing began.
+#[derive(Debug)]
+struct ListingChanges {
+    /// Until it is there, the changes of all inodes are kept.
+    table: OnceLock<Arc<FileTable>>,
+    /// `None` if anything may have changed.
+    inodes: Mutex<Option<FxHashSet<InodeId>>>,
+}
+
+impl ChangeObserver for ListingChanges {
+    fn changed(&self, object: &ChangedObject) {
+        let (ChangedObject::Inode(ino) | ChangedObject::Name(ino, _)) = object;
+        let mut inodes = self.inodes.lock();
+        if let Some(changed) = inodes.as_mut().filter(|_| self.table.get().is_none_or(|table| table.has_inode(*ino))) {
+            changed.insert(*ino);
+        }
+        inodes.take_if(|changed| changed.len() > CHANGED_INODES_MAX);
+    }
+
+    fn all_changed(&self) {
+        *self.inodes.lock() = None;
+    }
+}
+
+impl FileListing {
+    async fn list(namespace: &Namespace, root: &[u8]) -> Result<FileListing> {
+        let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
+        namespace.observe(Arc::<ListingChanges>::downgrade(&changes));
+        let path = RemotePath::new(root);
+        let ino = match namespace.resolve(path.bytes()).await.context(|| shown(path.bytes()))?.attr {
+            Some(attr) if attr.kind == FileKind::Directory => attr.ino,
+            Some(_) => return Err(Error::new(ErrorKind::NotDirectory, format!("{path}: this is not a directory"))),
+            None => return Err(Error::new(ErrorKind::NotFound, format!("{path}: no such directory"))),
+        };
+        let mut builder = FileTableBuilder::new(ino, root.to_vec());
+        let mut pages = TreePages::with_extents(namespace, ino, path.clone()).unremembered();
+        while let Some(page) = pages.next_page().await? {
+            builder.add(page).context(|| &path)?;
+        }
+        let finish = move || {
+            let table = Arc::new(builder.finish());
+            changes.table.get_or_init(|| table.clone());
+            changes.inodes.lock().iter_mut().for_each(|changed| changed.retain(|&ino| table.has_inode(ino)));
+            Ok(FileListing { table, changes })
+        };
+        blocking(finish).await
+    }
+
+    /// The number of files.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.table.sorted().len()
+    }
+
+    /// The size of the file at a position, and its relative path in two pieces.
+    #[must_use]
+    pub fn get(&self, position: usize) -> (u64, [&[u8]; 2]) {
+        let number = self.table.sorted()[position];
+        (self.table.file(number).bytes, self.table.path(number))
+    }
+
+    /// A text that is equal for listings with equal paths.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        format!("{:016x}", self.table.digest())
+    }
+
+    /// The number of symbolic links, which are not listed.
+    #[must_use]
+    pub fn links(&self) -> u64 {
+        self.table.links()
+    }
+
+    fn is_unchanged(&self) -> bool {
+        self.changes.inodes.lock().as_ref().is_some_and(FxHashSet::is_empty)
+    }
+
+    /// Whether its path still leads to its directory. During an outage, this returns when answers from memory are allowed.
+    async fn is_in_place(&self, namespace: &Namespace) -> Result<bool> {
+        match namespace.resolve(self.table.root()).await {
+            Err(error) if error.kind().is_transient() => Err(error),
+            resolved => Ok(resolved.ok().and_then(|it| it.attr).is_some_and(|it| it.ino == self.table.root_inode())),
+        }
+    }
+
+    async fn is_current(&self, namespace: &Namespace) -> Result<bool> {
+        if !self.is_unchanged() || !self.is_in_place(namespace).await? {
+            return Ok(false);
+        }
+        // The lease of an idle client has ended. Its renewal takes less time than a large listing.
+        let until = Instant::now() + LEASE;
+        while !namespace.may_recall() {
+            if Instant::now() >= until {
+                return Ok(false);
+            }
+            sleep(LEASE_INTERVAL).await;
+        }
+        Ok(self.is_unchanged())
+    }
+
+    /// Fills in the files of this listing that have not changed.
+    async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]], found: &mut [Option<BatchFile>]) -> Result<()> {
+        let find = |(at, path): (usize, &&[u8])| {
+            let from_root = &path[path.iter().take_while(|&&byte| byte == b'/').count()..];
+            Some((at, self.table.find_path(from_root.strip_prefix(self.table.root())?)?))
+        };
+        let mut listed: Vec<_> =
+            paths.iter().enumerate().filter(|(at, _)| found[*at].is_none()).filter_map(find).collect();
+        if listed.is_empty() || !self.is_in_place(namespace).await? || !namespace.may_recall() {
+            return Ok(());
+        }
+        match &*self.changes.inodes.lock() {
+            None => return Ok(()),
+            Some(changed) if changed.is_empty() => {}
+            Some(changed) => {
+                listed.retain(|&(_, file)| !self.table.inodes_on_path(file).any(|it| changed.contains(&it)))
+            }
+        }
+        listed.into_iter().for_each(|(at, file)| found[at] = Some(self.table.batch_file(file)));
+        Ok(())
+    }
+}
+
+/// The listings of a client, the one that was asked for last at the end.
+#[derive(Debug, Default)]
+pub(in crate::client) struct FileListings {
+    slots: Mutex<VecDeque<Arc<ListingSlot>>>,
+}
+
+#[derive(Debug, Default)]
+struct ListingSlot {
+    root: Vec<u8>,
+    /// Held while the directory is listed, so that all ranks share one listing.
+    turn: tokio::sync::Mutex<()>,
+    latest: Mutex<Option<FileListing>>,
+}
+
+impl ListingSlot {
+    fn latest(&self) -> Option<FileListing> {
+        self.latest.lock().clone()
+    }
+}
+
+impl FileListings {
+    /// Lists a directory, unless its last listing is current.
+    pub async fn get(&self, namespace: &Namespace, path: &[u8]) -> Result<FileListing> {
+        let mut root = plain(path).into_owned();
+        root.extend((!root.is_empty()).then_some(b'/'));
+        let slot = self.slot(root);
+        let _turn = slot.turn.lock().await;
+        if let Some(latest) = slot.latest()
+            && latest.is_current(namespace).await?
+        {
+            return Ok(latest);
+        }
+        let listing = FileListing::list(namespace, &slot.root).await;
+        *slot.latest.lock() = listing.as_ref().ok().cloned();
+        let mut slots = self.slots.lock();
+        let files = |slot: &Arc<ListingSlot>| slot.latest().map_or(0, |listing| listing.count());
+        while slots.len() > LISTINGS_MAX || (slots.len() > 2 && slots.iter().map(files).sum::<usize>() > ENTRIES_MAX) {
+            slots.pop_front();
+        }
+        listing
+    }
+
+    fn slot(&self, root: Vec<u8>) -> Arc<ListingSlot> {
+        let mut slots = self.slots.lock();
+        let known = slots.iter().position(|slot| slot.root == root).and_then(|at| slots.remove(at));
+        let slot = known.unwrap_or_else(|| Arc::new(ListingSlot { root, ..ListingSlot::default() }));
+        slots.push_back(slot.clone());
+        slot
+    }
+
+    /// The file at each path, as far as the listings know it.
+    ///
+    /// # Errors
+    /// If metadata does not answer.
+    pub async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]]) -> Result<Vec<Option<BatchFile>>> {
+        let mut found: Vec<Option<BatchFile>> = paths.iter().map(|_| None).collect();
+        let listings: Vec<FileListing> = self.slots.lock().iter().rev().filter_map(|slot| slot.latest()).collect();
+        for listing in listings {
+            listing.resolve(namespace, paths, &mut found).await?;
+        }
+        Ok(found)
+    }
+}

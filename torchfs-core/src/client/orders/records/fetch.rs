@@ -1,0 +1,157 @@
+//! [`GroupFetcher`]: fetches groups of records or small files into memory, with one task for each group.
+
+use super::part::ListedOrder;
+use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
+use crate::client::batch::file::{BatchFile, fetch_ranges};
+use crate::content::RangeReader;
+use crate::error::Result;
+use crate::waits::ReadPriority;
+use async_trait::async_trait;
+use bytes::Bytes;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Most memory beside the read buffers.
+const FURTHER_BYTES_MAX: u64 = 64 << 30;
+
+/// A record that is in memory, or on its way there.
+#[derive(Clone, Debug)]
+pub(in crate::client) struct PrefetchedRecord {
+    fetch: Arc<GroupFetch>,
+    index: usize,
+}
+
+/// Records that are fetched together. Their memory is free when all are read.
+#[derive(Debug)]
+struct GroupFetch {
+    /// `None` for a record that could not be fetched.
+    records: watch::Receiver<Option<Vec<Option<Bytes>>>>,
+    priority: ReadPriority,
+    _memory: GroupMemory,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The memory of a group, until it is dropped.
+#[derive(Debug)]
+#[expect(dead_code, reason = "it is only dropped")]
+pub(super) enum GroupMemory {
+    Further(OwnedSemaphorePermit),
+    ReadBuffers(RecordMemory),
+}
+
+impl PrefetchedRecord {
+    pub fn has_arrived(&self) -> bool {
+        self.fetch.records.borrow().is_some()
+    }
+
+    pub fn ready_bytes(&self) -> Option<Bytes> {
+        self.fetch.records.borrow().as_ref()?[self.index].clone()
+    }
+
+    /// Waits for the record. `None` if its fetch has failed.
+    pub async fn bytes(&self) -> Option<Bytes> {
+        self.fetch.priority.raise();
+        self.fetch.records.clone().wait_for(Option::is_some).await.ok()?;
+        self.ready_bytes()
+    }
+}
+
+/// The sources and the memory of all groups of a client.
+#[derive(Debug)]
+pub(super) struct GroupFetcher {
+    reader: RangeReader,
+    pub cache: Option<Cache>,
+    buffers: Arc<ReadBuffers>,
+    further: Arc<Semaphore>,
+    /// The memory of all groups together.
+    pub bytes_max: u64,
+}
+
+/// Whole files as the source of a cache.
+struct WholeFiles {
+    reader: RangeReader,
+    files: Vec<Arc<BatchFile>>,
+}
+
+#[async_trait]
+impl PassingSource for WholeFiles {
+    async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>> {
+        let whole = |&number: &usize| (self.files[number].clone(), 0..self.files[number].file.bytes);
+        let ranges: Vec<_> = numbers.iter().map(whole).collect();
+        fetch_ranges(&self.reader, &ranges).await
+    }
+
+    async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>> {
+        self.files[number].source(&self.reader).await
+    }
+}
+
+impl GroupFetcher {
+    /// Groups take `further_bytes` of their own, and then a part of the read buffers.
+    pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
+        let further_bytes = further_bytes.min(FURTHER_BYTES_MAX);
+        let further = Arc::new(Semaphore::new(further_bytes as usize));
+        GroupFetcher { reader, cache, bytes_max: buffers.record_bytes_max() + further_bytes, buffers, further }
+    }
+
+    /// `None` if there is no room.
+    pub fn take_memory(&self, bytes: u64) -> Option<GroupMemory> {
+        let further =
+            u32::try_from(bytes).ok().and_then(|bytes| self.further.clone().try_acquire_many_owned(bytes).ok());
+        further.map(GroupMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(GroupMemory::ReadBuffers))
+    }
+
+    /// Starts to fetch exactly these ranges.
+    pub fn fetch_records(
+        &self,
+        ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
+        memory: GroupMemory,
+    ) -> Vec<PrefetchedRecord> {
+        let (reader, cache) = (self.reader.clone(), self.cache.clone());
+        spawn(ranges.len(), memory, async move {
+            let fetched: Vec<_> = fetch_ranges(&reader, &ranges).await.into_iter().map(Result::ok).collect();
+            if let Some(cache) = cache {
+                cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum());
+            }
+            fetched
+        })
+    }
+
+    /// Starts to read files of these orders, from the cache or from storage. `all` are the orders of all names.
+    pub fn fetch_files(
+        &self,
+        files: Vec<(Arc<ListedOrder>, u32)>,
+        all: Vec<Arc<ListedOrder>>,
+        memory: GroupMemory,
+    ) -> Vec<PrefetchedRecord> {
+        let (reader, cache) = (self.reader.clone(), self.cache.clone());
+        spawn(files.len(), memory, async move {
+            let opened = files.iter().map(|(order, number)| Arc::new(order.table.batch_file(*number))).collect();
+            let source = WholeFiles { reader, files: opened };
+            let Some(cache) = cache else {
+                let numbers: Vec<usize> = (0..files.len()).collect();
+                return source.fetch_files(&numbers).await.into_iter().map(Result::ok).collect();
+            };
+            let mut judged = Vec::with_capacity(files.len());
+            for (order, number) in &files {
+                let file = order.table.file(*number);
+                judged.push((file, ListedOrder::worth(&all, file.key, Some((&order.table, *number)))));
+            }
+            cache.pass_files(judged, move |key| ListedOrder::worth(&all, key, None), &source).await
+        })
+    }
+}
+
+/// Runs the fetch of a group. The reader of a failed record tries again, and gets the error.
+fn spawn(
+    count: usize,
+    memory: GroupMemory,
+    fetch: impl Future<Output = Vec<Option<Bytes>>> + Send + 'static,
+) -> Vec<PrefetchedRecord> {
+    let ((sender, records), priority) = (watch::channel(None), ReadPriority::prefetch());
+    let task = tokio::spawn(priority.clone().scope(async move { drop(sender.send_replace(Some(fetch.await))) }));
+    let fetch = Arc::new(GroupFetch { records, priority, _memory: memory, _task: AbortOnDropHandle::new(task) });
+    (0..count).map(|index| PrefetchedRecord { fetch: fetch.clone(), index }).collect()
+}

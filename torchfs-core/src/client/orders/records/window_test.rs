@@ -1,0 +1,156 @@
+//! Tests of [`RecordWindow`], whose records have their offset as content.
+
+use super::*;
+use crate::client::orders::records::order::RecordRange;
+use crate::client::orders::records::part::PartEntries;
+use crate::error::ErrorKind;
+use crate::ids::FileKey;
+use proptest::prelude::*;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+
+const FILE: FileKey = FileKey::new(7, 1);
+
+fn part(epoch: u64, len: u32, offsets: impl IntoIterator<Item = u64>) -> OrderPart {
+    let records = offsets.into_iter().map(|offset| RecordRange::new(0, offset, len)).collect();
+    let entries = PartEntries::Records { files: vec![Some(FILE)], records };
+    OrderPart { epoch, continues: false, turn_records: 1, entries }
+}
+
+/// Records of ten bytes.
+fn epoch(number: u64, offsets: impl IntoIterator<Item = u64>) -> OrderPart {
+    part(number, 10, offsets)
+}
+
+fn with_share(bytes: u64) -> RecordWindow<u64> {
+    let mut window = RecordWindow::default();
+    window.set_share(bytes);
+    window
+}
+
+/// Fetches what is due, and returns the offsets of each group.
+fn fetch(window: &mut RecordWindow<u64>) -> Vec<Vec<u64>> {
+    let mut groups = Vec::new();
+    while window.due_bytes().is_some() {
+        let group = window.next_group();
+        group.iter().for_each(|&(place, key)| window.fetching(place, key.offset));
+        groups.push(group.iter().map(|(_, key)| key.offset).collect());
+    }
+    groups
+}
+
+/// Returns the epoch that the read counts for, and whether the record was prefetched.
+fn read(window: &mut RecordWindow<u64>, offset: u64) -> Option<(u64, bool)> {
+    fetch(window);
+    let (epoch, content) = window.take(window.find(RecordKey { offset, len: 10, file: FILE })?.0)?;
+    assert!(content.is_none_or(|content| content == offset));
+    Some((epoch.epoch, content.is_some()))
+}
+
+#[test]
+fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
+    let mut window = with_share(1000);
+    window.announce(OrderPart { turn_records: 4 * 10, ..epoch(0, 0..40_000) }).unwrap();
+    for turn in (0..40_000).step_by(40) {
+        for offset in [3, 1, 0, 2].into_iter().flat_map(|worker| (0..10).map(move |at| turn + 10 * worker + at)) {
+            assert_eq!(read(&mut window, offset), Some((0, true)));
+        }
+        assert!(window.slots.len() as u64 <= LEAD_RECORDS);
+    }
+    assert_eq!((window.ahead_bytes, window.unread.len(), window.unoffered.len()), (0, 0, 0));
+}
+
+#[test]
+fn skipped_records_free_their_memory() {
+    let mut window = with_share(1000);
+    window.announce(epoch(0, 0..5000)).unwrap();
+    assert_eq!(read(&mut window, 1000), Some((0, false)));
+    assert_eq!(read(&mut window, 1001), Some((0, true)));
+    assert_eq!(read(&mut window, 5), None);
+}
+
+#[test]
+fn an_epoch_that_begins_ends_the_one_before() {
+    let mut window = with_share(1000);
+    window.announce(epoch(0, 0..50_000)).unwrap();
+    window.announce(epoch(1, (0..50_000).rev())).unwrap();
+    assert_eq!(read(&mut window, 0), Some((0, true)));
+    window.begin(1);
+    assert_eq!(read(&mut window, 49_999), Some((1, true)));
+    assert_eq!(window.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 1, entries: 50_000, read: 1 }]);
+}
+
+#[test]
+fn an_epoch_in_parts_keeps_only_the_unread_ones_and_counts_all() {
+    let mut window = with_share(1000);
+    let further = |number, first: u64| OrderPart { continues: true, ..epoch(number, first..first + 100) };
+    assert_eq!(window.announce(further(3, 0)).unwrap_err().kind(), ErrorKind::InvalidInput);
+    window.announce(epoch(3, 0..100)).unwrap();
+    for offset in 0..1000 {
+        if offset % 100 == 50 {
+            window.announce(further(3, offset + 50)).unwrap();
+        }
+        assert_eq!(read(&mut window, offset), Some((3, true)));
+        assert!(window.parts().count() <= 2);
+    }
+    assert_eq!(window.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 3, entries: 1100, read: 1000 }]);
+    assert_eq!(window.announce(further(4, 0)).unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+/// 4,000 records of 100 KB in runs of 40, shuffled within windows of 100 MB. Returns the mean length of the joined ranges.
+fn records_per_range(share_bytes: u64) -> f64 {
+    const LEN: u32 = 100_000;
+    let mut random = StdRng::seed_from_u64(1);
+    let mut runs: Vec<u64> = (0..100).collect();
+    runs.shuffle(&mut random);
+    let mut offsets: Vec<u64> = runs.iter().flat_map(|run| (0..40).map(move |at| (run * 40 + at) * 100_000)).collect();
+    offsets.chunks_mut(1000).for_each(|window| window.shuffle(&mut random));
+    let (mut window, mut ranges) = (with_share(share_bytes), 0);
+    window.announce(part(0, LEN, offsets.clone())).unwrap();
+    for offset in offsets {
+        for mut group in fetch(&mut window) {
+            group.sort_unstable();
+            ranges += group.chunk_by(|one, next| one + u64::from(LEN) == *next).count();
+        }
+        assert!(window.ahead_bytes <= share_bytes);
+        let (place, _) = window.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
+        assert_eq!(window.take(place).unwrap().1, Some(offset));
+    }
+    4000.0 / ranges as f64
+}
+
+#[test]
+fn a_window_within_the_reach_is_fetched_in_whole_runs() {
+    let (with_reach, without) = (records_per_range(512 << 20), records_per_range(LEAD_BYTES));
+    assert!(with_reach > 20.0 && without < 1.2, "{with_reach} and {without}");
+}
+
+proptest! {
+    #[test]
+    fn the_accounts_hold_after_any_steps(
+        share_bytes in prop::sample::select(vec![1000, 1 << 30]),
+        steps in prop::collection::vec((0u8..10, 0u64..4, 1u64..300), 1..80),
+    ) {
+        let mut window = with_share(share_bytes);
+        for (step, number, value) in steps {
+            let announced = epoch(number, (0..value).map(|at| at * 7 % 200));
+            match step {
+                0 => window.announce(announced).unwrap(),
+                1 => drop(window.announce(OrderPart { continues: true, ..announced })),
+                2 => window.begin(number),
+                3 => window.forget_from(number),
+                _ => drop(read(&mut window, value)),
+            }
+            let slots = window.slots.iter().filter(|slot| slot.record.is_some());
+            let fetched = slots.clone().filter(|slot| slot.content.is_some()).count();
+            prop_assert_eq!(window.unread.len(), slots.count());
+            prop_assert_eq!(window.unoffered.len(), window.unread.len() - fetched);
+            prop_assert_eq!(window.ahead_bytes, 10 * fetched as u64);
+            for &(key, place) in &window.unread {
+                let (part, at) = window.part_at(place).unwrap();
+                prop_assert_eq!(part.entry(at).map(|entry| entry.0), Some(key));
+            }
+        }
+    }
+}
