@@ -14,12 +14,17 @@ import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
 from torchfs._datasets.fingerprints import fingerprint
+from torchfs._samplers.sizes import mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import loadable
+from torchfs._samplers.windows import RUNS_MIN, WindowOrder
 
 __all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
 
 # The fits that `resume_lightning` has corrected. Lightning makes a data fetcher for each.
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
+
+# `shuffle` in a state with a window. `torch.distributed.checkpoint.load` drops the keys that the loading sampler lacks.
+_SHUFFLE_IN_WINDOWS = 2
 
 
 class ResumableSampler(DistributedSampler):
@@ -33,9 +38,16 @@ class ResumableSampler(DistributedSampler):
     The arguments are those of DistributedSampler. Without a process group, there is one rank.
     pad: whether samples are repeated at the end of an epoch, so that all ranks get equally many. `drop_last` drops the
         surplus instead. With neither, each sample is seen exactly once, and some ranks get one sample less.
+    window: bytes, or a text such as "256MiB". The sampler then has another order, which is cheaper to read and mixes less.
+        It shuffles runs of neighbouring samples, and then the samples within windows of this size. All ranks of the job
+        share a window, and each reads its own runs. So no machine needs more than this size at a time.
+    sample_bytes: the mean size of a sample, for `window`. By default, it is found from the files or records of the dataset.
     """
 
     _identity: Mapping[str, int] = {}
+    # With `window`: the keys that it adds to the state, and the order.
+    _window_sizes: Mapping[str, int] = {}
+    _window_order: WindowOrder | None = None
 
     def __init__(
         self,
@@ -47,6 +59,8 @@ class ResumableSampler(DistributedSampler):
         drop_last: bool = False,
         *,
         pad: bool = True,
+        window: int | str | None = None,
+        sample_bytes: int | str | None = None,
     ) -> None:
         if num_replicas is None and rank is None and not (dist.is_available() and dist.is_initialized()):
             if int(os.environ.get("WORLD_SIZE", "1")) > 1:
@@ -56,13 +70,21 @@ class ResumableSampler(DistributedSampler):
         self.seed: int = seed
         self.epoch: int = 0
         self.pad = pad
-        self._identity = self._identify()
+        if window is not None:
+            if not shuffle:
+                raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
+            self._window_sizes = _window_sizes(dataset, window, sample_bytes)
+        elif sample_bytes is not None:
+            raise ValueError("sample_bytes= has no effect without window=")
+        self._identify()
         if not pad and not drop_last:
             self.total_size = len(dataset)
             self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
         # The samples that all ranks had consumed before this pass, and whether the next pass starts there.
         self._start = 0
         self._resumes = False
+        # The number of ranks that began the window in which this pass starts.
+        self._start_ranks: int = self.num_replicas
         # The samples of this pass and rank that the loader has drawn, and those that `track` has handed out.
         self._drawn = 0
         self._received: int | None = None
@@ -116,24 +138,39 @@ class ResumableSampler(DistributedSampler):
         self._check_identity(state)
         if not 0 <= state["consumed"] <= len(self.dataset):
             raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
+        if self._window_order:
+            if not isinstance(state.get("window_ranks"), int) or state["window_ranks"] < 1:
+                raise ValueError(f"a state with a window has the positive number 'window_ranks', but this is {state!r}")
+            self._start_ranks = state["window_ranks"]
         self.seed = state["seed"]
         self._move(state["epoch"], state["consumed"])
 
-    def _identify(self) -> dict[str, int]:
-        return {"samples": len(self.dataset), "shuffle": int(bool(self.shuffle)), "fingerprint": fingerprint(self.dataset)}
+    def _identify(self) -> None:
+        shuffle = _SHUFFLE_IN_WINDOWS if self._window_sizes else int(bool(self.shuffle))
+        self._identity = {"samples": len(self.dataset), "shuffle": shuffle, "fingerprint": fingerprint(self.dataset)}
+        if self._window_sizes:
+            self._window_order = WindowOrder(self.dataset, self._window_sizes["window"], self._window_sizes["sample_bytes"])
 
     def _check_identity(self, state: Mapping[str, int]) -> None:
         """States of earlier releases have none of these keys."""
-        if all(state.get(key, own) == own for key, own in self._identity.items()) and self._is_identified():
+        window_fits = all(state.get(key) == self._window_sizes.get(key) for key in ("window", "sample_bytes"))
+        if window_fits and all(state.get(key, own) == own for key, own in self._identity.items()) and self._is_identified():
             return
         # The program may have changed the dataset since it made the sampler.
-        self._identity = own = self._identify()
+        self._identify()
+        own = self._identity
         if state.get("samples", own["samples"]) != own["samples"]:
             reason = f"it is of {state['samples']} samples, and the dataset has {own['samples']}"
+        elif state.get("window") != (window := self._window_sizes.get("window")):
+            reason = f"it was saved with window={state.get('window')}, and the sampler has window={window}"
         elif state.get("shuffle", own["shuffle"]) != own["shuffle"]:
-            reason = f"it was saved with shuffle={bool(state['shuffle'])}"
+            saved = "a window" if state["shuffle"] == _SHUFFLE_IN_WINDOWS else f"shuffle={bool(state['shuffle'])}"
+            reason = f"it was saved with {saved}"
         elif state.get("fingerprint", own["fingerprint"]) != own["fingerprint"]:
             reason = "the dataset has other samples now, or has them in another order"
+        elif not window_fits:
+            sizes = state.get("sample_bytes"), self._window_sizes.get("sample_bytes")
+            reason = f"its samples had a mean of {sizes[0]} bytes, not {sizes[1]}. To resume it, pass sample_bytes={sizes[0]}"
         else:
             return
         raise ValueError(f"the state does not fit this sampler: {reason}. To begin a new epoch, call set_epoch and load no state")
@@ -149,8 +186,16 @@ class ResumableSampler(DistributedSampler):
     def _state(self, own_samples: int) -> dict[str, int]:
         consumed = min(self._start + own_samples * self.num_replicas, len(self.dataset))
         if not self._is_identified():
-            self._identity = self._identify()
-        return loadable({"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity})
+            self._identify()
+        state = {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
+        if order := self._window_order:
+            is_first_window = self._start > 0 and order.window_at(consumed - 1) == order.window_at(self._start - 1)
+            state.update(self._window_sizes, window_ranks=self._start_ranks if is_first_window else self.num_replicas)
+        return self._loadable(state)
+
+    def _loadable(self, state: dict[str, int]) -> dict[str, int]:
+        """No state of an earlier release fits a sampler with a window."""
+        return state if self._window_order else loadable(state)
 
     def _begin(self) -> Iterator[int]:
         """Begins a pass, and returns the samples of this rank."""
@@ -158,6 +203,11 @@ class ResumableSampler(DistributedSampler):
         self._resumes, self._requested_epoch = False, None
         self._drawn_for_workers = _called_for_workers()
         _check_in_order(_stateful_loader_is_in_order())
+        if self._window_order:
+            if not self._is_identified():
+                self._identify()
+            begun = self._window_order.window_at(self._start - 1)
+            return self._window_order.samples(self.seed + self.epoch, self._places(), begun, self._start_ranks)
         if self.shuffle:
             order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.seed + self.epoch))
         else:
@@ -197,7 +247,7 @@ class _SamplerPass:
     def state_dict(self) -> dict[str, int]:
         sampler = self._sampler
         state = sampler._state(sampler._drawn)
-        return state if self._samples is not None or sampler._resumes else loadable({**state, "consumed": 0})
+        return state if self._samples is not None or sampler._resumes else sampler._loadable({**state, "consumed": 0})
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         sampler = self._sampler
@@ -243,6 +293,17 @@ def resume_lightning(trainer: Any) -> None:
         # The checkpoint is from the end of an epoch, and Lightning has started the loader before it sets the next one.
         sampler.set_epoch(epoch)
         iter(loop._data_fetcher)
+
+
+def _window_sizes(dataset: Any, window: int | str, sample_bytes: int | str | None) -> dict[str, int]:
+    window_bytes = size_in_bytes("window", window)
+    mean = mean_sample_bytes(dataset) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
+    if window_bytes < RUNS_MIN * mean:
+        raise ValueError(
+            f"window={window!r} is {window_bytes} bytes, and must hold at least {RUNS_MIN} samples of {mean} bytes: "
+            "pass a larger window, or none"
+        )
+    return {"window": window_bytes, "sample_bytes": mean}
 
 
 def _check_in_order(in_order: bool) -> None:
