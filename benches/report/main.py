@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import re
 import shlex
@@ -16,6 +17,7 @@ from pathlib import Path
 
 import machine
 from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-found,unused-ignore]
+from options import add_flags
 
 HERE = Path(__file__).resolve().parent
 # The rows of the section `mounts` that the project's README repeats.
@@ -37,13 +39,21 @@ class Section:
     deadline_seconds: int
 
 
+# These sections run jobs with PyTorch. Flags can make them much longer, and each job has a deadline of its own.
+JOB_SECTIONS = {
+    "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
+    "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
+    "serial": Section("the work of the agent and the mount that more cores cannot share", 1800),
+}
 SECTIONS = {
+    **JOB_SECTIONS,
     "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 420),
+    "large": Section("a cold large file on a mount, in turns with SeaweedFS", 1800),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),
     "python": Section("the Python package without a mount against a mount", 300),
-    "links": Section("limited links against plain TCP", 540),
+    "links": Section("limited links against plain TCP", 660),
     "hits": Section("simulated hit rates of the policies", 90),
 }
 
@@ -52,20 +62,27 @@ def arguments() -> argparse.Namespace:
     sections = "".join(f"  {name:8}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
-        description="Prints the tables of benches/README.md. Takes about ten minutes; run nothing else meanwhile.",
+        description="Prints the tables of benches/README.md. All take about half an hour; run nothing else meanwhile.",
         epilog=f"sections:\n{sections}\n"
+        "examples:\n"
+        "  benches/run loaders --bytes 12000 --systems torchfs,litdata --runs 3\n"
+        "  BASELINE=old/target/release/torchfs BASELINE_PACKAGE=old/torchfs-py/src benches/run loaders scale\n\n"
         "environment:\n"
-        "  TORCHFS the program to measure; default: cargo builds it\n"
-        "  BASELINE another torchfs, which the section `writes` measures too\n"
-        "  WEED    the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
-        "  PYTHON  the Python of the section `python`; default: that of torchfs-py/environment\n"
-        "  TMPDIR  a directory on the disk to measure, with 15 GB free\n\n"
-        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs and 3 GB of memory for /dev/shm.",
+        "  TORCHFS           the program to measure; default: cargo builds it\n"
+        "  BASELINE          another torchfs, which `loaders`, `scale`, `large` and `writes` measure too\n"
+        "  BASELINE_PACKAGE  the directory that contains its Python package, for `loaders` and `scale`\n"
+        "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
+        "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
+        "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
+        f"`loaders` installs LitData and s3torchconnector below {CACHE}, and MinIO with tests/servers/install.\n"
+        "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl and 3 GB of memory for /dev/shm.",
+        allow_abbrev=False,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("sections", nargs="*", metavar="SECTION", help="default: all")
     parser.add_argument("--write", action="store_true", help="put the tables into benches/README.md and README.md")
     parser.add_argument("--tiny", action="store_true", help="try the benchmark itself; the figures mean nothing")
+    add_flags(parser)
     options = parser.parse_args()
     if unknown := [name for name in options.sections if name not in SECTIONS]:
         parser.error(f"no section {', '.join(unknown)}: choose from {', '.join(SECTIONS)}")
@@ -75,8 +92,17 @@ def arguments() -> argparse.Namespace:
         parser.error("needs root and /dev/fuse")
     if missing := [program for program in ("unshare", "ip", "tc") if not shutil.which(program)]:
         parser.error(f"{', '.join(missing)} not found: install util-linux and iproute2")
-    if (given := os.environ.get("TORCHFS")) and not shutil.which(given):
-        parser.error(f"TORCHFS is {given}, which is no program")
+    for variable in ("TORCHFS", "BASELINE"):
+        if (given := os.environ.get(variable)) and not shutil.which(given):
+            parser.error(f"{variable} is {given}, which is no program")
+    if os.environ.get("BASELINE"):
+        has_package = Path(os.environ.get("BASELINE_PACKAGE") or os.devnull, "torchfs/__init__.py").exists()
+        if not has_package and {"loaders", "scale"} & set(options.sections or SECTIONS):
+            parser.error("BASELINE needs its Python package: set BASELINE_PACKAGE to torchfs-py/src of its sources")
+    elif any(name.startswith("baseline") for name in options.systems or ()):
+        parser.error("--systems names the baseline: set BASELINE and BASELINE_PACKAGE")
+    if options.json and not options.json.parent.is_dir():
+        parser.error(f"--json: there is no directory {options.json.parent}")
     return options
 
 
@@ -101,16 +127,38 @@ def weed_program() -> str:
     return str(installed) if installed.exists() else ""
 
 
+def torch_python() -> str:
+    return subprocess.check_output([REPOSITORY / "torchfs-py/environment"], text=True).strip()
+
+
+def loader_libraries(python: str) -> Path:
+    """Returns a directory for PYTHONPATH with the libraries of the peers. The environment of `python` does not change."""
+    pins = HERE / "loader-pins.txt"
+    installed = CACHE / f"loaders-{hashlib.sha256(pins.read_bytes() + python.encode()).hexdigest()[:12]}"
+    if not (installed / "complete").exists():
+        print(f"installing LitData and s3torchconnector into {installed}", file=sys.stderr)
+        install = [python, "-m", "pip", "install", "--quiet", "--root-user-action=ignore", "--no-deps", "--upgrade"]
+        subprocess.run([*install, "--target", installed, "--requirement", pins], stdout=sys.stderr, timeout=900, check=True)
+        (installed / "complete").touch()
+    return installed
+
+
 def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     """Installs what a section needs, while there is a network. Returns its command."""
     tiny = ["--tiny"] if is_tiny else []
     if name == "links":
         return [str(HERE.parent / "links/run.sh"), "--binary", torchfs, *(TINY_LINKS if is_tiny else LINKS)]
     if name == "python":
-        python = subprocess.check_output([REPOSITORY / "torchfs-py/environment"], text=True).strip()
-        return ["env", f"PYTHON={python}", str(HERE.parent / "python/run.sh"), *tiny]
-    weed = ["--weed", weed_program()] if name in ("mounts", "writes") else []
-    return [sys.executable, str(HERE / f"{name}.py"), *weed, *tiny]
+        return ["env", f"PYTHON={torch_python()}", str(HERE.parent / "python/run.sh"), *tiny]
+    program = [str(HERE / f"{name}.py"), *sys.argv[1:]]
+    if name in JOB_SECTIONS:
+        python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
+        if name == "loaders":
+            servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
+            variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
+        return ["env", *variables, python, *program]
+    weed = ["--weed", weed_program()] if name in ("mounts", "large", "writes") else []
+    return [sys.executable, *program, *weed]
 
 
 def run_section(name: str, torchfs: str, is_tiny: bool) -> tuple[str, str]:

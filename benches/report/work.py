@@ -40,11 +40,11 @@ def keep_cores_awake() -> None:
         subprocess.Popen(["taskset", "-c", str(core), "chrt", "--idle", "0", "sh", "-c", "while :; do :; done"])
 
 
-def drop_page_cache() -> None:
+def drop_page_cache(*, keep_inodes: bool = False) -> None:
     """A tiny run leaves the memory of the machine alone."""
     if not IS_TINY:
         os.sync()
-        Path("/proc/sys/vm/drop_caches").write_text("3")
+        Path("/proc/sys/vm/drop_caches").write_text("1" if keep_inodes else "3")
 
 
 def make_files(root: Path, count: int, size: int) -> list[str]:

@@ -1,0 +1,71 @@
+"""The flags of the sections that repeat their runs. main.py checks them, and passes its arguments on to these sections."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+MIB = 1 << 20
+# The names for --systems, and the titles of their rows.
+SYSTEMS = {
+    "torchfs": "TorchFS, full shuffle",
+    "window": "TorchFS, window",
+    "tar": "TorchFS, tar records",
+    "mount": "TorchFS, mount",
+    "baseline": "baseline, full shuffle",
+    "baseline-tar": "baseline, tar records",
+    "litdata": "LitData",
+    "webdataset": "webdataset",
+    "s3torchconnector": "s3torchconnector",
+    "local": "local disk",
+}
+DEFAULT_SYSTEMS = ["torchfs", "window", "tar", "litdata", "webdataset", "local"]
+# The default window has an eighth of the samples, and a window needs 64.
+SAMPLES_MIN = 640
+
+
+def positive(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError(f"'{text}' is not a whole number above 0")
+    return int(text)
+
+
+def numbers(text: str) -> list[int]:
+    return list(dict.fromkeys(map(positive, text.split(","))))
+
+
+def sample_count(text: str) -> int:
+    if positive(text) < SAMPLES_MIN:
+        raise argparse.ArgumentTypeError(f"{text} samples are too few for a window: give at least {SAMPLES_MIN}")
+    return int(text)
+
+
+def systems(text: str) -> list[str]:
+    if unknown := [name for name in text.split(",") if name not in SYSTEMS]:
+        raise argparse.ArgumentTypeError(f"no system '{unknown[0]}': choose from {', '.join(SYSTEMS)}")
+    return [name for name in SYSTEMS if name in text.split(",")]
+
+
+def add_flags(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("loaders, scale, serial and large").add_argument
+    add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; with --tiny 1)")
+    add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
+    add = parser.add_argument_group("loaders and serial").add_argument
+    add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000, and for `loaders` also 12000)")
+    add("--samples", type=sample_count, metavar="N", help="samples of each size (default: 880 MB of them, at most 40000)")
+    add = parser.add_argument_group("loaders").add_argument
+    default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
+    add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")
+    add("--window", type=positive, metavar="MIB", help="window of the sampler in MiB (default: half the cache, at most 256)")
+    add = parser.add_argument_group("scale").add_argument
+    add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000)")
+
+
+def parse_flags() -> argparse.Namespace:
+    """The flags, for the program of a section."""
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--tiny", action="store_true")
+    add_flags(parser)
+    flags = parser.parse_known_args()[0]
+    flags.runs = flags.runs or (1 if flags.tiny else 5)
+    return flags

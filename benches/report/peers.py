@@ -1,0 +1,124 @@
+"""The loaders that TorchFS is compared with, their formats, and the MinIO from which they read."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+# PyTorch comes first: its libstdc++ is newer than the one that the other libraries find.
+from torch.utils.data import DataLoader  # isort: skip
+
+import boto3
+import litdata
+import s3torchconnector
+import webdataset
+from harness import expect, wait_until  # type: ignore[import-not-found,unused-ignore]
+from jobs import LOADER_OPTIONS, Samples, mark
+from work import MB
+
+ADDRESS, BUCKET, REGION = "127.0.0.1:9000", "samples", "us-east-1"
+ENDPOINT = f"http://{ADDRESS}"
+# It protects nothing: the server listens only inside the benchmark's network namespace.
+KEY = "benchmark"
+SHARD_BYTES, SHARDS_MIN = 16 * MB, 40
+SHUFFLE_BUFFER_SAMPLES = 1000
+UPLOAD_THREADS = 8
+LIBRARIES = ("torch", "litdata", "webdataset", "s3torchconnector")
+KEYED_LOADER_OPTIONS = {**LOADER_OPTIONS, "collate_fn": lambda batch: [mark(sample["bin"]) for sample in batch]}
+
+
+class MinIO:
+    """One process with six drives, 4+2. This process and its jobs get its keys, and none of the user's."""
+
+    def __init__(self) -> None:
+        directory = tempfile.mkdtemp(prefix="minio-")
+        for name in [name for name in os.environ if name.startswith(("AWS_", "MINIO_")) or name.lower().endswith("_proxy")]:
+            del os.environ[name]
+        os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=KEY, AWS_DEFAULT_REGION=REGION, HOME=directory)
+        os.environ.update(AWS_ENDPOINT_URL=ENDPOINT, AWS_EC2_METADATA_DISABLED="true")
+        settings = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": KEY, "MINIO_STORAGE_CLASS_STANDARD": "EC:2"}
+        # MINIO_CI_CD allows drives on the root disk.
+        settings.update(MINIO_CI_CD="1", MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_SCANNER_SPEED="slowest")
+        command = [f"{os.environ['SERVERS']}/minio", "server", "--quiet", "--address", ADDRESS, f"{directory}/drive{{1...6}}"]
+        self.process = subprocess.Popen(command, env={**os.environ, **settings}, stdout=sys.stderr)
+        self.pids = [self.process.pid]
+        wait_until("MinIO is ready", self.is_ready)
+        self.client = boto3.client("s3")
+        self.client.create_bucket(Bucket=BUCKET)
+        # webdataset reads with curl, which does not sign its requests.
+        rule = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": f"arn:aws:s3:::{BUCKET}/*"}
+        self.client.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps({"Version": "2012-10-17", "Statement": [rule]}))
+
+    def is_ready(self) -> bool:
+        expect(self.process.poll() is None, "MinIO has ended")
+        try:
+            urllib.request.urlopen(f"{ENDPOINT}/minio/health/cluster", timeout=10).close()
+        except OSError:
+            return False
+        return True
+
+    def store(self, samples: Samples, form: str) -> None:
+        """Uploads the directory `form` of the samples."""
+
+        def upload(path: Path) -> None:
+            self.client.put_object(Bucket=BUCKET, Key=str(path.relative_to(samples.directory.parent)), Body=path.read_bytes())
+
+        with ThreadPoolExecutor(UPLOAD_THREADS) as threads:
+            list(threads.map(upload, filter(Path.is_file, (samples.directory / form).rglob("*"))))
+
+
+def shard_bytes(samples: Samples) -> int:
+    """A small dataset gets smaller shards, so that ten fit in the cache. With room for only four, LitData can hang."""
+    return max(samples.sample_bytes, min(SHARD_BYTES, samples.total_bytes // SHARDS_MIN))
+
+
+def write_tars(samples: Samples) -> None:
+    (samples.directory / "tars").mkdir()
+    members = shard_bytes(samples) // samples.sample_bytes
+    for first in range(0, len(samples.paths), members):
+        with tarfile.open(samples.directory / f"tars/{first:09}.tar", "w", format=tarfile.GNU_FORMAT) as archive:
+            for path in samples.paths[first : first + members]:
+                archive.add(samples.directory / path, f"{path}.bin")
+
+
+def write_chunks(samples: Samples) -> None:
+    """Converts the samples to the format of LitData."""
+    chunks = litdata.streaming.Cache(str(samples.directory / "chunks"), chunk_bytes=shard_bytes(samples))
+    for number, path in enumerate(samples.paths):
+        chunks[number] = {"bin": (samples.directory / path).read_bytes()}
+    chunks.done()
+    chunks.merge()
+
+
+def litdata_loader(cache: str, samples: Samples) -> Any:
+    # LitData has no setting for a server without TLS.
+    litdata.streaming.downloader._OBSTORE_CLIENT_OPTIONS["allow_http"] = True
+    source = litdata.streaming.cache.Dir(cache, f"s3://{BUCKET}/{samples.sample_bytes}/chunks")
+    dataset = litdata.StreamingDataset(source, shuffle=True, max_cache_size=samples.cache_bytes)
+    return litdata.StreamingDataLoader(dataset, **KEYED_LOADER_OPTIONS)
+
+
+def webdataset_loader(_cache: str, samples: Samples) -> Any:
+    names = sorted(os.listdir(samples.directory / "tars"))
+    urls = [f"pipe:curl --silent --fail {ENDPOINT}/{BUCKET}/{samples.sample_bytes}/tars/{name}" for name in names]
+    dataset = webdataset.WebDataset(urls, shardshuffle=len(urls)).shuffle(SHUFFLE_BUFFER_SAMPLES)
+    return DataLoader(dataset, **KEYED_LOADER_OPTIONS)
+
+
+def s3torchconnector_loader(_cache: str, samples: Samples) -> Any:
+    dataset = s3torchconnector.S3MapDataset.from_prefix(
+        f"s3://{BUCKET}/{samples.sample_bytes}/files/",
+        region=REGION,
+        endpoint=ENDPOINT,
+        transform=lambda reader: mark(reader.read()),
+        s3client_config=s3torchconnector.S3ClientConfig(force_path_style=True),
+    )
+    return DataLoader(dataset, shuffle=True, **LOADER_OPTIONS)

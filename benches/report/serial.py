@@ -1,0 +1,85 @@
+"""The time per sample that an agent or mount spends under one lock, in one task or on one thread. More cores cannot share it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import statistics
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import jobs
+from harness import expect  # type: ignore[import-not-found,unused-ignore]
+from jobs import DEADLINE_SECONDS, FrontEnd, Samples, in_job
+from options import parse_flags
+from runs import Figures, alternate, with_spread
+from work import print_head, print_row, start_cluster
+
+SAMPLE_BYTES = [110_000]
+# The workers and the blocking threads of the runtime. Their number grows with the cores or with the work.
+POOL_THREAD_PREFIX = "tokio-"
+# Parts that take less in every run are left out.
+SHOWN_US_MIN = 0.01
+
+
+def nanoseconds(front_end: FrontEnd) -> Figures:
+    """The time so far of each lock and task that the process measures, and of each thread outside of the pools."""
+    import torchfs
+
+    serial = torchfs.stats(f"{front_end.root}/").get("serial")
+    expect(serial, "the statistics have no field `serial`: this torchfs does not know TORCHFS_MEASURE_SERIAL")
+    times = {f"`{name}`": part["nanoseconds"] for name, part in (serial or {}).items()}
+    for thread in sorted(Path(f"/proc/{front_end.pid}/task").iterdir(), key=lambda path: int(path.name)):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            name = "main" if thread.name == str(front_end.pid) else (thread / "comm").read_text().strip()
+            if not name.startswith(POOL_THREAD_PREFIX):
+                # Threads of one name count as one, which can only understate the rate.
+                key = f"thread `{name}`"
+                times[key] = times.get(key, 0) + int((thread / "schedstat").read_text().split()[0])
+    return times
+
+
+def run(start: Callable[[], contextlib.AbstractContextManager[FrontEnd]], samples: Samples) -> Figures:
+    """Microseconds per sample in the second epoch."""
+
+    def job() -> list[Figures]:
+        loader = jobs.announced_files(front_end.root, samples)
+        return jobs.two_epochs(loader, samples, front_end, partial(nanoseconds, front_end))
+
+    with start() as front_end:
+        epoch = in_job(front_end, job)[1]
+    return {part: time / 1000 / len(samples.paths) for part, time in epoch.items() if part != "seconds"}
+
+
+def print_parts(title: str, runs: list[Figures], samples: Samples) -> None:
+    parts = {part: [figures.get(part, 0) for figures in runs] for each in runs for part in each}
+    shown = [part for part in parts if max(parts[part]) >= SHOWN_US_MIN]
+    shown.sort(key=lambda part: statistics.median(parts[part]), reverse=True)
+    expect(shown, f"no part of the {title} has taken any time")
+    rates = [samples.sample_bytes / 1000 / max(figures.values()) for figures in runs]
+    print(f"\nWith {samples.title}, the largest part of the {title} allows {with_spread(rates)} GB/s.\n")
+    print_head(f"part of the {title}", "µs per sample")
+    for part in shown:
+        print_row(part, with_spread(parts[part]))
+
+
+def main() -> None:
+    flags = parse_flags()
+    os.environ["TORCHFS_MEASURE_SERIAL"] = "1"
+    cluster = start_cluster()
+    print(f"Runs of each: {flags.runs}.")
+    for sample_bytes in flags.bytes or SAMPLE_BYTES:
+        samples = Samples.create(sample_bytes, flags)
+        cluster.torchfs("put", "-r", samples.directory, "/", deadline=DEADLINE_SECONDS)
+        starts = {
+            "agent": partial(jobs.agent, cluster, samples.cache_bytes),
+            "mount": partial(jobs.mount, cluster, samples.cache_bytes),
+        }
+        results = alternate(flags, samples.title, {name: partial(run, start, samples) for name, start in starts.items()})
+        for name, runs in results.items():
+            print_parts(name, runs, samples)
+
+
+if __name__ == "__main__":
+    main()
