@@ -17,6 +17,8 @@ from work import seconds, start_cluster, torchfs_seconds
 
 CACHE_MIB = 8192
 FILER_HOST, FILER_PORT = "127.0.0.1", 8888
+# The first write makes SeaweedFS create so many volumes. Until it has all, other writes can fail.
+FIRST_VOLUMES = 7
 
 
 class LocalDisk:
@@ -101,6 +103,7 @@ class SeaweedFS(LocalDisk):
         self.start("server", f"-ip={FILER_HOST}", f"-dir={self.directory}", "-filer", "-master.telemetry=false", *volumes)
         try:
             wait_until("SeaweedFS stores a file", self.stores_a_file)
+            wait_until("SeaweedFS has its volumes", lambda: len(list(self.directory.glob("*.dat"))) >= FIRST_VOLUMES)
         except Failed:
             self.close()
             raise
