@@ -112,7 +112,7 @@ def as_lists(dataset, **options):
 ], ids=["transforms", "loader"])
 def test_an_image_folder_equals_that_of_torchvision(options, root, local):
     ours, real = torchfs.ImageFolder(f"{root}/train", **options), torchvision.datasets.ImageFolder(f"{local}/train", **options)
-    assert isinstance(ours, type(real)) and set(vars(real)) <= set(vars(ours)) and ours.root == f"{root}/train"
+    assert isinstance(ours, type(real)) and set(vars(real)) <= set(dir(ours)) and ours.root == f"{root}/train"
     for name in ("classes", "class_to_idx", "targets", "extensions"):
         assert getattr(ours, name) == getattr(real, name)
     assert ours.imgs == ours.samples == [(path.replace(str(local), root), target) for path, target in real.samples]

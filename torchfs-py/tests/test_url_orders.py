@@ -147,15 +147,6 @@ def test_a_mix_of_files_and_records_announces_the_records_that_have_bytes(local)
     assert sum(loader) == 11 and orders("mix")[0]["entries"] == 2
 
 
-def test_an_order_that_exceeds_a_request_is_cut_with_a_warning(local, monkeypatch):
-    monkeypatch.setattr("torchfs.agent_mount._ORDER_BYTES_MAX", 110_000)
-    for dataset in (large_records(), torchfs.file_dataset(f"{URL}/files/train")):
-        loader = torchfs.announce(DataLoader(dataset, sampler=[0] * 9000), name=type(dataset).__name__)
-        with pytest.warns(RuntimeWarning, match="only the first 4096 samples"):
-            next(iter(loader))
-        assert orders(type(dataset).__name__)[0]["entries"] == 4096
-
-
 def test_shards_with_urls_are_announced(local):
     def keys():
         shards = webdataset.WebDataset(URL + "/{0..2}.tar", shardshuffle=False)

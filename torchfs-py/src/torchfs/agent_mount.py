@@ -5,20 +5,17 @@ from __future__ import annotations
 import json
 import os
 import struct
+from array import array
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from torchfs._client.agent import Agent, path_column
-from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
 from torchfs._client.urls import PREFIX
 from torchfs.mount import Mount
-from torchfs.notices import warn
 
-# The limit of a request.
-_ORDER_BYTES_MAX = 256 << 20
-_RECORD_BYTES = 16
 _LINES_AT_ONCE = 4096
 
 
@@ -33,16 +30,10 @@ class AgentMount(Mount):
         return f"AgentMount({self.agent!r})"
 
     def announce(self, header: dict[str, Any], lines: Iterable[str]) -> None:
-        parts, remaining, count = [f"{json.dumps(header)}\n".encode()], iter(lines), 0
-        size = len(parts[0])
+        parts, remaining = [f"{json.dumps(header)}\n".encode()], iter(lines)
         while some := list(islice(remaining, _LINES_AT_ONCE)):
-            part = ("\n".join(some) + "\n").encode()
-            if (size := size + len(part)) > _ORDER_BYTES_MAX:
-                _warn_of_cut(count)
-                break
-            parts.append(part)
-            count += len(some)
-        if list(header) == ["name"] and not count:
+            parts.append(("\n".join(some) + "\n").encode())
+        if list(header) == ["name"] and len(parts) == 1:
             self._withdraw(header["name"], parts)
         elif header.get("name") and header.get("until"):
             self._request_for_name(header["name"], {"op": "announce"}, parts)
@@ -51,18 +42,25 @@ class AgentMount(Mount):
 
     def announce_records(self, header: Header, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]]) -> None:
         """Announces records, which come as lists of the number of a file, an offset and a length."""
-        paths, count = path_column(files), 0
         columns: tuple[list[bytes], ...] = [], [], []
+        # A part of an epoch names only its own files.
+        used: dict[int, int] = {}
+        count = 0
         for some in ranges:
-            if len(paths) + (count + len(some)) * _RECORD_BYTES > _ORDER_BYTES_MAX:
-                _warn_of_cut(count)
-                break
             numbers, offsets, lengths = zip(*some)
-            for column, kind, values in zip(columns, "QII", (offsets, lengths, numbers)):
+            renumbered = [used.setdefault(number, len(used)) for number in numbers]
+            for column, kind, values in zip(columns, "QII", (offsets, lengths, renumbered)):
                 column.append(struct.pack(f"<{len(some)}{kind}", *values))
             count += len(some)
-        request = {"op": "announce_records", **header, "files": len(files), "count": count}
-        self._request_for_name(header["name"], request, [*columns[0], *columns[1], *columns[2], paths])
+        paths = [files[number] for number in used] or files[:1]
+        request = {"op": "announce_records", **header, "files": len(paths), "count": count}
+        self._request_for_name(header["name"], request, [*columns[0], *columns[1], *columns[2], path_column(paths)])
+
+    def announce_indices(self, header: Header, numbers: Iterable[int]) -> None:
+        """Announces files by their numbers in the listing that the `path` and `digest` of the header name."""
+        column = little_endian(array("I", numbers))
+        request = {"op": "announce_indices", **header, "count": len(column)}
+        self._request_for_name(header["name"], request, [memoryview(column).cast("B")])
 
     def has_lost(self, name: str) -> bool:
         """Whether the agent that had the orders of `name` has ended."""
@@ -94,7 +92,7 @@ class AgentMount(Mount):
         finally:
             connection.close()
 
-    def _request_for_name(self, name: str, header: Header, payload: list[bytes]) -> None:
+    def _request_for_name(self, name: str, header: Header, payload: Sequence[Any]) -> None:
         for is_last in (False, True):
             # It is put back after a whole answer only.
             connection = _connections.pop((self.agent, name), None) or self.agent.connect()
@@ -109,10 +107,6 @@ class AgentMount(Mount):
         _connections[self.agent, name] = connection
         if "error" in answer:
             raise os_error(answer["error"], None)
-
-
-def _warn_of_cut(count: int) -> None:
-    warn(f"an order has at most {_ORDER_BYTES_MAX >> 20} MiB, so only the first {count} samples of the epoch are prefetched")
 
 
 _connections: dict[tuple[Agent, str], Connection] = {}

@@ -2,14 +2,16 @@
 
 import json
 import os
+from functools import cached_property
 from io import FileIO
 from itertools import chain
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from torchfs._client.agent import Agent, agent_for, contents
-from torchfs._datasets.file_formats import is_of_macos
+from torchfs._client.listing import Listing
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._datasets.batches import ReadsBatches, read
+from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs.mount import Mount, PathLike, find_mount
 
 Transform = Callable[[bytes, str], Any]
@@ -22,32 +24,37 @@ def listing(root: PathLike) -> List[str]:
     Symbolic links are neither listed nor followed. If an order consists of indices, they refer to this listing.
     """
     if is_url(root):
-        return _cluster_listing(agent_for(), root)
-    found: List[str] = []
-    folders = [""]
-    while folders:
-        below = folders.pop()
-        with os.scandir(os.path.join(root, below) if below else root) as entries:
+        found = agent_for().list_files(path_of(root))
+        return found.names(range(len(found)))
+    return list(_local_listing(root))
+
+
+def _local_listing(root: PathLike) -> Iterator[str]:
+    # Directories end with a slash, which sorts them as their files.
+    pending = [""]
+    while pending:
+        path = pending.pop()
+        if path and path[-1] != "/":
+            yield path
+            continue
+        found = []
+        with os.scandir(os.path.join(root, path[:-1]) if path else root) as entries:
             for entry in entries:
-                path = os.path.join(below, entry.name)
                 if entry.is_dir(follow_symlinks=False):
-                    folders.append(path)
+                    found.append(f"{path}{entry.name}/")
                 elif entry.is_file(follow_symlinks=False):
-                    found.append(path)
-    return sorted(found, key=os.fsencode)
-
-
-def _cluster_listing(agent: Agent, root: PathLike) -> List[str]:
-    return sorted((entry.path for entry in agent.entries(path_of(root), None) if entry.type == "file"), key=os.fsencode)
+                    found.append(path + entry.name)
+        pending += sorted(found, key=os.fsencode, reverse=True)
 
 
 def lower_suffixes(suffixes: Suffixes) -> Tuple[str, ...]:
     return tuple(suffix.lower() for suffix in ((suffixes,) if isinstance(suffixes, str) else suffixes))
 
 
-class FileDataset(ReadsBatches):
+class FileDataset(ListsFiles):
     """A map-style dataset whose samples are whole files. Created by `file_dataset`."""
 
+    _LISTS = ("paths",)
     # Only for a URL.
     _agent: Optional[Agent] = None
 
@@ -55,22 +62,32 @@ class FileDataset(ReadsBatches):
         self.transform = transform
         if is_url(root):
             self.root, self._agent = url_of(root), agent_for(meta)
-            found = _cluster_listing(self._agent, root)
+            found = self._agent.list_files(path_of(root))
         else:
             self.root = os.path.abspath(root)
             # Raises if the process of the mount was killed. A directory outside of a mount is fine.
             find_mount(self.root)
-            found = listing(self.root)
-        prefix, wanted = os.path.join(self.root, ""), lower_suffixes(suffixes)
-        self.paths = [prefix + path for path in found if path.lower().endswith(wanted) and not is_of_macos(path)]
+            found = Listing.of(_local_listing(self.root))
+        files = ListedFiles(os.path.join(self.root, ""), found, range(len(found))).with_suffixes(lower_suffixes(suffixes))
+        if type(self).paths is FileDataset.paths:
+            self._listed = files
+        else:
+            self.paths = list(files)
+
+    @cached_property
+    def paths(self) -> List[str]:
+        """The path of each sample. The list is made at its first use, and changing it changes the dataset."""
+        return list(self._listed)
 
     def __len__(self) -> int:
-        return len(self.paths)
+        files = self._files
+        return len(self.paths if files is None else files)
 
     def __getitem__(self, index: int) -> Any:
         if self._agent is not None:
             return self._samples_at_once([index])[0]
-        path = self.paths[index]
+        files = self._files
+        path = (self.paths if files is None else files)[index]
         with open(path, "rb", buffering=0) as file:
             content = _read(file, path)
         return content if self.transform is None else self.transform(content, path)
@@ -78,9 +95,15 @@ class FileDataset(ReadsBatches):
     def _samples_at_once(self, indices: Sequence[int]) -> List[Any]:
         if self._agent is None:
             return [FileDataset.__getitem__(self, index) for index in indices]
-        paths = [self.paths[index] for index in indices]
-        found = contents(read(self._agent, paths))
-        return found if self.transform is None else [self.transform(content, path) for content, path in zip(found, paths)]
+        files = self._files
+        if files is None:
+            paths: Iterable[str] = [self.paths[index] for index in indices]
+            found = contents(read(self._agent, paths))
+        else:
+            names = files.names(indices)
+            paths, found = map(files.prefix.__add__, names), files.read(self._agent, names)
+        transform = self.transform
+        return found if transform is None else [transform(content, path) for content, path in zip(found, paths)]
 
 
 def _read(file: FileIO, path: str) -> bytes:
@@ -140,17 +163,29 @@ def paths_of(dataset: Any) -> Iterable[str]:
     the library `datasets`, and Subset and ConcatDataset of these. Raises TypeError for other datasets.
     """
     if _is_subset(dataset):
-        whole = list(paths_of(dataset.dataset))
+        whole = paths_of(dataset.dataset)
+        if isinstance(whole, ListedFiles):
+            return whole.subset(dataset.indices)
+        whole = list(whole)
         return (whole[index] for index in dataset.indices)
     if _is_concatenated(dataset):
         return chain.from_iterable(map(paths_of, dataset.datasets))
     if any(kind.__module__ == "datasets.arrow_dataset" for kind in type(dataset).__mro__):
         return _media_paths(dataset)
+    if (listed := _listed_files(dataset)) is not None:
+        return listed
     attributes = (getattr(dataset, name, None) for name in ("paths", "samples", "imgs"))
     found: Any = next((each for each in (dataset, *attributes) if isinstance(each, (list, tuple))), None)
     if found is None:
         raise TypeError(f"{type(dataset).__name__} does not tell the paths of its samples: pass them as paths=")
     return map(_path, found)
+
+
+def _listed_files(dataset: Any) -> Optional[ListedFiles]:
+    """The paths of a dataset of this package, unless a list has them. A subclass of ImageFolder may have added `paths`."""
+    if not isinstance(dataset, ListsFiles) or (not isinstance(dataset, FileDataset) and hasattr(dataset, "paths")):
+        return None
+    return dataset._files
 
 
 def _media_paths(dataset: Any) -> List[str]:

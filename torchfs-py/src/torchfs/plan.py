@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Dict, Iterator, List, Optional, Tuple
 from weakref import ReferenceType, ref
 
+from torchfs._datasets.file_orders import FileLines
 from torchfs.mount import Mount
 
 # An expected order is dropped after other orders have been read instead this many times.
@@ -29,6 +30,8 @@ class Order:
     hints: Dict[str, int] = field(default_factory=dict)
 
     def lines(self) -> Iterator[str]:
+        if isinstance(self.files, FileLines):
+            return self.files.lines(self.indices)
         return (line for line in map(self.files.__getitem__, self.indices) if line is not None)
 
     def same_as(self, other: "Order") -> bool:

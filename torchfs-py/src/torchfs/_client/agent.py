@@ -5,13 +5,16 @@ from __future__ import annotations
 import errno
 import os
 import struct
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar, Union
 
 from torchfs._client import queues
-from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
 from torchfs._client.job import fail_exit, process
+from torchfs._client.listing import Listing, ListingText
 from torchfs._client.program import agent_variables, start_agent
 from torchfs._client.urls import url_of
 
@@ -28,7 +31,7 @@ _HEADER_CHARACTERS_MAX = 300_000
 _IDLE_CONNECTIONS_MAX = 32
 
 # The agent is silent until these are done, which takes longer for larger files and trees.
-_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "remove", "seal", "sync"})
+_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "list_files", "remove", "seal", "sync"})
 _LONG_FACTOR = 12
 
 _CHANGES = frozenset({"commit", "copy", "mkdir", "put", "remove", "rename", "rmdir", "touch"})
@@ -67,15 +70,25 @@ class Agent:
         return f"Agent({self.meta!r})"
 
     def read(
-        self, paths: Sequence[str], offsets: Sequence[int] | None = None, lengths: Sequence[int] | None = None
+        self,
+        paths: Sequence[str],
+        offsets: Sequence[int] | None = None,
+        lengths: Sequence[int] | None = None,
+        *,
+        directory: str | None = None,
     ) -> list[Content]:
-        """The bytes or the error of each file, or of each range. A length of -1 reads to the end."""
+        """The bytes or the error of each file, or of each range. A length of -1 reads to the end.
+
+        With `directory`, the paths are relative to it.
+        """
         results: list[Content] = []
         for start in range(0, len(paths), _READS_MAX):
             part = slice(start, start + _READS_MAX)
             some = paths[part]
             columns = [] if offsets is None or lengths is None else [range_columns(offsets[part], lengths[part])]
             header = {"op": "read", "count": len(some), "ranges": bool(columns)}
+            if directory is not None:
+                header["directory"] = directory
             results += self.read_entries(header, [*columns, path_column(some)], some)
         return results
 
@@ -98,6 +111,16 @@ class Agent:
         (found, answer), _ = self._exchange({"op": "list", "path": path, "depth": depth}, (), receive, path, repeatable=True)
         _check(answer, path)
         return found
+
+    def list_files(self, path: str) -> Listing:
+        """The regular files below a directory, in the order of the bytes of their paths. Links are not followed."""
+        request = {"op": "list_files", "path": path}
+        (listing, answer), _ = self._exchange(request, (), _receive_listing, path, repeatable=True)
+        if answer.get("error", {}).get("errno") == errno.EOPNOTSUPP:
+            # An agent of an earlier release.
+            return _listing_of(self.entries(path, None))
+        _check(answer, path)
+        return listing
 
     def mkdir(self, path: str, *, parents: bool = False, mode: int = 0o777) -> None:
         self.request({"op": "mkdir", "path": path, "parents": parents, "mode": mode}, path=path, repeatable=parents)
@@ -169,10 +192,11 @@ class Agent:
 
     def read_entries(self, header: Header, payload: Sequence[Any], paths: Sequence[str]) -> list[Content]:
         """The results of one `read`. `paths` has the path of each entry, for errors."""
-        count = len(paths)
-        (results, answer), _ = self._exchange(header, payload, lambda on: on.receive_entries(count), paths[0], repeatable=True)
-        for error in _check(answer, paths[0]).get("errors", ()):
-            results[error["index"]] = os_error(error, paths[error["index"]])
+        count, directory = len(paths), header.get("directory", "")
+        first = os.path.join(directory, paths[0])
+        (results, answer), _ = self._exchange(header, payload, lambda on: on.receive_entries(count), first, repeatable=True)
+        for error in _check(answer, first).get("errors", ()):
+            results[error["index"]] = os_error(error, os.path.join(directory, paths[error["index"]]))
         return results
 
     def connect(self) -> Connection:
@@ -303,6 +327,24 @@ def range_columns(offsets: Sequence[int], lengths: Sequence[int]) -> bytes:
         return struct.pack(f"<{2 * len(offsets)}q", *offsets, *lengths)
     except struct.error as error:
         raise ValueError(f"each range needs an offset and a length, as whole numbers of 64 bits: {error}") from None
+
+
+def _receive_listing(connection: Connection) -> tuple[Listing, Header]:
+    text, sizes = ListingText(), array("Q")
+    while True:
+        payload, answer = connection.receive_payload()
+        count = answer.get("count", 0)
+        sizes += little_endian(array("Q", payload[: 8 * count]))
+        text.append(memoryview(payload)[12 * count :], little_endian(array("I", payload[8 * count : 12 * count])))
+        if not answer.get("more"):
+            listing = Listing(text.joined(), text.starts, "surrogateescape", sizes, answer.get("links", 0), answer.get("digest"))
+            return listing, answer
+
+
+def _listing_of(entries: list[Entry]) -> Listing:
+    files = sorted((each for each in entries if each.type == "file"), key=lambda each: each.path.encode(errors="surrogateescape"))
+    listing = Listing.of((each.path for each in files), "surrogateescape")
+    return replace(listing, sizes=array("Q", (each.size for each in files)), links=sum(each.type == "link" for each in entries))
 
 
 def _check(answer: Header, path: str | None) -> Header:

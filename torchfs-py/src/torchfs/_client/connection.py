@@ -10,7 +10,9 @@ import re
 import select
 import socket
 import struct
+import sys
 import weakref
+from array import array
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
@@ -84,8 +86,10 @@ class Connection:
 
     def receive(self) -> Header:
         """An answer without a payload."""
-        self._receive(self._number("<Q"))
-        return self._header()
+        return self.receive_payload()[1]
+
+    def receive_payload(self) -> tuple[bytes, Header]:
+        return self._receive(self._number("<Q")), self._header()
 
     def receive_entries(self, count: int) -> tuple[list[Any], Header]:
         """The answer to `read`: the bytes of each entry, and the header."""
@@ -173,6 +177,13 @@ def timeout_seconds() -> float:
         if 0 < float(text) < 1e8:
             return float(text)
     raise ValueError(f"TORCHFS_SOCKET_TIMEOUT is a positive number of seconds, not {text!r}")
+
+
+def little_endian(numbers: array[int]) -> array[int]:
+    """Converts between the byte order of this machine and that of the protocol, in place."""
+    if sys.byteorder == "big":
+        numbers.byteswap()
+    return numbers
 
 
 def os_error(error: Header, path: str | None) -> OSError:

@@ -51,5 +51,10 @@ def is_of_macos(path: str) -> bool:
     return name.startswith("._") or name == ".DS_Store" or "/__MACOSX/" in f"/{directories}/"
 
 
+def may_be_of_macos(paths: str) -> bool:
+    """False if `is_of_macos` is false for all relative paths in this text. They are joined by slashes."""
+    return paths.startswith("._") or "/._" in paths or ".DS_Store" in paths or "__MACOSX" in paths
+
+
 def _format_of(start: bytes, signatures: dict[str, bytes]) -> str | None:
     return next((name for name, signature in signatures.items() if re.match(signature, start, re.DOTALL)), None)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 from collections.abc import Iterable, Iterator
 from operator import index
 from typing import Any
 
+from torchfs._client.listing import spans
+from torchfs._datasets.listed_files import ListedFiles
 from torchfs._datasets.record_orders import _records_of
 from torchfs.files import _is_concatenated, _is_subset, paths_of
 from torchfs.records import RecordIndex
@@ -48,9 +51,13 @@ def _description(dataset: Any) -> Iterator[bytes]:
 
 def _relative_names(paths: Iterable[Any]) -> bytes:
     """The paths below their common directory."""
-    names = list(map(os.fsdecode, paths))
-    skipped = os.path.commonprefix(names).rfind("/") + 1
-    return "\0".join(name[skipped:] for name in names).encode(errors="surrogatepass")
+    names = paths if isinstance(paths, ListedFiles) else list(map(os.fsdecode, paths))
+    skipped = os.path.commonprefix([os.path.commonprefix(names[span]) for span in spans(len(names))]).rfind("/") + 1
+    text = io.BytesIO()
+    for span in spans(len(names)):
+        text.write("".join([f"{name[skipped:]}\0" for name in names[span]]).encode(errors="surrogatepass"))
+    text.truncate(max(text.tell() - 1, 0))
+    return text.getvalue()
 
 
 def _probes(records: RecordIndex) -> Iterator[bytes]:

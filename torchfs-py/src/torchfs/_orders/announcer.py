@@ -15,7 +15,7 @@ from typing import Any, Callable, Optional
 from torchfs._orders.named_plan import NamedPlan
 from torchfs._orders.samples import SampleFiles
 from torchfs._samplers.ranks import read_here, side_by_side
-from torchfs._samplers.rehearsal import Draw, Rehearsal, advanced, draw, epoch_in, items_of, peek
+from torchfs._samplers.rehearsal import SAMPLES_MAX, Draw, Rehearsal, advanced, draw, epoch_in, items_of, peek_parts
 from torchfs._samplers.standin import StandIn
 from torchfs.agent_mount import AgentMount
 from torchfs.notices import name_of, quietly, warn
@@ -25,6 +25,9 @@ Gather = Callable[["array[int]"], Optional[list["array[int]"]]]
 
 # The part of an epoch after which the next one is announced. The first batches must not wait for that.
 _AHEAD_AFTER = 1 / 8
+
+# The share of a part of an epoch after which the next part is announced.
+_NEXT_PART_AFTER = 1 / 2
 
 # After this many wrong predictions in a row, no more are made.
 _WRONG_MAX = 2
@@ -82,6 +85,10 @@ class Announcer:
         self.is_new = False
         return _AnnouncingIterator(_Pass(self, sampler, reading))
 
+    def part_samples(self, reading: Reading) -> int | None:
+        """How many samples are announced at a time, or None if the order cannot have parts."""
+        return reading.files.part_samples if reading.files.named and not self.gather else None
+
     def predictor(self, sampler: Any, reading: Reading, epoch: int | None) -> Callable[[], Order | None] | None:
         """Notes the `epoch` of the sampler. Returns the function that computes the next order at the end of a rehearsal."""
         if epoch is not None and self._last_epoch is not None:
@@ -94,7 +101,7 @@ class Announcer:
         return partial(self._predict, sampler, reading, ahead)
 
     def begin(self, sampler: Any, reading: Reading, now: Draw) -> bool:
-        """Announces the order that is read now. Returns whether there was one."""
+        """Announces the order that is read now, or its first part. Returns whether there was one."""
         order = self._order(sampler, reading, now, reading.skipped)
         if order is None:
             return False
@@ -107,6 +114,13 @@ class Announcer:
             self._named_plan(reading).begin(number, order)
         else:
             reading.files.plan.begin(self, order, epoch=first, at_least=self._last_epoch or 0)
+        return True
+
+    def extend(self, sampler: Any, reading: Reading, part: Draw, position: int) -> bool:
+        """Announces the next part of the order, while the item at `position` is read. Returns True."""
+        order, plan = self._order(sampler, reading, part, part.first), self._named_plan(reading)
+        if order and not plan.extend(order):
+            plan.renew(self._order(sampler, reading, part, position) or order)
         return True
 
     def expect(self, reading: Reading, order: Order) -> None:
@@ -160,7 +174,8 @@ class Announcer:
             ahead = advanced(sampler, epoch)
             if ahead is None:
                 return None
-            return self._order(ahead, reading, draw(ahead, reading.restart(ahead), reading.items_ahead), 0)
+            first = draw(ahead, reading.restart(ahead), reading.items_ahead, self.part_samples(reading) or SAMPLES_MAX)
+            return self._order(ahead, reading, first, 0)
         except Exception:
             # The sampler may have no such epoch. If it has, the error comes again then.
             return None
@@ -169,7 +184,7 @@ class Announcer:
         """The order to announce, or None if another process announces it or it is empty."""
         own, lines = drawn.indices_from(skipped), reading.files.lines
         batch_size = reading.batch_size or drawn.batch_size
-        orders = self.gather(own) if self.gather else [own] if reading.files.named else read_here(sampler, own)
+        orders = self.gather(own[:]) if self.gather else [own] if reading.files.named else read_here(sampler, own)
         indices = side_by_side(orders, batch_size or 1) if orders else None
         if not orders or not indices:
             return None
@@ -192,6 +207,10 @@ class _Pass:
         self._rehearsal: Rehearsal | None = None
         # Why there is no rehearsal. An iterator over a list needs none.
         self._obstacle: Exception | None = None
+        # The parts of an iterator over a list.
+        self._listed: Iterator[Draw] | None = None
+        # The latest part that is announced.
+        self._part = Draw(())
         with self._alone():
             if announcer.rehearses:
                 self._rehearsal = self._attempt(Rehearsal, sampler)
@@ -205,43 +224,86 @@ class _Pass:
 
     def items(self) -> Iterator[Any]:
         announcer, reading, real = self._announcer, self._reading, items_of(self.iterator)
+        first, is_announced = self._begin(real)
+        yield from first
+        if is_announced and self._part:
+            if isinstance(reading.files.mount, AgentMount):
+                real = self._renewing(real)
+            yield from self._following(real, has_parts=announcer.part_samples(reading) is not None)
+        self._rehearsal = self._listed = None
+        yield from real
+
+    def _begin(self, real: Iterator[Any]) -> tuple[list[Any], bool]:
+        """Returns the first item, if there is one, and whether an order is announced."""
+        announcer, reading = self._announcer, self._reading
         predictor = announcer.predictor(self._sampler, reading, epoch_in(self._sampler))
+        part_samples = announcer.part_samples(reading)
+        samples = part_samples or SAMPLES_MAX
         with self._alone():
             rehearsal = self._rehearsal
-            now, ahead = (rehearsal and self._attempt(rehearsal.run, reading.items, predictor)) or (None, None)
-            listed = self._attempt(peek, self.iterator, reading.items)
+            now, _ = (rehearsal and self._attempt(rehearsal.run, reading.items, predictor, samples)) or (None, None)
+            self._listed = peek_parts(self.iterator, reading.items, samples)
+            listed = self._listed and self._attempt(next, self._listed)
             first = list(islice(real, 1))
         if now is not None and rehearsal and not now.has_at(0, first):
             self._give_up(rehearsal)
-            now = ahead = None
+            now = self._rehearsal = None
         now = now if listed is None else listed
+        while part_samples and now and now.is_cut and now.end <= reading.skipped:
+            now = self._next_part()
         if now is None and self._obstacle:
             announcer.rehearses = False
             warn(f"an order is not announced, but training goes on: {self._obstacle}")
         # Other ranks wait in `gather`, also for an empty order.
-        announced = quietly(announcer.begin, self._sampler, reading, now or Draw(()))
+        self._part = now or Draw(())
+        is_announced = quietly(announcer.begin, self._sampler, reading, self._part)
         if unknown := announcer.take_unknown(reading):
             warn(unknown)
-        yield from first
-        if announced and now:
-            if isinstance(reading.files.mount, AgentMount):
-                real = self._renewing(real, now)
-            position = max(1, reading.skipped + int((len(now) - reading.skipped) * _AHEAD_AFTER))
-            yield from islice(real, position - 1)
-            probe = list(islice(real, 1))
-            if position < len(now) and not now.has_at(position, probe):
-                warn(f"{self._name} chooses its samples during the epoch, so the announced order is wrong")
-            elif ahead:
-                quietly(announcer.expect, reading, ahead)
-            yield from probe
-        yield from real
+        return first, bool(is_announced)
 
-    def _renewing(self, real: Iterator[Any], now: Draw) -> Iterator[Any]:
+    def _following(self, real: Iterator[Any], *, has_parts: bool) -> Iterator[Any]:
+        """The items after the first, until all further parts and the next epoch are announced."""
+        announcer, reading, position = self._announcer, self._reading, 1
+        while True:
+            part = self._part
+            start, has_next = max(part.first, reading.skipped), has_parts and part.is_cut
+            due = max(position, start + int((part.end - start) * (_NEXT_PART_AFTER if has_next else _AHEAD_AFTER)))
+            yield from islice(real, due - position)
+            probe, position = list(islice(real, 1)), due + 1
+            is_right = due >= part.end or part.has_at(due, probe)
+            if not is_right:
+                warn(f"{self._name} chooses its samples during the epoch, so the announced order is wrong")
+            elif has_next:
+                is_right = self._extend(due)
+            if is_right and not self._part.is_cut and self._rehearsal and self._rehearsal.ahead:
+                quietly(announcer.expect, reading, self._rehearsal.ahead)
+            yield from probe
+            if not (is_right and has_next and probe and self._part.is_cut):
+                return
+
+    def _extend(self, position: int) -> bool:
+        """Announces the next part. Returns False after a warning."""
+        part = self._next_part()
+        if part is None:
+            warn(f"the rest of an order is not announced, but training goes on: {self._obstacle}")
+            return False
+        # The last part may begin with a short batch.
+        part.earlier, part.batch_size = self._part, self._part.batch_size
+        self._part.earlier, self._part = None, part
+        return bool(quietly(self._announcer.extend, self._sampler, self._reading, part, position))
+
+    def _next_part(self) -> Draw | None:
+        """The rehearsal goes on beside a list, because it predicts the next epoch."""
+        with self._alone():
+            part = self._attempt(self._rehearsal.next_part) if self._rehearsal else None
+        return part if self._listed is None else self._attempt(next, self._listed)
+
+    def _renewing(self, real: Iterator[Any]) -> Iterator[Any]:
         """The items after the first. No thread watches the agent, so each batch does."""
-        every = 1 if now.batch_size else _SAMPLES_PER_CHECK
+        every = 1 if self._part.batch_size else _SAMPLES_PER_CHECK
         for position, item in enumerate(real, 1):
             if position % every == 0:
-                quietly(self._announcer.renew, self._sampler, self._reading, now, position)
+                quietly(self._announcer.renew, self._sampler, self._reading, self._part, position)
             yield item
 
     def _give_up(self, rehearsal: Rehearsal) -> None:

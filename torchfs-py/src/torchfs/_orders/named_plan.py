@@ -5,11 +5,14 @@ from __future__ import annotations
 import errno
 import os
 from contextlib import suppress
+from dataclasses import replace
 
 import torch.distributed as dist
 
+from torchfs._datasets.file_orders import FileLines
 from torchfs._datasets.record_orders import RecordLines
 from torchfs._orders.orders import NamedOrder
+from torchfs._orders.samples import part_lines
 from torchfs.plan import EpochPlan, Order
 
 
@@ -52,15 +55,25 @@ class NamedPlan:
                 first = each.get("unknown_first")
                 self._unknown = f"{each['unknown']} of the samples announced lead to no file; the first is {first}"
 
+    def extend(self, part: Order) -> bool:
+        """Appends to the epoch that is read. Returns False if the mount does not have it, or is too old for parts."""
+        try:
+            self._announce(self.begun or 0, part, continues=True)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            return False
+        return True
+
     def expect(self, epoch: int, order: Order) -> None:
-        self._announce(epoch, order, begins=False)
+        self._announce(epoch, order)
         self._expected = epoch, order
 
     def is_lost(self) -> bool:
         return self._order.is_lost()
 
     def renew(self, rest: Order) -> None:
-        """Tells a new agent the rest of this epoch, and the next one."""
+        """Replaces this epoch by its rest, and announces the next one again."""
         self._announce(self.begun or 0, rest, begins=True)
         if self._expected:
             self.expect(*self._expected)
@@ -76,12 +89,27 @@ class NamedPlan:
         unknown, self._unknown = self._unknown, None
         return unknown
 
-    def _announce(self, epoch: int, order: Order, *, begins: bool) -> None:
+    def _announce(self, epoch: int, order: Order, **place: bool) -> None:
+        """`place` is `begins`, `continues` or nothing."""
         lines: object = order.files
         if isinstance(lines, RecordLines):
-            self._order.announce_records(epoch, lines.files, lines.ranges(order.indices), begins=begins, **order.hints)
-        else:
-            self._order.announce(epoch, order.lines(), begins=begins, **order.hints)
+            self._order.announce_records(epoch, lines.files, lines.ranges(order.indices), **place, **order.hints)
+            return
+        if isinstance(lines, FileLines) and lines.digest:
+            numbers = map(lines.files.numbers.__getitem__, order.indices)
+            try:
+                self._order.announce_indices(epoch, lines.files.directory, lines.digest, numbers, **place, **order.hints)
+                return
+            except OSError as error:
+                # The directory has other files by now, or an agent of an earlier release has taken over.
+                if error.errno not in (errno.ESTALE, errno.EOPNOTSUPP):
+                    raise
+                lines.digest = None
+        # A part of indices, or the order of `gather`, can exceed a text.
+        step = 2 * part_lines(order.files)
+        for start in range(0, len(order.indices), step):
+            some = replace(order, indices=order.indices[start : start + step])
+            self._order.announce_lines(epoch, some.lines, **({"continues": True} if start else place), **order.hints)
 
 
 def with_rank(label: str) -> str:

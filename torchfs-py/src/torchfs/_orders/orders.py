@@ -6,7 +6,7 @@ import errno
 import os
 import threading
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, count
@@ -70,20 +70,22 @@ class NamedOrder:
         With `begins`, the epoch is read now, so earlier epochs are withdrawn too. An epoch without files is not announced.
         The error is ENOTSUP if the mount is too old for names.
         """
-        files = (line for line in lines if line is not None)
-        first = next(files, None)
-        if first is None:
-            if begins:
+        files = [line for line in lines if line is not None]
+        self.announce_lines(epoch, files.__iter__, begins=begins, workers=workers, batch_size=batch_size)
+
+    def announce_lines(self, epoch: int, lines: Callable[[], Iterable[str]], **optional: int | None) -> None:
+        """Like `announce`, with any fields for the first line. `lines` is called several times, so no list is needed."""
+        if next(iter(lines()), None) is None:
+            if optional.get("begins"):
                 self.withdraw()
             return
-        optional = {"begins": begins, "workers": workers, "batch_size": batch_size}
         with _lock:
             claim = self._claimed()
             if claim.until is None:
                 require_names(self.mount)
                 claim.until = "exit"
             header = {"name": claim.name, "epoch": epoch, **{key: value for key, value in optional.items() if value}}
-            claim.announce(header, chain([first], files))
+            claim.announce(header, lines)
 
     def announce_records(
         self, epoch: int, files: Sequence[str], ranges: Iterable[Sequence[tuple[int, int, int]]], **optional: int
@@ -93,6 +95,15 @@ class NamedOrder:
         with _lock:
             claim = self._claimed()
             self.mount.announce_records({"name": claim.name, "epoch": epoch, "until": "exit", **optional}, files, ranges)
+            claim.announced = True
+
+    def announce_indices(self, epoch: int, path: str, digest: str, numbers: Iterable[int], **optional: int) -> None:
+        """Like `announce`, for numbers in the listing of a directory. The error is ESTALE if it has another digest by now."""
+        assert isinstance(self.mount, AgentMount)
+        with _lock:
+            claim = self._claimed()
+            header = {"name": claim.name, "epoch": epoch, "until": "exit", "path": path, "digest": digest, **optional}
+            self.mount.announce_indices(header, numbers)
             claim.announced = True
 
     def is_lost(self) -> bool:
@@ -138,19 +149,17 @@ class _Claim:
     def is_ours(self) -> bool:
         return _claims.get(self.name) is self
 
-    def announce(self, header: dict[str, Any], lines: Iterable[str]) -> None:
+    def announce(self, header: dict[str, Any], lines: Callable[[], Iterable[str]]) -> None:
         if self.until == "exit":
-            # Until one text was accepted, the lines may be needed a second time.
-            lines = lines if self.announced else list(lines)
             try:
-                self.mount.announce({**header, "until": "exit"}, lines)
+                self.mount.announce({**header, "until": "exit"}, lines())
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP or self.announced:
                     raise
                 # The mount cannot watch this process, for example from another pid namespace.
                 self.until = "close"
         if self.until == "close":
-            descriptor = self.mount._announce_open({**header, "until": "close"}, lines)
+            descriptor = self.mount._announce_open({**header, "until": "close"}, lines())
             self.close()
             self.descriptor = descriptor
         self.announced = True

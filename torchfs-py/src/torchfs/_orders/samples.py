@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from operator import index
 from typing import Any
 
 from torchfs._client.urls import is_url
+from torchfs._datasets.file_orders import FileLines, file_lines
 from torchfs._datasets.record_orders import RecordLines, record_indexes
 from torchfs._orders.orders import follows_names
 from torchfs.agent_mount import AgentMount
@@ -15,6 +16,11 @@ from torchfs.files import agent_of, first_path, name_files
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
 from torchfs.plan import EpochPlan, plan_of
+
+# The samples in a part of an order. A cache evicts best if it knows whole epochs. Records are not cached.
+_PART_INDICES, _PART_LINES, _PART_RECORDS = 1 << 22, 1 << 20, 1 << 16
+# Two parts fit into one text.
+_PART_TEXT_BYTES = 96 << 20
 
 
 class SampleFiles:
@@ -34,7 +40,7 @@ class SampleFiles:
             self._find_records(samples)
             return
         self.mount = _mount(mount, samples)
-        self.lines = name_files(samples, self.mount) if self.mount else []
+        self.lines = (file_lines(samples, self.mount) or name_files(samples, self.mount)) if self.mount else []
         # Whether the mount follows an order for each loader.
         self.named: bool = isinstance(self.mount, AgentMount) or (self.mount is not None and follows_names(self.mount))
         if self.mount and not self.lines:
@@ -52,9 +58,17 @@ class SampleFiles:
     @property
     def label(self) -> str:
         """The directory that holds the files, as a name for their orders."""
-        paths = self.lines.files if isinstance(self.lines, RecordLines) else self.lines
+        lines = self.lines
+        paths = lines.files if isinstance(lines, RecordLines) else lines.extremes() if isinstance(lines, FileLines) else lines
         plain = [line for line in paths if line and line[0] != '"'] or [""]
         return os.path.dirname(os.path.commonprefix(plain)) or "loader"
+
+    @property
+    def part_samples(self) -> int:
+        """How many samples a named order announces at a time."""
+        if isinstance(self.lines, RecordLines):
+            return _PART_RECORDS
+        return _PART_INDICES if isinstance(self.lines, FileLines) and self.lines.digest else part_lines(self.lines)
 
     @property
     def plan(self) -> EpochPlan:
@@ -77,6 +91,13 @@ class SampleFiles:
             self.mount, self.named, self.lines = AgentMount(agent), True, RecordLines(dataset, agent)
             if self.lines.is_partial:
                 warn("the dataset mixes records with other samples, and only the records of one cluster are announced")
+
+
+def part_lines(lines: Sequence[str | None]) -> int:
+    """How many of these lines a text announces at a time."""
+    some = lines[:: len(lines) // 256 + 1]
+    text = "".join(f"{line or ''}\n" for line in some).encode()
+    return min(_PART_TEXT_BYTES * len(some) // len(text), _PART_LINES)
 
 
 def whole(name: str, number: Any, least: int) -> int | None:

@@ -4,89 +4,200 @@ from __future__ import annotations
 
 import copy
 import reprlib
+import sys
+import weakref
 from array import array
+from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext, suppress
 from itertools import islice, repeat
 from operator import index
 from typing import Any, Callable
 
-from torchfs._samplers.rollback import Rollback
+import torch
+from torch.overrides import TorchFunctionMode
+
+from torchfs._samplers.rollback import IrreversibleError, Rollback
 from torchfs._samplers.standin import StandIn
 from torchfs.notices import LIBRARIES, package_of
 
-# Samplers that never end may claim any length. A mount accepts about this many paths.
-_SAMPLES_MAX = 20_000_000
+# For an order that cannot have parts. Samplers that never end may claim any length, and a mount accepts about this many paths.
+SAMPLES_MAX = 20_000_000
+
+# Saving the state of a program's own sampler can take long, so it runs this far at a time.
+_OWN_SAMPLES_AT_ONCE = 1 << 22
+
+# Shorter tensors become lists, also in a rehearsal.
+_LISTED_MAX = 4096
 
 _SEQUENCE_ITERATORS = {type(iter([0])), type(iter((0,))), type(iter(range(0)))}
 
 
 class Draw:
-    """The items of an iterator of samples or batches, as one array of indices."""
+    """The items of an iterator of samples or batches, as one array of indices. It may be a part of them.
 
-    def __init__(self, items: Iterable[Any]) -> None:
-        self.indices = array("q")
+    samples: it ends with the item that reaches this number.
+    first: the position of its first item among all. Positions count items.
+    """
+
+    def __init__(self, items: Iterable[Any], samples: int = SAMPLES_MAX, first: int = 0) -> None:
+        self.indices = indices = array("q")
         # Where each item begins in `indices`, and where the last one ends.
-        self.starts = array("q", [0])
+        self.starts = starts = array("q", [0])
         self.batch_size: int | None = None
+        self.first = first
+        # Whether further items may follow.
+        self.is_cut = False
+        # The part before this one, while it is read.
+        self.earlier: Draw | None = None
         for item in items:
             try:
                 if type(item) is int or not (isinstance(item, (list, tuple, range)) or getattr(item, "ndim", False)):
-                    self.indices.append(index(item))
+                    indices.append(index(item))
                 else:
-                    self.indices.extend(map(index, item))
+                    indices.fromlist(item if type(item) is list else list(item))
                     self.batch_size = self.batch_size or len(item)
             except TypeError:
                 raise TypeError(f"the sampler yields {reprlib.repr(item)}, which is no index or batch of indices") from None
-            self.starts.append(len(self.indices))
-            if self.starts[-1] >= _SAMPLES_MAX:
+            starts.append(len(indices))
+            if len(indices) >= samples:
+                self.is_cut = True
                 break
 
     def __len__(self) -> int:
         return len(self.starts) - 1
 
+    @property
+    def end(self) -> int:
+        return self.first + len(self)
+
     def indices_from(self, position: int) -> array[int]:
-        return self.indices[self.starts[min(position, len(self))] :]
+        """The result may be `indices` itself."""
+        if position > self.first:
+            return self.indices[self.starts[min(position - self.first, len(self))] :]
+        return self.earlier.indices_from(position) + self.indices if self.earlier and position < self.first else self.indices
 
     def has_at(self, position: int, items: list[Any]) -> bool:
         """Whether `items`, which is one item or empty at the end, is at `position`."""
-        if position >= len(self):
+        if position >= self.end:
             return not items
-        return Draw(items).indices == self.indices[self.starts[position] : self.starts[position + 1]]
+        start, end = self.starts[position - self.first : position - self.first + 2]
+        return Draw(items).indices == self.indices[start:end]
 
 
 class Rehearsal:
     """Follows the real iterator of `sampler` until its first item. Every step comes just before the same real step.
 
     Some samplers draw random numbers when the iterator is created, others at the first item, and a data loader draws between.
+    A long order is drawn in parts. The sampler has the state of the rehearsal only while a part is drawn.
     """
 
     def __init__(self, sampler: Any) -> None:
         self._sampler = _repeatable(sampler)
-        with Rollback(self._sampler) as rollback:
+        self._is_of_libraries = _is_of_libraries(self._sampler)
+        # The code of a program may need real lists.
+        self._compact: Callable[[], Any] = _ArraysForLists if self._is_of_libraries else nullcontext
+        with Rollback(self._sampler) as rollback, self._compact():
             self._iterator = iter(self._sampler)
             self.may_differ = rollback.may_differ()
+        # The result of `then`, once the last part is drawn.
+        self.ahead: Any = None
+        self._drawn: deque[Draw] = deque()
+        # The iterator of parts, until it has ended.
+        self._running: list[Iterator[Draw]] = []
 
     def load_state_dict(self, state: Any) -> None:
-        with Rollback(self._sampler):
+        with Rollback(self._sampler), self._compact():
             self._iterator.load_state_dict(copy.deepcopy(state))
 
-    def run(self, count: int | None, then: Callable[[], Any] | None) -> tuple[Draw, Any]:
-        """The first `count` items, and the result of `then`, which sees the sampler as it will be after them.
+    def run(self, count: int | None, then: Callable[[], Any] | None, samples: int = SAMPLES_MAX) -> tuple[Draw, Any]:
+        """The first part of the first `count` items, and `ahead`. A part has about `samples` samples.
 
-        The result is None if it depends on a global generator, because the model draws from that too.
+        `then` sees the sampler as it will be after the last item. Its result is dropped if it depends on a global generator,
+        because the model draws from that too.
         """
+        self._then = then
+        self._parts_at_once = 1 if self._is_of_libraries else max(_OWN_SAMPLES_AT_ONCE // samples, 1)
         with Rollback(self._sampler) as rollback:
-            now = draw(self._sampler, self._iterator, count)
-            # Its `finally` blocks must run before the rollback.
+            self._running.append(_parts(_limited(self._sampler, self._iterator, count), samples))
             self._iterator = None
-            self.may_differ |= rollback.may_differ()
-            ahead = then() if then and not rollback.drew_globally() else None
-            return now, None if rollback.drew_globally() else ahead
+            self._draw(rollback, rollback)
+        if self._running:
+            self._start = rollback
+            if not self._is_of_libraries:
+                weakref.finalize(self, _abandon, self._sampler, self._running, rollback).atexit = False
+        return self._drawn.popleft(), self.ahead
+
+    def next_part(self) -> Draw:
+        """The part after one that is cut."""
+        if not self._drawn:
+            with self._saved(self._start) as rollback:
+                self._paused.restore()
+                self._draw(rollback, self._start)
+        return self._drawn.popleft()
+
+    def _draw(self, rollback: Rollback, start: Rollback) -> None:
+        """Runs inside of `rollback`. `start` is that of the first part."""
+        try:
+            with self._compact():
+                self._drawn.extend(islice(self._running[0], self._parts_at_once))
+                if rollback is start:
+                    self.may_differ |= rollback.may_differ()
+                if rollback.drew_globally():
+                    self._then = None
+                if self._drawn[-1].is_cut:
+                    self._paused = self._saved(start)
+                    return
+                # The `finally` blocks of the iterator must run before the prediction and the rollback.
+                self._running.clear()
+                if self._then:
+                    with Rollback(None) as generators:
+                        ahead = self._then()
+                        self.ahead = None if generators.drew_globally() else ahead
+        except BaseException:
+            self._running.clear()
+            raise
+
+    def _saved(self, start: Rollback) -> Rollback:
+        # The samplers of the libraries use a global generator only before their first item.
+        return Rollback(self._sampler, earlier=start, with_globals=not self._is_of_libraries)
 
 
-def draw(sampler: Any, iterator: Iterator[Any], count: int | None) -> Draw:
+class _ArraysForLists(TorchFunctionMode):
+    """Makes `tolist` return an array for many indices. A list of a permutation takes five times the memory, and much longer."""
+
+    def __torch_function__(self, function: Any, _: Any, arguments: Any = (), keywords: Any = None) -> Any:
+        if function is torch.Tensor.tolist:
+            (tensor,) = arguments
+            if tensor.dim() == 1 and len(tensor) > _LISTED_MAX and tensor.dtype == torch.int64:
+                indices = array("q", [0]) * len(tensor)
+                torch.frombuffer(indices, dtype=torch.int64).copy_(tensor)
+                return indices
+        return function(*arguments, **keywords or {})
+
+
+def _abandon(sampler: Any, running: list[Iterator[Draw]], start: Rollback) -> None:
+    """Ends the iterator of an unfinished rehearsal, and undoes its `finally` blocks."""
+    if running:
+        with suppress(IrreversibleError), Rollback(sampler, earlier=start):
+            running.clear()
+
+
+def draw(sampler: Any, iterator: Iterator[Any], count: int | None, samples: int = SAMPLES_MAX) -> Draw:
+    return Draw(_limited(sampler, iterator, count), samples)
+
+
+def _limited(sampler: Any, iterator: Iterator[Any], count: int | None) -> Iterator[Any]:
     # The length of a batch sampler can be an estimate.
-    return Draw(islice(items_of(iterator), 2 * len(sampler) + 16 if count is None else count))
+    return islice(items_of(iterator), min(2 * len(sampler) + 16, sys.maxsize) if count is None else count)
+
+
+def _parts(items: Iterator[Any], samples: int) -> Iterator[Draw]:
+    part = Draw(items, samples)
+    yield part
+    while part.is_cut:
+        part = Draw(items, samples, part.end)
+        yield part
 
 
 def items_of(iterator: Iterator[Any]) -> Iterator[Any]:
@@ -95,8 +206,14 @@ def items_of(iterator: Iterator[Any]) -> Iterator[Any]:
 
 
 def peek(iterator: Iterator[Any], count: int | None) -> Draw | None:
+    """Deprecated: the first part of `peek_parts`."""
+    parts = peek_parts(iterator, count, SAMPLES_MAX)
+    return None if parts is None else next(parts)
+
+
+def peek_parts(iterator: Iterator[Any], count: int | None, samples: int) -> Iterator[Draw] | None:
     """The first `count` items of `iterator` if it merely walks through a list."""
-    return Draw(islice(copy.copy(iterator), count)) if type(iterator) in _SEQUENCE_ITERATORS else None
+    return _parts(islice(copy.copy(iterator), count), samples) if type(iterator) in _SEQUENCE_ITERATORS else None
 
 
 def layers_of(sampler: Any) -> list[Any]:
@@ -127,7 +244,7 @@ def advanced(sampler: Any, epoch: int) -> Any | None:
     while type(sampler).__name__ == "SkipBatchSampler":
         sampler = sampler.batch_sampler
     layers = [layer for layer in layers_of(sampler) if not isinstance(layer, StandIn)]
-    if all(package_of(type(layer).__module__) in LIBRARIES for layer in layers):
+    if _is_of_libraries(sampler):
         for layer in layers:
             if hasattr(layer, "set_epoch"):
                 layer.set_epoch(epoch)
@@ -137,6 +254,10 @@ def advanced(sampler: Any, epoch: int) -> Any | None:
     for layer in numbered:
         layer.epoch = epoch
     return sampler if numbered else None
+
+
+def _is_of_libraries(sampler: Any) -> bool:
+    return all(isinstance(layer, StandIn) or package_of(type(layer).__module__) in LIBRARIES for layer in layers_of(sampler))
 
 
 def _repeatable(sampler: Any) -> Any:

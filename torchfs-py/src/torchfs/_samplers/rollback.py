@@ -52,9 +52,13 @@ class IrreversibleError(Exception):
 
 
 class Rollback:
-    """Saves the state that `sampler` can reach, and restores it at the end of a `with` block. Raises IrreversibleError."""
+    """Saves the state that `sampler` can reach, and restores it at the end of a `with` block. Raises IrreversibleError.
 
-    def __init__(self, sampler: Any) -> None:
+    earlier: its objects are saved too. A running iterator may hold one that the sampler no longer has.
+    with_globals: whether the global generators are saved. Restoring them also undoes the draws of other threads.
+    """
+
+    def __init__(self, sampler: Any, *, earlier: Rollback | None = None, with_globals: bool = True) -> None:
         self._undo: list[Callable[[], object]] = []
         # With the objects, so that no other object gets the same id.
         self._seen: dict[int, Any] = {}
@@ -62,12 +66,15 @@ class Rollback:
         self._shallow: set[int] = set()
         self._names: set[str] = set()
         self._name = name_of(sampler)
-        self._globals = _global_generators()
+        self._globals = _global_generators() if with_globals else []
         # The classes of datasets and other helpers, and modules. Only their functions that are named can run.
         self._helpers: dict[Any, None] = {}
         # The attributes of these helpers. Only those that are named are saved with all that they hold.
         self._attributes: list[dict[str, Any]] = []
         self._save(sampler)
+        if earlier:
+            for number, each in earlier._seen.items():
+                self._save(each, nested=number not in earlier._shallow)
         while named := [each for each in chain(self._named_functions(), self._named_attributes()) if self._is_new(each)]:
             for each in named:
                 self._save(each)
@@ -79,6 +86,9 @@ class Rollback:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.restore()
+
+    def restore(self) -> None:
         for undo in reversed(self._undo):
             undo()
         for generator in self._globals:

@@ -1,0 +1,108 @@
+"""`ListedFiles`: the paths of a dataset's samples, as numbers in a `Listing`. `ListsFiles` is a dataset that has them."""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, compress, repeat
+from operator import gt
+from typing import Any
+
+from torchfs._client.agent import Agent, contents
+from torchfs._client.listing import Listing, spans
+from torchfs._client.urls import PREFIX
+from torchfs._datasets.batches import ReadsBatches
+from torchfs._datasets.file_formats import is_of_macos, may_be_of_macos
+
+
+@dataclass(frozen=True, repr=False)
+class ListedFiles(Sequence[str]):
+    """Sample `n` has the path `prefix` + the name `numbers[n]` of `listing`. The prefix ends with a slash."""
+
+    prefix: str
+    listing: Listing
+    numbers: Sequence[int]
+
+    @staticmethod
+    def of(prefix: str, paths: Iterable[str]) -> ListedFiles:
+        """All `paths` begin with `prefix`."""
+        listing = Listing.of(path[len(prefix) :] for path in paths)
+        return ListedFiles(prefix, listing, range(len(listing)))
+
+    def __len__(self) -> int:
+        return len(self.numbers)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self.prefix + name for name in self.listing.names(self.numbers[index])]
+        return self.prefix + self.names([index])[0]
+
+    def __iter__(self) -> Iterator[str]:
+        return chain.from_iterable(self[span] for span in spans(len(self)))
+
+    def names(self, indices: Iterable[int]) -> list[str]:
+        """The paths of samples, without the prefix."""
+        return self.listing.names(map(self.numbers.__getitem__, indices))
+
+    def read(self, agent: Agent, names: list[str]) -> list[bytes]:
+        """The content of files with URLs. Raises the first error."""
+        return contents(agent.read(names, directory=self.directory))
+
+    @property
+    def directory(self) -> str:
+        """The path in the cluster, if the prefix is a URL."""
+        return self.prefix[len(PREFIX) : -1] or "/"
+
+    def subset(self, indices: Iterable[int]) -> ListedFiles:
+        # Iterating over a tensor is slow.
+        plain = indices.tolist() if hasattr(indices, "ndim") and hasattr(indices, "tolist") else indices
+        return ListedFiles(self.prefix, self.listing, array("I", map(self.numbers.__getitem__, plain)))
+
+    def with_suffixes(self, suffixes: tuple[str, ...]) -> ListedFiles:
+        """The files that end with one of `suffixes` in lower case, without those that macOS has added."""
+        kept = array("I")
+        for span in spans(len(self)):
+            names = self.listing.names(self.numbers[span])
+            is_kept: Iterable[bool] = map(str.endswith, map(str.lower, names), repeat(suffixes))
+            if may_be_of_macos("/".join(names)):
+                is_kept = map(gt, is_kept, map(is_of_macos, names))
+            kept.extend(compress(self.numbers[span], is_kept))
+        return self if len(kept) == len(self) else ListedFiles(self.prefix, self.listing, kept)
+
+
+def concatenated(parts: Sequence[ListedFiles]) -> ListedFiles | None:
+    """None unless the parts have a directory in common."""
+    first = parts[0]
+    if all((part.prefix, part.listing) == (first.prefix, first.listing) for part in parts):
+        return ListedFiles(first.prefix, first.listing, array("I", chain.from_iterable(part.numbers for part in parts)))
+    common = os.path.commonprefix([part.prefix for part in parts])
+    return ListedFiles.of(common[: common.rindex("/") + 1], chain.from_iterable(parts)) if "/" in common else None
+
+
+class ListsFiles(ReadsBatches):
+    """A dataset whose public lists are made at their first use. A program may change such a list, so it counts from then on."""
+
+    # The attributes that replace `_listed`.
+    _LISTS: tuple[str, ...] = ()
+    _listed: ListedFiles
+
+    @property
+    def _files(self) -> ListedFiles | None:
+        """The paths of the samples, unless a list has them."""
+        own = vars(self)
+        return own.get("_listed") if own.keys().isdisjoint(self._LISTS) else None
+
+    @property
+    def _sizes(self) -> array[int] | None:
+        """The bytes of each sample when it was listed, if they are known."""
+        files = self._files
+        if files is None or (sizes := files.listing.sizes) is None:
+            return vars(self).get("_sizes")
+        return sizes if files.numbers == range(len(sizes)) else array("Q", map(sizes.__getitem__, files.numbers))
+
+    @_sizes.setter
+    def _sizes(self, sizes: array[int] | None) -> None:
+        """For samples whose sizes no listing tells."""
+        vars(self)["_sizes"] = sizes
