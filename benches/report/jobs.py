@@ -31,7 +31,7 @@ DEADLINE_SECONDS = 1800
 WORKERS, BATCH = 2, 64
 # A batch is the list of the marks of its samples.
 LOADER_OPTIONS = {"batch_size": BATCH, "num_workers": WORKERS, "persistent_workers": True, "collate_fn": list}
-DATASET_BYTES, SAMPLES_MAX = 880 * MB, 40_000
+DATASET_BYTES, SAMPLES_MAX = 880 * MB, 32_000
 
 Result = TypeVar("Result")
 

@@ -28,7 +28,7 @@ ADDRESS, BUCKET, REGION = "127.0.0.1:9000", "samples", "us-east-1"
 ENDPOINT = f"http://{ADDRESS}"
 # It protects nothing: the server listens only inside the benchmark's network namespace.
 KEY = "benchmark"
-SHARD_BYTES, SHARDS_MIN = 16 * MB, 40
+SHARD_BYTES, SHARDS_MIN = 16 * MB, 16
 SHUFFLE_BUFFER_SAMPLES = 1000
 UPLOAD_THREADS = 8
 LIBRARIES = ("torch", "litdata", "webdataset", "s3torchconnector")
@@ -76,7 +76,7 @@ class MinIO:
 
 
 def shard_bytes(samples: Samples) -> int:
-    """A small dataset gets smaller shards, so that ten fit in the cache. With room for only four, LitData can hang."""
+    """A small dataset gets smaller shards, so that some fit in the cache."""
     return max(samples.sample_bytes, min(SHARD_BYTES, samples.total_bytes // SHARDS_MIN))
 
 
@@ -101,6 +101,9 @@ def write_chunks(samples: Samples) -> None:
 def litdata_loader(cache: str, samples: Samples) -> Any:
     # LitData has no setting for a server without TLS.
     litdata.streaming.downloader._OBSTORE_CLIENT_OPTIONS["allow_http"] = True
+    # With a cache of few chunks, its workers can wait for a free slot forever. Without slots, it still deletes what it has read.
+    expect(hasattr(litdata.streaming.reader.PrepareChunksThread, "_slot_budget_enabled"), "this LitData has no slots")
+    litdata.streaming.reader.PrepareChunksThread._slot_budget_enabled = lambda _: False
     source = litdata.streaming.cache.Dir(cache, f"s3://{BUCKET}/{samples.sample_bytes}/chunks")
     dataset = litdata.StreamingDataset(source, shuffle=True, max_cache_size=samples.cache_bytes)
     return litdata.StreamingDataLoader(dataset, **KEYED_LOADER_OPTIONS)
