@@ -1,11 +1,15 @@
 """What the tests of `torchfs://` share."""
 
+import json
 import os
 import subprocess
 import sys
 import uuid
 from contextlib import contextmanager
 from pathlib import Path
+
+import torchfs
+from torchfs._client.connection import Connection
 
 TESTS = Path(__file__).parent
 
@@ -25,6 +29,33 @@ def counted(agent):
     yield counts
     after = agent.stats()["agent"]
     counts.update({name: after[name] - before[name] for name in ("requests", "bytes_read", "bytes_written")})
+
+
+def orders_named(label):
+    """The epochs of a loader that the agent has."""
+    return [each for each in torchfs.find_mount("torchfs:///").announced()["epochs"] if str(each["name"]).startswith(f"{label} ")]
+
+
+def sent_requests(monkeypatch, *, as_to_earlier_agent=False):
+    """Returns a list that gets the header of each request from now on, with the first line of a text of `announce`.
+
+    as_to_earlier_agent: misspells what an agent of 0.2 does not know, so that the answers are the same.
+    """
+    sent, send = [], Connection.send
+
+    def noting(connection, header, payload, seconds):
+        first_line = payload[0] if header["op"] == "announce" else b"{}"
+        sent.append({**header, **json.loads(first_line.strip() or "{}")})
+        if as_to_earlier_agent:
+            header = {key.replace("continues", "unknown"): value for key, value in header.items()}
+            if header["op"] in ("list_files", "announce_indices"):
+                header["op"] = "unknown"
+            elif header["op"] == "announce":
+                payload = [first_line.replace(b'"continues"', b'"unknown"'), *payload[1:]]
+        send(connection, header, payload, seconds)
+
+    monkeypatch.setattr(Connection, "send", noting)
+    return sent
 
 
 def run_python(code, *arguments):
