@@ -110,13 +110,16 @@ def test_no_write_fails_while_agents_end_by_sigterm(own):
         writing.result(120)
 
 
-def test_an_agent_survives_the_loss_of_its_directory(own):
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_an_agent_survives_the_loss_of_its_directory(own, is_renamed):
     pid, upload = pid_of(own), Upload(own, "/cleaned")
     upload.write(b"before ")
     for name in ("TORCHFS_AGENT_DIR", "TORCHFS_CACHE_DIR"):
         directory = Path(os.environ[name])
+        if is_renamed:
+            directory = directory.rename(f"{directory}-removed")
         files = [path for path in directory.rglob("*") if not path.is_dir()]
-        # In place, as cleaners of /tmp do. The agent may make its directory again meanwhile.
+        # The agent may make its directory again meanwhile.
         shutil.rmtree(directory, ignore_errors=True)
         assert not all(path.exists() for path in files)
     assert own.connect().agent_pid == pid

@@ -47,6 +47,9 @@ const SPARE_BYTES_MAX: i64 = 16 << 20;
 /// Connections that share a link get unequal parts of it. A node counts as faster than another at this many times its pace.
 const FASTER_FACTOR: f64 = 4.0;
 
+/// A request may wait behind the client's other requests until this many times their bytes have arrived.
+const BEHIND_FACTOR: u64 = 2;
+
 /// A node counts as in use for this long after its last request.
 const IN_USE: Duration = Duration::from_secs(30);
 
@@ -64,6 +67,8 @@ struct FlowState {
     nodes: BTreeMap<NodeId, NodeFlow>,
     /// Spare requests are allowed while this is positive.
     spare_bytes: i64,
+    /// Bytes of all answered requests.
+    answered_bytes: u64,
 }
 
 /// The requests to one node.
@@ -98,6 +103,8 @@ struct SentShardRequest {
     bytes: u64,
     /// Bytes in flight when it was sent, its own included.
     load_bytes: u64,
+    /// It may be behind requests to other nodes until the client has this many answered bytes.
+    behind_until_bytes: u64,
     mark: WindowMark,
     /// Whether spare requests race with it.
     is_raced: bool,
@@ -131,9 +138,21 @@ pub(super) enum ReadRoute {
     Bypass,
 }
 
+/// Why a request takes long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DelayCause {
+    /// Its node is silent, or others are faster.
+    Node,
+    /// The network or this client is slow, and spare requests would make it slower.
+    Client,
+    /// Its node sends, and no other is in use. Spare requests will tell.
+    Unknown,
+}
+
 impl FlowControl {
     pub(super) fn new(stores: Arc<dyn ShardStores>, window_bytes_min: u64) -> Arc<Self> {
-        let state = SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
+        let state =
+            SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST, answered_bytes: 0 });
         Arc::new(FlowControl { stores, window_bytes_min, next_number: AtomicU64::new(0), state })
     }
 
@@ -233,15 +252,33 @@ impl FlowState {
         self.nodes[&node].latency.patience(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
     }
 
-    /// Whether most other nodes in use are as slow as this request. Then the network or this client is slow, and spare
-    /// requests would make it slower.
+    fn send(&mut self, slot: &RequestSlot, route: ReadRoute) {
+        let client_bytes = self.nodes.values().map(NodeFlow::bytes_in_flight).sum::<u64>() + slot.bytes;
+        let behind_until_bytes = self.answered_bytes + BEHIND_FACTOR * client_bytes;
+        let (flow, at, bytes) = (self.node(slot.node), Instant::now(), slot.bytes);
+        let load_bytes = flow.bytes_in_flight() + bytes;
+        let (mark, is_raced) = (flow.window.mark(load_bytes), route == ReadRoute::Probe);
+        flow.sent.insert(slot.key, SentShardRequest { at, bytes, load_bytes, behind_until_bytes, mark, is_raced });
+    }
+
+    /// Compares a request that takes long with those of the other nodes in use. `progress` is that of its own node.
     ///
     /// A node is as slow if it has kept a request for half that time. While the request's own node still sends, a node that
     /// has answered meanwhile is as slow too, unless its pace was much higher: it may just have had less to send.
-    fn are_slow_together(&self, node: NodeId, sent: &SentShardRequest, progress: Instant, now: Instant) -> bool {
+    fn cause_of_delay(
+        &self,
+        stores: &dyn ShardStores,
+        (node, sent): (NodeId, &SentShardRequest),
+        progress: Instant,
+        now: Instant,
+    ) -> DelayCause {
         let (halfway, mut slow, mut fast) = (sent.at + (now - sent.at) / 2, 0, 0);
         let (is_sending, pace_max) = (progress > halfway, sent.load_bytes as f64 / (now - sent.at).as_secs_f64());
-        for (_, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
+        let may_be_behind = self.answered_bytes < sent.behind_until_bytes;
+        for (&id, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
+            if may_be_behind && !other.sent.is_empty() && stores.last_progress(id) > Some(halfway) {
+                return DelayCause::Client;
+            }
             let has_answered = other.last_answer >= Some(sent.at);
             let has_same_pace = is_sending && has_answered && other.last_pace < FASTER_FACTOR * pace_max;
             if has_same_pace || other.sent.values().any(|request| request.at <= halfway) {
@@ -250,7 +287,13 @@ impl FlowState {
                 fast += 1;
             }
         }
-        slow > fast && (slow >= 2 || is_sending)
+        if slow > fast && (slow >= 2 || is_sending) {
+            DelayCause::Client
+        } else if is_sending && fast == 0 {
+            DelayCause::Unknown
+        } else {
+            DelayCause::Node
+        }
     }
 }
 
@@ -285,13 +328,6 @@ impl NodeFlow {
             request.waker.into_iter().for_each(Waker::wake);
         }
     }
-
-    fn send(&mut self, slot: &RequestSlot, route: ReadRoute) {
-        let load_bytes = self.bytes_in_flight() + slot.bytes;
-        let (mark, is_raced) = (self.window.mark(load_bytes), route == ReadRoute::Probe);
-        self.sent
-            .insert(slot.key, SentShardRequest { at: Instant::now(), bytes: slot.bytes, load_bytes, mark, is_raced });
-    }
 }
 
 impl RequestSlot {
@@ -323,13 +359,13 @@ impl RequestSlot {
             (true, true) => ReadRoute::Probe,
             (true, false) => return ReadRoute::Bypass,
         };
-        flow.send(self, route);
+        state.send(self, route);
         route
     }
 
     /// Counts an admitted request as sent, whatever is known of its node.
     pub(super) fn send(&self) {
-        self.flow.state.lock().node(self.node).send(self, ReadRoute::Send);
+        self.flow.state.lock().send(self, ReadRoute::Send);
     }
 
     /// Runs the request that was sent, and measures the node by it.
@@ -351,6 +387,7 @@ impl RequestSlot {
             state.node(self.node).latency.note_in_time();
         }
         state.spare_bytes = (state.spare_bytes + (self.bytes / BYTES_PER_SPARE_BYTE) as i64).min(SPARE_BYTES_MAX);
+        state.answered_bytes += self.bytes;
         let flow = state.node(self.node);
         flow.last_pace = sent.load_bytes as f64 / took.as_secs_f64();
         flow.latency.answered(sent.load_bytes, took);
@@ -378,10 +415,10 @@ impl RequestSlot {
             if now < late_at {
                 return Some(again.min(late_at));
             }
-            if !state.are_slow_together(self.node, &sent, silent_since, now) {
-                state.node(self.node).latency.note_late(patience, now);
-            } else if now < silent_since + SILENCE_MAX {
-                return Some(again);
+            match state.cause_of_delay(&*self.flow.stores, (self.node, &sent), silent_since, now) {
+                DelayCause::Node => state.node(self.node).latency.note_late(patience, now),
+                DelayCause::Client if now < silent_since + SILENCE_MAX => return Some(again),
+                DelayCause::Client | DelayCause::Unknown => {}
             }
             if !state.node(self.node).latency.is_always_late() {
                 if state.spare_bytes <= 0 {

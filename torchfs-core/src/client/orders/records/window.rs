@@ -58,6 +58,8 @@ pub struct RecordWindow<T> {
     /// Its part of the memory.
     share_bytes: u64,
     turn_records: u64,
+    /// The epoch that the reader has last declared to begin.
+    begun: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -97,6 +99,7 @@ impl<T> Default for RecordWindow<T> {
             ahead_bytes: 0,
             share_bytes: 0,
             turn_records: 1,
+            begun: None,
         }
     }
 }
@@ -139,6 +142,7 @@ impl<T> RecordWindow<T> {
         }
         (self.front, self.read_end) = (self.front.max(start), self.read_end.max(start));
         self.parts.retain(|other| other.part.epoch >= epoch);
+        self.begun = Some(epoch);
         self.advance();
     }
 
@@ -151,7 +155,10 @@ impl<T> RecordWindow<T> {
     /// The first unread place of a record, and how far it is ahead of the reader.
     pub fn find(&self, key: RecordKey) -> Option<(u64, u64)> {
         let &(_, place) = self.unread.range((key, 0)..).next().filter(|(found, _)| *found == key)?;
-        Some((place, place.saturating_sub(self.read_end)))
+        // A rank that waits for the others at the end of an epoch must not take their last reads.
+        let placed = self.parts.iter().rfind(|placed| placed.start <= place)?;
+        let is_waiting = self.read_end <= placed.epoch_start && self.begun.is_some_and(|it| it < placed.part.epoch);
+        Some((place, place.saturating_sub(self.read_end) + if is_waiting { REACH_RECORDS } else { 0 }))
     }
 
     /// Marks a place from [`RecordWindow::find`] as read. Returns its epoch, and its content if it was fetched.
@@ -296,7 +303,8 @@ impl<T> RecordWindow<T> {
         while self.slots.front().is_some_and(|slot| is_passed(self.front, slot, self.read_end)) {
             self.pop_front();
         }
-        while self.parts.get(1).is_some_and(|next| next.start <= self.front) {
+        // A finished epoch stays until the next one is read.
+        while self.parts.get(1).is_some_and(|next| next.start <= self.front && next.epoch_start < self.read_end) {
             self.parts.pop_front();
         }
         for place in self.planned_end()..self.end().min(self.read_end + REACH_RECORDS) {

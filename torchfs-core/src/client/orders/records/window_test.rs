@@ -82,6 +82,20 @@ fn an_epoch_that_begins_ends_the_one_before() {
 }
 
 #[test]
+fn a_reader_that_has_finished_its_epoch_keeps_it_and_is_far_from_the_next_until_that_begins() {
+    let mut window = with_share(1000);
+    window.announce(epoch(0, 0..2)).unwrap();
+    window.begin(0);
+    assert_eq!([0, 1].map(|offset| read(&mut window, offset)), [Some((0, true)); 2]);
+    window.announce(epoch(1, 2..4)).unwrap();
+    assert_eq!(window.progress().map(|epoch| epoch.read).collect::<Vec<_>>(), [2, 0]);
+    let first = RecordKey { offset: 2, len: 10, file: FILE };
+    assert_eq!(window.find(first), Some((2, REACH_RECORDS)));
+    window.begin(1);
+    assert_eq!(window.find(first), Some((2, 0)));
+}
+
+#[test]
 fn an_epoch_in_parts_keeps_only_the_unread_ones_and_counts_all() {
     let mut window = with_share(1000);
     let further = |number, first: u64| OrderPart { continues: true, ..epoch(number, first..first + 100) };
