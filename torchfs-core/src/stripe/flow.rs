@@ -108,6 +108,8 @@ struct SentShardRequest {
     mark: WindowMark,
     /// Whether spare requests race with it.
     is_raced: bool,
+    /// Whether it counts as late only if it loses that race.
+    is_on_trial: bool,
 }
 
 /// Where the requests of one read or write stand in the queues. Earlier ones go first.
@@ -258,7 +260,8 @@ impl FlowState {
         let (flow, at, bytes) = (self.node(slot.node), Instant::now(), slot.bytes);
         let load_bytes = flow.bytes_in_flight() + bytes;
         let (mark, is_raced) = (flow.window.mark(load_bytes), route == ReadRoute::Probe);
-        flow.sent.insert(slot.key, SentShardRequest { at, bytes, load_bytes, behind_until_bytes, mark, is_raced });
+        let sent = SentShardRequest { at, bytes, load_bytes, behind_until_bytes, mark, is_raced, is_on_trial: false };
+        flow.sent.insert(slot.key, sent);
     }
 
     /// Compares a request that takes long with those of the other nodes in use. `progress` is that of its own node.
@@ -404,7 +407,7 @@ impl RequestSlot {
     pub(super) fn check_late(&self, spare_bytes: u64) -> Option<Instant> {
         let progress = self.flow.last_progress(self.node);
         let (mut state, now) = (self.flow.state.lock(), Instant::now());
-        let Some(&sent) = state.node(self.node).sent.get(&self.key) else { return Some(now + WAIT_MIN) };
+        let Some(mut sent) = state.node(self.node).sent.get(&self.key).copied() else { return Some(now + WAIT_MIN) };
         let silent_since = progress.map_or(sent.at, |progress| progress.max(sent.at));
         if !state.node(self.node).latency.is_always_late() {
             let (patience, late_at) = match state.patience(self.node, &sent) {
@@ -418,7 +421,8 @@ impl RequestSlot {
             match state.cause_of_delay(&*self.flow.stores, (self.node, &sent), silent_since, now) {
                 DelayCause::Node => state.node(self.node).latency.note_late(patience, now),
                 DelayCause::Client if now < silent_since + SILENCE_MAX => return Some(again),
-                DelayCause::Client | DelayCause::Unknown => {}
+                DelayCause::Client => {}
+                DelayCause::Unknown => sent.is_on_trial = true,
             }
             if !state.node(self.node).latency.is_always_late() {
                 if state.spare_bytes <= 0 {
@@ -445,7 +449,9 @@ impl Drop for RequestSlot {
     fn drop(&mut self) {
         let mut state = self.flow.state.lock();
         let flow = state.node(self.node);
-        flow.sent.remove(&self.key);
+        if flow.sent.remove(&self.key).is_some_and(|sent| sent.is_on_trial) {
+            flow.latency.note_late(WAIT_MIN, Instant::now());
+        }
         if self.is_queued && flow.queue.remove(&self.key).is_none() {
             flow.admitted_bytes -= self.bytes;
             flow.admit();

@@ -145,6 +145,20 @@ async fn small_files_bypass_a_slow_node_among_fast_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_single_reader_bypasses_a_slow_node_after_spare_requests_have_beaten_it() {
+    let links = LinkRig::new(100.0 * MB, Duration::from_millis(1)).await;
+    let io = links.client();
+    links.read_files(&io).await;
+    (0..6).for_each(|node| assert!(!io.shared.reads.is_always_late(NodeId(node + 1))));
+    let slow = links.stripe.nodes[0].expect("is stored");
+    links.stores.set_rate(slow, 0.01 * MB);
+    for _ in 0..4 {
+        io.read(&links.stripe, 0..50_000).await.expect("read");
+    }
+    assert!(io.shared.reads.is_always_late(slow));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reader_that_waits_goes_before_prefetches() {
     let links = LinkRig::new(2.5 * MB, Duration::ZERO).await;
     let (io, raised) = (links.client(), ReadPriority::prefetch());
