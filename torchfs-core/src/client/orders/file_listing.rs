@@ -35,6 +35,7 @@ const LEASE_INTERVAL: Duration = Duration::from_millis(10);
 pub struct FileListing {
     pub(super) table: Arc<FileTable>,
     changes: Arc<ListingChanges>,
+    began: Instant,
 }
 
 /// What has changed since a listing began.
@@ -65,7 +66,7 @@ impl FileListing {
     async fn list(namespace: &Namespace, root: &[u8]) -> Result<FileListing> {
         let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
         namespace.observe(Arc::<ListingChanges>::downgrade(&changes));
-        let path = RemotePath::new(root);
+        let (path, began) = (RemotePath::new(root), Instant::now());
         let ino = match namespace.resolve(path.bytes()).await.context(|| shown(path.bytes()))?.attr {
             Some(attr) if attr.kind == FileKind::Directory => attr.ino,
             Some(_) => return Err(Error::new(ErrorKind::NotDirectory, format!("{path}: this is not a directory"))),
@@ -80,7 +81,7 @@ impl FileListing {
             let table = Arc::new(builder.finish());
             changes.table.get_or_init(|| table.clone());
             changes.inodes.lock().iter_mut().for_each(|changed| changed.retain(|&ino| table.has_inode(ino)));
-            Ok(FileListing { table, changes })
+            Ok(FileListing { table, changes, began })
         };
         blocking(finish).await
     }
@@ -141,7 +142,9 @@ impl FileListing {
     async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]], found: &mut [Option<BatchFile>]) -> Result<()> {
         let find = |(at, path): (usize, &&[u8])| {
             let from_root = &path[path.iter().take_while(|&&byte| byte == b'/').count()..];
-            Some((at, self.table.find_path(from_root.strip_prefix(self.table.root())?)?))
+            let file = self.table.find_path(from_root.strip_prefix(self.table.root())?)?;
+            // Other files need their extents, which must be requested together with their version.
+            (self.table.place(file).is_some() || self.table.file(file).bytes == 0).then_some((at, file))
         };
         let mut listed: Vec<_> =
             paths.iter().enumerate().filter(|(at, _)| found[*at].is_none()).filter_map(find).collect();
@@ -181,14 +184,14 @@ impl ListingSlot {
 }
 
 impl FileListings {
-    /// Lists a directory, unless its last listing is current.
+    /// Lists a directory, unless its last listing is current or has begun after this call.
     pub async fn get(&self, namespace: &Namespace, path: &[u8]) -> Result<FileListing> {
         let mut root = plain(path).into_owned();
         root.extend((!root.is_empty()).then_some(b'/'));
-        let slot = self.slot(root);
+        let (slot, asked) = (self.slot(root), Instant::now());
         let _turn = slot.turn.lock().await;
         if let Some(latest) = slot.latest()
-            && latest.is_current(namespace).await?
+            && (latest.began > asked || latest.is_current(namespace).await?)
         {
             return Ok(latest);
         }

@@ -70,8 +70,8 @@ impl IndexOrder {
 
 #[doc(hidden)]
 impl Client {
-    /// Lists the regular files below a directory, or returns their last listing if nothing has changed. Batches of these
-    /// files then need no metadata.
+    /// Lists the regular files below a directory, or returns their last listing if nothing has changed. It then resolves the
+    /// paths of batches.
     pub async fn list_files(&self, path: &[u8]) -> Result<FileListing> {
         if self.inner.orders.caches_metadata {
             self.namespace().cache_metadata().await;

@@ -36,6 +36,9 @@ const DRIFT_TURNS: u64 = 8;
 /// Limits of that distance in records.
 const DRIFT_RECORDS: (u64, u64) = (64, 1 << 16);
 
+/// The reader has jumped beyond that distance after this many reads in a row that are near each other.
+const JUMP_READS: u32 = 16;
+
 /// The epochs of one name. `T` is the content of a fetched record.
 #[derive(Debug)]
 pub struct RecordWindow<T> {
@@ -60,6 +63,8 @@ pub struct RecordWindow<T> {
     turn_records: u64,
     /// The epoch that the reader has last declared to begin.
     begun: Option<u64>,
+    /// The latest read if it was far ahead, and how many in a row were near it.
+    far_reads: Option<(u64, u32)>,
 }
 
 #[derive(Debug)]
@@ -100,6 +105,7 @@ impl<T> Default for RecordWindow<T> {
             share_bytes: 0,
             turn_records: 1,
             begun: None,
+            far_reads: None,
         }
     }
 }
@@ -164,7 +170,13 @@ impl<T> RecordWindow<T> {
     /// Marks a place from [`RecordWindow::find`] as read. Returns its epoch, and its content if it was fetched.
     pub fn take(&mut self, place: u64) -> Option<(EpochProgress, Option<T>)> {
         let content = self.clear(place);
-        self.read_end = self.read_end.max(place + 1);
+        // A program may look at any sample in between. That must not skip all before it.
+        let near = self.far_reads.filter(|(last, _)| last.abs_diff(place) <= self.drift());
+        let reads = near.map_or(1, |(_, reads)| reads + 1);
+        self.far_reads = (place > self.read_end + self.drift() && reads < JUMP_READS).then_some((place, reads));
+        if self.far_reads.is_none() {
+            self.read_end = self.read_end.max(place + 1);
+        }
         let number = self.part_at(place).map(|(part, _)| part.epoch);
         let epoch = self.progress().find(|epoch| Some(epoch.epoch) == number);
         self.advance();
@@ -264,6 +276,10 @@ impl<T> RecordWindow<T> {
         (turns.max(LEAD_RECORDS), lead_bytes.min(self.share_bytes))
     }
 
+    fn drift(&self) -> u64 {
+        self.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1)
+    }
+
     fn group_bytes(&self) -> u64 {
         LEAD_BYTES.min(self.share_bytes) / GROUPS_AHEAD
     }
@@ -296,7 +312,7 @@ impl<T> RecordWindow<T> {
 
     /// Drops the places and parts behind the reader, and indexes the next places.
     fn advance(&mut self) {
-        let drift = self.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1);
+        let drift = self.drift();
         let is_passed = |front: u64, slot: &RecordSlot<T>, read_end: u64| {
             front < read_end && (slot.record.is_none() || front + drift < read_end)
         };

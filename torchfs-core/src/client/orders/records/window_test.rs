@@ -65,9 +65,17 @@ fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
 fn skipped_records_free_their_memory() {
     let mut window = with_share(1000);
     window.announce(epoch(0, 0..5000)).unwrap();
-    assert_eq!(read(&mut window, 1000), Some((0, false)));
-    assert_eq!(read(&mut window, 1001), Some((0, true)));
+    (1000..1016).for_each(|offset| assert_eq!(read(&mut window, offset), Some((0, false))));
+    assert_eq!(read(&mut window, 1016), Some((0, true)));
     assert_eq!(read(&mut window, 5), None);
+}
+
+#[test]
+fn stray_reads_far_ahead_skip_nothing() {
+    let mut window = with_share(1000);
+    window.announce(epoch(0, 0..5000)).unwrap();
+    (1..40).for_each(|stray| assert_eq!(read(&mut window, 200 + stray * 100), Some((0, false))));
+    (0..200).for_each(|offset| assert_eq!(read(&mut window, offset), Some((0, true))));
 }
 
 #[test]
