@@ -236,7 +236,10 @@ impl MetaClient {
                         format!("{} should be the leader but does not answer as leader", target.addr()),
                     )
                 }
-                AttemptOutcome::Busy(error) if start.elapsed() >= ask.patience => return Err(error),
+                // At the full deadline, the error below says what each node has answered.
+                AttemptOutcome::Busy(error) if ask.patience < META_DEADLINE && start.elapsed() >= ask.patience => {
+                    return Err(error);
+                }
                 AttemptOutcome::Busy(error) => {
                     holder = self.patience.note_refusal(&error).or(holder);
                     failures.note(target.addr(), error.clone());
