@@ -44,12 +44,6 @@ const BYTES_PER_SPARE_BYTE: u64 = 32;
 const SPARE_BYTES_FIRST: i64 = 1 << 20;
 const SPARE_BYTES_MAX: i64 = 16 << 20;
 
-/// Connections that share a link get unequal parts of it. A node counts as faster than another at this many times its pace.
-const FASTER_FACTOR: f64 = 4.0;
-
-/// A request may wait behind the client's other requests until this many times their bytes have arrived.
-const BEHIND_FACTOR: u64 = 2;
-
 /// A node counts as in use for this long after its last request.
 const IN_USE: Duration = Duration::from_secs(30);
 
@@ -67,8 +61,6 @@ struct FlowState {
     nodes: BTreeMap<NodeId, NodeFlow>,
     /// Spare requests are allowed while this is positive.
     spare_bytes: i64,
-    /// Bytes of all answered requests.
-    answered_bytes: u64,
 }
 
 /// The requests to one node.
@@ -83,8 +75,6 @@ struct NodeFlow {
     sent: BTreeMap<SlotKey, SentShardRequest>,
     last_request: Instant,
     last_answer: Option<Instant>,
-    /// Bytes per second that it delivered up to its last answer.
-    last_pace: f64,
 }
 
 /// The number of a request's [`FlowPosition`], and its own number.
@@ -103,13 +93,9 @@ struct SentShardRequest {
     bytes: u64,
     /// Bytes in flight when it was sent, its own included.
     load_bytes: u64,
-    /// It may be behind requests to other nodes until the client has this many answered bytes.
-    behind_until_bytes: u64,
     mark: WindowMark,
     /// Whether spare requests race with it.
     is_raced: bool,
-    /// Whether it counts as late only if it loses that race.
-    is_on_trial: bool,
 }
 
 /// Where the requests of one read or write stand in the queues. Earlier ones go first.
@@ -140,21 +126,9 @@ pub(super) enum ReadRoute {
     Bypass,
 }
 
-/// Why a request takes long.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DelayCause {
-    /// Its node is silent, or others are faster.
-    Node,
-    /// The network or this client is slow, and spare requests would make it slower.
-    Client,
-    /// Its node sends, and no other is in use. Spare requests will tell.
-    Unknown,
-}
-
 impl FlowControl {
     pub(super) fn new(stores: Arc<dyn ShardStores>, window_bytes_min: u64) -> Arc<Self> {
-        let state =
-            SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST, answered_bytes: 0 });
+        let state = SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
         Arc::new(FlowControl { stores, window_bytes_min, next_number: AtomicU64::new(0), state })
     }
 
@@ -254,49 +228,18 @@ impl FlowState {
         self.nodes[&node].latency.patience(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
     }
 
-    fn send(&mut self, slot: &RequestSlot, route: ReadRoute) {
-        let client_bytes = self.nodes.values().map(NodeFlow::bytes_in_flight).sum::<u64>() + slot.bytes;
-        let behind_until_bytes = self.answered_bytes + BEHIND_FACTOR * client_bytes;
-        let (flow, at, bytes) = (self.node(slot.node), Instant::now(), slot.bytes);
-        let load_bytes = flow.bytes_in_flight() + bytes;
-        let (mark, is_raced) = (flow.window.mark(load_bytes), route == ReadRoute::Probe);
-        let sent = SentShardRequest { at, bytes, load_bytes, behind_until_bytes, mark, is_raced, is_on_trial: false };
-        flow.sent.insert(slot.key, sent);
-    }
-
-    /// Compares a request that takes long with those of the other nodes in use. `progress` is that of its own node.
-    ///
-    /// A node is as slow if it has kept a request for half that time. While the request's own node still sends, a node that
-    /// has answered meanwhile is as slow too, unless its pace was much higher: it may just have had less to send.
-    fn cause_of_delay(
-        &self,
-        stores: &dyn ShardStores,
-        (node, sent): (NodeId, &SentShardRequest),
-        progress: Instant,
-        now: Instant,
-    ) -> DelayCause {
-        let (halfway, mut slow, mut fast) = (sent.at + (now - sent.at) / 2, 0, 0);
-        let (is_sending, pace_max) = (progress > halfway, sent.load_bytes as f64 / (now - sent.at).as_secs_f64());
-        let may_be_behind = self.answered_bytes < sent.behind_until_bytes;
-        for (&id, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
-            if may_be_behind && !other.sent.is_empty() && stores.last_progress(id) > Some(halfway) {
-                return DelayCause::Client;
-            }
-            let has_answered = other.last_answer >= Some(sent.at);
-            let has_same_pace = is_sending && has_answered && other.last_pace < FASTER_FACTOR * pace_max;
-            if has_same_pace || other.sent.values().any(|request| request.at <= halfway) {
+    /// Whether most other nodes in use have kept a request for at least half the time since `sent`. Then the network or
+    /// this client is slow, and spare requests would make it slower.
+    fn are_slow_together(&self, node: NodeId, sent: Instant, now: Instant) -> bool {
+        let (halfway, mut slow, mut fast) = (sent + (now - sent) / 2, 0, 0);
+        for (_, other) in self.nodes.iter().filter(|(id, other)| **id != node && !other.latency.is_always_late()) {
+            if other.sent.values().any(|request| request.at <= halfway) {
                 slow += 1;
-            } else if has_answered {
+            } else if other.last_answer >= Some(sent) {
                 fast += 1;
             }
         }
-        if slow > fast && (slow >= 2 || is_sending) {
-            DelayCause::Client
-        } else if is_sending && fast == 0 {
-            DelayCause::Unknown
-        } else {
-            DelayCause::Node
-        }
+        slow >= 2 && slow > fast
     }
 }
 
@@ -311,7 +254,6 @@ impl NodeFlow {
             sent: BTreeMap::new(),
             last_request: now,
             last_answer: None,
-            last_pace: 0.0,
         }
     }
 
@@ -330,6 +272,13 @@ impl NodeFlow {
             self.admissions += 1;
             request.waker.into_iter().for_each(Waker::wake);
         }
+    }
+
+    fn send(&mut self, slot: &RequestSlot, route: ReadRoute) {
+        let load_bytes = self.bytes_in_flight() + slot.bytes;
+        let (mark, is_raced) = (self.window.mark(load_bytes), route == ReadRoute::Probe);
+        self.sent
+            .insert(slot.key, SentShardRequest { at: Instant::now(), bytes: slot.bytes, load_bytes, mark, is_raced });
     }
 }
 
@@ -362,13 +311,13 @@ impl RequestSlot {
             (true, true) => ReadRoute::Probe,
             (true, false) => return ReadRoute::Bypass,
         };
-        state.send(self, route);
+        flow.send(self, route);
         route
     }
 
     /// Counts an admitted request as sent, whatever is known of its node.
     pub(super) fn send(&self) {
-        self.flow.state.lock().send(self, ReadRoute::Send);
+        self.flow.state.lock().node(self.node).send(self, ReadRoute::Send);
     }
 
     /// Runs the request that was sent, and measures the node by it.
@@ -390,9 +339,7 @@ impl RequestSlot {
             state.node(self.node).latency.note_in_time();
         }
         state.spare_bytes = (state.spare_bytes + (self.bytes / BYTES_PER_SPARE_BYTE) as i64).min(SPARE_BYTES_MAX);
-        state.answered_bytes += self.bytes;
         let flow = state.node(self.node);
-        flow.last_pace = sent.load_bytes as f64 / took.as_secs_f64();
         flow.latency.answered(sent.load_bytes, took);
         flow.window.answered(sent.mark, self.bytes, took);
         answer
@@ -407,7 +354,7 @@ impl RequestSlot {
     pub(super) fn check_late(&self, spare_bytes: u64) -> Option<Instant> {
         let progress = self.flow.last_progress(self.node);
         let (mut state, now) = (self.flow.state.lock(), Instant::now());
-        let Some(mut sent) = state.node(self.node).sent.get(&self.key).copied() else { return Some(now + WAIT_MIN) };
+        let Some(&sent) = state.node(self.node).sent.get(&self.key) else { return Some(now + WAIT_MIN) };
         let silent_since = progress.map_or(sent.at, |progress| progress.max(sent.at));
         if !state.node(self.node).latency.is_always_late() {
             let (patience, late_at) = match state.patience(self.node, &sent) {
@@ -418,11 +365,10 @@ impl RequestSlot {
             if now < late_at {
                 return Some(again.min(late_at));
             }
-            match state.cause_of_delay(&*self.flow.stores, (self.node, &sent), silent_since, now) {
-                DelayCause::Node => state.node(self.node).latency.note_late(patience, now),
-                DelayCause::Client if now < silent_since + SILENCE_MAX => return Some(again),
-                DelayCause::Client => {}
-                DelayCause::Unknown => sent.is_on_trial = true,
+            if !state.are_slow_together(self.node, sent.at, now) {
+                state.node(self.node).latency.note_late(patience, now);
+            } else if now < silent_since + SILENCE_MAX {
+                return Some(again);
             }
             if !state.node(self.node).latency.is_always_late() {
                 if state.spare_bytes <= 0 {
@@ -449,9 +395,7 @@ impl Drop for RequestSlot {
     fn drop(&mut self) {
         let mut state = self.flow.state.lock();
         let flow = state.node(self.node);
-        if flow.sent.remove(&self.key).is_some_and(|sent| sent.is_on_trial) {
-            flow.latency.note_late(WAIT_MIN, Instant::now());
-        }
+        flow.sent.remove(&self.key);
         if self.is_queued && flow.queue.remove(&self.key).is_none() {
             flow.admitted_bytes -= self.bytes;
             flow.admit();

@@ -89,25 +89,6 @@ async fn clients_that_slow_each_other_down_ask_for_no_spare_shards() {
     assert!(rate > 0.85 * 6.0 * 12.5 * MB, "{rate}");
 }
 
-/// Readahead asks one or two nodes at a time. The first answers come in a burst, as from a token bucket.
-#[tokio::test(start_paused = true)]
-async fn readahead_behind_a_slow_link_of_the_client_takes_no_node_for_late() {
-    const PIECE_BYTES: u32 = 1 << 20;
-    for (rate, ahead) in [(2.0 * MB, 3), (8.0 * MB, 6), (32.0 * MB, 12)] {
-        let links = LinkRig::new(1000.0 * MB, Duration::ZERO).await;
-        let io = links.client();
-        links.read_stripes(&io, 1).await;
-        links.stores.limit_client(rate);
-        let read = async |piece: u32| {
-            let start = piece * PIECE_BYTES % STRIPE_BYTES;
-            io.read(&links.stripe, start..start + PIECE_BYTES).await.expect("read");
-        };
-        let reads = stream::iter(0..128).map(read).buffered(ahead).collect::<()>();
-        let share = links.rate(stripes(8), reads).await / rate;
-        assert!(share > 0.85, "{share} of {rate} bytes per second");
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn small_files_fill_the_links_of_their_nodes() {
     let links = LinkRig::new(2.5 * MB, Duration::from_millis(1)).await;
@@ -142,20 +123,6 @@ async fn small_files_bypass_a_slow_node_among_fast_ones() {
         links.read_files(&io).await;
     }
     assert!(began.elapsed() < Duration::from_secs(1), "{:?}; the slow node needs 25 s", began.elapsed());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_single_reader_bypasses_a_slow_node_after_spare_requests_have_beaten_it() {
-    let links = LinkRig::new(100.0 * MB, Duration::from_millis(1)).await;
-    let io = links.client();
-    links.read_files(&io).await;
-    (0..6).for_each(|node| assert!(!io.shared.reads.is_always_late(NodeId(node + 1))));
-    let slow = links.stripe.nodes[0].expect("is stored");
-    links.stores.set_rate(slow, 0.01 * MB);
-    for _ in 0..4 {
-        io.read(&links.stripe, 0..50_000).await.expect("read");
-    }
-    assert!(io.shared.reads.is_always_late(slow));
 }
 
 #[tokio::test(start_paused = true)]

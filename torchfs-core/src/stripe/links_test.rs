@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 /// A link that carries one message after the other. A cancelled one is carried too.
 #[derive(Debug)]
@@ -20,40 +20,15 @@ struct SimulatedLink {
     carried_bytes: u64,
 }
 
-/// The link of a client, on which the connections to all nodes take turns with segments of this size.
-const SEGMENT_BYTES: usize = 32 << 10;
-
 /// A node behind its link.
 #[derive(Debug)]
 struct LinkedStore {
     inner: Arc<dyn ShardStore>,
     link: Arc<Mutex<SimulatedLink>>,
-    client: Option<Arc<ClientLink>>,
-    number: usize,
-}
-
-/// One link for the answers of all nodes.
-#[derive(Debug)]
-struct ClientLink {
-    bytes_per_second: f64,
-    turn: tokio::sync::Mutex<()>,
-    /// Each connection carries one answer after the other.
-    connections: [tokio::sync::Mutex<()>; 6],
 }
 
 impl LinkedStore {
     async fn carry(&self, bytes: usize) {
-        let Some(client) = &self.client else { return self.carry_alone(bytes).await };
-        let _connection = client.connections[self.number].lock().await;
-        for start in (0..bytes).step_by(SEGMENT_BYTES) {
-            let (_turn, segment) = (client.turn.lock().await, SEGMENT_BYTES.min(bytes - start));
-            sleep(Duration::from_secs_f64(segment as f64 / client.bytes_per_second)).await;
-            let mut link = self.link.lock();
-            (link.free_at, link.carried_bytes) = (Instant::now(), link.carried_bytes + segment as u64);
-        }
-    }
-
-    async fn carry_alone(&self, bytes: usize) {
         let arrival = {
             let mut link = self.link.lock();
             let took = Duration::from_secs_f64(bytes as f64 / link.bytes_per_second);
@@ -102,7 +77,6 @@ impl ShardStore for LinkedStore {
 pub(super) struct LinkedStores {
     inner: Arc<dyn ShardStores>,
     links: Vec<Arc<Mutex<SimulatedLink>>>,
-    client: Mutex<Option<Arc<ClientLink>>>,
 }
 
 impl LinkedStores {
@@ -110,13 +84,7 @@ impl LinkedStores {
     pub(super) fn new(rig: &StripeRig, bytes_per_second: f64, delay: Duration) -> Arc<Self> {
         let link = |_| SimulatedLink { bytes_per_second, delay, free_at: Instant::now(), carried_bytes: 0 };
         let links = (0..6).map(link).map(Mutex::new).map(Arc::new).collect();
-        Arc::new(LinkedStores { inner: rig.stores.clone(), links, client: Mutex::default() })
-    }
-
-    /// From now on, only the link of the client limits.
-    pub(super) fn limit_client(&self, bytes_per_second: f64) {
-        let (turn, connections) = Default::default();
-        *self.client.lock() = Some(Arc::new(ClientLink { bytes_per_second, turn, connections }));
+        Arc::new(LinkedStores { inner: rig.stores.clone(), links })
     }
 
     pub(super) fn set_rate(&self, node: NodeId, bytes_per_second: f64) {
@@ -132,9 +100,8 @@ impl LinkedStores {
 #[async_trait]
 impl ShardStores for LinkedStores {
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {
-        let number = node.0 as usize - 1;
-        let (link, client) = (self.links[number].clone(), self.client.lock().clone());
-        Ok(Arc::new(LinkedStore { inner: self.inner.store(node).await?, link, client, number }))
+        let link = self.links[node.0 as usize - 1].clone();
+        Ok(Arc::new(LinkedStore { inner: self.inner.store(node).await?, link }))
     }
 
     fn last_progress(&self, node: NodeId) -> Option<Instant> {

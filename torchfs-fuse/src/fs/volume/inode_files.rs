@@ -132,11 +132,22 @@ impl InodeFiles {
 
     /// Closes files that were not read recently.
     pub fn close_idle(&self) {
-        self.tables.lock().recent.retain(|_, recent| recent.used.elapsed() < IDLE_MAX);
+        let mut tables = self.tables.lock();
+        tables.note_pending_reads();
+        tables.recent.retain(|_, recent| recent.used.elapsed() < IDLE_MAX);
     }
 }
 
 impl InodeTables {
+    /// A file is in use while a read of it waits. Closing it would discard its readahead, which takes long on a slow link.
+    fn note_pending_reads(&mut self) {
+        for read in self.reads.values() {
+            if let Some(recent) = self.recent.get_mut(&read.ino) {
+                recent.used = Instant::now();
+            }
+        }
+    }
+
     fn file(&mut self, ino: InodeId, is_beginning: bool) -> Arc<OnceCell<File>> {
         let used = Instant::now();
         if let Some(recent) = self.recent.get_mut(&ino).filter(|recent| !(is_beginning && recent.has_begun)) {
@@ -144,6 +155,7 @@ impl InodeTables {
             return recent.file.clone();
         }
         if self.recent.len() >= RECENT_MAX {
+            self.note_pending_reads();
             // Removes half of the files at once, because finding the oldest is slow.
             let mut moments: Vec<Instant> = self.recent.values().map(|recent| recent.used).collect();
             moments.sort_unstable();
@@ -244,6 +256,18 @@ mod tests {
         assert!(!std::ptr::eq(second.file(), third.file()));
         assert_eq!([first, second, third, other].map(InodeRead::end_current), [false, false, true, true]);
         assert!(files.changed(INO).is_empty(), "no read is in progress");
+    }
+
+    #[test]
+    fn a_file_stays_open_while_a_read_of_it_waits() {
+        let files = InodeFiles::default();
+        let waiting = files.begin_read(INO, 0..4096);
+        drop(files.begin_read(InodeId(8), 0..4096));
+        files.tables.lock().recent.values_mut().for_each(|recent| recent.used -= IDLE_MAX);
+        files.close_idle();
+        assert_eq!(files.tables.lock().recent.keys().collect::<Vec<_>>(), [&INO]);
+        (100..1000).for_each(|ino| drop(files.begin_read(InodeId(ino), 0..4096)));
+        assert!(std::ptr::eq(waiting.file(), files.begin_read(INO, 4096..8192).file()));
     }
 
     #[test]
