@@ -44,7 +44,7 @@ pub use files::{File, OpenMode};
 pub use lazy::FillReport;
 pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
 #[doc(hidden)]
-pub use orders::file_listing::FileListing;
+pub use orders::file_listing::DatasetListing;
 #[doc(hidden)]
 pub use orders::indices::IndexOrder;
 pub use orders::pins::Pin;

@@ -1,4 +1,4 @@
-//! [`FileListing`]: the files of a dataset, listed once for all readers of a client.
+//! [`DatasetListing`]: the files of a dataset, listed once for all readers of a client.
 //!
 //! It also resolves the paths of batches, under the same lease as the cache of metadata. A file that has changed, and all
 //! files below a directory that has, are left to metadata until the next listing.
@@ -32,7 +32,7 @@ const LEASE_INTERVAL: Duration = Duration::from_millis(10);
 /// The regular files below a directory, sorted by the bytes of their paths. Cheap to clone.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
-pub struct FileListing {
+pub struct DatasetListing {
     pub(super) table: Arc<FileTable>,
     changes: Arc<ListingChanges>,
     began: Instant,
@@ -62,8 +62,8 @@ impl ChangeObserver for ListingChanges {
     }
 }
 
-impl FileListing {
-    async fn list(namespace: &Namespace, root: &[u8]) -> Result<FileListing> {
+impl DatasetListing {
+    async fn list(namespace: &Namespace, root: &[u8]) -> Result<DatasetListing> {
         let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
         namespace.observe(Arc::<ListingChanges>::downgrade(&changes));
         let (path, began) = (RemotePath::new(root), Instant::now());
@@ -81,7 +81,7 @@ impl FileListing {
             let table = Arc::new(builder.finish());
             changes.table.get_or_init(|| table.clone());
             changes.inodes.lock().iter_mut().for_each(|changed| changed.retain(|&ino| table.has_inode(ino)));
-            Ok(FileListing { table, changes, began })
+            Ok(DatasetListing { table, changes, began })
         };
         blocking(finish).await
     }
@@ -165,7 +165,7 @@ impl FileListing {
 
 /// The listings of a client, the one that was asked for last at the end.
 #[derive(Debug, Default)]
-pub(in crate::client) struct FileListings {
+pub(in crate::client) struct DatasetListings {
     slots: Mutex<VecDeque<Arc<ListingSlot>>>,
 }
 
@@ -174,18 +174,18 @@ struct ListingSlot {
     root: Vec<u8>,
     /// Held while the directory is listed, so that all ranks share one listing.
     turn: tokio::sync::Mutex<()>,
-    latest: Mutex<Option<FileListing>>,
+    latest: Mutex<Option<DatasetListing>>,
 }
 
 impl ListingSlot {
-    fn latest(&self) -> Option<FileListing> {
+    fn latest(&self) -> Option<DatasetListing> {
         self.latest.lock().clone()
     }
 }
 
-impl FileListings {
+impl DatasetListings {
     /// Lists a directory, unless its last listing is current or has begun after this call.
-    pub async fn get(&self, namespace: &Namespace, path: &[u8]) -> Result<FileListing> {
+    pub async fn get(&self, namespace: &Namespace, path: &[u8]) -> Result<DatasetListing> {
         let mut root = plain(path).into_owned();
         root.extend((!root.is_empty()).then_some(b'/'));
         let (slot, asked) = (self.slot(root), Instant::now());
@@ -195,7 +195,7 @@ impl FileListings {
         {
             return Ok(latest);
         }
-        let listing = FileListing::list(namespace, &slot.root).await;
+        let listing = DatasetListing::list(namespace, &slot.root).await;
         *slot.latest.lock() = listing.as_ref().ok().cloned();
         let mut slots = self.slots.lock();
         let files = |slot: &Arc<ListingSlot>| slot.latest().map_or(0, |listing| listing.count());
@@ -219,7 +219,7 @@ impl FileListings {
     /// If metadata does not answer.
     pub async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]]) -> Result<Vec<Option<BatchFile>>> {
         let mut found: Vec<Option<BatchFile>> = paths.iter().map(|_| None).collect();
-        let listings: Vec<FileListing> = self.slots.lock().iter().rev().filter_map(|slot| slot.latest()).collect();
+        let listings: Vec<DatasetListing> = self.slots.lock().iter().rev().filter_map(|slot| slot.latest()).collect();
         for listing in listings {
             listing.resolve(namespace, paths, &mut found).await?;
         }

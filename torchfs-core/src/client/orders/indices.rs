@@ -1,10 +1,10 @@
-//! Orders of indices into a [`FileListing`]: [`Client::list_files`], [`Client::announce_indices`].
+//! Orders of indices into a [`DatasetListing`]: [`Client::list_files`], [`Client::announce_indices`].
 //!
 //! Small files that are read once wait in memory, like records. All other orders go to the timelines of the cache, which
 //! know the next use of each file (docs/decisions/0090-passing-files.md).
 
 use super::epochs::{AnnouncedOrder, EpochOrder};
-use super::file_listing::FileListing;
+use super::file_listing::DatasetListing;
 use super::records::{ListedOrder, OrderPart, PartEntries};
 use crate::blocking::blocking;
 use crate::client::Client;
@@ -26,7 +26,7 @@ const SMALL_BYTES_MAX: u64 = 1 << 20;
 pub struct IndexOrder {
     pub name: OrderName,
     pub epoch: u64,
-    pub listing: FileListing,
+    pub listing: DatasetListing,
     /// Positions in the listing.
     pub indices: Vec<u32>,
     pub workers: usize,
@@ -72,7 +72,7 @@ impl IndexOrder {
 impl Client {
     /// Lists the regular files below a directory, or returns their last listing if nothing has changed. It then resolves the
     /// paths of batches.
-    pub async fn list_files(&self, path: &[u8]) -> Result<FileListing> {
+    pub async fn list_files(&self, path: &[u8]) -> Result<DatasetListing> {
         if self.inner.orders.caches_metadata {
             self.namespace().cache_metadata().await;
         }

@@ -19,7 +19,7 @@ use crate::content::RangeReader;
 use crate::memory::{MemoryBudget, MemoryUse};
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
-use file_listing::FileListings;
+use file_listing::DatasetListings;
 use pins::PinManager;
 use records::RecordOrders;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct Orders {
     pub catalogs: Arc<Catalogs>,
-    pub listings: FileListings,
+    pub listings: DatasetListings,
     pub records: RecordOrders,
     _prefetcher: Option<Prefetcher>,
     /// Keeps pinned files in the cache.
@@ -51,7 +51,7 @@ impl Orders {
         let further_bytes = memory.share_bytes(MemoryUse::AgentSamples);
         Orders {
             catalogs,
-            listings: FileListings::default(),
+            listings: DatasetListings::default(),
             records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
             _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
             pin_manager,

@@ -1,7 +1,7 @@
 //! Listings of datasets, the batches that they resolve, and orders of indices into them.
 
 use super::*;
-use crate::client::{FileListing, IndexOrder};
+use crate::client::{DatasetListing, IndexOrder};
 use crate::policy::OrderName;
 use crate::{BatchEntry, UploadOptions};
 use rand::seq::SliceRandom;
@@ -14,7 +14,7 @@ const FILE_BYTES: u64 = 4096;
 struct ListedRig {
     rig: ClientRig,
     client: Client,
-    listing: FileListing,
+    listing: DatasetListing,
     _dir: TempDir,
 }
 
@@ -42,7 +42,7 @@ async fn write_all(client: &Client, files: impl Iterator<Item = (String, Bytes)>
     assert!(client.write_files(files, options).await.iter().all(Result::is_ok));
 }
 
-fn paths_in(listing: &FileListing) -> Vec<String> {
+fn paths_in(listing: &DatasetListing) -> Vec<String> {
     (0..listing.count()).map(|at| String::from_utf8(listing.get(at).1.concat()).unwrap()).collect()
 }
 
