@@ -31,7 +31,8 @@ DEADLINE_SECONDS = 1800
 WORKERS, BATCH = 2, 64
 # A batch is the list of the marks of its samples.
 LOADER_OPTIONS = {"batch_size": BATCH, "num_workers": WORKERS, "persistent_workers": True, "collate_fn": list}
-DATASET_BYTES, SAMPLES_MAX = 880 * MB, 32_000
+# More than the reach of an order, as real datasets are.
+DATASET_BYTES = 880 * MB
 
 Result = TypeVar("Result")
 
@@ -69,7 +70,7 @@ class Samples:
 
     @staticmethod
     def create(sample_bytes: int, flags: argparse.Namespace) -> Samples:
-        count = flags.samples or max(SAMPLES_MIN, 0 if flags.tiny else min(SAMPLES_MAX, DATASET_BYTES // sample_bytes))
+        count = flags.samples or max(SAMPLES_MIN, 0 if flags.tiny else DATASET_BYTES // sample_bytes)
         directory = Path(tempfile.mkdtemp(prefix="samples-")) / str(sample_bytes)
         paths = sorted(make_files(directory / "files", count, sample_bytes))
         return Samples(directory, paths, sample_bytes, sum(mark((directory / path).read_bytes()) for path in paths))

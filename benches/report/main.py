@@ -21,7 +21,7 @@ from options import add_flags
 
 HERE = Path(__file__).resolve().parent
 # The rows of the section `mounts` that the project's README repeats.
-HEADLINE_ROWS = ("import images", "cold epoch, 4 readers, announced", "warm epoch, read-only")
+README_ROWS = ("import images", "cold epoch, 4 readers, announced", "warm epoch, read-only")
 LINKS = ["--seconds", "8", "--files", "10000"]
 TINY_LINKS = ["--seconds", "0.3", "--files", "200", "client:6:20", "crowd:6:2:2", "delay:6:20:20", "small:1000"]
 # The only network is loopback. When the shell ends, the kernel ends all processes and removes all mounts of a section.
@@ -193,9 +193,19 @@ def write_part(document: Path, name: str, text: str) -> None:
     document.write_text(content)
 
 
-def headline(mounts: str) -> str:
+def loader_rates(loaders: str) -> str:
+    """The rates of each loader, with a column for each size of samples."""
+    sizes = re.findall(r"(?m)^[\d,]+ samples of (\S+ KB):", loaders)
+    rows: dict[str, list[str]] = {}
+    for loader, rate in re.findall(r"(?m)^\| ([^|]+) \| (\d[^|]*) \|", loaders):
+        rows.setdefault(loader, []).append(rate)
+    table = [["samples/s", *sizes], ["---"] * (1 + len(sizes)), *([loader, *rates] for loader, rates in rows.items())]
+    return "\n".join(f"| {' | '.join(row)} |" for row in table)
+
+
+def mount_rows(mounts: str) -> str:
     rows = [line for line in mounts.splitlines() if line.startswith("|")]
-    return "\n".join(rows[:2] + [row for start in HEADLINE_ROWS for row in rows if row.startswith(f"| {start}")])
+    return "\n".join(rows[:2] + [row for start in README_ROWS for row in rows if row.startswith(f"| {start}")])
 
 
 def main() -> None:
@@ -217,10 +227,8 @@ def main() -> None:
         print(f"{name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
         if options.write:
             write_part(results, name, text)
-            if name == "mounts" and not failure:
-                write_part(REPOSITORY / "README.md", "headline", headline(text))
-            if name == "writes" and not failure:
-                write_part(REPOSITORY / "README.md", "writes", text.split("\n\n")[0])
+            if not failure and (excerpt := {"loaders": loader_rates, "mounts": mount_rows}.get(name)):
+                write_part(REPOSITORY / "README.md", name, excerpt(text))
     sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
 
 

@@ -52,7 +52,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
     add = parser.add_argument_group("loaders and serial").add_argument
     add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000, and for `loaders` also 12000)")
-    add("--samples", type=sample_count, metavar="N", help="samples of each size (default: 880 MB of them, at most 32000)")
+    add("--samples", type=sample_count, metavar="N", help="samples of each size (default: 880 MB of them)")
     add = parser.add_argument_group("loaders").add_argument
     default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")

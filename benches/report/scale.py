@@ -8,7 +8,7 @@ import sys
 import tarfile
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -26,7 +26,7 @@ FILES = [scaled(100_000), scaled(1_000_000)]
 FILE_BYTES = 500
 FILES_PER_DIRECTORY, FILES_PER_ARCHIVE = 1000, 250_000
 # A job reads only the beginning of each epoch.
-BATCH, BATCHES = 256, scaled(200)
+BATCH, BATCHES = 256, scaled(50)
 CACHE_BYTES = 10 << 30
 # As in nanoGPT: a sample is 1,025 tokens of two bytes, from any place in one file.
 TOKEN_FILE_BYTES, SEQUENCE_TOKENS, SEQUENCE_BATCH = scaled(20 * MB), 1025, 12
@@ -34,20 +34,26 @@ VERSIONS = {"TorchFS": CURRENT, **({"baseline": BASELINE} if BASELINE else {})}
 
 
 def add_files(cluster: Any, numbers: range) -> None:
-    """Adds files with names like those of ImageNet. Unpacking archives is the fastest way."""
+    """Adds files with names like those of ImageNet. Unpacking a stored archive again and again is the fastest way."""
     for first in numbers[::FILES_PER_ARCHIVE]:
-        archive = MEMORY / f"{first}.tar"
-        with archive.open("wb") as file:
-            for number in range(first, min(first + FILES_PER_ARCHIVE, numbers.stop)):
-                directory = f"n{number // FILES_PER_DIRECTORY:08}"
-                member = tarfile.TarInfo(f"train/{directory}/{directory}_{number}.JPEG")
-                member.size = FILE_BYTES
-                file.write(member.tobuf(tarfile.GNU_FORMAT) + os.urandom(FILE_BYTES).ljust(tarfile.BLOCKSIZE, b"\0"))
-            file.write(bytes(2 * tarfile.BLOCKSIZE))
-        cluster.torchfs("put", archive, "/", deadline=DEADLINE_SECONDS)
-        archive.unlink()
-        cluster.torchfs("unpack", f"/{archive.name}", "/files", deadline=DEADLINE_SECONDS)
-        print(f"{number + 1:,} files are stored", file=sys.stderr, flush=True)
+        count = min(FILES_PER_ARCHIVE, numbers.stop - first)
+        cluster.torchfs("unpack", stored_archive(cluster, count), f"/files/{first:08}", deadline=DEADLINE_SECONDS)
+        print(f"{first + count:,} files are stored", file=sys.stderr, flush=True)
+
+
+@cache
+def stored_archive(cluster: Any, count: int) -> str:
+    archive = MEMORY / f"{count}.tar"
+    with archive.open("wb") as file:
+        for number in range(count):
+            directory = f"n{number // FILES_PER_DIRECTORY:08}"
+            member = tarfile.TarInfo(f"{directory}/{directory}_{number}.JPEG")
+            member.size = FILE_BYTES
+            file.write(member.tobuf(tarfile.GNU_FORMAT) + os.urandom(FILE_BYTES).ljust(tarfile.BLOCKSIZE, b"\0"))
+        file.write(bytes(2 * tarfile.BLOCKSIZE))
+    cluster.torchfs("put", archive, "/", deadline=DEADLINE_SECONDS)
+    archive.unlink()
+    return f"/{archive.name}"
 
 
 def peak_mib(pid: int | None) -> float:
@@ -70,7 +76,8 @@ def read_files(files: int, root: str) -> Figures:
         figures[f"{epoch}_seconds"] = time.monotonic() - began
         sizes = [*map(len, samples), *(len(sample) for batch in islice(batches, BATCHES) for sample in batch)]
         expect(set(sizes) == {FILE_BYTES}, f"a sample does not have {FILE_BYTES} bytes")
-        figures[f"{epoch}_files_per_second"] = len(sizes) / (time.monotonic() - began - figures[f"{epoch}_seconds"])
+        # As after `break`. PyTorch's sampler holds a list of all indices.
+        del batches
         began = time.monotonic()
     return figures
 
@@ -114,11 +121,11 @@ def measure_files(cluster: Any, flags: argparse.Namespace) -> None:
         systems = {name: partial(run, cluster, version, partial(read_files, files)) for name, version in VERSIONS.items()}
         results[files] = alternate(flags, f"{files:,} files", systems)
     times = ("listing, s", "to the first batch, s", "first batch of the next epoch, s")
-    print_head("files", "program", *times, "then files/s", "Python, MiB", "agent, MiB")
+    print_head("files", "program", *times, "Python, MiB", "agent, MiB")
     for files, versions in results.items():
         for name, runs in versions.items():
             seconds = [with_spread(column(runs, f"{step}_seconds")) for step in ("listing", "first", "next")]
-            print_row(f"{files:,}", name, *seconds, median(column(runs, "next_files_per_second")), *memory_cells(runs))
+            print_row(f"{files:,}", name, *seconds, *memory_cells(runs))
     print()
     for files, versions in results.items() if BASELINE else ():
         share = with_spread(ratios(versions["TorchFS"], versions["baseline"], "first_seconds"))
@@ -147,7 +154,8 @@ def measure_sequences(cluster: Any, flags: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    flags, cluster = parse_flags(), start_cluster()
+    # One node answers a listing. Two more would only make the setup slower.
+    flags, cluster = parse_flags(), start_cluster(meta_count=1)
     print(f"Runs of each row: {flags.runs}.\n")
     measure_sequences(cluster, flags)
     print()

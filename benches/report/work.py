@@ -25,9 +25,9 @@ def scaled(number: int) -> int:
     return number // 50 if IS_TINY else number
 
 
-def start_cluster(program: str | None = None) -> Any:
+def start_cluster(program: str | None = None, **options: Any) -> Any:
     """Commands of this process then use it."""
-    cluster = Cluster(program or os.environ["TORCHFS"])
+    cluster = Cluster(program or os.environ["TORCHFS"], **options)
     cluster.wait_until_whole()
     os.environ.update(cluster.environment)
     return cluster

@@ -90,13 +90,13 @@ class Mount:
 class Cluster:
     """Three metadata nodes and several storage nodes, 4+2, in a temporary directory."""
 
-    def __init__(self, binary, stores=STORES, meta_options=()):
+    def __init__(self, binary, stores=STORES, meta_options=(), meta_count=METAS):
         self.binary, self.mounts, self.background, self.at_end, self.why = binary, [], [], [], None
         self.directory = Path(tempfile.mkdtemp(prefix="suite-"))
         os.chmod(self.directory, 0o755)
         pid = os.getpid()
         self.address = f"127.{1 + pid % 250}.{pid // 250 % 250}.1"
-        metas = [f"{self.address}:{7100 + number}" for number in range(1, METAS + 1)]
+        metas = [f"{self.address}:{7100 + number}" for number in range(1, meta_count + 1)]
         peers = ",".join(f"{number}={meta}" for number, meta in enumerate(metas, 1))
         self.environment = {**os.environ, "TORCHFS_META": ",".join(metas)}
         self.metas = [self.node(f"meta-{number}", "meta", "--id", number, "--listen", meta, "--peers", peers,
@@ -132,7 +132,7 @@ class Cluster:
         status = self.status()
         metas = [meta["state"] for meta in status["metas"]] if status else []
         stores = [store["state"] for store in status["stores"]] if status else []
-        return sorted(metas) == ["follower"] * (METAS - 1) + ["leader"] and stores == ["up"] * len(self.stores)
+        return sorted(metas) == ["follower"] * (len(self.metas) - 1) + ["leader"] and stores == ["up"] * len(self.stores)
 
     def wait_until_whole(self):
         wait_until("every node is up", self.is_whole)

@@ -226,6 +226,19 @@ def test_bad_input_is_explained(options, error, message):
         ResumableSampler(range(9), **options)
 
 
+def test_tokens_with_a_short_stride_are_refused(tmp_path):
+    (tmp_path / "tokens.bin").write_bytes(bytes(40_000))
+    short, half = (
+        torchfs.record_dataset(torchfs.token_records(str(tmp_path / "tokens.bin"), 100, "uint16", stride=stride))
+        for stride in (1, 50)
+    )
+    for dataset in (short, ConcatDataset([half, short]), random_split(short, [0.9, 0.1])[0]):
+        with pytest.raises(ValueError, match="overlap by more than half"):
+            ResumableSampler(dataset, window="1MiB")
+    for dataset in (half, Subset(short, range(0, len(short), 100))):
+        assert sorted(ResumableSampler(dataset, window="1MiB")) == list(range(len(dataset)))
+
+
 def mean_of(dataset):
     return ResumableSampler(dataset, window="1G").state_dict()["sample_bytes"]
 

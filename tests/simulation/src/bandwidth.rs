@@ -2,7 +2,7 @@
 //!
 //! Times are simulated, so the results do not depend on the speed of this machine.
 
-use crate::cluster::{Machines, STORES, client_ip, connect, store_ip};
+use crate::cluster::{Machines, client_ip, connect, store_ip};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -22,8 +22,8 @@ const CARRIED_PER_BYTE_MAX: f64 = 1.1;
 /// The part of the links that becomes useful bytes. The time of a transfer includes connecting and its commit.
 const SHARE_MIN: f64 = 0.8;
 
-/// Seven stripes of 4+2, so that seven nodes can have equal parts.
-const FILE_BYTES: usize = STORES * (16 << 20);
+/// The file has a stripe of 4+2 for each node, so that all can have equal parts.
+const STRIPE_BYTES: usize = 16 << 20;
 
 /// With the parity of 4+2.
 const STORED_PER_BYTE: f64 = 1.5;
@@ -56,25 +56,32 @@ const CASES: [(LinkWork, LinkLimit); 5] = [
     (LinkWork::Get(1), LinkLimit::Nodes(0.35)),
 ];
 
+/// The cases for one rate in MB/s.
+fn cases_at(rate: u64) -> Vec<(LinkWork, LinkLimit)> {
+    let (nodes, client) = (LinkLimit::Nodes(rate as f64), LinkLimit::Clients(rate as f64));
+    vec![(LinkWork::Put, nodes), (LinkWork::Get(1), nodes), (LinkWork::Get(1), client)]
+}
+
 /// Runs all cases, and prints a line for each. `run` advances the simulation until all clients have finished.
-pub fn check(sim: &mut Sim<'_>, machines: &Arc<Machines>, seed: u64, run: impl Fn(&mut Sim<'_>)) {
-    let mut content = vec![0; FILE_BYTES];
+pub fn check(sim: &mut Sim<'_>, machines: &Arc<Machines>, seed: u64, rate: Option<u64>, run: impl Fn(&mut Sim<'_>)) {
+    let stores = machines.store_processes.lock().len();
+    let mut content = vec![0; stores * STRIPE_BYTES];
     let (period, rest) = content.split_at_mut(1_000_003);
     StdRng::seed_from_u64(seed).fill_bytes(period);
     rest.chunks_mut(period.len()).for_each(|part| part.copy_from_slice(&period[..part.len()]));
     let content = Bytes::from(content);
 
     let mut unused = 0..usize::from(u8::MAX);
-    sim.client(next_ip(&mut unused), async { Ok(prepare(&connect().await).await?) });
+    sim.client(next_ip(&mut unused), async move { Ok(prepare(&connect().await, stores).await?) });
     run(sim);
-    for (work, limit) in CASES {
+    for (work, limit) in rate.map_or(CASES.to_vec(), cases_at) {
         let (count, useful_bytes) = match work {
-            LinkWork::Put => (1, FILE_BYTES as f64 * STORED_PER_BYTE),
-            LinkWork::Get(clients) => (clients, (clients * FILE_BYTES) as f64),
+            LinkWork::Put => (1, content.len() as f64 * STORED_PER_BYTE),
+            LinkWork::Get(clients) => (clients, (clients * content.len()) as f64),
         };
         let clients: Vec<IpAddr> = (0..count).map(|_| next_ip(&mut unused)).collect();
         let (limited, megabytes) = match limit {
-            LinkLimit::Nodes(megabytes) => ((0..STORES).map(store_ip).collect(), megabytes),
+            LinkLimit::Nodes(megabytes) => ((0..stores).map(store_ip).collect(), megabytes),
             LinkLimit::Clients(megabytes) => (clients.clone(), megabytes),
         };
         let (links, capacity) = (&machines.connections.links, limited.len() as f64 * megabytes * 1e6);
@@ -111,8 +118,8 @@ fn next_ip(unused: &mut Range<usize>) -> IpAddr {
 }
 
 /// Waits for all storage nodes, and sets the default profile of real clusters.
-async fn prepare(client: &Client) -> Result<()> {
-    while client.meta().map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count() < STORES {
+async fn prepare(client: &Client, stores: usize) -> Result<()> {
+    while client.meta().map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count() < stores {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     client.meta().set_profile(InodeId::ROOT, Some(Profile::DEFAULT)).await

@@ -88,14 +88,14 @@ impl Machines {
     /// Creates machines with empty disks. `directory` gets the small files of metadata nodes. With `has_bug`, queries
     /// miss the latest change.
     #[must_use]
-    pub fn new(directory: PathBuf, operations: u64, has_bug: bool) -> Arc<Self> {
+    pub fn new(directory: PathBuf, stores: usize, operations: u64, has_bug: bool) -> Arc<Self> {
         let (trace, committed) = (Arc::<Trace>::default(), Arc::<CommittedState>::default());
         let disk = || Arc::new(SimulatedDisk::new(&directory, committed.clone(), trace.clone()));
         Arc::new(Machines {
             connections: Arc::new(Connections::new(trace.clone())),
             kvs: (0..METAS).map(|_| SimulatedKvEngine::with_stale_views(has_bug)).collect(),
-            disks: (0..STORES + SPARE_DISKS).map(|_| disk()).collect(),
-            store_processes: Mutex::new((0..STORES).map(|disk| StoreProcess { disk, port: STORE_PORT }).collect()),
+            disks: (0..stores + SPARE_DISKS).map(|_| disk()).collect(),
+            store_processes: Mutex::new((0..stores).map(|disk| StoreProcess { disk, port: STORE_PORT }).collect()),
             store_changes: Mutex::default(),
             trace,
             committed,
@@ -233,7 +233,7 @@ pub async fn run_store(machines: Arc<Machines>, number: usize) -> Result<()> {
         capacity: Capacity::Bytes(0),
         domain: format!("rack=r{},host=h{number}", number % RACKS).parse()?,
         advertise: Some(format!("{}:{port}", store_ip(number))),
-        replaces_node: disk >= STORES,
+        replaces_node: disk != number,
         token: None,
         keyring: Keyring::at(machines.directory.join("none")),
         encryption: Encryption::Never,

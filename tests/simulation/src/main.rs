@@ -5,13 +5,14 @@
 //!
 //! ```text
 //! torchfs-simulation --seed N [--operations N] [--bug]
-//! torchfs-simulation --seed N --bandwidth
+//! torchfs-simulation --seed N --bandwidth [--stores N] [--rate MB/S]
 //! torchfs-simulation --seed N --write-back [--operations N] [--bug]
 //! ```
 //!
 //! It prints violated invariants and a hash of all events. `--bug` plants a bug that a simulation must find. With
 //! `RUST_LOG=torchfs_simulation=info`, it prints all faults. `--bandwidth` transfers a large file over limited links
-//! instead, without faults. `--write-back` runs clients with write-back on a smaller cluster.
+//! instead, without faults; `--rate` replaces its usual cases. `--write-back` runs clients with write-back on a
+//! smaller cluster.
 
 mod bandwidth;
 mod cluster;
@@ -77,11 +78,12 @@ fn main() -> ExitCode {
     // A simulation that was killed may have had the same process id.
     std::fs::remove_dir_all(&directory).ok();
     std::fs::create_dir_all(&directory).expect("a directory for small files");
-    let machines = Machines::new(directory.clone(), operations, flag("--bug"));
+    let stores = option("--stores").filter(|_| flag("--bandwidth")).map_or(STORES, |stores| stores as usize);
+    let machines = Machines::new(directory.clone(), stores, operations, flag("--bug"));
     torchfs_core::blocking::use_tasks();
     torchfs_core::rpc::set_dialer(SimulatedDialer(machines.connections.clone()));
     let clocks = mad_turmoil::time::SimClocksGuard::init();
-    let time = simulate(&machines, seed, operations);
+    let time = simulate(&machines, seed, stores, operations);
     drop(clocks);
     std::fs::remove_dir_all(&directory).ok();
 
@@ -99,8 +101,8 @@ fn main() -> ExitCode {
 }
 
 /// Runs the work with faults, then checks the cluster without faults. Returns the simulated time.
-fn simulate(machines: &Arc<Machines>, seed: u64, operations: u64) -> Duration {
-    let (step, stores) = if flag("--write-back") { (write_back::STEP, write_back::STORES) } else { (STEP, STORES) };
+fn simulate(machines: &Arc<Machines>, seed: u64, stores: usize, operations: u64) -> Duration {
+    let (step, stores) = if flag("--write-back") { (write_back::STEP, write_back::STORES) } else { (STEP, stores) };
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
         .tick_duration(step)
@@ -117,7 +119,7 @@ fn simulate(machines: &Arc<Machines>, seed: u64, operations: u64) -> Duration {
         return sim.elapsed();
     }
     if flag("--bandwidth") {
-        bandwidth::check(&mut sim, machines, seed, |sim| run(sim, machines, |_| {}));
+        bandwidth::check(&mut sim, machines, seed, option("--rate"), |sim| run(sim, machines, |_| {}));
         return sim.elapsed();
     }
     for client in 0..CLIENTS {

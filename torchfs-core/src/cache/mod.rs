@@ -227,6 +227,8 @@ struct Shared {
     counters: Counters,
     /// Bounds the bytes that readers have received and that are not on the disk yet.
     unwritten: Arc<Semaphore>,
+    /// Held by the group of passing files that is being written, so that the earliest group ends first.
+    keeping: tokio::sync::Mutex<()>,
     writers: Arc<Writers>,
     delayed_writes: DelayedWrites,
     /// Held while disk space is reserved.
@@ -343,6 +345,7 @@ impl Cache {
             index: SerialMutex::new(index),
             counters: Counters::default(),
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
+            keeping: tokio::sync::Mutex::default(),
             writers: Arc::default(),
             delayed_writes: DelayedWrites::new(limit_bytes, buffers.budget.clone()),
             buffers,

@@ -75,6 +75,7 @@ impl Cache {
                 contents[number] = bytes.ok();
             }
             self.shared.count_fetched(fetched_bytes);
+            let _turn = if kept.is_empty() { None } else { Some(self.shared.keeping.lock().await) };
             for (number, mut pending) in kept {
                 let Some(content) = &contents[number] else { continue };
                 fetched_bytes -= if missing.binary_search(&number).is_ok() { content.len() as u64 } else { 0 };

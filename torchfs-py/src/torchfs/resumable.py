@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
 from torchfs._datasets.fingerprints import fingerprint
-from torchfs._samplers.sizes import mean_sample_bytes, size_in_bytes
+from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
 
@@ -297,11 +297,17 @@ def resume_lightning(trainer: Any) -> None:
 
 def _window_sizes(dataset: Any, window: int | str, sample_bytes: int | str | None) -> dict[str, int]:
     window_bytes = size_in_bytes("window", window)
+    if has_near_copies(dataset):
+        raise ValueError(
+            "neighbouring records overlap by more than half, so a window would repeat the same bytes: "
+            "use a longer stride, or window=None"
+        )
     mean = mean_sample_bytes(dataset) if sample_bytes is None else size_in_bytes("sample_bytes", sample_bytes)
     if window_bytes < RUNS_MIN * mean:
+        estimate = " (an estimate of their mean, which sample_bytes= replaces)" if sample_bytes is None else ""
         raise ValueError(
-            f"window={window!r} is {window_bytes} bytes, and must hold at least {RUNS_MIN} samples of {mean} bytes: "
-            "pass a larger window, or none"
+            f"window={window!r} is {window_bytes} bytes, and must hold at least {RUNS_MIN} samples of {mean} bytes{estimate}: "
+            f'pass "{-(-RUNS_MIN * mean // 2**20)}MiB" or more, or window=None'
         )
     return {"window": window_bytes, "sample_bytes": mean}
 

@@ -35,7 +35,7 @@ def size_in_bytes(name: str, size: Any) -> int:
     else:
         count = index(size)
     if not 0 < count < 1 << 63:
-        raise ValueError(f"{name} is at least 1 byte and less than 8 EiB, not {size!r}")
+        raise ValueError(f"{name} is at least 1 byte and less than 8 EiB, not {size!r}; {name}=None is the default")
     return count
 
 
@@ -44,6 +44,20 @@ def mean_sample_bytes(dataset: Any) -> int:
     count = min(len(dataset), _PROBES)
     positions = [step * len(dataset) // count for step in range(count)]
     return max(sum(_sizes(dataset, positions)) // count, 1) if count else 1
+
+
+def has_near_copies(dataset: Any) -> bool:
+    """Whether most records share more than half of their bytes with the next one, as tokens with a short stride do."""
+    if (records := _records_of(dataset)) is not None:
+        count = min(len(dataset) - 1, _PROBES)
+        positions = [step * (len(dataset) - 1) // count for step in range(count)]
+        pairs = zip(records._ranges(positions), records._ranges([each + 1 for each in positions]))
+        near = sum(file == other and 2 * abs(offset - start) < length for (file, offset, length), (other, start, _) in pairs)
+        return 2 * near > len(positions)
+    if _is_subset(dataset):
+        # One that takes every hundredth record has other neighbours.
+        return 2 * len(dataset) > len(dataset.dataset) and has_near_copies(dataset.dataset)
+    return _is_concatenated(dataset) and any(map(has_near_copies, dataset.datasets))
 
 
 def _sizes(dataset: Any, positions: list[int]) -> Iterator[int]:

@@ -1,6 +1,7 @@
 //! [`GroupFetcher`]: fetches groups of records or small files into memory, with one task for each group.
 
 use super::part::ListedOrder;
+use super::window::LEAD_RECORDS;
 use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
 use crate::client::batch::file::{BatchFile, fetch_ranges};
 use crate::content::RangeReader;
@@ -65,6 +66,8 @@ pub(super) struct GroupFetcher {
     pub cache: Option<Cache>,
     buffers: Arc<ReadBuffers>,
     further: Arc<Semaphore>,
+    /// Bounds the files that are being read. The runs of tiny files would otherwise delay the first group for seconds.
+    files_in_progress: Arc<Semaphore>,
     /// The memory of all groups together.
     pub bytes_max: u64,
 }
@@ -93,7 +96,9 @@ impl GroupFetcher {
     pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
         let further_bytes = further_bytes.min(FURTHER_BYTES_MAX);
         let further = Arc::new(Semaphore::new(further_bytes as usize));
-        GroupFetcher { reader, cache, bytes_max: buffers.record_bytes_max() + further_bytes, buffers, further }
+        let files_in_progress = Arc::new(Semaphore::new(LEAD_RECORDS as usize));
+        let bytes_max = buffers.record_bytes_max() + further_bytes;
+        GroupFetcher { reader, cache, buffers, further, files_in_progress, bytes_max }
     }
 
     /// `None` if there is no room.
@@ -127,7 +132,9 @@ impl GroupFetcher {
         memory: GroupMemory,
     ) -> Vec<PrefetchedRecord> {
         let (reader, cache) = (self.reader.clone(), self.cache.clone());
+        let turn = self.files_in_progress.clone().acquire_many_owned((files.len() as u64).min(LEAD_RECORDS) as u32);
         spawn(files.len(), memory, async move {
+            let _turn = turn.await;
             let opened = files.iter().map(|(order, number)| Arc::new(order.table.batch_file(*number))).collect();
             let source = WholeFiles { reader, files: opened };
             let Some(cache) = cache else {

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
 /// The lead in places: what a fast reader takes in a tenth of a second.
-const LEAD_RECORDS: u64 = 8192;
+pub(super) const LEAD_RECORDS: u64 = 8192;
 
 /// The lead in bytes, if there is as much memory.
 const LEAD_BYTES: u64 = 64 << 20;
@@ -26,6 +26,9 @@ const REACH_RECORDS: u64 = 1 << 16;
 
 /// The lead is fetched in this many groups or more. Each group needs few requests for each node.
 const GROUPS_AHEAD: u64 = 8;
+
+/// Most records of a group, with their runs. The reader of the first waits for all.
+const GROUP_RECORDS: u64 = LEAD_RECORDS / GROUPS_AHEAD;
 
 /// Records count as neighbours if at most so many bytes lie between them, such as the headers of a tar file.
 const GAP_BYTES_MAX: u64 = 2048;
@@ -187,8 +190,8 @@ impl<T> RecordWindow<T> {
     pub fn due_bytes(&self) -> Option<u64> {
         let (lead_records, lead_bytes) = self.lead();
         let (group_bytes, next) = (self.group_bytes(), self.offered_end.max(self.front));
-        let has_places = next + LEAD_RECORDS / GROUPS_AHEAD <= self.read_end + lead_records
-            || self.end() <= self.read_end + lead_records;
+        let has_places =
+            next + GROUP_RECORDS <= self.read_end + lead_records || self.end() <= self.read_end + lead_records;
         let has_bytes = self.distance_bytes(next) + group_bytes <= lead_bytes;
         let is_due = next < self.planned_end().min(self.read_end + lead_records) && has_places && has_bytes;
         (is_due && self.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
@@ -199,11 +202,12 @@ impl<T> RecordWindow<T> {
     pub fn next_group(&mut self) -> Vec<(u64, RecordKey)> {
         let ((lead_records, lead_bytes), mut room) = (self.lead(), self.group_bytes());
         let (mut group, first) = (Vec::new(), self.offered_end.max(self.front));
-        let end = self.planned_end().min(self.read_end + lead_records).min(first + LEAD_RECORDS / GROUPS_AHEAD);
+        let end = self.planned_end().min(self.read_end + lead_records).min(first + GROUP_RECORDS);
         for place in first..end {
             let unoffered = self.slot(place).record.filter(|&(_, site)| self.unoffered.contains(&(site, place)));
             let len = unoffered.map_or(0, |(key, _)| key.len.into());
-            if place > first && (self.distance_bytes(place) >= lead_bytes || (!group.is_empty() && len > room)) {
+            let is_full = group.len() as u64 == GROUP_RECORDS || (!group.is_empty() && len > room);
+            if place > first && (is_full || self.distance_bytes(place) >= lead_bytes) {
                 break;
             }
             self.offered_end = place + 1;
@@ -222,7 +226,7 @@ impl<T> RecordWindow<T> {
     fn add_run(&mut self, first: (RecordSite, u64), len: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
         let (area, mut run) = (first.0.area, first.0.at..first.0.at + len);
         for is_forward in [true, false] {
-            loop {
+            while (group.len() as u64) < GROUP_RECORDS {
                 let next = match is_forward {
                     true => self.unoffered.range((Bound::Excluded(first), Bound::Unbounded)).next(),
                     false => self.unoffered.range(..first).next_back(),

@@ -148,6 +148,17 @@ fn a_window_within_the_reach_is_fetched_in_whole_runs() {
     assert!(with_reach > 20.0 && without < 1.2, "{with_reach} and {without}");
 }
 
+#[test]
+fn the_runs_of_tiny_records_make_no_group_larger() {
+    let mut offsets: Vec<u64> = (0..20_000).map(|number| number * 10).collect();
+    offsets.shuffle(&mut StdRng::seed_from_u64(1));
+    let mut window = with_share(512 << 20);
+    window.announce(epoch(0, offsets.clone())).unwrap();
+    let groups = fetch(&mut window);
+    assert_eq!(groups.iter().map(Vec::len).max(), Some(GROUP_RECORDS as usize));
+    offsets.into_iter().for_each(|offset| assert_eq!(read(&mut window, offset), Some((0, true))));
+}
+
 proptest! {
     #[test]
     fn the_accounts_hold_after_any_steps(
