@@ -62,7 +62,7 @@ def arguments() -> argparse.Namespace:
     sections = "".join(f"  {name:8}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
-        description="Prints the tables of benches/README.md. All take about half an hour; run nothing else meanwhile.",
+        description="Prints the tables of benches/README.md. All take about an hour; run nothing else meanwhile.",
         epilog=f"sections:\n{sections}\n"
         "examples:\n"
         "  benches/run loaders --bytes 12000 --systems torchfs,litdata --runs 3\n"
