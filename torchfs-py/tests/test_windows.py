@@ -232,7 +232,7 @@ def test_tokens_with_a_short_stride_are_refused(tmp_path):
         torchfs.record_dataset(torchfs.token_records(str(tmp_path / "tokens.bin"), 100, "uint16", stride=stride))
         for stride in (1, 50)
     )
-    for dataset in (short, ConcatDataset([half, short]), random_split(short, [0.9, 0.1])[0]):
+    for dataset in (short, ConcatDataset([half, short]), *random_split(short, [0.9, 0.1]), Subset(short, range(1000))):
         with pytest.raises(ValueError, match="overlap by more than half"):
             ResumableSampler(dataset, window="1MiB")
     for dataset in (half, Subset(short, range(0, len(short), 100))):

@@ -46,18 +46,23 @@ def mean_sample_bytes(dataset: Any) -> int:
     return max(sum(_sizes(dataset, positions)) // count, 1) if count else 1
 
 
-def has_near_copies(dataset: Any) -> bool:
-    """Whether most records share more than half of their bytes with the next one, as tokens with a short stride do."""
+def has_near_copies(dataset: Any, spacing: int = 1) -> bool:
+    """Whether most records share more than half of their bytes with the next one, as tokens with a short stride do.
+
+    spacing: the mean distance to the next sample that a `Subset` has kept.
+    """
     if (records := _records_of(dataset)) is not None:
-        count = min(len(dataset) - 1, _PROBES)
-        positions = [step * (len(dataset) - 1) // count for step in range(count)]
-        pairs = zip(records._ranges(positions), records._ranges([each + 1 for each in positions]))
+        span = len(records) - spacing
+        count = min(span, _PROBES)
+        positions = [step * span // count for step in range(count)]
+        pairs = zip(records._ranges(positions), records._ranges([each + spacing for each in positions]))
         near = sum(file == other and 2 * abs(offset - start) < length for (file, offset, length), (other, start, _) in pairs)
         return 2 * near > len(positions)
-    if _is_subset(dataset):
-        # One that takes every hundredth record has other neighbours.
-        return 2 * len(dataset) > len(dataset.dataset) and has_near_copies(dataset.dataset)
-    return _is_concatenated(dataset) and any(map(has_near_copies, dataset.datasets))
+    if _is_subset(dataset) and len(dataset) > 1:
+        kept = dataset.indices
+        distance = index(kept.max() - kept.min() if hasattr(kept, "ndim") else max(kept) - min(kept))
+        return has_near_copies(dataset.dataset, max(spacing * distance // (len(kept) - 1), 1))
+    return _is_concatenated(dataset) and any(has_near_copies(each, spacing) for each in dataset.datasets)
 
 
 def _sizes(dataset: Any, positions: list[int]) -> Iterator[int]:
