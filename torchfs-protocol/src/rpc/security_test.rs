@@ -598,8 +598,8 @@ async fn broken_handshakes_do_not_disturb_others() {
     StoreClient::new(&server.addr, endpoint).list(None, 1).await.expect("served");
     for mut stream in broken {
         let mut rest = Vec::new();
-        // The server closes each connection after its deadline.
-        drop(tokio::time::timeout(SHARD_DEADLINE, stream.read_to_end(&mut rest)).await.expect("closed"));
+        // The server closes each connection after `SHARD_DEADLINE`, which can begin later than this wait.
+        drop(tokio::time::timeout(6 * SHARD_DEADLINE, stream.read_to_end(&mut rest)).await.expect("closed"));
     }
     server.stop().await;
 }
