@@ -22,8 +22,11 @@ const CARRIED_PER_BYTE_MAX: f64 = 1.1;
 /// The part of the links that becomes useful bytes. The time of a transfer includes connecting and its commit.
 const SHARE_MIN: f64 = 0.8;
 
-/// The file has a stripe of 4+2 for each node, so that all can have equal parts.
+/// The file has as many stripes of 4+2 for each node, so that all can have equal parts.
 const STRIPE_BYTES: usize = 16 << 20;
+
+/// Each node gets a stripe for this many MB/s. A transfer then takes two seconds or more, and its start matters little.
+const RATE_PER_STRIPE: u64 = 8;
 
 /// With the parity of 4+2.
 const STORED_PER_BYTE: f64 = 1.5;
@@ -65,7 +68,8 @@ fn cases_at(rate: u64) -> Vec<(LinkWork, LinkLimit)> {
 /// Runs all cases, and prints a line for each. `run` advances the simulation until all clients have finished.
 pub fn check(sim: &mut Sim<'_>, machines: &Arc<Machines>, seed: u64, rate: Option<u64>, run: impl Fn(&mut Sim<'_>)) {
     let stores = machines.store_processes.lock().len();
-    let mut content = vec![0; stores * STRIPE_BYTES];
+    let stripes_per_node = rate.map_or(1, |rate| rate.div_ceil(RATE_PER_STRIPE)) as usize;
+    let mut content = vec![0; stores * stripes_per_node * STRIPE_BYTES];
     let (period, rest) = content.split_at_mut(1_000_003);
     StdRng::seed_from_u64(seed).fill_bytes(period);
     rest.chunks_mut(period.len()).for_each(|part| part.copy_from_slice(&period[..part.len()]));
