@@ -109,14 +109,15 @@ fn the_certificate_authority_is_rotated() {
     let with_old = || run(fixture.command(["ls"]).env("TORCHFS_CREDENTIALS", &old));
     assert!(fixture.fails(2, ["tls", "--finish-rotation"]).contains("not being replaced"));
     assert_eq!(fixture.run(["tls", "--rotate-authority"]).code, Some(0));
+    // Metadata nodes take a new authority a moment after the command has ended.
+    wait_until("the rotation shows", || fixture.ok(["tls"]).contains("is being replaced"));
     let early = fixture.fails(1, ["tls", "--finish-rotation"]);
     assert!(early.contains("storage node 1:"), "{early}");
-    assert!(fixture.ok(["tls"]).contains("is being replaced"));
 
     wait_until("the rotation can be finished", || fixture.run(["tls", "--finish-rotation"]).code == Some(0));
-    assert_eq!(fixture.ok(["tls"]), "TLS is required\n");
+    wait_until("its end shows", || fixture.ok(["tls"]) == "TLS is required\n");
     assert_eq!(run_with_input(&mut fixture.command(["put", "-", "/file"]), b"content").code, Some(0));
-    assert_eq!(with_old().code, Some(5), "a stolen key is useless");
+    wait_until("a stolen key is useless", || with_old().code == Some(5));
 }
 
 #[track_caller]

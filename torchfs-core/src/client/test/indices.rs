@@ -185,8 +185,9 @@ async fn a_machine_with_a_part_of_each_epoch_keeps_what_its_next_part_needs() {
     listed.announce(2, &third, false).await.unwrap();
     listed.read(&second).await;
     listed.read(&third).await;
-    // Those that were fetched before the third epoch was announced may come twice.
-    assert!((200..=262).contains(&listed.fetched_files()), "{}", listed.fetched_files());
+    // Those that were fetched before the third epoch was announced may come twice: about 60, depending on timing. A
+    // cache that kept the first part would fetch 300.
+    assert!((200..290).contains(&listed.fetched_files()), "{}", listed.fetched_files());
 }
 
 #[tokio::test]
