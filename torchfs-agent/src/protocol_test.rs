@@ -257,6 +257,26 @@ async fn names_are_made_listed_moved_and_removed() {
 }
 
 #[tokio::test]
+async fn copies_share_the_stripes_of_their_source() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    rig.client.write_file("/a", "content").await.unwrap();
+    let stored = rig.client.status().await.unwrap().stored_bytes;
+    peer.ok(json!({"op": "copy", "from": "a", "to": "b"}), b"").await;
+    let batch = json!({"op": "copy_files", "paths": ["none", "a"], "targets": ["x", "d/c"], "parents": true});
+    let errors = peer.call(batch, b"").await.1["errors"].take();
+    assert_eq!((errors.as_array().unwrap().len(), &errors[0]["index"]), (1, &json!(0)));
+    peer.fails(json!({"op": "copy_files", "paths": ["a"], "targets": []}), b"", Errno::INVAL).await;
+    let handle = peer.ok(json!({"op": "create_copy", "from": "a", "path": "e"}), b"").await["handle"].take();
+    peer.fails(json!({"op": "write", "handle": handle}), b"more", Errno::INVAL).await;
+    peer.fails(json!({"op": "stat", "path": "e"}), b"", Errno::NOENT).await;
+    peer.ok(json!({"op": "commit", "handles": [handle]}), b"").await;
+    assert_eq!(rig.client.status().await.unwrap().stored_bytes, stored);
+    peer.ok(json!({"op": "remove", "paths": ["a"]}), b"").await;
+    assert_eq!(peer.read("b\0d/c\0e".into(), &[(0, -1); 3]).await, vec![bytes("content"); 3]);
+}
+
+#[tokio::test]
 async fn orders_count_the_reads_of_other_connections_and_end_with_their_own() {
     let rig = AgentRig::start().await;
     let (mut sampler, mut worker) = (rig.peer().await, rig.peer().await);

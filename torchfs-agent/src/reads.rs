@@ -115,7 +115,7 @@ fn zeros(len: usize) -> impl Iterator<Item = Bytes> {
 }
 
 /// Gives a batch of so many bytes its share of the memory for answers. It never waits: with less, it reads less ahead.
-pub fn with_window(agent: &AgentState, batch: BatchReader, bytes: u64) -> (BatchReader, Option<OwnedSemaphorePermit>) {
+fn with_window(agent: &AgentState, batch: BatchReader, bytes: u64) -> (BatchReader, Option<OwnedSemaphorePermit>) {
     let share = agent.answer_pool.free_bytes() as u64 / 4;
     let wanted = Some(bytes.min(share) as usize).filter(|&wanted| wanted > OWN_BYTES);
     let memory = wanted.and_then(|wanted| agent.answer_pool.try_reserve(wanted));

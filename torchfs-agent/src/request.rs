@@ -25,10 +25,12 @@ pub enum AgentOp {
     Mkdir,
     Rename,
     Copy,
+    CopyFiles,
     Remove,
     Rmdir,
     Touch,
     Create,
+    CreateCopy,
     Write,
     Seal,
     Commit,
@@ -49,8 +51,8 @@ pub enum AgentOp {
 impl AgentOp {
     /// Whether it changes files or names, so that write-back may queue it.
     pub fn changes_files(self) -> bool {
-        use AgentOp::{Commit, Copy, Mkdir, Put, Remove, Rename, Rmdir, Touch};
-        matches!(self, Mkdir | Rename | Copy | Remove | Rmdir | Touch | Commit | Put)
+        use AgentOp::{Commit, Copy, CopyFiles, Mkdir, Put, Remove, Rename, Rmdir, Touch};
+        matches!(self, Mkdir | Rename | Copy | CopyFiles | Remove | Rmdir | Touch | Commit | Put)
     }
 }
 
@@ -63,6 +65,7 @@ pub struct AgentRequest {
     pub umask: Option<u32>,
     pub path: Option<WirePath>,
     pub paths: Option<Vec<WirePath>>,
+    pub targets: Option<Vec<WirePath>>,
     pub directory: Option<WirePath>,
     pub from: Option<WirePath>,
     pub to: Option<WirePath>,

@@ -117,7 +117,9 @@ impl AgentSession {
         let agent = &self.peer.agent;
         let header = match (op, header) {
             // Without an answer, the peer begins its upload in the next agent.
-            (AgentOp::Create, _) if agent.closing.is_cancelled() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            (AgentOp::Create | AgentOp::CreateCopy, _) if agent.closing.is_cancelled() => {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
             (AgentOp::Sync, header) => header.inspect(|_| agent.confirm_stored()),
             (_, Ok(header)) if has_queued(&header) => match agent.receipt.note_queued() {
                 Ok(()) => Ok(header),
@@ -147,7 +149,9 @@ impl AgentSession {
                 let directory_bytes = request.directory.as_ref().map_or(0, |directory| directory.0.len());
                 request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(READ_BYTES_MAX)
             }
-            AgentOp::Copy => return Ok((request, self.peer.agent.copy_pool.reserve(writes::COPY_BYTES).await?)),
+            AgentOp::Copy | AgentOp::CopyFiles => {
+                return Ok((request, self.peer.agent.copy_pool.reserve(writes::COPY_BYTES).await?));
+            }
             _ => 0,
         };
         Ok((request, self.peer.agent.work_pool.reserve(bytes).await?))
@@ -236,6 +240,8 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Rmdir => names::rmdir(client, request).await,
         AgentOp::Touch => names::touch(client, request).await,
         AgentOp::Copy => Box::pin(writes::copy(peer, request)).await,
+        AgentOp::CopyFiles => Box::pin(writes::copy_files(peer, request)).await,
+        AgentOp::CreateCopy => Box::pin(writes::create_copy(peer, request)).await,
         AgentOp::Create => writes::create(peer, request).await,
         AgentOp::Write => writes::write(agent, request, payload).await,
         AgentOp::Seal => writes::seal(agent, request).await,

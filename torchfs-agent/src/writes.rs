@@ -1,8 +1,7 @@
-//! The requests that write content: `create`, `write`, `seal`, `commit`, `close`, `put`, `copy` and `sync`.
+//! The requests that write content: `create`, `write`, `seal`, `commit`, `close`, `put`, `sync`, and the copies.
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, done, with_attributes};
 use crate::handles::{AgentHandle, OpenUpload, bad_handle};
-use crate::reads::with_window;
 use crate::request::{AgentRequest, FilesField, check_entries, required, required_path};
 use crate::state::{AgentPeer, AgentState};
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use std::time::Instant;
 use torchfs_core::meta::Attr;
 use torchfs_core::{ErrorKind, ExistingFile, Result, UploadOptions};
 
-/// Memory that `copy` needs: the stripe that it fills.
+/// Memory that a request for copies may need: the extents of a batch, or a stripe that its source has released.
 pub const COPY_BYTES: usize = 16 << 20;
 
 /// Files below this size count as small in the statistics, as on a mount.
@@ -173,21 +172,42 @@ pub async fn sync(agent: &AgentState) -> RequestResult {
     Ok(done())
 }
 
+/// A new file gets the permissions of its source.
+fn copy_options(request: &AgentRequest) -> RequestResult<UploadOptions> {
+    let mut options = options(request)?;
+    options.mode = request.mode.unwrap_or(0o777);
+    Ok(options)
+}
+
 pub async fn copy(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
-    let mut options = options(&request)?;
+    let options = copy_options(&request)?;
     let (from, to) = (required_path(request.from, "from")?, required_path(request.to, "to")?);
-    let source = peer.client.open_snapshot(from).await?;
-    options.mode = request.mode.unwrap_or(source.attr().mode & 0o777);
     let _writing = peer.agent.writing.read().await;
-    let mut upload = peer.client.upload(to, options).await?;
-    // As two ranges, the file does not displace others from the cache.
-    let (half, size) = (source.attr().size / 2, source.attr().size);
-    let batch = source.open_batch(&[(0, half), (half.cast_signed(), u64::MAX)]);
-    let (mut batch, _memory) = with_window(&peer.agent, batch, size);
-    while let Some(parts) = batch.next_parts().await {
-        for part in parts {
-            upload.write(part.bytes?).await?;
-        }
-    }
+    let upload = peer.client.upload_copy(&from, &to, options).await?;
     Ok(with_attributes(&upload.commit().await?))
+}
+
+pub async fn copy_files(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let options = copy_options(&request)?;
+    let (sources, targets) = (required(request.paths, "paths")?, required(request.targets, "targets")?);
+    check_entries(sources.len())?;
+    if sources.len() != targets.len() {
+        return Err(RequestError::invalid(format!("expected {} targets, found {}", sources.len(), targets.len())));
+    }
+    let paths: Vec<_> = sources.into_iter().zip(targets).map(|(from, to)| (from.0, to.0)).collect();
+    let _writing = peer.agent.writing.read().await;
+    let results = peer.client.copy_files(&paths, options).await;
+    Ok(results.into_iter().collect::<EntryErrors>().header())
+}
+
+/// Begins a sealed upload with the present content of another file, for a transaction.
+pub async fn create_copy(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let options = copy_options(&request)?;
+    let (from, path) = (required_path(request.from, "from")?, required_path(request.path, "path")?);
+    peer.agent.appends.commit_file(&from).await?;
+    let _writing = peer.agent.writing.clone().read_owned().await;
+    let upload = peer.client.upload_copy(&from, &path, options).await?;
+    let open = OpenUpload { upload, is_sealed: true, memory: None, _writing };
+    let handle = AgentHandle::Upload(Arc::new(Some(open).into()));
+    Ok(format!(r#"{{"handle":{}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
 }

@@ -22,8 +22,8 @@ pub use agent::{AgentAction, AgentArgs, AgentOptions};
 pub use bucket::BucketArgs;
 pub use cluster::{CompactArgs, FsckArgs, NodeAction, NodeArgs, RebalanceArgs, RepairArgs, ScrubArgs, StatusArgs};
 pub use files::{
-    CatArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs, UndeleteArgs,
-    VersionsArgs,
+    CatArgs, CpArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs,
+    UndeleteArgs, VersionsArgs,
 };
 pub use import::ImportArgs;
 pub use meta::{MetaAction, MetaArgs, MetaNodeArgs};
@@ -157,7 +157,7 @@ pub enum CliCommand {
     Put(PutArgs),
     /// Copy files and directories out of TorchFS, to this machine or a bucket
     Get(GetArgs),
-    /// Copy what is new or has changed in a directory or bucket, into or out of TorchFS. --delete makes both equal
+    /// Copy what has changed in a directory or bucket, into, out of or inside TorchFS. --delete makes both equal
     Sync(SyncArgs),
     /// Make the members of tar and zip archives into files; those of stored tar archives without a copy
     Unpack(UnpackArgs),
@@ -171,6 +171,8 @@ pub enum CliCommand {
     Stat(StatArgs),
     /// Create directories
     Mkdir(MkdirArgs),
+    /// Copy files and directories inside TorchFS, without moving or storing their data again
+    Cp(CpArgs),
     /// Move or rename files and directories
     Mv(MvArgs),
     /// Remove files, or directories with -r

@@ -1,6 +1,7 @@
 //! Copies between local files and a cluster: whole directory trees with [`put_tree`] and [`get_tree`], single streams
 //! with [`put_stream`] and [`get_stream`]. [`sync_to_cluster`] and [`sync_from_cluster`] copy only what has changed.
-//! [`sync_from_objects`] and [`sync_to_objects`] do that for buckets.
+//! [`sync_from_objects`] and [`sync_to_objects`] do that for buckets. [`copy_tree`] and [`sync_within_cluster`] copy
+//! inside a cluster, and move no data.
 //!
 //! Small files are packed into shared stripes, and many requests are in flight at a time. Memory stays limited whatever
 //! the size of a tree.
@@ -19,8 +20,10 @@
 //! ```
 
 mod cluster_page;
+mod cluster_walk;
 mod compact;
 mod content_reader;
+mod copy;
 mod daily_compaction;
 mod exclusions;
 mod fetch_plan;
@@ -51,6 +54,7 @@ mod xattr;
 
 pub use compact::{CompactOptions, CompactReport, compact_tree};
 pub use content_reader::ContentReader;
+pub use copy::copy_tree;
 pub use daily_compaction::compact_if_due;
 pub use exclusions::Exclusions;
 pub use get::get_tree;
@@ -63,7 +67,7 @@ pub use report::TreeReport;
 pub use stream::{get_stream, put_stream};
 pub use sync::options::SyncOptions;
 pub use sync::report::{PlannedAction, SyncReport};
-pub use sync::{sync_from_cluster, sync_to_cluster};
+pub use sync::{sync_from_cluster, sync_to_cluster, sync_within_cluster};
 pub use unpack::options::{ArchiveSource, UnpackOptions};
 pub use unpack::report::{NameCollision, UnpackProblem, UnpackReport};
 pub use unpack::unpack;

@@ -5,6 +5,8 @@ use crate::walk::{Slot, TARGET_PARENT};
 use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use std::path::PathBuf;
+use torchfs_core::client::bulk::WrittenContent;
+use torchfs_core::content::FileContent;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{
     AddedOp, AttrChange, ContentChange, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, OriginObject, SetTime,
@@ -19,10 +21,13 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Batches that may be in flight.
 const BATCHES_MAX: usize = 4;
 
+/// Newer versions that a copy tries if its source releases stripes before each commit.
+const NEWER_VERSIONS_MAX: u32 = 8;
+
 /// A metadata operation that was not sent yet.
 #[derive(Clone, Debug)]
 pub struct PendingOp {
-    /// The local path, for reports.
+    /// The path of the source, for reports.
     pub path: PathBuf,
     /// The operation.
     pub what: OpKind,
@@ -30,12 +35,33 @@ pub struct PendingOp {
     pub slot: Option<Slot>,
     /// Extended attributes that the inode in the reply gets.
     pub xattrs: Xattrs,
+    /// Set if the new file shares the stripes of another one.
+    pub source: Option<CopySource>,
+}
+
+/// The file whose stripes an operation shares.
+#[derive(Clone, Copy, Debug)]
+pub struct CopySource {
+    pub ino: InodeId,
+    /// How many of its versions metadata has refused.
+    pub refusals: u32,
 }
 
 impl PendingOp {
     /// An operation without extended attributes.
     pub fn new(path: PathBuf, what: OpKind, slot: Option<Slot>) -> Self {
-        PendingOp { path, what, slot, xattrs: Xattrs::new() }
+        PendingOp { path, what, slot, xattrs: Xattrs::new(), source: None }
+    }
+
+    /// Makes the new file a copy of this version of its source.
+    ///
+    /// # Errors
+    /// If the version has bytes without a place in a stripe.
+    pub fn share(&mut self, version: &FileContent) -> Result<()> {
+        let OpKind::Create { inode, content, .. } = &mut self.what else { unreachable!("only a file has a source") };
+        inode.mtime = Some(version.attr().mtime);
+        *content = Some(WrittenContent::shared_with(version)?.into_file(version.attr().size, inode.mtime));
+        Ok(())
     }
 }
 
@@ -106,6 +132,8 @@ pub enum OpOutcome {
     Failed(PendingOp, Error),
     /// An existing entry has the name, and a plain create does not replace it.
     Taken(PendingOp),
+    /// Its source, which is this file, has released stripes since. It needs the extents of the present version.
+    Outdated(InodeId, PendingOp),
 }
 
 #[derive(Debug)]
@@ -253,6 +281,17 @@ impl OpQueue {
     /// # Errors
     /// If the error concerns the cluster rather than this operation.
     pub fn process_reply(&mut self, mut op: PendingOp, reply: Result<OpReply>) -> Result<Vec<OpOutcome>> {
+        if let Some(source) = op.source
+            && reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale)
+        {
+            if source.refusals == NEWER_VERSIONS_MAX {
+                return Ok(
+                    self.failed(op, Error::new(ErrorKind::Conflict, "the file keeps changing while it is copied"))
+                );
+            }
+            op.source = Some(CopySource { refusals: source.refusals + 1, ..source });
+            return Ok(vec![OpOutcome::Outdated(source.ino, op)]);
+        }
         let failed = match reply {
             Ok(reply) => match reply.attr() {
                 Some(attr) => {

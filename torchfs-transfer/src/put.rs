@@ -4,14 +4,14 @@
 //! network busy. The driver itself does no I/O and waits for all stages at once.
 
 use crate::local_tree::{FileId, open_source};
-use crate::op_queue::{OpKind, OpOutcome, OpQueue, PendingOp, only_mtime};
+use crate::op_queue::{CopySource, OpKind, OpOutcome, OpQueue, PendingOp, is_of_the_cluster, only_mtime};
 use crate::options::{ExistingPermissions, SourceLink, TreeOptions};
 use crate::report::TreeReport;
 use crate::source::{FileItem, PackedData, SkippedFile, StripeSplitter, read_pack, read_part, retry_file};
 use crate::source_walk::{Destination, SourceWalk};
 use crate::stream::store;
 use crate::tasks::{blocking, joined, stripes_in_flight};
-use crate::walk::{EntryContent, Slot, SourceEntry, SourceTree, WalkEvent};
+use crate::walk::{EntryContent, SharedContent, Slot, SourceEntry, SourceTree, WalkEvent};
 use std::collections::{HashMap, VecDeque};
 use std::fs::Metadata;
 use std::ops::Range;
@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, replace_entries, write_part, write_parts};
+use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, OriginObject};
 use torchfs_core::settings::PACK_BYTES_MAX;
@@ -32,6 +33,10 @@ const OPS_MAX: usize = 16 * 1024;
 
 /// Files with more pieces than this are not packed, because their operations would be large and delay small ones.
 const PACKED_PIECES_MAX: usize = 64;
+
+/// Sources in the cluster that one task locates, and their bytes. Small lazy files among them fill stripes together.
+const LOCATED_FILES_MAX: usize = 1024;
+const LOCATED_BYTES_MAX: u64 = 64 << 20;
 
 /// Copies a local file or directory to the path `target` in the cluster. Small files are packed together into stripes.
 /// A file becomes visible only when it is complete.
@@ -79,6 +84,7 @@ enum UploadTask {
     PackMemory(PackedStripe<MemoryFile>),
     Again(Box<FileItem>, Error),
     Stream(Box<SourceEntry>, FileId),
+    Locate(Vec<(InodeId, PendingOp)>),
 }
 
 /// The result of a [`UploadTask`].
@@ -89,6 +95,7 @@ enum UploadResult {
     Part { file: u64, stored: Result<WrittenContent> },
     Again(Result<FileItem, SkippedFile>),
     Stream(Box<SourceEntry>, Result<WrittenContent>),
+    Located(Vec<(PendingOp, Result<FileContent>)>),
 }
 
 /// A small file with its bytes.
@@ -121,6 +128,9 @@ pub struct TreeUpload<'a> {
     existing_permissions: ExistingPermissions,
     packer: StripePacker<FileItem>,
     memory_packer: StripePacker<MemoryFile>,
+    /// Copies that need the present extents of their source in the cluster, and the bytes of the lazy ones.
+    unlocated: Vec<(InodeId, PendingOp)>,
+    unlocated_bytes: u64,
     tasks: VecDeque<UploadTask>,
     cutting: VecDeque<(u64, StripeSplitter)>,
     large: HashMap<u64, LargeUpload>,
@@ -151,6 +161,8 @@ impl<'a> TreeUpload<'a> {
             existing_permissions,
             packer: StripePacker::new(profile),
             memory_packer: StripePacker::new(profile),
+            unlocated: Vec::new(),
+            unlocated_bytes: 0,
             tasks: VecDeque::new(),
             cutting: VecDeque::new(),
             large: HashMap::new(),
@@ -225,6 +237,14 @@ impl<'a> TreeUpload<'a> {
     fn flush_packers(&mut self) {
         self.tasks.extend(self.packer.finish().map(UploadTask::Pack));
         self.tasks.extend(self.memory_packer.finish().map(UploadTask::PackMemory));
+        self.flush_unlocated();
+    }
+
+    fn flush_unlocated(&mut self) {
+        if !self.unlocated.is_empty() {
+            self.tasks.push_back(UploadTask::Locate(std::mem::take(&mut self.unlocated)));
+            self.unlocated_bytes = 0;
+        }
     }
 
     fn add_found(&mut self, found: WalkEvent) {
@@ -279,6 +299,7 @@ impl<'a> TreeUpload<'a> {
             }
             EntryContent::Stored(written) => self.create_dense(entry, *written),
             EntryContent::Lazy(object) => self.create_lazy(entry, object),
+            EntryContent::Shared(content) => self.create_shared(entry, *content),
             _ => self.create(entry, None),
         }
     }
@@ -310,7 +331,35 @@ impl<'a> TreeUpload<'a> {
         self.create(entry, Some(written.into_file(size, mtime)));
     }
 
+    /// Creates a file with the extents of another one.
+    fn create_shared(&mut self, entry: SourceEntry, SharedContent { ino, size, stored }: SharedContent) {
+        self.options.progress.files_total.fetch_add(1, Relaxed);
+        self.options.progress.bytes_total.fetch_add(size, Relaxed);
+        let content = stored.map(|stored| stored.into_file(size, entry.inode.mtime));
+        let is_located = content.is_some();
+        let op = PendingOp { source: Some(CopySource { ino, refusals: 0 }), ..self.creation(entry, content) };
+        if is_located {
+            self.submit(op);
+        } else {
+            self.unlocated_bytes += size;
+            self.locate(ino, op);
+        }
+    }
+
+    /// Lets a copy wait for the present extents of its source.
+    fn locate(&mut self, source: InodeId, op: PendingOp) {
+        self.unlocated.push((source, op));
+        if self.unlocated.len() >= LOCATED_FILES_MAX || self.unlocated_bytes >= LOCATED_BYTES_MAX {
+            self.flush_unlocated();
+        }
+    }
+
     fn create(&mut self, entry: SourceEntry, content: Option<ContentChange>) {
+        let op = self.creation(entry, content);
+        self.submit(op);
+    }
+
+    fn creation(&mut self, entry: SourceEntry, content: Option<ContentChange>) -> PendingOp {
         let SourceEntry { path, parent, name, slot, mut inode, xattrs, needs_new_inode, .. } = entry;
         if !matches!(inode.kind, NewKind::Symlink(_)) {
             let mask = self.options.mode_mask(self.client.umask());
@@ -325,7 +374,7 @@ impl<'a> TreeUpload<'a> {
             _ => IfExists::Fail,
         };
         let what = OpKind::Create { parent, name, inode, if_exists, content };
-        self.submit(PendingOp { path, what, slot, xattrs });
+        PendingOp { path, what, slot, xattrs, source: None }
     }
 
     /// The mode of the entry is final, and its last attribute is set together with the content.
@@ -333,7 +382,7 @@ impl<'a> TreeUpload<'a> {
         let SourceEntry { path, parent, name, slot, inode, mut xattrs, needs_new_inode, .. } = entry;
         let if_exists = if needs_new_inode { IfExists::Fail } else { IfExists::Replace };
         let what = OpKind::CreateLazy { parent, name, inode, if_exists, object, xattr: xattrs.pop() };
-        self.submit(PendingOp { path, what, slot, xattrs });
+        self.submit(PendingOp { path, what, slot, xattrs, source: None });
     }
 
     fn submit(&mut self, op: PendingOp) {
@@ -346,11 +395,16 @@ impl<'a> TreeUpload<'a> {
     }
 
     fn skip(&mut self, entry: SourceEntry, error: Error) {
-        if let Some(slot) = entry.slot {
+        self.give_up(entry.path, entry.slot, error);
+    }
+
+    /// Reports a failure, and those of the operations that wait for the slot.
+    fn give_up(&mut self, path: PathBuf, slot: Option<Slot>, error: Error) {
+        if let Some(slot) = slot {
             let failed = self.ops.fail_slot(slot, error.kind());
             self.report_failed(failed);
         }
-        self.report.failed.push((entry.path, error));
+        self.report.failed.push((path, error));
     }
 
     /// Starts uploads up to the limit. Returns whether any is running.
@@ -429,6 +483,14 @@ impl<'a> TreeUpload<'a> {
                 self.create_dense(*entry, written);
             }
             UploadResult::Stream(entry, Err(error)) => self.skip(*entry, error),
+            UploadResult::Located(copies) => {
+                for (mut op, version) in copies {
+                    match version.and_then(|version| op.share(&version)) {
+                        Ok(()) => self.submit(op),
+                        Err(error) => self.give_up(op.path, op.slot, error),
+                    }
+                }
+            }
         }
     }
 
@@ -460,6 +522,7 @@ impl<'a> TreeUpload<'a> {
                     OpOutcome::Done(op) => self.count(&op),
                     OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
                     OpOutcome::Taken(op) => taken.push(op),
+                    OpOutcome::Outdated(source, op) => self.locate(source, op),
                 }
             }
         }
@@ -480,6 +543,9 @@ impl<'a> TreeUpload<'a> {
                 self.report.files += 1;
                 self.report.bytes += content.size_min;
                 self.options.progress.files.fetch_add(1, Relaxed);
+                if op.source.is_some() {
+                    self.options.progress.bytes.fetch_add(content.size_min, Relaxed);
+                }
             }
             OpKind::CreateLazy { object, .. } => {
                 self.report.files += 1;
@@ -530,6 +596,18 @@ async fn work(
                 Err(error) => Err(error),
             };
             Ok(UploadResult::Stream(entry, content))
+        }
+        UploadTask::Locate(copies) => {
+            let (sources, ops): (Vec<InodeId>, Vec<PendingOp>) = copies.into_iter().unzip();
+            let versions = client.stored_versions(&sources).await;
+            let mut located = Vec::with_capacity(ops.len());
+            for (op, version) in ops.into_iter().zip(versions) {
+                match version {
+                    Err(error) if is_of_the_cluster(error.kind()) => return Err(error.context(op.path.display())),
+                    version => located.push((op, version)),
+                }
+            }
+            Ok(UploadResult::Located(located))
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use torchfs_core::meta::{FileKind, Name};
+use torchfs_core::meta::{FileKind, Name, Resolved};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 
@@ -29,8 +29,16 @@ impl Destination {
     /// # Errors
     /// `IsDirectory` or `NotDirectory` if something of another kind has the name; otherwise errors of metadata.
     pub async fn find(namespace: &Namespace, target: &[u8], directory: bool) -> Result<Self> {
+        let resolved = namespace.resolve(target).await.context(|| String::from_utf8_lossy(target).into_owned())?;
+        Destination::of(resolved, target, directory)
+    }
+
+    /// As [`Destination::find`], for a target that is resolved already.
+    ///
+    /// # Errors
+    /// `IsDirectory` or `NotDirectory` if something of another kind has the name.
+    pub fn of(resolved: Resolved, target: &[u8], directory: bool) -> Result<Self> {
         let shown = || String::from_utf8_lossy(target).into_owned();
-        let resolved = namespace.resolve(target).await.context(shown)?;
         let existing_target = match &resolved.attr {
             Some(attr) if attr.kind == FileKind::Directory && directory => Some(attr.ino),
             Some(attr) if attr.kind == FileKind::Directory => {
@@ -71,10 +79,7 @@ impl SourceWalk {
         destination: &Destination,
         exclusions: Option<Exclusions>,
     ) -> Result<SourceWalk> {
-        let owner = match (rustix::process::geteuid().is_root(), client.owner()) {
-            (true, _) => OwnerPolicy::Kept,
-            (false, (uid, gid)) => OwnerPolicy::Fixed(uid, gid),
-        };
+        let owner = OwnerPolicy::of(client);
         let (opened, path) = blocking(move || (SourceTree::new(&path, owner), path)).await?;
         let source = Arc::new(opened?);
         let (sender, found) = mpsc::channel(FOUND_MAX);

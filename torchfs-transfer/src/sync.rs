@@ -1,6 +1,5 @@
-//! Makes a directory equal to another one, between this machine and the cluster: [`sync_to_cluster`] and
-//! [`sync_from_cluster`]. Both compare the two trees directory by directory and copy only what has changed, with the
-//! machinery of `put` and `get`.
+//! Makes a directory equal to another one: [`sync_to_cluster`], [`sync_from_cluster`] and [`sync_within_cluster`]. All
+//! compare the two trees directory by directory and copy only what has changed, with the machinery of `put` and `get`.
 
 pub mod cluster_removal;
 pub mod cluster_target;
@@ -13,14 +12,16 @@ pub mod plan;
 pub mod report;
 
 use crate::cluster_page::PageWithXattrs;
+use crate::cluster_walk::{ClusterWalker, is_within, path_buf};
 use crate::get::TreeDownload;
 use crate::local_tree::{LocalTree, inode_on_mount};
 use crate::put::TreeUpload;
 use crate::source_walk::{Destination, FOUND_MAX, SourceWalk};
 use crate::tasks::{blocking, joined};
-use crate::walk::{LocalEntry, describe_entries};
+use crate::walk::{LocalEntry, SourceTree, WalkEvent, describe_entries};
 use crate::xattr;
 use cluster_target::ClusterTarget;
+use directory_reader::EntryWithXattrs;
 use local_target::LocalTarget;
 use options::SyncOptions;
 use report::SyncReport;
@@ -31,7 +32,9 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use torchfs_core::namespace::Namespace;
-use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, RemotePath, Result};
+
+const NESTED: &str = "source and target are the same directory, or one contains the other";
 
 /// Makes the directory `target` in the cluster equal to a local directory. Creates it with its parents if necessary.
 ///
@@ -48,38 +51,56 @@ pub async fn sync_to_cluster(
     options: SyncOptions,
 ) -> Result<SyncReport> {
     let _retained = client.retain_uncommitted();
-    let (namespace, target) = (client.namespace(), target.as_ref());
     let source = source.to_owned();
     let (source, opened) = blocking(move || open_directory(&source)).await??;
-    let existing = match client.stat(target).await {
-        Err(error) if error.kind() == ErrorKind::NotFound && options.is_dry_run => None,
-        Err(error) if error.kind() == ErrorKind::NotFound => Some(client.mkdir_all(target).await?),
-        found => Some(checked_directory(found?, target)?),
-    };
-    let destination = match &existing {
-        Some(_) => Destination::find(namespace, target, true).await?,
-        // Nothing is created there.
-        None => Destination { parent: InodeId::ROOT, name: Name::new(".torchfs-sync")?, existing_target: None },
-    };
-    let mut root = None;
-    if let Some(attr) = existing {
-        check_separate(namespace, opened, attr.ino).await?;
-        let xattrs = xattr::fetch(namespace, std::iter::once(&attr)).await?.remove(&attr.ino);
-        root = Some((DirEntry { name: destination.name.clone(), attr, target: None, extents: Vec::new() }, xattrs));
+    let root = ClusterRoot::open(client, target.as_ref(), &options).await?;
+    if let Some(ino) = root.destination.existing_target {
+        check_separate(client.namespace(), opened, ino).await?;
     }
-    let (profile, _) = namespace.profile(destination.existing_target.unwrap_or(InodeId::ROOT)).await?;
     let exclusions = Some(options.exclusions.clone());
     let SourceWalk { source: tree, found, task } =
-        SourceWalk::start(client, source.clone(), &destination, exclusions).await?;
-    let (sender, changes) = mpsc::channel(FOUND_MAX);
-    let comparison = ClusterTarget::new(client, &options, source.clone(), root, sender).run(found);
-    let upload =
-        TreeUpload::new(client, profile, Some(tree), &destination, options.copy.clone()).for_sync().run(changes);
-    let (compared, copied) = tokio::join!(Box::pin(comparison), Box::pin(upload));
+        SourceWalk::start(client, source.clone(), &root.destination, exclusions).await?;
+    let report = root.update(client, &options, source, Some(tree), found).await;
     joined(task.await)?;
-    // If the upload fails, the comparison is cancelled.
-    let (copied, report) = (copied?, compared?);
-    Ok(report.with_copied(copied, options.is_dry_run, &source))
+    report
+}
+
+/// Makes the directory `target` equal to the directory `source` of the same cluster. Creates it with its parents if
+/// necessary.
+///
+/// Changed files are copied as by [`copy_tree`](crate::copy_tree), which moves no data. Unchanged files are skipped,
+/// so a repeated call continues one that was interrupted.
+///
+/// # Errors
+/// See [`sync_to_cluster`].
+pub async fn sync_within_cluster(
+    client: &Client,
+    source: impl AsRef<[u8]>,
+    target: impl AsRef<[u8]>,
+    options: SyncOptions,
+) -> Result<SyncReport> {
+    let (namespace, source, target) = (client.namespace(), RemotePath::new(source.as_ref()), target.as_ref());
+    let attr = checked_directory(client.stat(source.bytes()).await?, source.bytes())?;
+    let nested = || Error::new(ErrorKind::InvalidInput, NESTED);
+    // A refused target must not be created in the source first.
+    let nearest = nearest_directory(client, RemotePath::new(target)).await?;
+    if is_within(namespace, nearest, attr.ino).await? {
+        return Err(nested());
+    }
+    let root = ClusterRoot::open(client, target, &options).await?;
+    if let Some(ino) = root.destination.existing_target
+        && (is_within(namespace, ino, attr.ino).await? || is_within(namespace, attr.ino, ino).await?)
+    {
+        return Err(nested());
+    }
+    let (sender, found) = mpsc::channel(FOUND_MAX);
+    let walk =
+        ClusterWalker::new(client, &source, &options.exclusions, sender).walk(attr, root.destination.name.clone());
+    let update = root.update(client, &options, path_buf(&source), None, found);
+    let (walked, updated) = tokio::join!(Box::pin(walk), Box::pin(update));
+    // If the update fails, the walk is cancelled.
+    let report = updated?;
+    walked.map(|()| report)
 }
 
 /// Makes a local directory equal to the directory `source` in the cluster. Creates it with its parents if necessary.
@@ -132,6 +153,57 @@ fn open_directory(path: &Path) -> Result<(PathBuf, OwnedFd)> {
     Ok((found, opened.into()))
 }
 
+/// The target of a sync in the cluster.
+#[derive(Debug)]
+struct ClusterRoot {
+    destination: Destination,
+    /// `None` if a dry run would create the directory.
+    entry: Option<EntryWithXattrs>,
+}
+
+impl ClusterRoot {
+    /// Finds the directory. Creates it unless this is a dry run.
+    async fn open(client: &Client, path: &[u8], options: &SyncOptions) -> Result<ClusterRoot> {
+        let attr = match client.stat(path).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && options.is_dry_run => {
+                // Nothing is created there.
+                let (parent, name) = (InodeId::ROOT, Name::new(".torchfs-sync")?);
+                return Ok(ClusterRoot {
+                    destination: Destination { parent, name, existing_target: None },
+                    entry: None,
+                });
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => client.mkdir_all(path).await?,
+            found => checked_directory(found?, path)?,
+        };
+        let destination = Destination::find(client.namespace(), path, true).await?;
+        let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await?.remove(&attr.ino);
+        let entry = DirEntry { name: destination.name.clone(), attr, target: None, extents: Vec::new() };
+        Ok(ClusterRoot { destination, entry: Some((entry, xattrs)) })
+    }
+
+    /// Compares the directory with what a walk through `source` finds, and copies the changes. `tree` is set for a
+    /// local source.
+    async fn update(
+        self,
+        client: &Client,
+        options: &SyncOptions,
+        source: PathBuf,
+        tree: Option<Arc<SourceTree>>,
+        found: mpsc::Receiver<WalkEvent>,
+    ) -> Result<SyncReport> {
+        let ClusterRoot { destination, entry } = self;
+        let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(InodeId::ROOT)).await?;
+        let (sender, changes) = mpsc::channel(FOUND_MAX);
+        let comparison = ClusterTarget::new(client, options, source.clone(), entry, sender).run(found);
+        let upload = TreeUpload::new(client, profile, tree, &destination, options.copy.clone()).for_sync().run(changes);
+        let (compared, copied) = tokio::join!(Box::pin(comparison), Box::pin(upload));
+        // If the upload fails, the comparison is cancelled.
+        let (copied, report) = (copied?, compared?);
+        Ok(report.with_copied(copied, options.is_dry_run, &source))
+    }
+}
+
 /// The local target of a sync.
 #[derive(Debug)]
 struct LocalRoot {
@@ -173,17 +245,20 @@ async fn check_separate(namespace: &Namespace, local: OwnedFd, ino: InodeId) -> 
     let cluster = namespace.cluster_id().await?;
     let Some(mounted) = blocking(move || inode_on_mount(&local, cluster)).await? else { return Ok(()) };
     if is_within(namespace, mounted, ino).await? || is_within(namespace, ino, mounted).await? {
-        let message = "source and target are the same directory, or one contains the other, through a mount";
-        return Err(Error::new(ErrorKind::InvalidInput, message));
+        return Err(Error::new(ErrorKind::InvalidInput, format!("{NESTED}, through a mount")));
     }
     Ok(())
 }
 
-async fn is_within(namespace: &Namespace, mut ino: InodeId, directory: InodeId) -> Result<bool> {
-    while ino != directory && ino != InodeId::ROOT {
-        ino = namespace.parent(ino).await?.ino;
+/// The directory at a path, or else the nearest one above it that exists.
+async fn nearest_directory(client: &Client, mut path: RemotePath) -> Result<InodeId> {
+    loop {
+        match client.stat(path.bytes()).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && path.bytes() != b"/" => {}
+            found => return Ok(checked_directory(found?, path.bytes())?.ino),
+        }
+        path = path.parent();
     }
-    Ok(ino == directory)
 }
 
 #[cfg(test)]

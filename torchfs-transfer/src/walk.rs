@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Timestamp};
-use torchfs_core::{ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_core::{Client, ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
 pub type Slot = usize;
@@ -60,7 +60,7 @@ pub enum WalkEvent {
 /// A file, directory or link to copy.
 #[derive(Debug)]
 pub struct SourceEntry {
-    /// Its local path.
+    /// Its path, on this machine or in the cluster.
     pub path: PathBuf,
     /// The directory that receives it.
     pub parent: Slot,
@@ -85,6 +85,7 @@ impl SourceEntry {
     pub fn listed(&self) -> ListedEntry {
         let size = match &self.what {
             EntryContent::Content(content) => Some(content.stamp.size),
+            EntryContent::Shared(content) => Some(content.size),
             _ => None,
         };
         let mut xattrs = self.xattrs.clone();
@@ -111,6 +112,18 @@ pub enum EntryContent {
     Stored(Box<WrittenContent>),
     /// An object that stays at its origin. The sender counts it in the totals of the progress.
     Lazy(Box<OriginObject>),
+    /// The content of a file of the same cluster.
+    Shared(Box<SharedContent>),
+}
+
+/// A file of the cluster whose stripes a copy shares.
+#[derive(Debug)]
+pub struct SharedContent {
+    pub ino: InodeId,
+    /// Length in bytes.
+    pub size: u64,
+    /// Its extents. `None` if it must be filled first.
+    pub stored: Option<WrittenContent>,
 }
 
 /// Location of a file's data, and a stamp that detects changes.
@@ -155,6 +168,16 @@ pub enum OwnerPolicy {
     Kept,
     /// This user and group.
     Fixed(u32, u32),
+}
+
+impl OwnerPolicy {
+    /// The policy for the copies that this process makes with a client.
+    pub fn of(client: &Client) -> Self {
+        match (rustix::process::geteuid().is_root(), client.owner()) {
+            (true, _) => OwnerPolicy::Kept,
+            (false, (uid, gid)) => OwnerPolicy::Fixed(uid, gid),
+        }
+    }
 }
 
 /// The tree that is copied.

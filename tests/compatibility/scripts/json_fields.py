@@ -94,6 +94,8 @@ def observe_files(cluster: Cluster, observer: Observer) -> None:
     cluster.run("rm", "/deleted")
     cluster.run("mkdir", "/cold")
     cluster.run("put", source / "a", "/cold/file")
+    if observer.is_recording or "cp" in observer.expected:
+        observer.command("cp", "/cold/file", "/copied")
     observer.command("versions", "/deleted")
     observer.command("ls", "/data")
     observer.command("stat", "/data", "/data/a", "/data/link")

@@ -23,7 +23,7 @@ fn a_mount_follows_the_variables_of_the_cache() {
     assert!(searched.contains(caches[0].to_str().expect("UTF-8")), "{searched}");
 
     let refused = torchfs(&["put", "-r", "torchfs:///a", "/b"]).failed_with(exit::USAGE);
-    assert!(refused.contains("is in TorchFS") && refused.contains("`cp -r` on a mount"), "{refused}");
+    assert!(refused.contains("is in TorchFS") && refused.contains("`torchfs cp`"), "{refused}");
 }
 
 #[test]

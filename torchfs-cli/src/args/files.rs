@@ -152,6 +152,39 @@ pub struct MkdirArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  torchfs cp /runs/7/last.ckpt /models/best.ckpt
+  torchfs cp '/runs/7/*.json' /notes /archive    into an existing directory
+  torchfs cp -r /datasets/v1 /datasets/v2        a directory
+  torchfs cp -r /datasets/extra/. /datasets/v2   only its content
+  torchfs cp /model.ckpt@1207 /old.ckpt          one of `torchfs versions`
+
+A copy shares the stored data of its source, so it moves no data and takes no space on storage nodes. It is a file of \
+its own: changing or removing one does not affect the other. Lazily imported files are fetched from their origin first.
+
+Each file appears whole or not at all, and is one version of its source. Existing files are replaced, and directories \
+merged. With -r, symbolic links are copied as links. Copies keep modification times; permissions of new files follow \
+the umask.
+
+All paths are in one cluster. `torchfs put` and `torchfs get` copy from and to this machine and buckets. \
+`torchfs sync //SRC //DST` copies only what has changed.")]
+pub struct CpArgs {
+    /// Copy directories with all their content
+    #[arg(short, long, short_alias = 'R')]
+    pub recursive: bool,
+    /// Copy permissions exactly, including setuid and setgid bits
+    #[arg(short, long)]
+    pub preserve_permissions: bool,
+    /// Print a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Paths in TorchFS, then the target. An existing directory receives the copies
+    #[arg(required = true, num_args = 2.., value_names = ["SRC", "DST"])]
+    pub paths: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
   torchfs mv /model.tmp /model.ckpt     replaces model.ckpt atomically
   torchfs mv /a /b /archive             into an existing directory")]
 pub struct MvArgs {

@@ -14,6 +14,7 @@ Examples:
   torchfs sync images /data/images               into TorchFS
   torchfs sync /data/images images               out of TorchFS
   torchfs sync /srv/images //data/images         // marks the path in TorchFS
+  torchfs sync //data/images //backup/images     inside TorchFS: moves no data
   torchfs sync --delete --dry-run images /data/images
   torchfs sync --exclude '*.tmp' --exclude /build . /projects/a
   torchfs sync s3://datasets/train /train        from a bucket
@@ -29,8 +30,9 @@ URLs:
 
 The content of SRC is copied into DST, with or without a / at the end. DST is created if it does not exist.
 
-One of the two directories is in TorchFS, the other one on this machine or at a URL. A relative path is on this machine. If both \
-paths begin with /, write the one in TorchFS with //. A path below a mountpoint is in TorchFS.
+At least one of the two directories is in TorchFS. A relative path is on this machine. If both paths begin with /, \
+write each that is in TorchFS with // or torchfs:///. A path below a mountpoint is in TorchFS. Inside TorchFS, copies \
+share the stored data, as with cp.
 
 Files with the same size and modification time are skipped, as with rsync. Use --checksum where other content may have both, as in archives with fixed times. \
 Copies from and to buckets compare ETags and versions too. So after an interruption, the same command copies the rest. \
@@ -76,6 +78,8 @@ pub enum SyncPaths {
     Up { source: PathBuf, target: RemotePath },
     /// From TorchFS to this machine.
     Down { source: RemotePath, target: PathBuf },
+    /// Between two directories of one cluster.
+    Within { source: RemotePath, target: RemotePath },
     /// From a URL to TorchFS.
     FromObjects { source: ObjectUrl, target: RemotePath },
     /// From TorchFS to a bucket.
@@ -103,16 +107,14 @@ impl SyncPaths {
                 "both directories are on this machine".to_owned(),
                 format!("a path in TorchFS begins with '/': `torchfs sync {from} /{to}` copies into TorchFS"),
             )),
-            (true, true) if is_marked(source) => Err((
-                "both directories are in TorchFS".to_owned(),
-                "the other path must be on this machine; `torchfs mount` lets other programs copy within TorchFS"
-                    .to_owned(),
-            )),
+            (true, true) if is_marked(source) => {
+                Ok(SyncPaths::Within { source: remote(source)?, target: remote(target)? })
+            }
             (true, true) => Err((
                 "it is unclear which of the two directories is in TorchFS".to_owned(),
                 format!(
                     "mark it with a second '/': `torchfs sync {from} /{to}` copies into TorchFS, `torchfs sync /{from} {to}` \
-                     out of it"
+                     out of it, `torchfs sync /{from} /{to}` inside it"
                 ),
             )),
         }
@@ -136,7 +138,8 @@ mod tests {
         assert_eq!(parse("/data/images", "."), down("/data/images", "."));
         assert_eq!(parse("/srv/images", "//data/images"), up("/srv/images", "/data/images"));
         assert_eq!(parse("//data/images", "/srv/images"), down("/data/images", "/srv/images"));
-        for (source, target) in [("/srv/images", "/data/images"), ("a", "b"), ("//a", "//b"), ("a", "torchfs:/b")] {
+        assert_eq!(parse("//a", "//b"), Ok(SyncPaths::Within { source: remote("/a"), target: remote("/b") }));
+        for (source, target) in [("/srv/images", "/data/images"), ("a", "b"), ("a", "torchfs:/b")] {
             parse(source, target).expect_err("ambiguous");
         }
         let (_, hint) = parse("/a", "/b").expect_err("ambiguous");

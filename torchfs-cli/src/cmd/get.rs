@@ -106,7 +106,7 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
 }
 
 /// Refuses different files with the same name. Directories are merged, as by cp(1).
-async fn check_sources(client: &Client, sources: &[RemotePath]) -> CommandResult {
+pub async fn check_sources(client: &Client, sources: &[RemotePath]) -> CommandResult {
     if check_distinct_names(sources.iter().filter_map(RemotePath::file_name)).is_ok() {
         return Ok(());
     }

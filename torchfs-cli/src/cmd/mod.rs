@@ -9,6 +9,7 @@ mod compact;
 mod completions;
 mod connect;
 mod control;
+mod cp;
 mod demo;
 mod df;
 mod du;
@@ -135,6 +136,7 @@ async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
             Some(url) => get_objects::run(global, &args, &url, stop).await,
             None => get::run(global, args, stop).await,
         },
+        CliCommand::Cp(args) => cp::run(global, args, stop).await,
         CliCommand::Sync(args) => sync::run(global, args, stop).await,
         CliCommand::Unpack(args) => unpack::run(global, args, stop).await,
         CliCommand::Import(args) => import::run(global, args, stop).await,
@@ -307,7 +309,7 @@ async fn stat_if_exists(client: &Client, path: &RemotePath) -> CommandResult<Opt
     }
 }
 
-/// The target of put, mv and ln, interpreted as by cp(1).
+/// The target of put, cp, mv and ln, interpreted as by cp(1).
 #[derive(Debug)]
 enum TargetPath {
     /// An existing directory: each source keeps its name.
@@ -344,7 +346,7 @@ impl TargetPath {
     }
 }
 
-/// Splits the arguments of put, get and mv into sources and target.
+/// Splits the arguments of put, get, cp and mv into sources and target.
 fn sources_and_target<T: Clone>(paths: &[T]) -> CommandResult<(&[T], T)> {
     match paths.split_last() {
         Some((target, sources)) if !sources.is_empty() => Ok((sources, target.clone())),

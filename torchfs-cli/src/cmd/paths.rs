@@ -110,6 +110,21 @@ pub async fn find_path(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Clien
 /// # Errors
 /// As [`RemotePaths::find`].
 pub async fn mark_mounted(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(GlobalArgs, OsString)> {
+    let mounted = if arg.as_bytes().starts_with(b"//") { None } else { marked_or_mounted(arg).await? };
+    let Some(mounted) = mounted else { return Ok((global.clone(), arg.to_owned())) };
+    let found = RemotePaths::find(global, &[mounted]).await?;
+    let marked = found.paths.iter().map(|path| [b"/", path.bytes()].concat()).next().unwrap_or_default();
+    Ok((found.global, OsString::from_vec(marked)))
+}
+
+/// The argument for [`RemotePaths::find`], if a path begins with `//` or is below a mountpoint. Others may be local.
+///
+/// # Errors
+/// If a mount fails or does not answer.
+pub async fn marked_or_mounted(arg: &OsStr) -> CommandResult<Option<OsString>> {
+    if arg.as_bytes().starts_with(b"//") {
+        return Ok(Some(arg.to_owned()));
+    }
     let given = arg.to_owned();
     let finding = blocking(move || {
         let path = Path::new(&given);
@@ -123,11 +138,7 @@ pub async fn mark_mounted(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Gl
         }
         Ok(mount_of(&path_without_links(path).map_err(find_error)?)?.map(|_| given))
     });
-    let mounted = if arg.as_bytes().starts_with(b"//") { None } else { within_deadline(finding).await? };
-    let Some(mounted) = mounted else { return Ok((global.clone(), arg.to_owned())) };
-    let found = RemotePaths::find(global, &[mounted]).await?;
-    let marked = found.paths.iter().map(|path| [b"/", path.bytes()].concat()).next().unwrap_or_default();
-    Ok((found.global, OsString::from_vec(marked)))
+    within_deadline(finding).await
 }
 
 async fn within_deadline<T>(finding: impl Future<Output = CommandResult<T>>) -> CommandResult<T> {

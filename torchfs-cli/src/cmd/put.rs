@@ -83,8 +83,7 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
     }
     if let Some(source) = sources.iter().find(|source| url_path(source).is_some() && !Path::new(source).exists()) {
         let failure = CommandError::usage("is in TorchFS, but `put` copies from this machine or from a bucket");
-        let hint =
-            "copy within TorchFS with `cp -r` on a mount, which shares the stored data, or with `fs.copy` of fsspec";
+        let hint = "`torchfs cp` copies inside TorchFS, and shares the stored data";
         return Err(failure.hint(hint).context(printable(source.as_bytes())));
     }
     let urls = sources.iter().map(|source| parse_url(source)).collect::<CommandResult<Vec<_>>>()?;

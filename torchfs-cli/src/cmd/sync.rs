@@ -1,10 +1,10 @@
-//! `torchfs sync`: copies what has changed in a directory or bucket, into or out of TorchFS.
+//! `torchfs sync`: copies what has changed in a directory or bucket, into, out of or inside TorchFS.
 
 use super::get::{below, note_left_out};
 use super::objects::{
     abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url,
 };
-use super::paths::mark_mounted;
+use super::paths::{RemotePaths, mark_mounted, marked_or_mounted};
 use super::summary::Summary;
 use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
@@ -13,16 +13,17 @@ use crate::output::{self, NameStyle, count_text, json, printable};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use serde::Serialize;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::Write;
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use tokio::sync::OnceCell;
+use torchfs_core::config::url_path;
 use torchfs_core::{Client, Error, ErrorKind};
 use torchfs_objects::{Access, ObjectSource, ObjectTarget, ObjectUrl};
 use torchfs_transfer::{
     Exclusions, ObjectReport, PlannedAction, SyncOptions, SyncReport, TreeOptions, sync_from_cluster,
-    sync_from_objects, sync_to_cluster, sync_to_objects,
+    sync_from_objects, sync_to_cluster, sync_to_objects, sync_within_cluster,
 };
 
 /// Copies until done or interrupted, then deletes uncommitted data in the cluster and incomplete uploads.
@@ -63,22 +64,37 @@ async fn find_paths(global: &GlobalArgs, args: &SyncArgs) -> CommandResult<(Glob
     let urls = (parse_url(&args.source)?, parse_url(&args.target)?);
     let attribute_flags = [("-p", args.preserve_permissions), ("--devices", args.devices)];
     check_flags(urls != (None, None), &args.bucket, &attribute_flags)?;
+    let (source, target) = (marked_url(&args.source), marked_url(&args.target));
     match urls {
         (Some(_), Some(_)) => Err(not_in_torchfs("copy into TorchFS first, and then out of it")),
         (Some(source), None) => {
-            let (global, target) = beside_url(global, &args.target).await?;
+            let (global, target) = beside_url(global, &target).await?;
             Ok((global, SyncPaths::FromObjects { source, target }))
         }
         (None, Some(target)) => {
-            let (global, source) = beside_url(global, &args.source).await?;
+            let (global, source) = beside_url(global, &source).await?;
             Ok((global, SyncPaths::ToObjects { source, target }))
         }
         (None, None) => {
-            let (global, source) = mark_mounted(global, &args.source).await?;
-            let (global, target) = mark_mounted(&global, &args.target).await?;
+            if let (Some(source), Some(target)) = (marked_or_mounted(&source).await?, marked_or_mounted(&target).await?)
+            {
+                // Found together, because both must be in one cluster.
+                let RemotePaths { global, paths, .. } = RemotePaths::find(global, &[source, target]).await?;
+                return Ok((global, SyncPaths::Within { source: paths[0].clone(), target: paths[1].clone() }));
+            }
+            let (global, source) = mark_mounted(global, &source).await?;
+            let (global, target) = mark_mounted(&global, &target).await?;
             let paths = SyncPaths::parse(&source, &target);
             Ok((global, paths.map_err(|(message, hint)| CommandError::usage(message).hint(hint))?))
         }
+    }
+}
+
+/// Writes `torchfs:///PATH` as `//PATH`, unless this machine has a directory with that name.
+fn marked_url(argument: &OsStr) -> OsString {
+    match url_path(argument) {
+        Some(path) if !Path::new(argument).exists() => OsString::from_vec([b"/", path.bytes()].concat()),
+        _ => argument.to_owned(),
     }
 }
 
@@ -114,6 +130,9 @@ async fn sync(
         }
         SyncPaths::Down { source, target } => {
             report.sync = sync_from_cluster(client, source.bytes(), target, options).await?;
+        }
+        SyncPaths::Within { source, target } => {
+            report.sync = Box::pin(sync_within_cluster(client, source.bytes(), target.bytes(), options)).await?;
         }
         SyncPaths::FromObjects { source, target } => {
             let objects = ObjectSource::open(source, &access)?;
@@ -166,7 +185,7 @@ pub fn show_report(mut report: ObjectReport, paths: &SyncPaths, summary: Summary
     out.flush()?;
     let (copied, target) = (&report.sync.copied, target_text(paths));
     if !style.is_quiet && !style.is_json {
-        if let SyncPaths::Down { source, .. } = paths {
+        if let SyncPaths::Down { source, .. } | SyncPaths::Within { source, .. } = paths {
             note_left_out(source, copied);
         }
         note_skipped(&report.skipped, |path| in_source(paths, path));
@@ -195,7 +214,9 @@ fn action_text(action: PlannedAction) -> &'static str {
 
 fn target_text(paths: &SyncPaths) -> String {
     match paths {
-        SyncPaths::Up { target, .. } | SyncPaths::FromObjects { target, .. } => target.to_string(),
+        SyncPaths::Up { target, .. } | SyncPaths::Within { target, .. } | SyncPaths::FromObjects { target, .. } => {
+            target.to_string()
+        }
         SyncPaths::ToObjects { target, .. } => target.to_string(),
         SyncPaths::Down { target, .. } => printable(target.as_os_str().as_bytes()),
     }
@@ -231,7 +252,9 @@ pub fn report_failures(command: &'static str, report: SyncReport, paths: &SyncPa
     }
     for (path, error) in report.not_deleted {
         let path = match paths {
-            SyncPaths::Up { target, .. } | SyncPaths::FromObjects { target, .. } => below(target, &path),
+            SyncPaths::Up { target, .. } | SyncPaths::Within { target, .. } | SyncPaths::FromObjects { target, .. } => {
+                below(target, &path)
+            }
             SyncPaths::Down { target, .. } => target.join(path),
             SyncPaths::ToObjects { target, .. } => key_url(target, &path),
         };
@@ -244,7 +267,9 @@ pub fn report_failures(command: &'static str, report: SyncReport, paths: &SyncPa
 fn in_source(paths: &SyncPaths, path: &Path) -> PathBuf {
     match paths {
         SyncPaths::Up { source, .. } => source.join(path),
-        SyncPaths::Down { source, .. } | SyncPaths::ToObjects { source, .. } => below(source, path),
+        SyncPaths::Down { source, .. } | SyncPaths::Within { source, .. } | SyncPaths::ToObjects { source, .. } => {
+            below(source, path)
+        }
         SyncPaths::FromObjects { source, .. } => key_url(source, path),
     }
 }

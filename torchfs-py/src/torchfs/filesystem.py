@@ -22,7 +22,7 @@ from fsspec.core import get_compression
 
 from torchfs._client import handles
 from torchfs._client.agent import Agent, Content, agent_for, contents
-from torchfs._client.handles import OpenFile, Upload
+from torchfs._client.handles import OpenFile, PendingCopy, Upload
 from torchfs._client.urls import path_of, url_of
 from torchfs._url_files import transfers
 from torchfs._url_files.file_objects import (
@@ -347,10 +347,23 @@ class TorchFileSystem(AbstractFileSystem):
         if self.isdir(path1):
             self.makedirs(path2, exist_ok=True)
         elif self._intrans:
-            with self.open(path1) as source, self.open(path2, "wb") as target:
-                shutil.copyfileobj(source, target, self.blocksize)
+            self._copy_in_transaction(path_of(path1), path_of(path2))
         else:
             self._agent.copy(path_of(path1), path_of(path2), parents=True)
+
+    def _copy_in_transaction(self, source: str, target: str) -> None:
+        try:
+            upload = PendingCopy(self._agent, source, target)
+        except OSError as error:
+            if error.errno != errno.EOPNOTSUPP:
+                raise
+        else:
+            with WritableFile(self, upload, "wb", position=0, autocommit=False) as file:
+                self.transaction.files.append(file)
+            return
+        # An agent of an earlier release needs the bytes.
+        with self.open(source) as old, self.open(target, "wb") as new:
+            shutil.copyfileobj(old, new, self.blocksize)
 
     def copy(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, on_error: str | None = None, **_: Any

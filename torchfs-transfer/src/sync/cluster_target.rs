@@ -1,17 +1,17 @@
-//! [`ClusterTarget`]: compares what a walk through a local tree finds with the target of a sync in the cluster. It passes
+//! [`ClusterTarget`]: compares what a walk through the source finds with the target of a sync in the cluster. It passes
 //! on what has to be copied, and removes what the source does not have.
 //!
 //! The rule: the target keeps an entry unless the source was listed completely and lacks it, or has something else.
 
 use super::cluster_removal::ClusterRemoval;
-use super::content::{FilePair, have_same_content};
+use super::content::{ComparedFile, FilePair, have_same_content};
 use super::directory_reader::{DirectoryReader, EntryWithXattrs};
 use super::options::SyncOptions;
 use super::plan::{EntryChange, ListedEntry, ReplacedEntry, SyncPlanner};
 use super::report::{PlannedAction, SyncReport, in_the_way};
 use crate::cluster_page::listed;
 use crate::op_queue::is_of_the_cluster;
-use crate::walk::{SourceEntry, TARGET_PARENT, WalkEvent};
+use crate::walk::{EntryContent, SourceEntry, TARGET_PARENT, WalkEvent};
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -67,7 +67,7 @@ pub struct ClusterTarget<'a> {
 }
 
 impl<'a> ClusterTarget<'a> {
-    /// `target` is the existing directory that receives the content of the local directory `source`, with the name under
+    /// `target` is the existing directory that receives the content of the directory `source`, with the name under
     /// which the walk reports the source.
     pub fn new(
         client: &'a Client,
@@ -358,7 +358,11 @@ async fn read_content(
         if let Ok(at) = target.binary_search_by(|there| there.name.cmp(&listed.name))
             && let (Some(size), true) = (listed.size, listed.size == target[at].size)
         {
-            pairs.push(FilePair { path: entry.path.clone(), ino: there[at].0.attr.ino, size });
+            let other = match &entry.what {
+                EntryContent::Shared(content) => ComparedFile::InCluster(content.ino),
+                _ => ComparedFile::Local(entry.path.clone()),
+            };
+            pairs.push(FilePair { other, ino: there[at].0.attr.ino, size });
             places.push(at);
         }
     }

@@ -14,12 +14,19 @@ const FILES_AT_ONCE: usize = 16;
 /// Bytes that are read of a file at a time.
 const READ_BYTES: usize = 4 << 20;
 
-/// A local file and a file of the cluster with the same length.
+/// A file of the cluster, and another one with the same length.
 #[derive(Debug)]
 pub struct FilePair {
-    pub path: PathBuf,
+    pub other: ComparedFile,
     pub ino: InodeId,
     pub size: u64,
+}
+
+/// What a file of the cluster is compared with.
+#[derive(Debug)]
+pub enum ComparedFile {
+    Local(PathBuf),
+    InCluster(InodeId),
 }
 
 /// Returns for each pair whether the bytes are the same. Files that cannot be read count as different: copying them
@@ -30,7 +37,33 @@ pub async fn have_same_content(client: &Client, pairs: Vec<FilePair>) -> Vec<boo
 }
 
 async fn has_same_content(client: &Client, pair: FilePair) -> Result<bool> {
-    let FilePair { path, ino, size } = pair;
+    let FilePair { other, ino, size } = pair;
+    match other {
+        ComparedFile::Local(path) => equals_local(client, ino, path, size).await,
+        ComparedFile::InCluster(other) => equals_in_cluster(client, ino, other, size).await,
+    }
+}
+
+/// Ranges that the files share are not read.
+async fn equals_in_cluster(client: &Client, ino: InodeId, other: InodeId, size: u64) -> Result<bool> {
+    let file = client.content().open(ino).await?;
+    let other = client.content().open(other).await?;
+    for start in (0..size).step_by(READ_BYTES) {
+        let end = size.min(start + READ_BYTES as u64);
+        let (here, there) = (file.range(start..end)?, other.range(start..end)?);
+        if here.shared_extents(start).is_some_and(|extents| there.shared_extents(start) == Some(extents)) {
+            continue;
+        }
+        let answers = client.content().read_many(vec![here, there]).await;
+        let bytes = answers.into_iter().collect::<Result<Vec<_>>>()?;
+        if bytes[0] != bytes[1] {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+async fn equals_local(client: &Client, ino: InodeId, path: PathBuf, size: u64) -> Result<bool> {
     let stored = client.open_inode(ino).await?;
     let file = Arc::new(blocking(move || open_source(rustix::fs::CWD, &path, &path)).await??);
     let mut offset = 0;

@@ -3,7 +3,7 @@
 //!
 //! The rule: the target keeps an entry unless the source was listed completely and lacks it, or has something else.
 
-use super::content::{FilePair, have_same_content};
+use super::content::{ComparedFile, FilePair, have_same_content};
 use super::local_removal::{LocalRemoval, remove_if_empty};
 use super::options::SyncOptions;
 use super::plan::{ComparedAttributes, EntryChange, ListedEntry, ReplacedEntry, SyncPlanner};
@@ -76,8 +76,8 @@ async fn read_content(client: &Client, directory: &Path, page: &PageWithXattrs, 
         if let Ok(at) = entries.binary_search_by(|there| there.listed.name.cmp(&entry.name))
             && entries[at].listed.size == Some(entry.attr.size)
         {
-            let path = below(directory, &entry.name);
-            pairs.push(FilePair { path, ino: entry.attr.ino, size: entry.attr.size });
+            let other = ComparedFile::Local(below(directory, &entry.name));
+            pairs.push(FilePair { other, ino: entry.attr.ino, size: entry.attr.size });
             places.push(at);
         }
     }

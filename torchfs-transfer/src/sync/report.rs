@@ -38,7 +38,7 @@ pub enum PlannedAction {
 }
 
 impl SyncReport {
-    /// Adds what was copied between the cluster and the local directory `root`. A dry run has copied nothing, and
+    /// Adds what was copied. The paths of its failures are below `root`. A dry run has copied nothing, and
     /// counted what it would.
     pub(super) fn with_copied(mut self, mut copied: TreeReport, is_dry_run: bool, root: &Path) -> Self {
         for (path, _) in &mut copied.failed {

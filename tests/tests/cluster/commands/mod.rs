@@ -3,6 +3,7 @@
 mod administration;
 mod buckets;
 mod contexts;
+mod cp;
 mod files;
 mod library;
 mod paths;

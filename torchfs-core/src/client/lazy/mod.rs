@@ -77,10 +77,17 @@ impl File {
 
 /// When small parts are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FillPace {
+pub(super) enum FillPace {
     AtOnce,
     /// When they fill a stripe.
     Packed,
+}
+
+impl FillPace {
+    /// A single file waits for no others.
+    pub(super) fn for_files(count: usize) -> Self {
+        if count > 1 { FillPace::Packed } else { FillPace::AtOnce }
+    }
 }
 
 impl Client {
@@ -140,6 +147,32 @@ impl Client {
     /// ends; otherwise the next reader fetches these bytes again. Returns whether it was done within `deadline`.
     pub async fn finish_filling(&self, deadline: Duration) -> bool {
         timeout(deadline, self.content().origins().settle()).await.is_ok()
+    }
+
+    /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.
+    #[doc(hidden)]
+    pub async fn stored_versions(&self, inodes: &[InodeId]) -> Vec<Result<FileContent>> {
+        let pace = FillPace::for_files(inodes.len());
+        let versions: Vec<_> = inodes.iter().map(|&ino| self.stored_version(ino, pace)).collect();
+        join_all(versions).await
+    }
+
+    /// The present version of a file, without bytes at an origin.
+    pub(super) async fn stored_version(&self, ino: InodeId, pace: FillPace) -> Result<FileContent> {
+        for _ in 0..=ATTEMPTS_MAX {
+            // Fills and compaction change extents without a new version, so cached ones may be outdated.
+            self.namespace().forget(ino);
+            let file = self.content().open(ino).await?;
+            if file.origin_bytes() == 0 {
+                return Ok(file);
+            }
+            let range = file.range(0..file.attr.size)?;
+            match self.fill_range(&range, &Progress::default(), pace).await {
+                Err(error) if error.kind() == ErrorKind::Stale => {}
+                filled => filled?,
+            }
+        }
+        Err(Error::new(ErrorKind::Conflict, "the file keeps changing while it is filled"))
     }
 
     async fn fill_range(&self, range: &FileRange, progress: &Progress, pace: FillPace) -> Result<()> {

@@ -1,9 +1,11 @@
-//! Tests of copying ranges between files without moving bytes.
+//! Tests of copying files and ranges of them without moving bytes.
 
 use super::{ClientRig, open_or_create, pattern};
+use crate::client::UploadOptions;
 use crate::error::ErrorKind;
 use crate::shard::fault::Fault;
 use bytes::Bytes;
+use std::time::Duration;
 
 const MIB: usize = 1024 * 1024;
 
@@ -87,11 +89,11 @@ async fn a_copy_that_stays_open_for_long_outlives_its_source() {
     let is_of_source = |id| content.stripes.iter().any(|stripe| stripe.id == id);
     let shared = || target.open.state().overlay.in_stripes(is_of_source, u64::MAX).len();
     assert!(shared() > 0);
-    target.open.copy_borrowed(&client, std::time::Duration::from_secs(3600)).await.expect("nothing is due");
+    target.open.copy_borrowed(&client, Duration::from_secs(3600)).await.expect("nothing is due");
     assert!(shared() > 0);
-    target.open.copy_borrowed(&client, std::time::Duration::ZERO).await.expect("copied");
+    target.open.copy_borrowed(&client, Duration::ZERO).await.expect("copied");
     assert_eq!(shared(), 0, "pieces in stripes of the source");
-    source.open.copy_borrowed(&client, std::time::Duration::ZERO).await.expect("has nothing uncommitted");
+    source.open.copy_borrowed(&client, Duration::ZERO).await.expect("has nothing uncommitted");
     target.commit().await.expect("committed");
     let mut expected = data.to_vec();
     expected[MIB..MIB + 13].copy_from_slice(b"written later");
@@ -127,4 +129,46 @@ async fn a_copy_of_deleted_stripes_is_written_again() {
     client.write_file("/a", "other").await.expect("written");
     target.commit().await.expect("the stripe is garbage, its bytes are still there");
     assert!(client.read_file("/b").await.expect("read") == data);
+}
+
+#[tokio::test]
+async fn a_whole_file_is_copied_with_its_holes_and_outlives_its_source() {
+    let rig = ClientRig::new().await;
+    let client = rig.client().await;
+    client.set_retention("/", Some(Duration::ZERO)).await.expect("set");
+    let source = client.create("/a").await.expect("made");
+    source.write_at(MIB as u64, pattern(1, 5000)).await.expect("written");
+    source.truncate(3 << 20).await.expect("extended");
+    let attr = source.close().await.expect("committed");
+    let data = client.read_file("/a").await.expect("read");
+    let stored = client.status().await.expect("status").stored_bytes;
+    rig.requests();
+    for _ in ["creates", "replaces"] {
+        let copy = client.copy_file("/a", "/b").await.expect("copied");
+        assert_eq!((copy.size, copy.allocated), (attr.size, attr.allocated));
+    }
+    assert_eq!(rig.requests(), 0, "no byte was moved");
+    client.write_file("/a", "").await.expect("emptied");
+    client.unlink("/a").await.expect("unlinked");
+    assert_eq!(client.status().await.expect("status").stored_bytes, stored);
+    assert!(client.read_file("/b").await.expect("read") == data);
+    for (from, to, kind) in
+        [("/a", "/c", ErrorKind::NotFound), ("/", "/c", ErrorKind::IsDirectory), ("/b", "/", ErrorKind::IsDirectory)]
+    {
+        assert_eq!(client.copy_file(from, to).await.expect_err("refused").kind(), kind);
+    }
+}
+
+#[tokio::test]
+async fn a_whole_copy_keeps_its_version_if_the_source_changes_before_its_commit() {
+    let rig = ClientRig::new().await;
+    let client = rig.client().await;
+    client.set_retention("/", Some(Duration::ZERO)).await.expect("set");
+    for seed in [1, 2] {
+        client.write_file("/a", pattern(seed, 300_000)).await.expect("written");
+        let upload = client.upload_copy(b"/a", b"/b", UploadOptions::default()).await.expect("begun");
+        client.write_file("/a", "other").await.expect("written");
+        upload.commit().await.expect("the stripe is garbage, its bytes are still there");
+        assert!(client.read_file("/b").await.expect("read") == pattern(seed, 300_000));
+    }
 }

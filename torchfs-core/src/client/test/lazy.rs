@@ -246,3 +246,15 @@ async fn a_failure_to_store_fails_no_read_and_filling_resumes() {
     let stripes = rig.client.status().await.expect("answers").stripes;
     assert!(stripes < 15, "small files share stripes, but there are {stripes}");
 }
+
+#[tokio::test]
+async fn a_copy_of_a_whole_file_fills_its_source_once() {
+    let files = contents(1, 100_000);
+    let rig = LazyRig::new(&files).await;
+    rig.client.copy_file("/0", "/copy").await.expect("copies");
+    assert_eq!(rig.at_origin().await, (0, 0));
+    let (stored, _) = (rig.client.status().await.expect("status").stored_bytes, rig.take_requests());
+    rig.client.copy_file("/0", "/again").await.expect("copies");
+    assert!(rig.client.read_file("/copy").await.expect("reads") == files[0]);
+    assert_eq!((rig.client.status().await.expect("status").stored_bytes, rig.take_requests()), (stored, 0));
+}

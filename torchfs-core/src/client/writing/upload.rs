@@ -1,10 +1,12 @@
 //! [`Upload`]: new content of a file, which has no name before its commit. So a failed or abandoned write changes nothing.
 
 mod commit;
+mod copy;
 mod merge;
 
 use super::bulk::StripeSender;
 use crate::client::{Client, StripeRetention};
+use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::Profile;
 use crate::meta::FileKind;
@@ -12,6 +14,7 @@ use crate::namespace::shown;
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::content_bytes_per_stripe;
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
 const PIECES_MAX: usize = 1024;
@@ -73,6 +76,8 @@ pub struct Upload {
     buffered: Vec<Bytes>,
     buffered_bytes: u64,
     sender: StripeSender,
+    /// For a copy: the version whose extents `sender` has.
+    source: Option<Arc<FileContent>>,
     /// Why a part of the content is missing.
     failure: Option<Error>,
     _retention: StripeRetention,
@@ -137,6 +142,7 @@ impl Upload {
             buffered: Vec::new(),
             buffered_bytes: 0,
             sender: StripeSender::new(client, profile),
+            source: None,
             failure: None,
             _retention: client.retain_uncommitted(),
         }
@@ -170,7 +176,7 @@ impl Upload {
     /// Whether the commit would store the buffered bytes in a stripe that other small files share.
     #[must_use]
     pub fn is_small(&self) -> bool {
-        self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
+        self.source.is_none() && self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
     }
 
     /// The path, options and bytes of a [small](Upload::is_small) append.

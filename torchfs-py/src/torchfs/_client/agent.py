@@ -31,10 +31,10 @@ _HEADER_CHARACTERS_MAX = 300_000
 _IDLE_CONNECTIONS_MAX = 32
 
 # The agent is silent until these are done, which takes longer for larger files and trees.
-_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "list_files", "remove", "seal", "sync"})
+_LONG_OPERATIONS = frozenset({"commit", "control", "copy", "copy_files", "create_copy", "list_files", "remove", "seal", "sync"})
 _LONG_FACTOR = 12
 
-_CHANGES = frozenset({"commit", "copy", "mkdir", "put", "remove", "rename", "rmdir", "touch"})
+_CHANGES = frozenset({"commit", "copy", "copy_files", "mkdir", "put", "remove", "rename", "rmdir", "touch"})
 
 
 class Entry(NamedTuple):
@@ -133,6 +133,23 @@ class Agent:
 
     def copy(self, source: str, target: str, *, exclusive: bool = False, parents: bool = False) -> Header:
         return self._request_for_pair({"op": "copy", "exclusive": exclusive, "parents": parents}, source, target)["attributes"]
+
+    def copy_files(self, sources: Sequence[str], targets: Sequence[str]) -> list[OSError | None]:
+        """Copies files in batches, and makes missing directories. Returns the error of each, or None.
+
+        With an agent of an earlier release, each fails with EOPNOTSUPP.
+        """
+        results: list[OSError | None] = []
+        for part in header_parts([source + target for source, target in zip(sources, targets)]):
+            some = list(sources[part])
+            header = {"op": "copy_files", "paths": some, "targets": list(targets[part]), "parents": True}
+            try:
+                results += errors_of(self.request(header, path=some[0]), some)
+            except OSError as error:
+                if error.errno != errno.EOPNOTSUPP:
+                    raise
+                results += [error] * len(some)
+        return results
 
     def touch(self, path: str, mtime_ns: int | None = None) -> Header:
         time = {} if mtime_ns is None else {"mtime_ns": mtime_ns}

@@ -146,6 +146,14 @@ class Upload:
         return None
 
 
+class PendingCopy(Upload):
+    """An upload that shares the present content of `source`. An agent of an earlier release fails with EOPNOTSUPP."""
+
+    def __init__(self, agent: Agent, source: str, path: str) -> None:
+        self.agent, self.path, self.start = agent, path, None
+        self._handle = _Handle(agent, {"op": "create_copy", "from": source, "parents": True}, path)
+
+
 class _AppendingThread:
     """Commits gathered appends when the thread that made them ends, before its `join` returns.
 

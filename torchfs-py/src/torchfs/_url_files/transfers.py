@@ -22,6 +22,9 @@ _SMALL_BYTES_MAX = 4 << 20
 _BATCH_BYTES = 32 << 20
 # What a batch reads of a file whose size no listing has told.
 _UNKNOWN_BYTES = 256 << 10
+# The agent must answer a batch of copies in time, also if it has to fetch lazily imported files for it.
+_COPIES_MAX = 4096
+_COPIED_BYTES_MAX = 1 << 30
 
 
 def get(fs: Any, source: Any, target: Any, callback: Any, **options: Any) -> None:
@@ -65,14 +68,15 @@ def put(fs: Any, source: Any, target: Any, callback: Any, mode: str, **options: 
 def copy(fs: Any, source: Any, target: Any, *, ignore_missing: bool, **options: Any) -> None:
     view = _ListingView(fs)
     pairs = _pairs(view, source, target, fs.isdir, path_of, **options)
-    batch = _WriteBatch(fs, "overwrite")
-    for old, new, content in view.read_small_files(pairs):
-        if content is not None:
-            batch.add(new, content)
-            continue
-        with suppress(FileNotFoundError if ignore_missing else ()):  # type: ignore[arg-type]
-            fs.cp_file(old, new)
-    batch.store()
+    for batch in view.copy_batches([(path_of(old), path_of(new)) for old, new in pairs]):
+        left = batch
+        if not fs._intrans:
+            errors = fs._agent.copy_files([old for old, _ in batch], [new for _, new in batch])
+            left = [pair for pair, error in zip(batch, errors) if error is not None]
+        # This makes directories, works with an agent of an earlier release, and raises the errors that remain.
+        for old, new in left:
+            with suppress(FileNotFoundError if ignore_missing else ()):  # type: ignore[arg-type]
+                fs.cp_file(old, new)
 
 
 def _pairs(
@@ -152,6 +156,20 @@ class _ListingView(AbstractFileSystem):
     def isdir(self, path: str) -> bool:
         listed = self._listed.get(path_of(path))
         return listed["type"] == "directory" if listed else self._fs.isdir(path)
+
+    def copy_batches(self, pairs: list[tuple[str, str]]) -> Iterator[list[tuple[str, str]]]:
+        """Divides pairs of source and target among requests."""
+        batch: list[tuple[str, str]] = []
+        total = 0
+        for source, target in pairs:
+            size = self._listed.get(source, {"size": _UNKNOWN_BYTES})["size"]
+            if batch and (len(batch) == _COPIES_MAX or total + size > _COPIED_BYTES_MAX):
+                yield batch
+                batch, total = [], 0
+            batch.append((source, target))
+            total += size
+        if batch:
+            yield batch
 
     def read_small_files(self, pairs: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any, bytes | None]]:
         """Each pair with the content of its source. That is None for all but small files that could be read."""

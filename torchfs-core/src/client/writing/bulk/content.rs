@@ -1,6 +1,7 @@
 //! [`WrittenContent`]: bytes of a file on storage nodes, before metadata knows them. Also the functions that write them.
 
-use crate::error::Result;
+use crate::content::FileContent;
+use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Extent, Profile, Stripe, StripeShape};
 use crate::meta::{ContentChange, SetTime, Timestamp};
 use crate::stripe::{PackedFile, PackedStripe, StripeIo};
@@ -51,6 +52,18 @@ impl WrittenContent {
             extent
         };
         WrittenContent { extents: stripes.iter().map(extent).collect(), stripes }
+    }
+
+    /// The extents of another file, for a copy that shares its stripes. Its commit fails with `Stale` if no file uses
+    /// one of them any more.
+    ///
+    /// # Errors
+    /// `Unsupported` if the file has bytes that are only at an origin; otherwise as [`FileContent::range`].
+    #[doc(hidden)]
+    pub fn shared_with(file: &FileContent) -> Result<Self> {
+        let at_origin = || Error::new(ErrorKind::Unsupported, "bytes that are only at their origin cannot be shared");
+        let extents = file.range(0..file.attr().size)?.shared_extents(0).ok_or_else(at_origin)?;
+        Ok(WrittenContent { extents, stripes: Vec::new() })
     }
 
     /// Adds other ranges of the file.

@@ -2,13 +2,13 @@
 
 use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
 use crate::client::Client;
-use crate::client::writing::bulk::{EntryCreation, NameOccupant, WrittenContent, create_entries};
+use crate::client::writing::bulk::{EntryCreation, NameOccupant, create_entries};
 use crate::client::writing::small_writes::write_group;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
-use crate::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
-use crate::namespace::{Namespace, shown};
+use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
+use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
 use crate::stripe::content_bytes_per_stripe;
 use crate::waits::WaitCause;
@@ -198,16 +198,27 @@ impl Upload {
     }
 
     /// Returns the new file, or changes the one that has its name.
-    async fn finish(self, created: Result<Attr>) -> Result<Attr> {
+    async fn finish(mut self, created: Result<Attr>) -> Result<Attr> {
         let is_taken = created.as_ref().is_err_and(|error| error.kind() == ErrorKind::Exists);
         let may_change = is_taken && self.options.existing != ExistingFile::Refuse;
-        if may_change { Box::pin(self.change_existing()).await } else { created }.context(|| shown(&self.path))
+        let mut committed = if may_change { Box::pin(self.change_existing()).await } else { created };
+        if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale)
+            && let Some(source) = self.source.clone()
+        {
+            committed = Box::pin(self.commit_outdated_copy(&source)).await;
+        }
+        committed.context(|| shown(&self.path))
     }
 
-    async fn change_existing(&self) -> Result<Attr> {
-        let (namespace, content) = (self.client.namespace(), &self.sender.written);
-        let changed = commit_at_path(namespace, &self.path, self.new_inode(), content, self.options.existing).await?;
+    pub(super) async fn change_existing(&self) -> Result<Attr> {
+        let changed = commit_at_path(self).await?;
         Ok(self.merge_appends(changed).await)
+    }
+
+    /// The change that writes the content from this offset of the file on. A copy may end with a hole.
+    fn change(&self, start: u64) -> ContentChange {
+        let size_min = self.source.as_ref().map_or(0, |source| start + source.attr().size);
+        ContentChange { size_min, ..self.sender.written.clone().into_change(start) }
     }
 
     fn new_inode(&self) -> NewInode {
@@ -215,28 +226,23 @@ impl Upload {
     }
 
     fn creation(&self, parent: InodeId, name: Name) -> EntryCreation {
-        let content = Some(self.sender.written.clone().into_change(0));
+        let content = Some(self.change(0));
         let op = MetaOp::Create { parent, name, inode: self.new_inode(), if_exists: IfExists::Fail, content };
         EntryCreation { op, occupant: NameOccupant::Nothing }
     }
 }
 
-/// Creates the file at a path, or changes the content of the one that is there. That file keeps the owner and permissions
-/// that it has now, however long the content took to write.
+/// Creates the file of an upload, or changes the content of the one that is there. That file keeps the owner and
+/// permissions that it has now, however long the content took to write.
 ///
 /// # Errors
 /// `IsDirectory` or `Exists` if something else has the name; errors of metadata.
-async fn commit_at_path(
-    namespace: &Namespace,
-    path: &[u8],
-    inode: NewInode,
-    content: &WrittenContent,
-    existing: ExistingFile,
-) -> Result<Attr> {
+async fn commit_at_path(upload: &Upload) -> Result<Attr> {
+    let (namespace, inode, existing) = (upload.client.namespace(), upload.new_inode(), upload.options.existing);
     for _ in 0..COMMIT_ATTEMPTS {
-        let resolved = namespace.resolve(path).await?;
+        let resolved = namespace.resolve(&upload.path).await?;
         let (parent, name) = (resolved.parent, resolved.name.ok_or_else(is_directory)?);
-        let change = |start| content.clone().into_change(start);
+        let change = |start| upload.change(start);
         let create = |inode, if_exists| MetaOp::Create { parent, name, inode, if_exists, content: Some(change(0)) };
         let op = match &resolved.attr {
             None => create(inode.clone(), IfExists::Fail),

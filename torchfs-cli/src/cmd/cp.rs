@@ -1,0 +1,134 @@
+//! `torchfs cp`: copies files and directories inside TorchFS, like cp(1). The copies share the stored data.
+
+use super::get::{check_sources, note_left_out};
+use super::paths::{PatternScope, RemotePaths, expand_all};
+use super::put::report_tree;
+use super::summary::{REPEAT_HINT, Summary, sync_hint};
+use super::{TargetPath, needs_recursive, sources_and_target};
+use crate::args::{CpArgs, GlobalArgs, RemotePath};
+use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::output::{json, printable, shell_quoted};
+use crate::progress::ProgressDisplay;
+use crate::signal::StopSignals;
+use parking_lot::Mutex;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use torchfs_core::meta::FileKind;
+use torchfs_core::{Client, IfFound};
+use torchfs_objects::ObjectUrl;
+use torchfs_transfer::{Progress, SourceLink, TreeOptions, TreeReport, copy_tree};
+
+/// A running `cp`, for the message after an interruption.
+#[derive(Default)]
+struct CpState {
+    progress: Arc<Progress>,
+    /// The directory that is being copied, its copy, and the number of sources after it.
+    current: Mutex<Option<(RemotePath, RemotePath, usize)>>,
+}
+
+/// Copies until done or interrupted.
+pub async fn run(global: &GlobalArgs, args: CpArgs, stop: &mut StopSignals) -> CommandResult {
+    if args.paths.iter().any(ObjectUrl::is_url) {
+        let hint = "`torchfs put URL PATH` copies from a bucket, and `torchfs get PATH URL` into one";
+        return Err(CommandError::usage("both sides of `cp` must be in TorchFS").hint(hint));
+    }
+    let (state, summary) = (CpState::default(), Summary::start(global).unless_json(args.json));
+    let outcome = stop.before(Box::pin(copy(global, &args, &state, summary))).await;
+    outcome.unwrap_or_else(|| {
+        let marked = |path: &RemotePath| shell_quoted(&[b"/", path.bytes()].concat());
+        let flags = if args.preserve_permissions { "-p " } else { "" };
+        let next_step = match &*state.current.lock() {
+            Some((source, target, left)) => sync_hint(flags, &marked(source), &marked(target), *left),
+            None => REPEAT_HINT.to_owned(),
+        };
+        let target = printable(args.paths.last().map(|path| path.as_bytes()).unwrap_or_default());
+        summary.interrupted(&state.progress, target, next_step)
+    })
+}
+
+async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summary) -> CommandResult {
+    let mut results = BatchResult::new("cp");
+    let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
+    let (sources, mut shown) = sources_and_target(&paths)?;
+    let sources: Vec<RemotePath> = sources.iter().zip(&args.paths).map(with_final_dot).collect();
+    let sources = expand_all(&client, &sources, PatternScope::Existing, &mut results).await?;
+    if sources.is_empty() {
+        return results.finish();
+    }
+    let target = TargetPath::find(&client, shown.clone(), sources.len()).await?;
+    check_sources(&client, &sources).await?;
+    let options = TreeOptions {
+        progress: state.progress.clone(),
+        source_link: if args.recursive { SourceLink::Copy } else { SourceLink::Follow },
+        preserve_permissions: args.preserve_permissions,
+        ..TreeOptions::default()
+    };
+    let bar = ProgressDisplay::start("cp", state.progress.clone(), global);
+    let (mut total, mut failed) = (TreeReport::default(), 0);
+    for (number, source) in sources.iter().enumerate() {
+        let target = match (&target, source.file_name()) {
+            // `DIR/.` means the content of DIR.
+            (TargetPath::Into(directory), None) => directory.clone(),
+            (target, name) => target.path(name)?,
+        };
+        let copied = match is_directory(&client, source, options.source_link).await {
+            Err(failure) => Err(failure),
+            Ok(true) if !args.recursive => Err(needs_recursive()),
+            Ok(is_tree) => {
+                *state.current.lock() = is_tree.then(|| (source.clone(), target.clone(), sources.len() - number - 1));
+                let copied = Box::pin(copy_tree(&client, with_slash(source), target.bytes(), options.clone())).await;
+                copied.map_err(|error| CommandError::from(error).context(format!("{source} to {target}")))
+            }
+        };
+        if sources.len() == 1 {
+            shown = target;
+        }
+        let Some(report) = results.check(source, copied)? else {
+            failed += 1;
+            continue;
+        };
+        if !global.quiet && !args.json {
+            note_left_out(source, &report);
+        }
+        total.files += report.files;
+        total.directories += report.directories;
+        total.others += report.others;
+        total.bytes += report.bytes;
+        failed += report.failed.len();
+        results.note(report_tree("cp", report, Path::to_path_buf))?;
+    }
+    drop(bar);
+    if args.json {
+        json::print(&json::object! {
+            copied_files: total.files,
+            copied_directories: total.directories,
+            copied_others: total.others,
+            copied_bytes: total.bytes,
+            /// Sources and entries below them. Their errors are on stderr.
+            failed: failed,
+        })?;
+    }
+    summary.show_copied(&state.progress, shown, &results);
+    results.finish()
+}
+
+/// Restores the `.` at the end of an argument, which the path of a directory in a mount has lost.
+fn with_final_dot((path, argument): (&RemotePath, &OsString)) -> RemotePath {
+    let last = argument.as_bytes().rsplit(|&byte| byte == b'/').find(|name| !name.is_empty());
+    if matches!(last, Some(b"." | b"..")) && path.file_name().is_some() { path.join(b".") } else { path.clone() }
+}
+
+/// The path as it was given. With a `/` at its end, a link means its directory.
+fn with_slash(path: &RemotePath) -> Vec<u8> {
+    let slash: &[u8] = if path.has_trailing_slash() { b"/" } else { b"" };
+    [path.bytes(), slash].concat()
+}
+
+/// Whether a source is copied as a directory. The copy reports one that does not exist.
+async fn is_directory(client: &Client, source: &RemotePath, link: SourceLink) -> CommandResult<bool> {
+    let is_followed = link == SourceLink::Follow || source.has_trailing_slash();
+    let found = if is_followed { client.stat(source.bytes()).await } else { client.lstat(source.bytes()).await };
+    Ok(found.if_found()?.is_some_and(|attr| attr.kind == FileKind::Directory))
+}

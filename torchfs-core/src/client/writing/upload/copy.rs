@@ -1,0 +1,124 @@
+//! Copies whole files: an [`Upload`] gets the extents of one version of its source, and stores nothing.
+//!
+//! Metadata refuses extents in a stripe that no file uses any more. The copy then stores these bytes anew.
+
+use super::{Upload, UploadOptions, is_directory};
+use crate::client::Client;
+use crate::client::lazy::FillPace;
+use crate::client::writing::bulk::WrittenContent;
+use crate::content::FileContent;
+use crate::error::{Context, ErrorKind, IfFound, Result};
+use crate::ids::StripeId;
+use crate::layout::Extent;
+use crate::meta::{Attr, FileKind};
+use crate::namespace::shown;
+use crate::settings::BATCH_OPS_MAX;
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Commits of a copy whose source keeps releasing stripes. Each needs fewer of them than the one before.
+const REWRITES_MAX: usize = 8;
+
+impl Client {
+    /// Copies a file, like [`std::fs::copy`], and returns the attributes of the copy. It shares the stored bytes of the
+    /// source, so no data is moved. Later changes of one file do not affect the other.
+    ///
+    /// The copy is one committed version of the source, with its holes, and appears atomically. A new file gets the
+    /// permissions of the source without the umask. A replaced one keeps its own. Symbolic links are followed. A lazily
+    /// imported source is [filled](crate::File::fill) first.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> torchfs_core::Result<()> {
+    /// # let client = torchfs_core::Client::in_memory().await?;
+    /// client.write_file("/last.ckpt", "weights").await?;
+    /// client.copy_file("/last.ckpt", "/best.ckpt").await?;
+    /// client.unlink("/last.ckpt").await?;
+    /// assert_eq!(client.read_file("/best.ckpt").await?, "weights");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound` for the source or the directory of the target, `IsDirectory` for either path, and those of a fill.
+    pub async fn copy_file(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<Attr> {
+        let options = UploadOptions { mode: 0o777, ..UploadOptions::default() };
+        let upload = Box::pin(self.upload_copy(from.as_ref(), to.as_ref(), options)).await?;
+        Box::pin(upload.commit()).await
+    }
+
+    /// Prepares a [copy](Client::copy_file) of the present version. Nothing may be written to the upload. The mode of
+    /// the options limits the permissions that a new file takes from the source.
+    ///
+    /// # Errors
+    /// As [`Client::copy_file`].
+    #[doc(hidden)]
+    pub async fn upload_copy(&self, from: &[u8], to: &[u8], options: UploadOptions) -> Result<Upload> {
+        self.begin_copy(from, to, options, FillPace::AtOnce).await
+    }
+
+    /// Commits an [`upload_copy`](Client::upload_copy) for each pair of source and target, in batches. Each succeeds or
+    /// fails by itself.
+    #[doc(hidden)]
+    pub async fn copy_files(&self, paths: &[(Vec<u8>, Vec<u8>)], options: UploadOptions) -> Vec<Result<Attr>> {
+        let (pace, mut results) = (FillPace::for_files(paths.len()), Vec::with_capacity(paths.len()));
+        for batch in paths.chunks(BATCH_OPS_MAX) {
+            let beginning: Vec<_> = batch.iter().map(|(from, to)| self.begin_copy(from, to, options, pace)).collect();
+            let (mut uploads, mut failures) = (Vec::new(), Vec::new());
+            for begun in join_all(beginning).await {
+                failures.push(begun.map(|upload| uploads.push(upload)).err());
+            }
+            let mut committed = Box::pin(self.commit_uploads(uploads)).await.into_iter();
+            results.extend(failures.into_iter().filter_map(|failure| failure.map(Err).or_else(|| committed.next())));
+        }
+        results
+    }
+
+    async fn begin_copy(&self, from: &[u8], to: &[u8], options: UploadOptions, pace: FillPace) -> Result<Upload> {
+        let attr = self.stat(from).await?;
+        if attr.kind == FileKind::Directory {
+            return Err(is_directory().context(shown(from)));
+        }
+        // A wrong target fails before anything is fetched from an origin.
+        let mut upload = self.upload(to, UploadOptions { mode: options.mode & attr.mode, ..options }).await?;
+        let source = Box::pin(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
+        upload.sender.written = WrittenContent::shared_with(&source).context(|| shown(from))?;
+        upload.source = Some(Arc::new(source));
+        Ok(upload)
+    }
+}
+
+impl Upload {
+    /// Commits a copy that metadata has refused, because its source has released stripes.
+    pub(super) async fn commit_outdated_copy(&mut self, source: &FileContent) -> Result<Attr> {
+        let mut rewrites = 0;
+        loop {
+            self.rewrite_released(source).await.context(|| "the source has changed during the copy")?;
+            rewrites += 1;
+            match self.change_existing().await {
+                Err(error) if error.kind() == ErrorKind::Stale && rewrites < REWRITES_MAX => {}
+                committed => return committed,
+            }
+        }
+    }
+
+    /// Stores the bytes anew whose stripes the present version of the source lacks. They stay readable for ten minutes.
+    async fn rewrite_released(&mut self, source: &FileContent) -> Result<()> {
+        let (client, written, ino) = (&self.client, &mut self.sender.written, source.attr().ino);
+        client.namespace().forget(ino);
+        let mut usable: BTreeSet<StripeId> = written.stripes.iter().map(|stripe| stripe.id).collect();
+        if let Some(present) = client.content().open(ino).await.if_found()? {
+            usable.extend(present.extents().extents().iter().map(|extent| extent.stripe));
+        }
+        let (kept, released): (Vec<Extent>, Vec<Extent>) =
+            written.extents.iter().copied().partition(|extent| usable.contains(&extent.stripe));
+        written.extents = kept;
+        for extent in released {
+            let pieces = client.content().read_pieces(source.range(extent.offset..extent.end())?).await?;
+            let stripes = client.stripes().write_all(self.profile, pieces.concat().into()).await?;
+            written.extend(WrittenContent::in_stripes(stripes, extent.offset));
+        }
+        Ok(())
+    }
+}
