@@ -35,7 +35,7 @@ impl RequestError {
 
 impl From<Error> for RequestError {
     fn from(error: Error) -> Self {
-        RequestError { errno: error.kind().errno(), message: error.to_string() }
+        RequestError { errno: error.errno(), message: error.to_string() }
     }
 }
 

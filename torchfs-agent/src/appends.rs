@@ -20,6 +20,9 @@ const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up"
 /// How long appends wait for further ones.
 const GATHER_TIME: Duration = Duration::from_secs(1);
 
+/// Time between two attempts while a quota is exceeded. Each request for a change makes one too.
+const QUOTA_PAUSE: Duration = Duration::from_secs(10);
+
 /// An append is gathered only this long after the previous one to its file. So rare appends stay durable at once, and
 /// the first one reports what is wrong with the file.
 const FREQUENT_INTERVAL: Duration = Duration::from_secs(10);
@@ -90,9 +93,20 @@ impl GatheredAppends {
                 if !had_failed {
                     tracing::warn!("{error}");
                 }
+                if error.is_over_quota() {
+                    self.pause_for_quota().await;
+                }
                 self.commit_needed.notify_one();
             }
         }
+    }
+
+    /// Each attempt stores its data before metadata refuses it. That must not fill the cluster.
+    async fn pause_for_quota(&self) {
+        if let Ok(_alone) = self.writing.try_write() {
+            self.client.release_uncommitted(GATHER_TIME).await;
+        }
+        sleep(QUOTA_PAUSE).await;
     }
 
     /// Takes the bytes of an upload, if it is a small append that follows another one. The caller then drops it.

@@ -80,7 +80,7 @@ pub async fn send_batch(agent: &AgentState, batch: BatchReader, stream: &mut Fra
     let mut table = Vec::with_capacity(8 + table_bytes as usize);
     table.extend(total.to_le_bytes());
     for len in lengths {
-        let len = len.as_ref().map_or_else(|error| -i64::from(error.kind().errno()), |len| len.cast_signed());
+        let len = len.as_ref().map_or_else(|error| -i64::from(error.errno()), |len| len.cast_signed());
         table.extend(len.to_le_bytes());
     }
     agent.counters.entries_read.fetch_add(lengths.len() as u64, Relaxed);

@@ -8,6 +8,7 @@ mod files;
 mod import;
 mod meta;
 mod mount_options;
+mod quota;
 mod refusal;
 mod sim;
 mod sync;
@@ -28,6 +29,7 @@ pub use files::{
 pub use import::ImportArgs;
 pub use meta::{MetaAction, MetaArgs, MetaNodeArgs};
 pub use mount_options::{MountOption, translate_mount_helper};
+pub use quota::{QuotaAction, QuotaArgs, QuotaLimit};
 pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
 pub use sync::{SyncArgs, SyncPaths};
@@ -210,6 +212,8 @@ pub enum CliCommand {
     Tls(TlsArgs),
     /// Show or set the erasure coding of new files in a directory, how long deleted ones are kept, and write-back
     Policy(ProfileArgs),
+    /// Limit the bytes and files of a directory, or list the limits and their use
+    Quota(QuotaArgs),
     /// Simulate cache policies without a cluster: hit rates and bytes read from storage
     #[command(arg(without_cluster()))]
     Sim(Box<SimArgs>),

@@ -62,7 +62,7 @@ Exit codes:
   5    permission denied, or read-only
   6    unavailable: too few nodes answer, or timeout; try again later
   7    data lost or corrupt
-  8    no space left
+  8    no space left, or quota exceeded
   9    wrong cluster, not TorchFS, or an incompatible version
   10   directory instead of file or the reverse, or directory not empty
   11   at risk: every file is readable, but redundancy is missing (status)
@@ -211,6 +211,9 @@ fn without_inode(message: &str) -> &str {
 
 fn next_step(error: &Error) -> Option<&'static str> {
     match error.kind() {
+        ErrorKind::NoSpace if error.is_over_quota() => {
+            Some("remove files there, or let an administrator raise the limit; `torchfs quota ls` shows all limits")
+        }
         ErrorKind::NoSpace if error.os_error().is_some() => {
             Some("free space on the disk of this machine that holds the file")
         }

@@ -20,7 +20,7 @@ impl std::error::Error for Hint {}
 
 /// Appends to an error what the user can do next.
 pub(crate) fn hinted(error: Error, hint: impl Into<String>) -> Error {
-    Error::caused(error.kind(), error.to_string(), Hint(hint.into()))
+    Error::caused(error.kind(), error.to_string(), Hint(hint.into())).with_detail(error.detail())
 }
 
 /// The text of an error without its hint, and the hint. Commands print it on a line of its own.

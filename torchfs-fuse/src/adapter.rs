@@ -533,11 +533,10 @@ impl Filesystem for Adapter {
     }
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.answer(
-            call(TracedOp::Statfs, request, ino),
-            reply,
-            |volume, _| async move { volume.client.fs_stat().await },
-        );
+        self.answer(call(TracedOp::Statfs, request, ino), reply, |volume, ino| async move {
+            let stat = volume.client.fs_stat().await?;
+            Ok((stat, volume.client.namespace().quota_room(ino).await?))
+        });
     }
 
     fn setxattr(

@@ -1,5 +1,6 @@
 //! [`LeaderTasks`]: periodic work of the leader:
 //! - found the cluster;
+//! - count the stripes and directory entries of earlier releases;
 //! - mark silent storage nodes as down;
 //! - keep stripe ids in reserve;
 //! - collect garbage, and give up stripes that were never committed;
@@ -16,7 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{DROPPED_AGE, InternalOp, MetaOp, NodeRecord, NodeState, Timestamp};
+use torchfs_protocol::meta::{
+    DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_QUOTAS, InternalOp, MetaOp, NodeRecord, NodeState, Timestamp,
+};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
 use torchfs_protocol::{ClusterId, InodeId, Result};
@@ -125,6 +128,7 @@ impl LeaderTasks {
         self.server.skip_numbers().await?;
         self.server.set_up_access().await?;
         self.count_stripes().await?;
+        self.count_entries().await?;
         self.mark_silent_nodes_down(term).await?;
         self.promote_member().await?;
         self.reserve_stripe_ids(term).await?;
@@ -171,6 +175,18 @@ impl LeaderTasks {
             return Ok(());
         }
         self.server.proposer.propose_internal(count).await.map(drop)
+    }
+
+    /// Adds a part of the directory entries of earlier releases to the totals.
+    async fn count_entries(&self) -> Result<(), MetaFault> {
+        // The count adds a record for each file, and must not fill the reserve of the disks.
+        if self.server.state.format_level() < FORMAT_LEVEL_QUOTAS
+            || self.server.consensus.is_disk_short()
+            || state::are_entries_counted(&*self.server.state.view()?)?
+        {
+            return Ok(());
+        }
+        self.server.proposer.propose_own(ExtendedOp::CountEntries(state::COUNTED_ENTRIES_MAX).into()).await.map(drop)
     }
 
     /// After a delay, the leader may not have read what storage nodes sent in the meantime.

@@ -379,6 +379,9 @@ impl MetaService for MetadataServer {
             | ExtendedQuery::OriginObjects(_)
             | ExtendedQuery::OriginTotals
             | ExtendedQuery::WriteBack(_)
+            | ExtendedQuery::TreeTotals(_)
+            | ExtendedQuery::QuotaRoom(_)
+            | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::IsDelegated(_) => Ok(self.read(move |view| state::query_extended(view, &query)).await?),
         }
     }

@@ -46,7 +46,7 @@ pub enum ErrorKind {
     ReadOnly,
     /// The operation is not supported.
     Unsupported,
-    /// Disks are full. Free space or add a node, then repeat.
+    /// Disks are full, or a [quota](Error::is_over_quota) is. Make room, then repeat.
     NoSpace,
     /// The object was replaced or deleted meanwhile. Open it again.
     Stale,
@@ -126,6 +126,8 @@ impl ErrorKind {
 pub enum ErrorDetail {
     /// `Unavailable`: see [`Error::is_busy`].
     Busy,
+    /// `NoSpace`: see [`Error::is_over_quota`].
+    Quota,
 }
 
 /// A failure: its kind, the failed operation, and the cause.
@@ -196,6 +198,18 @@ impl Error {
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.0.detail == Some(ErrorDetail::Busy)
+    }
+
+    /// Whether the change would exceed the quota of a directory. The kind is [`ErrorKind::NoSpace`].
+    #[must_use]
+    pub fn is_over_quota(&self) -> bool {
+        self.0.kind == ErrorKind::NoSpace && self.0.detail == Some(ErrorDetail::Quota)
+    }
+
+    /// The errno that a system call returns for this failure: that of its kind, or EDQUOT.
+    #[must_use]
+    pub fn errno(&self) -> i32 {
+        if self.is_over_quota() { Errno::DQUOT.raw_os_error() } else { self.kind().errno() }
     }
 
     /// What is known beyond the kind.
@@ -269,7 +283,7 @@ impl std::error::Error for Error {
 /// Keeps the whole text. The kind is the one with the same meaning, [`io::ErrorKind::Other`] if there is none.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
-        let errno = error.kind().errno();
+        let errno = error.errno();
         let kind = match error.kind() {
             ErrorKind::Timeout => io::ErrorKind::TimedOut,
             _ if errno == Errno::IO.raw_os_error() => io::ErrorKind::Other,

@@ -151,7 +151,8 @@ impl RequestCounters {
 
 /// Whether an error of a metadata node is a failure. `NotFound` and `Exists` are answers.
 pub(crate) fn is_metadata_failure(error: &Error) -> bool {
-    !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute | ErrorKind::Exists)
+    // Clients ask for totals and quotas also where the format level has none.
+    !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute | ErrorKind::Exists | ErrorKind::Unsupported)
 }
 
 /// A store whose requests are counted.

@@ -147,20 +147,52 @@ async fn a_file_that_changes_after_its_listing_is_copied_in_its_new_version() {
     let client = TransferRig::new().await.client;
     client.set_retention("/", Some(Duration::ZERO)).await.unwrap();
     write_all(&client, &[("/a/new", "old"), ("/a/replaces", "old"), ("/b/replaces", "other")]).await;
-    let (root, exclusions, (sender, found)) = (RemotePath::new(b"/a"), Exclusions::default(), mpsc::channel(64));
-    let destination = Destination::find(client.namespace(), b"/b", true).await.unwrap();
-    let walker = ClusterWalker::new(&client, &root, &exclusions, sender);
-    Box::pin(walker.walk(client.stat("/a").await.unwrap(), destination.name.clone())).await.unwrap();
-
-    write_all(&client, &[("/a/new", "changed"), ("/a/replaces", "changed")]).await;
-    let stored = stored_bytes(&client).await;
-    let upload = TreeUpload::new(&client, Profile::DEFAULT, None, &destination, TreeOptions::default());
-    let report = Box::pin(upload.run(found)).await.unwrap();
+    let mut stored = 0;
+    let change = async {
+        write_all(&client, &[("/a/new", "changed"), ("/a/replaces", "changed")]).await;
+        stored = stored_bytes(&client).await;
+    };
+    let report = copy_around(&client, Box::pin(change)).await;
     assert_eq!((report.files, report.bytes, report.failed.len()), (2, 14, 0));
     for path in ["/b/new", "/b/replaces"] {
         assert_eq!(client.read_file(path).await.unwrap(), "changed");
     }
     assert!(stored_bytes(&client).await <= stored);
+}
+
+/// Copies `/a` to `/b`, with a change between the listing and the commits.
+async fn copy_around(client: &Client, change: impl Future<Output = ()>) -> TreeReport {
+    let (root, exclusions, (sender, found)) = (RemotePath::new(b"/a"), Exclusions::default(), mpsc::channel(64));
+    let destination = Destination::find(client.namespace(), b"/b", true).await.unwrap();
+    let walker = ClusterWalker::new(client, &root, &exclusions, sender);
+    Box::pin(walker.walk(client.stat("/a").await.unwrap(), destination.name.clone())).await.unwrap();
+    change.await;
+    let upload = TreeUpload::new(client, Profile::DEFAULT, None, &destination, TreeOptions::default());
+    Box::pin(upload.run(found)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_copy_onto_another_name_of_its_source_undoes_no_change() {
+    let client = TransferRig::new().await.client;
+    write_all(&client, &[("/a/log", "old"), ("/b/other", "")]).await;
+    client.link("/a/log", "/b/log").await.unwrap();
+    let report = copy_around(&client, Box::pin(write_all(&client, &[("/a/log", "changed")]))).await;
+    assert!(report.failed.is_empty(), "{:?}", report.failed);
+    assert_eq!(client.read_file("/a/log").await.unwrap(), "changed");
+}
+
+#[tokio::test]
+async fn a_removed_file_that_has_lost_its_stripes_is_not_copied() {
+    let client = TransferRig::new().await.client;
+    client.set_retention("/", Some(Duration::ZERO)).await.unwrap();
+    write_all(&client, &[("/a/f", "old"), ("/b/f", "kept")]).await;
+    let remove = async {
+        client.write_file("/a/f", "").await.unwrap();
+        client.unlink("/a/f").await.unwrap();
+    };
+    let report = copy_around(&client, Box::pin(remove)).await;
+    assert_eq!(report.failed.iter().map(|(_, error)| error.kind()).collect::<Vec<_>>(), [ErrorKind::NotFound]);
+    assert_eq!(client.read_file("/b/f").await.unwrap(), "kept");
 }
 
 /// A sync must not delete the copies of entries that it has not seen.

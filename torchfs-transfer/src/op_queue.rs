@@ -45,6 +45,8 @@ pub struct CopySource {
     pub ino: InodeId,
     /// How many of its versions metadata has refused.
     pub refusals: u32,
+    /// Whether it has several names. The target may then be one of them.
+    pub is_linked: bool,
 }
 
 impl PendingOp {
@@ -56,8 +58,12 @@ impl PendingOp {
     /// Makes the new file a copy of this version of its source.
     ///
     /// # Errors
-    /// If the version has bytes without a place in a stripe.
+    /// If the version has bytes without a place in a stripe, or is being deleted.
     pub fn share(&mut self, version: &FileContent) -> Result<()> {
+        // Metadata collects a large file in steps. In between, it looks like a file with holes.
+        if version.attr().nlink == 0 && self.source.is_some_and(|source| source.refusals > 0) {
+            return Err(Error::new(ErrorKind::NotFound, "the file was removed while it was copied"));
+        }
         let OpKind::Create { inode, content, .. } = &mut self.what else { unreachable!("only a file has a source") };
         inode.mtime = Some(version.attr().mtime);
         *content = Some(WrittenContent::shared_with(version)?.into_file(version.attr().size, inode.mtime));

@@ -23,10 +23,13 @@ use tokio::task::JoinSet;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, replace_entries, write_part, write_parts};
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Profile, Stripe};
-use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OpReply, OriginObject};
+use torchfs_core::meta::{
+    Attr, AttrChange, ContentChange, IfExists, MetaOp, NewKind, OpReply, OriginObject, quota_exceeded,
+};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
-use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, IoContext, Result};
 
 /// Queued metadata operations; a few megabytes.
 const OPS_MAX: usize = 16 * 1024;
@@ -37,6 +40,9 @@ const PACKED_PIECES_MAX: usize = 64;
 /// Sources in the cluster that one task locates, and their bytes. Small lazy files among them fill stripes together.
 const LOCATED_FILES_MAX: usize = 1024;
 const LOCATED_BYTES_MAX: u64 = 64 << 20;
+
+/// A single file with this much data is compared with the quotas before it is sent.
+const ROOM_CHECK_BYTES_MIN: u64 = 8 << 20;
 
 /// Copies a local file or directory to the path `target` in the cluster. Small files are packed together into stripes.
 /// A file becomes visible only when it is complete.
@@ -59,10 +65,43 @@ pub async fn put_tree(
     let (source, found) = blocking(move || resolve_source(source, link)).await??;
     let destination = Destination::find(client.namespace(), target.as_ref(), found.is_dir()).await?;
     let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
-    let SourceWalk { source, found, task } = SourceWalk::start(client, source, &destination, None).await?;
-    let report = TreeUpload::new(client, profile, Some(source), &destination, options).run(found).await;
+    let is_file = found.is_file();
+    let SourceWalk { source, mut found, task } = SourceWalk::start(client, source, &destination, None).await?;
+    let upload = Box::pin(async move {
+        let mut upload = TreeUpload::new(client, profile, Some(source), &destination, options);
+        if is_file && let Some(file) = found.recv().await {
+            let bytes = local_data_bytes(&file);
+            if bytes >= ROOM_CHECK_BYTES_MIN {
+                check_room(client.namespace(), &destination, bytes).await?;
+            }
+            upload.add_found(file);
+        }
+        upload.run(found).await
+    });
+    let report = upload.await;
     joined(task.await)?;
     report
+}
+
+/// The bytes of a local file without its holes.
+fn local_data_bytes(found: &WalkEvent) -> u64 {
+    let WalkEvent::Entry(entry) = found else { return 0 };
+    if let EntryContent::Content(content) = &entry.what { content.data_bytes() } else { 0 }
+}
+
+/// Fails if the quotas have no room for a file with so many bytes. Its commit would fail too, but after the upload.
+async fn check_room(namespace: &Namespace, destination: &Destination, bytes: u64) -> Result<()> {
+    let room = namespace.quota_room(destination.parent).await?.bytes;
+    let Some(room) = room.filter(|room| room.free < bytes) else { return Ok(()) };
+    let needed = match namespace.lookup(destination.parent, destination.name.clone()).await.if_found()? {
+        // It may count in another directory.
+        Some(replaced) if replaced.nlink > 1 => return Ok(()),
+        replaced => bytes.saturating_sub(replaced.map_or(0, |replaced| replaced.allocated)),
+    };
+    if needed <= room.free {
+        return Ok(());
+    }
+    Err(quota_exceeded(&format!("the file needs {needed} more bytes, and {} of {} are free", room.free, room.limit)))
 }
 
 /// Returns the path and metadata of the source, after resolving a link if links are followed.
@@ -337,7 +376,9 @@ impl<'a> TreeUpload<'a> {
         self.options.progress.bytes_total.fetch_add(size, Relaxed);
         let content = stored.map(|stored| stored.into_file(size, entry.inode.mtime));
         let is_located = content.is_some();
-        let op = PendingOp { source: Some(CopySource { ino, refusals: 0 }), ..self.creation(entry, content) };
+        let source = CopySource { ino, refusals: 0, is_linked: entry.linked.is_some() };
+        let entry = SourceEntry { needs_new_inode: entry.needs_new_inode || source.is_linked, ..entry };
+        let op = PendingOp { source: Some(source), ..self.creation(entry, content) };
         if is_located {
             self.submit(op);
         } else {
@@ -527,10 +568,10 @@ impl<'a> TreeUpload<'a> {
             }
         }
         if !taken.is_empty() {
-            let ops = taken.iter().map(|op| self.ops.to_meta(op)).collect();
+            let ops = taken.iter().map(|op| (self.ops.to_meta(op), op.source)).collect();
             let (namespace, permissions) = (self.client.namespace().clone(), self.existing_permissions);
             self.commits.spawn(async move {
-                let replaced = replace_entries(&namespace, ops, permissions).await;
+                let replaced = replace_except_sources(&namespace, ops, permissions).await;
                 (taken, replaced.map(|all| all.into_iter().map(|attr| attr.map(OpReply::Attr)).collect()))
             });
         }
@@ -558,6 +599,27 @@ impl<'a> TreeUpload<'a> {
             OpKind::Xattr { .. } | OpKind::SetAttr { .. } => {}
         }
     }
+}
+
+/// [`replace_entries`], but a copy leaves another name of its source alone. It would undo what was written since.
+async fn replace_except_sources(
+    namespace: &Namespace,
+    ops: Vec<(MetaOp, Option<CopySource>)>,
+    permissions: ExistingPermissions,
+) -> Result<Vec<Result<Attr>>> {
+    let (mut replacing, mut settled) = (Vec::new(), Vec::new());
+    for (op, source) in ops {
+        let same = match (&op, source.filter(|source| source.is_linked)) {
+            (MetaOp::Create { parent, name, .. }, Some(source)) => {
+                namespace.lookup(*parent, name.clone()).await.if_found()?.filter(|there| there.ino == source.ino)
+            }
+            _ => None,
+        };
+        replacing.extend(same.is_none().then_some(op));
+        settled.push(same.map(Ok));
+    }
+    let mut replaced = replace_entries(namespace, replacing, permissions).await?.into_iter();
+    Ok(settled.into_iter().filter_map(|settled| settled.or_else(|| replaced.next())).collect())
 }
 
 /// Reads and writes one stripe. Errors of the cluster are returned as `Err`, errors of files inside the result.

@@ -100,6 +100,9 @@ def observe_files(cluster: Cluster, observer: Observer) -> None:
     observer.command("ls", "/data")
     observer.command("stat", "/data", "/data/a", "/data/link")
     observer.command("du", "/data")
+    if observer.is_recording or "quota ls" in observer.expected:
+        cluster.run("quota", "set", "/", "--bytes", "1T", "--files", "1000000")
+        observer.command("quota ls")
     observer.command("df")
     cluster.run("token", "create", "client")
     for words in ["token ls", "node ls", "meta ls", "connect --list", "fsck", "sim --files 20"]:

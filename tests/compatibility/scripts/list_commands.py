@@ -52,6 +52,7 @@ HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}
+REQUIRED["quota set"] = "/a --bytes 1G"
 
 ENTRY = re.compile(r"^ {2,6}(?:(-\w)(?:, )?)?(--[\w-]+)?(\[=)? ?(?:[<\[]([^>\]]+)[>\]])?")
 

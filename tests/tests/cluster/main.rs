@@ -37,6 +37,7 @@ mod outages;
 mod placement;
 mod prefetch;
 mod python;
+mod quotas;
 mod races;
 mod read_only;
 mod reader_time;

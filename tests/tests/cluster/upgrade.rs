@@ -4,14 +4,16 @@
 //! with 2+1, and the cache of a mount with pinned files and one file that could not be stored. A text file beside each
 //! archive lists its contents. `tests/compatibility` has the script that makes one.
 
+use crate::quotas::assert_usage_equals_a_walk;
+use futures::TryStreamExt;
 use std::fmt::Write as _;
 use std::io::Read;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_core::Client;
 use torchfs_core::meta::{Attr, FileKind, XattrName};
-use torchfs_tests::{Cluster, ClusterOptions, Mount, binary, fuse_or_skip, run, wait_until};
+use torchfs_core::{Client, InodeId};
+use torchfs_tests::{Cluster, ClusterOptions, Mount, binary, exit, fuse_or_skip, run, wait_until};
 
 /// A cluster of the first format level.
 const FIXTURE: &str = "format-1-d9b5c61.tar.gz";
@@ -223,6 +225,19 @@ impl BusyClient {
     }
 }
 
+/// Restarts a node without its last arguments, `--format-level N`.
+fn upgrade_metadata_node(cluster: &mut Cluster, number: usize) {
+    cluster.kill_meta(number);
+    let mut args = cluster.meta_args(number);
+    args.truncate(args.len() - 2);
+    cluster.start_meta_with(number, &args);
+    wait_until("the metadata node is back", || {
+        let status = cluster.status();
+        let metas = status["metas"].as_array().cloned().unwrap_or_default();
+        metas.len() == 3 && metas.iter().all(|meta| meta["state"] == "leader" || meta["state"] == "follower")
+    });
+}
+
 /// The order of docs/upgrading.md. Until the last metadata node is upgraded, the cluster works like d9b5c61.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
@@ -237,15 +252,7 @@ async fn a_running_cluster_is_upgraded_node_by_node() {
     for number in 0..3 {
         // A function of a later release.
         assert_ne!(cluster.torchfs(["node", "drain", "1", "--cancel"]).code, Some(0));
-        cluster.kill_meta(number);
-        let mut args = cluster.meta_args(number);
-        args.truncate(args.len() - 2);
-        cluster.start_meta_with(number, &args);
-        wait_until("the metadata node is back", || {
-            let status = cluster.status();
-            let metas = status["metas"].as_array().cloned().unwrap_or_default();
-            metas.len() == 3 && metas.iter().all(|meta| meta["state"] == "leader" || meta["state"] == "follower")
-        });
+        upgrade_metadata_node(&mut cluster, number);
     }
     wait_until("the new format is used", || cluster.torchfs(["node", "drain", "1", "--cancel"]).code == Some(0));
     for number in 0..4 {
@@ -264,4 +271,34 @@ async fn a_running_cluster_is_upgraded_node_by_node() {
     // The time of the directory has changed.
     let stable = |text: &str| text.lines().filter(|line| !line.starts_with("/scratch: ")).collect::<String>();
     assert_eq!(stable(&list_tree(&client).await), stable(&expected));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
+async fn a_busy_cluster_of_0_2_gets_the_totals_of_a_walk() {
+    let meta_args = ["--format-level", "8"].map(str::to_owned).to_vec();
+    let options = ClusterOptions { stores: 4, ec: "2+1", fixture: Some(RELEASE_0_2.archive), ..Default::default() };
+    let mut cluster = Cluster::start_with(ClusterOptions { meta_args, ..options });
+    let client = cluster.client_builder().connect().await.expect("connects");
+    assert_usage_equals_a_walk(&client, b"/").await;
+    let busy = BusyClient::start(client.clone());
+    let set_quota = ["quota", "set", "/", "--bytes", "1T"];
+    for number in 0..3 {
+        let text = cluster.torchfs(set_quota).failed_with(exit::FAILED);
+        assert!(text.contains("level 8"), "{text}");
+        upgrade_metadata_node(&mut cluster, number);
+    }
+    wait_until("all entries are counted", || cluster.torchfs(set_quota).code == Some(0));
+    assert!(busy.stop().await > 0);
+
+    let root = client.quotas().await.expect("lists").remove(0);
+    assert_eq!((root.bytes, root.files), assert_usage_equals_a_walk(&client, b"/").await);
+    let entries: Vec<_> = client.walk("/").try_collect().await.expect("walks");
+    let mut directories: Vec<InodeId> = Vec::new();
+    for entry in entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
+        assert_usage_equals_a_walk(&client, entry.path.bytes()).await;
+        directories.push(entry.attr.ino);
+    }
+    let totals = client.namespace().tree_totals(&directories).await.expect("answers");
+    assert!(totals.iter().any(Option::is_some), "not every usage was a walk itself");
 }

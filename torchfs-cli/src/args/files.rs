@@ -229,7 +229,8 @@ Examples:
   torchfs du --json -s /datasets                and how many files it has
 
 Prints a line for every directory, as du(1) does. Sizes are in KiB without -h or -b. They do not include redundancy, and \
-holes do not count. A file with several names counts once."
+holes do not count. A file with several names counts once. With -s, the size of a tree does not affect the time, \
+unless it has such files."
 )]
 pub struct DuArgs {
     /// Also print files
@@ -266,8 +267,9 @@ pub struct DuArgs {
     disable_help_flag = true,
     arg(long_help_flag()),
     after_help = "\
-Example:
+Examples:
   torchfs df
+  torchfs df /team    also what the quotas on and above /team leave
 
 \"for content\" is the free space divided by the redundancy of the root directory's profile. Used space includes parity and \
 deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only the content of \
@@ -284,6 +286,9 @@ pub struct DfArgs {
     /// Print a JSON object
     #[arg(long)]
     pub json: bool,
+    /// The directory whose quota is shown [default: /]
+    #[arg(value_name = "PATH")]
+    pub path: Option<OsString>,
 }
 
 #[derive(Debug, Args)]

@@ -1,26 +1,37 @@
-//! `torchfs df`: used and free space.
+//! `torchfs df`: used and free space, and the room that quotas leave.
 
 use super::connect;
+use super::paths::find_path;
 use super::status::write_deleted;
-use crate::args::{DfArgs, GlobalArgs};
+use crate::args::{DfArgs, GlobalArgs, RemotePath};
 use crate::exit::CommandResult;
 use crate::output::{self, json, size_text, table};
 use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::admin;
+use torchfs_core::meta::{FileKind, QuotaRoom};
+use torchfs_core::{Client, InodeId, admin};
 
 /// How long the size of deleted data is awaited.
 const DELETED_PATIENCE: Duration = Duration::from_secs(3);
 
 pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
-    let client = connect(global).await?;
+    let (client, directory) = match &args.path {
+        Some(path) => {
+            let (client, path) = find_path(global, path).await?;
+            let directory = directory_of(&client, &path).await.map_err(|failure| failure.context(&path))?;
+            (client, directory)
+        }
+        None => (connect(global).await?, InodeId::ROOT),
+    };
+    let room = client.namespace().quota_room(directory).await?;
     let space = json::SpaceJson::from(client.fs_stat().await?);
     let mut out = output::stdout();
     if args.json {
-        json::write(&mut out, &space)?;
+        json::write(&mut out, &json::space(&space, room))?;
     } else {
         write_table(&mut out, &space)?;
+        write_room(&mut out, &space, room)?;
         let (status, retained) =
             tokio::join!(timeout(DELETED_PATIENCE, client.status()), admin::retained_totals(&client));
         if let Ok(Ok(status)) = status {
@@ -34,6 +45,27 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         }
     }
     Ok(out.flush()?)
+}
+
+/// The directory at a path, or that of the file there.
+async fn directory_of(client: &Client, path: &RemotePath) -> CommandResult<InodeId> {
+    let attr = client.stat(path.bytes()).await?;
+    if attr.kind == FileKind::Directory {
+        return Ok(attr.ino);
+    }
+    Ok(client.namespace().resolve(path.bytes()).await?.parent)
+}
+
+fn write_room(out: &mut impl Write, space: &json::SpaceJson, room: QuotaRoom) -> std::io::Result<()> {
+    if let Some(bytes) = room.bytes {
+        let (free, limit) = (size_text(bytes.free.min(space.content_bytes)), size_text(bytes.limit));
+        writeln!(out, "quota: {free} of {limit} are free")?;
+    }
+    if let Some(files) = room.files {
+        let (free, limit) = (output::count_text(files.free), output::count_text(files.limit));
+        writeln!(out, "quota: {free} of {limit} files are free")?;
+    }
+    Ok(())
 }
 
 fn write_table(out: &mut impl Write, space: &json::SpaceJson) -> std::io::Result<()> {

@@ -31,6 +31,7 @@ mod paths;
 mod pin;
 mod policy;
 mod put;
+mod quota;
 mod rebalance;
 mod recover;
 mod repair;
@@ -172,6 +173,7 @@ async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
         CliCommand::Connect(args) => stop.or_interrupted(connect::run(global, args)).await,
         CliCommand::Tls(args) => stop.or_interrupted(tls::run(global, args)).await,
         CliCommand::Policy(args) => stop.or_interrupted(policy::run(global, args)).await,
+        CliCommand::Quota(args) => stop.or_interrupted(quota::run(global, args)).await,
     }
 }
 

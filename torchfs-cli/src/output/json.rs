@@ -27,7 +27,7 @@ use torchfs_core::RemotePath;
 use torchfs_core::admin::{FileFinding, FsckReport, TokenList};
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::{Extent, Profile, Stripe};
-use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, StripeCondition};
+use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, QuotaRoom, QuotaUsage, StripeCondition};
 use torchfs_core::namespace::TreeUsage;
 use torchfs_core::security::{ClusterContext, Token};
 use torchfs_core::text::controls_terminal;
@@ -215,7 +215,33 @@ pub fn context(context: &ClusterContext, is_default: bool, state: &str) -> impl 
     }
 }
 
-/// `df --json`.
+/// An element of `quota ls --json`.
+pub fn quota(usage: &QuotaUsage) -> impl Serialize + use<> {
+    object! {
+        #[serde(flatten)]
+        path: path_fields(Some(usage.path.as_slice())),
+        bytes: usage.bytes,
+        /// Files, directories and links.
+        files: usage.files,
+        /// The limits. Null is no limit.
+        quota_bytes: usage.quota.bytes,
+        quota_files: usage.quota.files,
+    }
+}
+
+/// `df --json`. The fields of a limit are null if no quota has one.
+pub fn space(cluster: &SpaceJson, room: QuotaRoom) -> impl Serialize {
+    object! {
+        #[serde(flatten)]
+        cluster: cluster,
+        quota_bytes: room.bytes.map(|bytes| bytes.limit),
+        quota_free_bytes: room.bytes.map(|bytes| bytes.free.min(cluster.content_bytes)),
+        quota_files: room.files.map(|files| files.limit),
+        quota_free_files: room.files.map(|files| files.free),
+    }
+}
+
+/// The space of the cluster in `df --json`.
 #[derive(Debug, Serialize)]
 pub struct SpaceJson {
     pub capacity_bytes: u64,

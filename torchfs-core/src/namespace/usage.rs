@@ -1,11 +1,13 @@
 //! [`TreeUsage`]: the files and bytes below a path, counted as by du(1).
+//!
+//! Metadata has the totals of most directories. Only the others are listed, and those whose entries are shown.
 
 use super::Namespace;
 use super::walk::TreePages;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Extent;
-use crate::meta::{Attr, FileKind, OriginObjectId};
+use crate::meta::{Attr, FileKind, OriginObjectId, TreeTotals};
 use crate::remote_path::RemotePath;
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -36,10 +38,25 @@ impl AddAssign for TreeUsage {
         self.files += other.files;
         self.directories += other.directories;
         self.others += other.others;
-        self.bytes += other.bytes;
-        self.allocated_bytes += other.allocated_bytes;
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.allocated_bytes = self.allocated_bytes.saturating_add(other.allocated_bytes);
         self.origin_files += other.origin_files;
-        self.origin_bytes += other.origin_bytes;
+        self.origin_bytes = self.origin_bytes.saturating_add(other.origin_bytes);
+    }
+}
+
+impl TreeUsage {
+    /// The usage of a directory that has these totals below it.
+    fn of_directory(below: TreeTotals) -> Self {
+        TreeUsage {
+            files: TreeTotals::clamped(below.files),
+            directories: TreeTotals::clamped(below.directories + 1),
+            others: TreeTotals::clamped(below.others),
+            bytes: TreeTotals::clamped(below.bytes),
+            allocated_bytes: TreeTotals::clamped(below.allocated),
+            origin_files: TreeTotals::clamped(below.origin_files),
+            origin_bytes: TreeTotals::clamped(below.origin_bytes),
+        }
     }
 }
 
@@ -66,6 +83,9 @@ impl UsageCounter {
         let root = RemotePath::new(path.as_ref()).with_trailing_slash(false);
         let attr = namespace.resolve(root.bytes()).await.context(|| &root)?.attr;
         let attr = attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{root}: no such file")))?;
+        if let Some(usage) = self.known_usages(namespace, &[&attr], 0).await?.remove(&attr.ino) {
+            return Ok(vec![(root, usage)]);
+        }
         // Only extents tell what is at an origin, and listings with them are much longer.
         let has_lazy_files = namespace.session().origin_totals().await?.files > 0;
         let extents = match attr.kind {
@@ -78,10 +98,17 @@ impl UsageCounter {
             FileKind::Directory => TreePages::new(namespace, attr.ino, root, usize::MAX),
             _ => TreePages::new(namespace, attr.ino, root, 0),
         };
-        while let Some(page) = pages.next_page().await? {
+        while let Some(page) = pages.next_page_entering(&|_, _| false).await {
+            let page = page.map_err(|(path, error)| error.context(path))?;
+            let attrs: Vec<&Attr> = page.listing.entries.iter().map(|entry| &entry.attr).collect();
+            let known = self.known_usages(namespace, &attrs, page.depth).await?;
             let mut sum = TreeUsage::default();
             for entry in &page.listing.entries {
-                let own = self.usage_of(&entry.attr, &entry.extents);
+                let known = known.get(&entry.attr.ino).copied();
+                if known.is_none() && entry.attr.kind == FileKind::Directory {
+                    pages.enter(&page, entry);
+                }
+                let own = known.unwrap_or_else(|| self.usage_of(&entry.attr, &entry.extents));
                 sum += own;
                 if page.depth <= self.max_depth && (entry.attr.kind == FileKind::Directory || self.lists_files) {
                     found.insert(page.directory.join(entry.name.as_bytes()), own);
@@ -94,6 +121,23 @@ impl UsageCounter {
         let mut found: Vec<_> = found.into_iter().collect();
         found.sort_by(|(one, _), (other, _)| children_first(one.bytes(), other.bytes()));
         Ok(found)
+    }
+
+    /// The usages of the directories among some inodes at one depth that need no listing.
+    async fn known_usages(
+        &self,
+        namespace: &Namespace,
+        attrs: &[&Attr],
+        depth: usize,
+    ) -> Result<HashMap<InodeId, TreeUsage>> {
+        let shows_entries = depth < self.max_depth;
+        let is_wanted = |attr: &&&Attr| attr.kind == FileKind::Directory && !(shows_entries && self.lists_files);
+        let directories: Vec<InodeId> = attrs.iter().filter(is_wanted).map(|attr| attr.ino).collect();
+        let totals = namespace.session().tree_totals(&directories).await?;
+        let usage = |(ino, below): (InodeId, Option<TreeTotals>)| {
+            Some((ino, TreeUsage::of_directory(below.filter(|below| !shows_entries || below.directories == 0)?)))
+        };
+        Ok(directories.into_iter().zip(totals).filter_map(usage).collect())
     }
 
     fn usage_of(&mut self, attr: &Attr, extents: &[Extent]) -> TreeUsage {

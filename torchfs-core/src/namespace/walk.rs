@@ -173,6 +173,12 @@ impl TreePages {
         }
     }
 
+    /// Enters a subdirectory of a page that [`TreePages::next_page_entering`] has left out, in a walk by levels.
+    pub(super) fn enter(&mut self, page: &TreePage, entry: &DirEntry) {
+        let path = page.directory.join(entry.name.as_bytes());
+        self.waiting.push_back(WaitingPage::first(entry.attr.ino, path, page.depth + 1));
+    }
+
     /// Gets the answers for the first waiting pages.
     async fn fetch(&mut self) {
         let count = if self.answered < PAGES_AHEAD_MAX { self.listings_max } else { 1 };

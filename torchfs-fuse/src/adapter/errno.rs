@@ -16,16 +16,16 @@ const NAMED_FILES_MAX: usize = 20;
 
 /// The errno for an error.
 pub fn errno(error: &Error) -> Errno {
-    Errno::from_i32(error.kind().errno())
+    Errno::from_i32(error.errno())
 }
 
-/// The errno for the application. EIO is also logged, with the error. So is a denied read, which only the origin
-/// of a lazy import causes.
+/// The errno for the application. EIO is also logged, with the error. So are EDQUOT, whose error names the directory,
+/// and a denied read, which only the origin of a lazy import causes.
 pub fn logged_errno(what: &'static str, error: &Error) -> Errno {
     let errno = errno(error);
     let is_read = what == TracedOp::Read.name();
     let is_denied_read = is_read && error.kind() == ErrorKind::PermissionDenied;
-    if errno.code() == Errno::EIO.code() || is_denied_read {
+    if errno.code() == Errno::EIO.code() || error.is_over_quota() || is_denied_read {
         static FAILURES: LazyLock<Mutex<RepeatedFailures>> = LazyLock::new(Mutex::default);
         // These errors concern one file, and name its object if it is lazy.
         let is_of_file = matches!(error.kind(), ErrorKind::DataLoss | ErrorKind::PermissionDenied | ErrorKind::Io);

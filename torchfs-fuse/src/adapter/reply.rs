@@ -9,7 +9,7 @@ use fuser::{
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::meta::{Attr, FsStat};
+use torchfs_core::meta::{Attr, FsStat, QuotaRoom};
 use torchfs_trace::OperationOutcome;
 
 pub const GENERATION: Generation = Generation(0);
@@ -136,17 +136,22 @@ fn open_flags(opened: &OpenReply) -> FopenFlags {
     flags
 }
 
-impl Reply<FsStat> for ReplyStatfs {
-    fn send(self, stat: FsStat, _volume: &Volume) {
+impl Reply<(FsStat, QuotaRoom)> for ReplyStatfs {
+    fn send(self, (stat, room): (FsStat, QuotaRoom), _volume: &Volume) {
         // Capacity in blocks of 4 KiB of content: raw space, divided by the storage overhead of the root directory's
         // profile.
         let (k, n) = stat.profile.map_or((1, 1), |profile| (u64::from(profile.data), profile.shards() as u64));
         let blocks = |raw_bytes: u64| raw_bytes / 4096 * k / n;
         let free = blocks(stat.capacity_bytes.saturating_sub(stat.used_bytes));
-        // The number of inodes has no limit. This number of free inodes is large enough for any program.
-        let inodes_free = u64::from(u32::MAX);
-        let inodes = stat.inodes + inodes_free;
-        self.statfs(blocks(stat.capacity_bytes), free, free, inodes, inodes_free, 4096, 255, 4096);
+        // Programs take the difference for used space. So the size shrinks if the cluster has less room than the quota.
+        let (size, free) = room.bytes.map_or((blocks(stat.capacity_bytes), free), |quota| {
+            let (used, free) = (quota.limit.saturating_sub(quota.free), free.min(quota.free / 4096));
+            (used.div_ceil(4096) + free, free)
+        });
+        // Only quotas limit the number of inodes. This number of free inodes is large enough for any program.
+        let unlimited = (stat.inodes + u64::from(u32::MAX), u64::from(u32::MAX));
+        let (inodes, inodes_free) = room.files.map_or(unlimited, |quota| (quota.limit, quota.free));
+        self.statfs(size, free, free, inodes, inodes_free, 4096, 255, 4096);
     }
 }
 

@@ -5,10 +5,12 @@ use super::inode::{counters, edit_counters};
 use super::keys;
 use super::record::{InodeBody, InodeRecord, StateCounters};
 use super::totals::{cluster_id, node_records};
+use super::tree_cache::CountProgress;
+use super::tree_totals;
 use super::tx::{Tx, TxResult, fail};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{NodeRecord, NodeState, OpReply};
+use torchfs_protocol::meta::{FORMAT_LEVEL_QUOTAS, NodeRecord, NodeState, OpReply};
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::{ClusterId, Error, ErrorKind, InodeId, MapVersion, NodeId, NodeUuid, Result, StripeId};
 
@@ -61,6 +63,9 @@ pub(super) fn found(tx: &mut Tx<'_>, times: EntryTimes, cluster: ClusterId, prof
     tx.put(keys::cluster(), &cluster)?;
     let root = InodeBody::Directory { parent: InodeId::ROOT, profile: Some(profile) };
     tx.put(keys::inode(InodeId::ROOT), &InodeRecord::new(root, 0o755, times.wall))?;
+    if tx.format_level()? >= FORMAT_LEVEL_QUOTAS {
+        tree_totals::set_progress(tx, &CountProgress::Complete { plain_from: InodeId::ROOT })?;
+    }
     let counters = StateCounters {
         next_inode: InodeId::ROOT.0 + 1,
         next_stripe: StripeId(1),

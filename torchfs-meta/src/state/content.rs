@@ -7,7 +7,7 @@ use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{directory_setting, lock, members, origin, retention, stripe, xattr};
+use super::{charges, directory_setting, lock, members, origin, quota, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{Attr, ContentChange, OriginObjectId, SetTime, Timestamp, VersionEnd};
@@ -38,15 +38,17 @@ pub(super) fn commit(
     if version.is_some_and(|version| version != inode.version) {
         return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
     }
-    if version.is_none() || !is_move(&inode, content) {
-        keep_replaced(tx, times, ino, &mut inode, content)?;
-    }
-    // A file that was empty when its last name was removed is a temporary one. Others, as the log of a running program,
-    // are kept with what is added.
-    if inode.allocated == 0 {
-        version::drop_version(tx, ino, &mut inode)?;
-    }
-    change(tx, times, ino, &mut inode, content)?;
+    charges::reweigh(tx, ino, &mut inode, |tx, inode| {
+        if version.is_none() || !is_move(inode, content) {
+            keep_replaced(tx, times, ino, inode, content)?;
+        }
+        // A file that was empty when its last name was removed is a temporary one. Others, as the log of a running
+        // program, are kept with what is added.
+        if inode.allocated == 0 {
+            version::drop_version(tx, ino, inode)?;
+        }
+        change(tx, times, ino, inode, content)
+    })?;
     inode::put(tx, ino, &inode)?;
     Ok(inode.attr(ino))
 }
@@ -68,7 +70,7 @@ pub(super) fn move_extents(
     let before = (inode.size, inode.allocated);
     // A backup may still refer to the old stripes.
     let times = EntryTimes { cluster: members::backup_hold_end(tx, times.cluster)?, ..times };
-    change(tx, times, ino, &mut inode, content)?;
+    charges::reweigh(tx, ino, &mut inode, |tx, inode| change(tx, times, ino, inode, content))?;
     if content.keep_bytes.is_some() || !content.holes.is_empty() || (inode.size, inode.allocated) != before {
         return fail(ErrorKind::InvalidInput, format!("a move must not change the size or the holes of inode {ino}"));
     }
@@ -279,6 +281,7 @@ fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize>
     lock::clear(tx, ino)?;
     if inode.is_directory() {
         directory_setting::forget(tx, ino)?;
+        quota::forget(tx, ino)?;
     }
     tx.delete(keys::orphan(since, ino));
     tx.delete(keys::inode(ino));

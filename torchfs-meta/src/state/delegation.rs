@@ -7,7 +7,7 @@ use super::directory_setting::WRITE_BACK;
 use super::inode::{self, edit_counters};
 use super::record::InodeBody;
 use super::tx::{BlockingDelegation, Tx, TxResult, fail};
-use super::{EntryTimes, ancestry, keys};
+use super::{EntryTimes, ancestry, keys, quota};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,6 +125,13 @@ pub(crate) fn delegated_profiles(view: &dyn KvRead, client: ClientId) -> Result<
     Ok(directories.into_iter().filter_map(|ino| profile(ino).transpose()).collect::<TxResult<_>>()?)
 }
 
+/// Those of `candidates` that a client holds by their number, and all directories that are listed in a delegation.
+pub(super) fn directories(tx: &Tx<'_>, candidates: &[InodeId]) -> TxResult<Vec<InodeId>> {
+    let table = table(tx)?;
+    let reserved = candidates.iter().filter(|ino| holder_of(&table, **ino).is_some());
+    Ok(table.values().flat_map(|record| &record.directories).chain(reserved).copied().collect())
+}
+
 pub(super) fn exists(tx: &Tx<'_>, id: DelegationId) -> TxResult<bool> {
     Ok(table(tx)?.values().any(|record| record.id == id))
 }
@@ -171,6 +178,9 @@ pub(super) fn delegate(
             ErrorKind::Conflict,
             "the clock of this machine differs from that of the cluster by over a minute",
         );
+    }
+    if !quota::room(tx, directory)?.permits_queues() {
+        return fail(ErrorKind::Conflict, format!("directory {directory} is near a quota"));
     }
     if is_new {
         give_back(tx, id)?;

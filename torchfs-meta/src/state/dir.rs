@@ -2,6 +2,7 @@
 
 use super::EntryTimes;
 use super::ancestry;
+use super::charges;
 use super::content;
 use super::inode::{self, CountChange};
 use super::keys;
@@ -115,15 +116,17 @@ fn replace(
     let profile = ancestry::ancestry(tx, parent_ino, parent)?.profile;
     let mut inode = inode::get_named(tx, ino)?;
     let whole = ContentChange { keep_bytes: Some(0), ..content.cloned().unwrap_or_else(ContentChange::nothing) };
-    content::keep_replaced(tx, times, ino, &mut inode, &whole)?;
-    inode.body = InodeBody::File { profile, directory: None };
-    inode::note_directory(tx, &mut inode, parent_ino)?;
-    inode.mode = new.mode;
-    inode.uid = new.uid;
-    inode.gid = new_gid(parent, new);
-    // A time that was set for the old content does not apply to the new content.
-    inode.mtime = times.wall;
-    content::change(tx, times, ino, &mut inode, &whole)?;
+    charges::reweigh(tx, ino, &mut inode, |tx, inode| {
+        content::keep_replaced(tx, times, ino, inode, &whole)?;
+        inode.body = InodeBody::File { profile, directory: None };
+        inode::note_directory(tx, inode, parent_ino)?;
+        inode.mode = new.mode;
+        inode.uid = new.uid;
+        inode.gid = new_gid(parent, new);
+        // A time that was set for the old content does not apply to the new content.
+        inode.mtime = times.wall;
+        content::change(tx, times, ino, inode, &whole)
+    })?;
     inode.mtime = new.mtime.unwrap_or(inode.mtime);
     inode::put(tx, ino, &inode)?;
     Ok(inode.attr(ino))
@@ -147,6 +150,7 @@ pub(super) fn link(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, location: E
     if inode.nlink >= LINKS_MAX {
         return fail(ErrorKind::TooManyLinks, format!("inode {ino} has {} names already", inode.nlink));
     }
+    charges::prepare_link(tx, ino, &inode)?;
     inode.nlink += 1;
     inode.ctime = times.wall;
     inode::note_directory(tx, &mut inode, location.0)?;
@@ -208,7 +212,9 @@ pub(super) fn add_entry(
     parent.mtime = times.wall;
     parent.ctime = times.wall;
     inode::put(tx, location.0, &parent)?;
-    tx.put(keys::entry(location.0, location.1), &entry)
+    let key = keys::entry(location.0, location.1);
+    charges::entry_added(tx, location.0, &key, entry)?;
+    tx.put(key, &entry)
 }
 
 /// Removes an entry and updates its directory.
@@ -226,6 +232,8 @@ pub(super) fn remove_entry(
     parent.mtime = times.wall;
     parent.ctime = times.wall;
     inode::put(tx, location.0, &parent)?;
-    tx.delete(keys::entry(location.0, location.1));
+    let key = keys::entry(location.0, location.1);
+    charges::entry_removed(tx, location.0, &key, entry)?;
+    tx.delete(key);
     Ok(())
 }

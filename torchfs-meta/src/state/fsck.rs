@@ -12,7 +12,7 @@ use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{delegation, directory_setting, origin, version};
+use super::{delegation, directory_setting, origin, tree_count, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +42,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.access(&tx)?;
     check.totals();
     check.wrong.extend(delegation::faults(&tx)?);
+    check.wrong.extend(tree_count::faults(&tx, &check.inodes)?);
     Ok(check.wrong)
 }
 

@@ -32,6 +32,8 @@ pub(super) const LOCKS: u8 = 0x12;
 pub(super) const LOCK_QUEUES: u8 = 0x13;
 pub(super) const CLIENT_LOCKS: u8 = 0x14;
 pub(super) const DRAINING_NODES: u8 = 0x15;
+pub(super) const TREES: u8 = 0x16;
+pub(super) const NAMES: u8 = 0x17;
 pub(super) const TOKENS: u8 = 0x18;
 pub(super) const ACCESS: u8 = 0x19;
 pub(super) const VERSIONS: u8 = 0x1a;
@@ -99,6 +101,30 @@ pub(super) fn write_backs() -> Vec<u8> {
 
 pub(super) fn delegations() -> Vec<u8> {
     vec![META, 14]
+}
+
+pub(super) fn count_progress() -> Vec<u8> {
+    vec![META, 15]
+}
+
+pub(super) fn tree_totals(directory: InodeId) -> Vec<u8> {
+    [&[TREES, 0][..], &directory.0.to_be_bytes()].concat()
+}
+
+pub(super) fn quotas() -> Vec<u8> {
+    vec![TREES, 1]
+}
+
+pub(super) fn quota(directory: InodeId) -> Vec<u8> {
+    [&quotas()[..], &directory.0.to_be_bytes()].concat()
+}
+
+pub(super) fn names(ino: InodeId) -> Vec<u8> {
+    number(NAMES, ino.0)
+}
+
+pub(super) fn names_in(ino: InodeId, directory: InodeId) -> Vec<u8> {
+    [&names(ino)[..], &directory.0.to_be_bytes()].concat()
 }
 
 pub(super) fn recall(notice: InodeId) -> Vec<u8> {

@@ -13,6 +13,7 @@
 
 mod ancestry;
 mod balance;
+mod charges;
 mod cluster;
 mod content;
 mod dedup;
@@ -39,6 +40,9 @@ mod nodes_test;
 mod origin;
 mod parity;
 mod query;
+mod quota;
+#[cfg(test)]
+mod quota_test;
 mod record;
 mod rename;
 mod repair_survey;
@@ -51,6 +55,9 @@ mod standalone;
 mod state_test;
 mod stripe;
 mod totals;
+mod tree_cache;
+mod tree_count;
+mod tree_totals;
 mod tx;
 mod undelete;
 #[cfg(test)]
@@ -83,6 +90,7 @@ pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
     horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
 };
+pub(crate) use tree_count::{COUNTED_ENTRIES_MAX, are_entries_counted};
 pub(crate) use tx::BlockingDelegation;
 pub use version::next_versions;
 
@@ -93,6 +101,8 @@ use torchfs_protocol::meta::{
 };
 use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
+use tree_cache::TreeCache;
+use tree_totals::OnExcess;
 use tx::{Tx, TxError, TxResult, fail};
 
 /// Maximum length of an error text in a stored answer.
@@ -169,11 +179,12 @@ fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult
     }
     let answer = match &command.op {
         MetaRequest::Single(op) => match op.extended() {
-            Some(op) => or_rollback(tx, |tx| run_extended(tx, times, op))?,
+            Some(op) => or_rollback(tx, |tx| tracked(tx, OnExcess::Refuse, |tx| run_extended(tx, times, op)))?,
             None => attempt(tx, times, op)?.map(ExtendedResponse::from),
         },
         MetaRequest::Batch(ops) => batch(tx, times, ops)?.map(ExtendedResponse::Base),
     };
+    tree_totals::write(tx)?;
     dedup::remember(tx, times.cluster, command, &answer)?;
     Ok(answer)
 }
@@ -184,6 +195,9 @@ fn batch(tx: &mut Tx<'_>, times: EntryTimes, ops: &[MetaOp]) -> TxResult<Result<
         return Ok(Err(Error::new(ErrorKind::InvalidInput, message)));
     }
     if let Some(response) = or_rollback(tx, |tx| sequence::apply(tx, times, ops))?.transpose() {
+        if response.is_err() {
+            tx.tree = TreeCache::default();
+        }
         return Ok(response);
     }
     let answers = ops.iter().map(|op| attempt(tx, times, op)).collect::<TxResult<Vec<_>>>()?;
@@ -191,7 +205,12 @@ fn batch(tx: &mut Tx<'_>, times: EntryTimes, ops: &[MetaOp]) -> TxResult<Result<
 }
 
 fn attempt(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<Result<OpReply>> {
-    or_rollback(tx, |tx| run(tx, times, op))
+    let on_excess = if matches!(op, MetaOp::Unlink { .. }) { OnExcess::Accept } else { OnExcess::Refuse };
+    or_rollback(tx, |tx| tracked(tx, on_excess, |tx| run(tx, times, op)))
+}
+
+fn tracked<T>(tx: &mut Tx<'_>, on_excess: OnExcess, work: impl FnOnce(&mut Tx<'_>) -> TxResult<T>) -> TxResult<T> {
+    tree_totals::tracked(tx, on_excess, work).map(|(reply, _)| reply)
 }
 
 /// Runs `work`. If it fails, its writes are rolled back.
@@ -280,6 +299,11 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
 fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult<ExtendedResponse> {
     match op {
         ExtendedOp::Added(op) => run_added(tx, times, op),
+        ExtendedOp::SetQuota { ino, quota, path } => {
+            delegation::recall_all(tx)?;
+            quota::set(tx, *ino, *quota, path).map(|()| OpReply::Done.into())
+        }
+        ExtendedOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(|()| OpReply::Done.into()),
     }
 }
 

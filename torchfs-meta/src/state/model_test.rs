@@ -5,6 +5,7 @@ mod holders;
 mod operations;
 mod stores;
 
+use super::state_test::Machine;
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, KeyValue, Kv, KvRead};
 use holders::{HolderRun, run_step};
@@ -18,8 +19,8 @@ use std::cell::RefCell;
 use stores::{ComparedStores, OutcomeCounts, step};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AddedOp, Command, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, FORMAT_LEVEL, IfExists, InternalOp,
-    MetaOp, MetaRequest, MetaResponse, Name, NewInode, NewKind, OpReply, Timestamp,
+    AddedOp, Command, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, ExtendedOp, FORMAT_LEVEL, IfExists,
+    InternalOp, MetaOp, MetaRequest, MetaResponse, Name, NewInode, NewKind, OpReply, Timestamp,
 };
 use torchfs_protocol::{ClientId, ClusterId, InodeId, RequestId, Result};
 
@@ -45,6 +46,31 @@ proptest! {
         steps.iter().for_each(|step| pair.same(step));
         prop_assert_eq!(Replica::Live.run(level, &pair.log), Replica::View.run(level, &pair.log));
     }
+
+    /// The level rises in the middle of a run, and entries are counted between its later steps.
+    #[test]
+    fn totals_are_right_at_each_step_of_an_upgrade(
+        steps in vec(step(), 20..100),
+        level in select(vec![6, 8]),
+        upgrade_at in 16usize..50,
+        gap in 1usize..6,
+    ) {
+        let mut pair = ComparedStores::new();
+        steps.iter().for_each(|step| pair.same(step));
+        let mut machine = Machine::at_level(level);
+        for (number, (_, _, op)) in pair.log.into_iter().enumerate() {
+            if number == upgrade_at {
+                let upgrade = InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release: String::new() };
+                machine.run(MetaOp::Internal(upgrade)).expect("upgrades");
+            }
+            if number >= upgrade_at && number % gap == 0 {
+                machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+            }
+            let command = Command { op, ..machine.command(MetaOp::ReportShards(Vec::new())) };
+            drop(machine.send(&command));
+            machine.sound();
+        }
+    }
 }
 
 /// Ensures that the steps of the two tests above have effects of every kind.
@@ -62,6 +88,7 @@ fn random_operations_often_succeed_and_often_fail() {
     outcomes.assert_at_least(5, &["SetAttr ok", "Commit ok", "SetXattr ok", "RemoveXattr ok", "SetProfile ok"]);
     outcomes.assert_at_least(5, &["SetLock ok", "Security ok", "MoveShard ok", "RestoreVersion ok", "SetRetention ok"]);
     outcomes.assert_at_least(3, &["Commit Stale", "Commit InvalidInput", "Rename NotEmpty", "Rename InvalidInput"]);
+    outcomes.assert_at_least(3, &["SetQuota ok", "Create NoSpace", "Commit NoSpace", "Rename NoSpace"]);
     outcomes.assert_at_least(1, &["RemoveNode ok"]);
 }
 

@@ -5,15 +5,15 @@ use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{BlockingDelegation, Tx, TxResult, fail};
 use super::{
-    ancestry, delegation, dir, extent, health, list, lock, moved, origin, resolve, security, stripe, totals, undelete,
-    version, xattr,
+    ancestry, delegation, dir, extent, health, list, lock, moved, origin, quota, resolve, security, stripe, totals,
+    undelete, version, xattr,
 };
 use crate::kv::KvRead;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{
-    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply,
+    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply, TOTALS_MAX,
 };
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 
@@ -65,6 +65,12 @@ pub(crate) fn query_extended(view: &dyn KvRead, query: &ExtendedQuery) -> Result
         ExtendedQuery::Names { holder, query } => {
             ExtendedAnswer::Names(query_names(view, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
         }
+        ExtendedQuery::TreeTotals(directories) => {
+            let delegated = delegation::directories(tx, &directories[..directories.len().min(TOTALS_MAX)])?;
+            ExtendedAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
+        }
+        ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(quota::room(tx, *ino)?),
+        ExtendedQuery::Quotas { after } => ExtendedAnswer::Quotas(quota::list(tx, *after)?),
     })
 }
 

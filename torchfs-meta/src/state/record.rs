@@ -222,6 +222,14 @@ pub(super) struct EntryRecord {
     pub kind: FileKind,
 }
 
+/// The names of an inode that the totals of directories include.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NamesRecord {
+    pub count: u32,
+    /// Of their directories, the one with the lowest number.
+    pub charged: InodeId,
+}
+
 /// A stripe and its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StripeRecord {

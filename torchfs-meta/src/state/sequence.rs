@@ -2,6 +2,7 @@
 //! the holder's times and numbers, or none.
 
 use super::delegation::{self, DelegationRecord};
+use super::tree_totals::{OnExcess, tracked};
 use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, inode, run};
 use torchfs_protocol::meta::{AddedOp, Attr, IfExists, MetaOp, MetaResponse, OpReply, SequenceStep};
@@ -15,11 +16,13 @@ pub(super) fn apply(tx: &mut Tx<'_>, times: EntryTimes, batch: &[MetaOp]) -> TxR
     if steps.len() != ops.len() {
         return fail(ErrorKind::InvalidInput, "a sequence needs one step for each operation");
     }
-    let mut replies = vec![Ok(OpReply::Done)];
+    let (mut replies, mut is_near_quota) = (vec![Ok(OpReply::Done)], false);
     for (op, step) in ops.iter().zip(steps) {
         check(tx, &held, op, step)?;
         tx.given_inode = step.shown.as_ref().map(|shown| shown.ino);
-        let mut reply = run(tx, EntryTimes { wall: step.time.checked()?, ..times }, op)?;
+        let times = EntryTimes { wall: step.time.checked()?, ..times };
+        let (mut reply, room) = tracked(tx, OnExcess::Accept, |tx| run(tx, times, op))?;
+        is_near_quota |= !room.permits_queues();
         if let (Some(shown), OpReply::Attr(attr) | OpReply::Named { attr, .. }) = (&step.shown, &mut reply) {
             *attr = adopt(tx, shown)?;
         }
@@ -27,6 +30,8 @@ pub(super) fn apply(tx: &mut Tx<'_>, times: EntryTimes, batch: &[MetaOp]) -> TxR
     }
     if *is_last {
         delegation::give_back(tx, *id)?;
+    } else if is_near_quota {
+        delegation::recall(tx, *id, false)?;
     }
     Ok(Some(MetaResponse::Batch(replies)))
 }

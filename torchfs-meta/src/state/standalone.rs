@@ -3,8 +3,8 @@
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
 
 use super::{
-    apply, are_stripes_counted, changes, delegations, fs_stat, garbage_shards, health, horizon, map, nodes, query,
-    totals,
+    COUNTED_ENTRIES_MAX, apply, are_entries_counted, are_stripes_counted, changes, delegations, fs_stat,
+    garbage_shards, health, horizon, map, nodes, query, query_extended, totals,
 };
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, Kv, KvRead};
@@ -14,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, FORMAT_LEVEL, Health, Heartbeat,
-    HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState,
-    OpReply, QueryReply, RecallWaits, RequestChanges, Status, Timestamp, Watch, WatchAnswer, taken_over,
+    AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, ExtendedAnswer, ExtendedOp,
+    ExtendedQuery, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery,
+    MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits, RequestChanges, Status,
+    Timestamp, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::settings::{GARBAGE_GRACE, LEASE, WATCH_GATHER};
@@ -74,6 +75,9 @@ impl StandaloneMetaStore {
         store.internal(InternalOp::Found { cluster, profile })?;
         while !are_stripes_counted(store.view())? {
             store.internal(InternalOp::CountStripes)?;
+        }
+        while !are_entries_counted(store.view())? {
+            store.apply_own(&mut store.inner.lock(), ExtendedOp::CountEntries(COUNTED_ENTRIES_MAX).into())?;
         }
         Ok(store)
     }
@@ -236,6 +240,18 @@ impl MetaStore for StandaloneMetaStore {
     async fn query(&self, question: MetaQuery) -> Result<QueryReply> {
         let recall = || self.recall_others(question.holder().map(|(client, _)| client));
         self.recalls.repeat(|| self.query_now(&question), recall).await
+    }
+
+    async fn query_extended(&self, question: ExtendedQuery) -> Result<ExtendedAnswer> {
+        let answer = || {
+            let _no_change = self.inner.lock();
+            match question {
+                ExtendedQuery::Holders => self.holders().map(ExtendedAnswer::Holders),
+                _ => query_extended(self.view(), &question),
+            }
+        };
+        let client = if let ExtendedQuery::Names { holder, .. } = question { Some(holder) } else { None };
+        self.recalls.repeat(answer, || self.recall_others(client)).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

@@ -3,6 +3,7 @@
 //! The state machine accesses the store only through this type. It turns every failure of the store into
 //! [`TxError::Broken`], which cannot be confused with the outcome of an operation.
 
+use super::tree_cache::TreeCache;
 use super::walk_cache::WalkCache;
 use crate::kv::{KeyValue, KvRead, WriteBatch};
 use serde::Serialize;
@@ -90,6 +91,7 @@ pub(super) struct Tx<'a> {
     /// The value of [`Tx::format_level`], once it is read.
     pub(super) known_format_level: OnceCell<u32>,
     pub(super) walks: WalkCache,
+    pub(super) tree: TreeCache,
     /// The client whose command is applied.
     pub(super) client: Option<ClientId>,
     /// How many extent chunks the command has read so far: see [`super::extent`].
@@ -123,13 +125,14 @@ pub(super) struct Savepoint(usize);
 
 impl<'a> Tx<'a> {
     pub(super) fn new(base: &'a dyn KvRead) -> Self {
-        let (pending, undo, walks) = Default::default();
+        let (pending, undo, walks, tree) = Default::default();
         Tx {
             base,
             pending,
             undo,
             known_format_level: OnceCell::new(),
             walks,
+            tree,
             client: None,
             extent_chunks_read: 0,
             first_new_inode: None,

@@ -4,6 +4,8 @@
 //! may contain other operations only if its decoder limits the depth.
 
 use super::added_op::AddedOp;
+use super::quota::Quota;
+use crate::ids::InodeId;
 use serde::{Deserialize, Serialize};
 
 /// An operation of the extended service. `into` wraps it in a `MetaOp`, so that it is batched, ordered and repeated
@@ -13,6 +15,17 @@ use serde::{Deserialize, Serialize};
 pub enum ExtendedOp {
     /// An operation of release 0.2.
     Added(AddedOp),
+    /// Sets the limits of a directory, also below what it has. Recalls all delegations. Answers `Done`. Fails with
+    /// `Conflict` until all entries are counted.
+    SetQuota {
+        ino: InodeId,
+        quota: Quota,
+        /// How errors name the directory.
+        path: String,
+    },
+    /// Adds at most so many directory entries from before format level 9 to the totals. The leader repeats it until all
+    /// are counted. Answers `Done`.
+    CountEntries(u32),
 }
 
 impl ExtendedOp {
@@ -20,6 +33,7 @@ impl ExtendedOp {
     pub(super) fn added(&self) -> Option<&AddedOp> {
         match self {
             ExtendedOp::Added(op) => Some(op),
+            ExtendedOp::SetQuota { .. } | ExtendedOp::CountEntries(_) => None,
         }
     }
 }

@@ -5,6 +5,7 @@
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::query::{MetaQuery, QueryReply};
+use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, TreeTotals};
 use crate::ids::{ClientId, InodeId};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,13 @@ pub enum ExtendedQuery {
         /// A query that [reads names](MetaQuery::reads_names). Others are refused.
         query: MetaQuery,
     },
+    /// What is below each of these directories. A directory has no answer if only a walk can tell: it has a file with
+    /// several names or a delegation below it, it does not exist, or not all entries are counted yet.
+    TreeTotals(Vec<InodeId>),
+    /// What the quotas permit in a directory, or in the one that is charged for a file.
+    QuotaRoom(InodeId),
+    /// A page of the directories with a quota, by their numbers. It is empty after the last one.
+    Quotas { after: Option<InodeId> },
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -48,6 +56,9 @@ pub enum ExtendedAnswer {
     Holders(Vec<DelegationHolder>),
     IsDelegated(bool),
     Names(QueryReply),
+    TreeTotals(Vec<Option<TreeTotals>>),
+    QuotaRoom(QuotaRoom),
+    Quotas(Vec<QuotaUsage>),
 }
 
 impl ExtendedQuery {
@@ -63,6 +74,9 @@ impl ExtendedQuery {
             | ExtendedQuery::Holders
             | ExtendedQuery::IsDelegated(_)
             | ExtendedQuery::Names { .. } => None,
+            ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
+                Some(FORMAT_LEVEL_QUOTAS)
+            }
         }
     }
 }

@@ -33,6 +33,7 @@ mod open_files;
 mod origin;
 mod permissions;
 mod query;
+mod quota;
 mod recall_waits;
 mod repair;
 mod request;
@@ -82,6 +83,9 @@ pub use op::{
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use origin::{FORMAT_LEVEL_ORIGINS, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 pub use query::{MetaQuery, QueryReply};
+#[doc(hidden)]
+pub use quota::{FORMAT_LEVEL_QUOTAS, LimitRoom, QuotaExcess, QuotaRoom, TOTALS_MAX, TreeTotals, quota_exceeded};
+pub use quota::{Quota, QuotaUsage};
 #[doc(hidden)]
 pub use recall_waits::RecallWaits;
 pub use repair::{RepairStatus, ShardMove};

@@ -70,6 +70,9 @@ impl ExtendedQuery {
             ExtendedQuery::Names { holder, query } => {
                 Ok(MetaQuery::Resolve { from: QUERY_INODE, path: encode(&(holder, query))?, follow: false })
             }
+            ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
+                no_old_encoding()
+            }
         }
     }
 }
@@ -85,13 +88,16 @@ impl ExtendedAnswer {
             ExtendedQuery::Holders => AddedQuery::answer(&reply).map(ExtendedAnswer::Holders),
             ExtendedQuery::IsDelegated(_) => AddedQuery::answer(&reply).map(ExtendedAnswer::IsDelegated),
             ExtendedQuery::Names { .. } => Ok(ExtendedAnswer::Names(reply)),
+            ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
+                no_old_encoding()
+            }
         }
     }
 
     /// The reply to a query in its old encoding.
     ///
     /// # Errors
-    /// `Protocol` if the answer has no old encoding.
+    /// `Unsupported` if the answer has no old encoding.
     pub fn into_base(self) -> Result<QueryReply> {
         match self {
             ExtendedAnswer::Origin(record) => AddedQuery::reply(&record),
@@ -101,6 +107,9 @@ impl ExtendedAnswer {
             ExtendedAnswer::Holders(holders) => AddedQuery::reply(&holders),
             ExtendedAnswer::IsDelegated(exists) => AddedQuery::reply(&exists),
             ExtendedAnswer::Names(reply) => Ok(reply),
+            ExtendedAnswer::TreeTotals(_) | ExtendedAnswer::QuotaRoom(_) | ExtendedAnswer::Quotas(_) => {
+                no_old_encoding()
+            }
         }
     }
 }
@@ -152,6 +161,10 @@ impl MetaQuery {
             query.reads_names() && !matches!(query, MetaQuery::Resolve { from: QUERY_INODE, .. })
         })
     }
+}
+
+fn no_old_encoding<T>() -> Result<T> {
+    Err(Error::new(ErrorKind::Unsupported, "this metadata store knows only the queries of release 0.2"))
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>> {

@@ -13,6 +13,7 @@ use super::lock::{FileLock, LockAction};
 use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
 use super::origin::FORMAT_LEVEL_ORIGINS;
+use super::quota::FORMAT_LEVEL_QUOTAS;
 use super::types::{Attr, AttrChange, ContentChange, IfExists, NewInode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, NodeId, NodeUuid, ShardId, StripeId, Version};
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 /// The highest format level that this release supports. Each change of the log's content, or of the effect of applying
 /// it, takes the next level. A level is used only once every metadata node supports it.
-pub const FORMAT_LEVEL: u32 = 8;
+pub const FORMAT_LEVEL: u32 = 9;
 
 /// From this format level on, metadata stores the [hashes](crate::layout::Stripe::hashes) of shards.
 pub const FORMAT_LEVEL_HASHES: u32 = 4;
@@ -532,13 +533,17 @@ impl ExtendedOp {
     fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
         match self {
             ExtendedOp::Added(op) => op.rules(file, cluster),
+            ExtendedOp::SetQuota { .. } | ExtendedOp::CountEntries(_) => {
+                OpRules { format_level: FORMAT_LEVEL_QUOTAS, ..cluster }
+            }
         }
     }
 
     /// See [`MetaOp::is_public`].
     fn is_public(&self) -> bool {
         match self {
-            ExtendedOp::Added(_) => true,
+            ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } => true,
+            ExtendedOp::CountEntries(_) => false,
         }
     }
 
@@ -546,6 +551,8 @@ impl ExtendedOp {
     fn touches(&self) -> Vec<ChangedObject> {
         match self {
             ExtendedOp::Added(op) => op.touches(),
+            ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
+            ExtendedOp::CountEntries(_) => Vec::new(),
         }
     }
 
@@ -553,6 +560,8 @@ impl ExtendedOp {
     fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
         match self {
             ExtendedOp::Added(op) => op.inodes_mut(),
+            ExtendedOp::SetQuota { ino, .. } => vec![ino],
+            ExtendedOp::CountEntries(_) => Vec::new(),
         }
     }
 }

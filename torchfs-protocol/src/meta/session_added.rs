@@ -7,7 +7,7 @@ use super::AddedQuery;
 use super::session::{expect_variant, unexpected};
 use super::{
     AddedOp, DelegationHolder, DelegationId, ExtendedAnswer, ExtendedQuery, MetaSession, OriginId, OriginObject,
-    OriginObjectId, OriginRecord, OriginTotals, WriteBackSetting,
+    OriginObjectId, OriginRecord, OriginTotals, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals, WriteBackSetting,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
@@ -104,5 +104,50 @@ impl MetaSession {
     pub async fn is_delegated(&self, delegation: DelegationId) -> Result<bool> {
         let answer = self.store().query_extended(ExtendedQuery::IsDelegated(delegation)).await?;
         expect_variant!(answer, ExtendedAnswer::IsDelegated(exists) => exists)
+    }
+
+    /// [`ExtendedQuery::TreeTotals`] for any number of directories. Metadata of earlier releases has no totals.
+    ///
+    /// # Errors
+    /// The error of a query.
+    #[doc(hidden)]
+    pub async fn tree_totals(&self, directories: &[InodeId]) -> Result<Vec<Option<TreeTotals>>> {
+        let mut totals = Vec::with_capacity(directories.len());
+        for page in directories.chunks(TOTALS_MAX) {
+            match self.store().query_extended(ExtendedQuery::TreeTotals(page.to_vec())).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![None; directories.len()]),
+                answer => totals.extend(expect_variant!(answer?, ExtendedAnswer::TreeTotals(page) => page)?),
+            }
+        }
+        Ok(totals)
+    }
+
+    /// [`ExtendedQuery::QuotaRoom`]. Metadata of earlier releases has no quotas.
+    ///
+    /// # Errors
+    /// The error of the query.
+    #[doc(hidden)]
+    pub async fn quota_room(&self, directory: InodeId) -> Result<QuotaRoom> {
+        match self.store().query_extended(ExtendedQuery::QuotaRoom(directory)).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(QuotaRoom::default()),
+            answer => expect_variant!(answer?, ExtendedAnswer::QuotaRoom(room) => room),
+        }
+    }
+
+    /// All pages of [`ExtendedQuery::Quotas`].
+    ///
+    /// # Errors
+    /// `Unsupported` until all metadata nodes are upgraded, or the error of a query.
+    #[doc(hidden)]
+    pub async fn quotas(&self) -> Result<Vec<QuotaUsage>> {
+        let mut quotas: Vec<QuotaUsage> = Vec::new();
+        loop {
+            let after = quotas.last().map(|last| last.ino);
+            let answer = self.store().query_extended(ExtendedQuery::Quotas { after }).await?;
+            match expect_variant!(answer, ExtendedAnswer::Quotas(page) => page)? {
+                page if page.is_empty() => return Ok(quotas),
+                page => quotas.extend(page),
+            }
+        }
     }
 }

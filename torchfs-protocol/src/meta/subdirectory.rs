@@ -203,6 +203,17 @@ impl MetaStore for Subdirectory {
                 self.to_inner(&mut ino);
                 self.inner.query_extended(ExtendedQuery::WriteBack(ino)).await
             }
+            ExtendedQuery::QuotaRoom(mut ino) => {
+                self.to_inner(&mut ino);
+                self.inner.query_extended(ExtendedQuery::QuotaRoom(ino)).await
+            }
+            ExtendedQuery::TreeTotals(mut directories) => {
+                directories.iter_mut().for_each(|ino| self.to_inner(ino));
+                self.inner.query_extended(ExtendedQuery::TreeTotals(directories)).await
+            }
+            ExtendedQuery::Quotas { .. } => {
+                Err(Error::new(ErrorKind::Unsupported, "only a client of the whole file system can list its quotas"))
+            }
             // Neither these queries nor their answers have the number of a file or directory.
             ExtendedQuery::Origin(_)
             | ExtendedQuery::OriginObjects(_)

@@ -104,7 +104,7 @@ impl CommitGuard {
     pub fn answered(mut self, answers: &[Result<OpReply>]) {
         let mut table = self.uncommitted.table.lock();
         for (ids, answer) in std::mem::take(&mut self.ops).into_iter().zip(answers) {
-            let is_refused = answer.as_ref().is_err_and(|error| is_decided(error.kind()));
+            let is_refused = answer.as_ref().is_err_and(is_decided);
             ids.iter().for_each(|id| table.end(*id, is_refused));
         }
     }
@@ -131,17 +131,18 @@ impl StripeTable {
 }
 
 /// Whether metadata itself refused the operation, so that it certainly changed nothing.
-pub(super) fn is_decided(kind: ErrorKind) -> bool {
-    matches!(
-        kind,
-        ErrorKind::NotFound
-            | ErrorKind::Exists
-            | ErrorKind::NotDirectory
-            | ErrorKind::IsDirectory
-            | ErrorKind::Stale
-            | ErrorKind::InvalidInput
-            | ErrorKind::LockLost
-    )
+pub(super) fn is_decided(error: &Error) -> bool {
+    error.is_over_quota()
+        || matches!(
+            error.kind(),
+            ErrorKind::NotFound
+                | ErrorKind::Exists
+                | ErrorKind::NotDirectory
+                | ErrorKind::IsDirectory
+                | ErrorKind::Stale
+                | ErrorKind::InvalidInput
+                | ErrorKind::LockLost
+        )
 }
 
 fn stripes_of(op: &MetaOp) -> Vec<StripeId> {

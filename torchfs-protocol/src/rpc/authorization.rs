@@ -142,6 +142,9 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         | ExtendedQuery::Holders
         | ExtendedQuery::IsDelegated(_)
         | ExtendedQuery::Names { .. } => Permission::ReadFiles,
+        ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
+            Permission::ReadFiles
+        }
     }
 }
 

@@ -10,9 +10,9 @@ use crate::checksum::block_checksums;
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, StripeId};
 use crate::layout::Profile;
 use crate::meta::{
-    AddedOp, AttrChange, ContentChange, DelegationId, ExtendedQuery, FileLock, IfExists, InternalOp, LeaseRequest,
-    LockAction, LockMode, LockOwner, MetaOp, NewInode, NewKind, NodeLoad, OriginId, OriginRecord, RenameMode,
-    XattrMode,
+    AddedOp, AttrChange, ContentChange, DelegationId, ExtendedOp, ExtendedQuery, FileLock, IfExists, InternalOp,
+    LeaseRequest, LockAction, LockMode, LockOwner, MetaOp, NewInode, NewKind, NodeLoad, OriginId, OriginRecord, Quota,
+    RenameMode, XattrMode,
 };
 use crate::placement::FailureDomain;
 use crate::security::{
@@ -316,6 +316,18 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
         let old = MetaRpcRequest::Query { query: query.to_base().expect("has an old encoding") };
         requests.push((MetaMessage::Base(old), READERS));
         requests.push((MetaMessage::New(ExtendedRpcRequest::Query(query)), READERS));
+    }
+    for query in [
+        ExtendedQuery::TreeTotals(Vec::new()),
+        ExtendedQuery::QuotaRoom(InodeId::ROOT),
+        ExtendedQuery::Quotas { after: None },
+    ] {
+        requests.push((MetaMessage::New(ExtendedRpcRequest::Query(query)), READERS));
+    }
+    let set_quota = ExtendedOp::SetQuota { ino: InodeId(2), quota: Quota::default(), path: String::new() };
+    for op in [set_quota, ExtendedOp::CountEntries(1)] {
+        let (request, op) = (RequestId { client: ClientId(1), sequence: 1 }, MetaOp::from(op).into());
+        requests.push((MetaMessage::New(Command { request, answered_below: 1, op }.into()), ADMIN));
     }
     requests
 }

@@ -88,6 +88,7 @@ impl File {
         {
             let mut state = self.open.state();
             state.reported_changes = state.changes;
+            state.quota_refusal = None;
             if let Some(lost) = &state.lost {
                 return Err(lost.clone());
             }
@@ -120,7 +121,13 @@ impl File {
     pub(in crate::client) async fn commit_appended(&self, committed: impl FnOnce(&Attr)) -> Result<()> {
         let busy = |_| Error::new(ErrorKind::Conflict, "another commit is running");
         let _turn = self.open.commit_turn.try_acquire().map_err(busy)?;
-        committed(&self.commit_once(CommitTrigger::Timer).await?);
+        let outcome = self.commit_once(CommitTrigger::Timer).await;
+        if let Err(error) = &outcome
+            && error.is_over_quota()
+        {
+            self.open.state().quota_refusal = Some((error.clone(), None));
+        }
+        committed(&outcome?);
         Ok(())
     }
 

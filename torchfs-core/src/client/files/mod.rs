@@ -120,7 +120,19 @@ impl File {
     ///
     /// # Errors
     /// `NoSpace` if other data fills the disk of the staging directory, `FileTooLarge`, `NotPermitted` if the file was opened for reading.
+    /// Also fails for a second after each [periodic commit](Client::commit_appended_every) that exceeded a quota.
     pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
+        // Otherwise a writer that never closes its file could fill the cluster.
+        self.open.state().report_quota_refusal()?;
+        self.write_mapped(offset, data).await
+    }
+
+    /// [`File::write_at`] for mapped pages, whose errors reach no program. It does not report periodic commits.
+    ///
+    /// # Errors
+    /// The other errors of [`File::write_at`].
+    #[doc(hidden)]
+    pub async fn write_mapped(&self, offset: u64, data: Bytes) -> Result<()> {
         self.check_change(offset.checked_add(data.len() as u64))?;
         self.stage(offset, data).await
     }

@@ -123,6 +123,9 @@ pub(in crate::client) struct OpenFileState {
     pub recovery_copy: Option<RecoveryCopy>,
     /// The error of a write whose bytes are lost. Commits fail with it; see [`crate::client::File::write_lost`].
     pub lost: Option<Error>,
+    /// The error of a periodic commit that exceeded a quota, and when a write first reported it. Periodic commits
+    /// pause meanwhile, because each would upload its data in vain.
+    pub quota_refusal: Option<(Error, Option<Instant>)>,
     /// Stripes that this file shares with others after copies of ranges, and the time of the first copy.
     pub borrowed: BTreeMap<StripeId, Instant>,
     /// Offset of the latest write.
@@ -232,6 +235,7 @@ impl SharedFile {
                 last_commit: LastCommit::default(),
                 recovery_copy: None,
                 lost: None,
+                quota_refusal: None,
                 borrowed: BTreeMap::new(),
                 last_written: 0,
                 sequential: SequentialWrites::default(),
@@ -271,6 +275,18 @@ impl Drop for SharedFile {
 }
 
 impl OpenFileState {
+    /// Fails for a second after its first failure. The kernel splits a long write(2), and turns the error of a later part
+    /// into a short count.
+    pub fn report_quota_refusal(&mut self) -> Result<()> {
+        if let Some((error, since)) = &mut self.quota_refusal
+            && since.get_or_insert_with(Instant::now).elapsed() < std::time::Duration::from_secs(1)
+        {
+            return Err(error.clone());
+        }
+        self.quota_refusal = None;
+        Ok(())
+    }
+
     /// The size including uncommitted changes.
     pub fn size(&self) -> u64 {
         let size = self.latest.attr.size;
@@ -445,7 +461,7 @@ impl OpenFileState {
     /// first.
     pub fn periodic_end(&self) -> Option<u64> {
         let size = self.latest.attr.size;
-        let is_refused = self.last_commit == LastCommit::Failed || self.lost.is_some();
+        let is_refused = self.last_commit == LastCommit::Failed || self.lost.is_some() || self.quota_refusal.is_some();
         if is_refused || self.latest.provenance == Provenance::Guess || self.change.visible(size) < size {
             return None;
         }

@@ -2,6 +2,7 @@
 //!
 //! Paths are byte strings from the root, with or without a leading `/`. Symbolic links on the way are followed.
 
+mod quotas;
 pub(super) mod removal;
 pub(super) mod tree;
 pub(super) mod versions;

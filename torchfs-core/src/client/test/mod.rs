@@ -15,6 +15,7 @@ mod namespace;
 mod open;
 mod paths;
 mod periodic;
+mod quotas;
 mod recover;
 mod sequential;
 mod versions;

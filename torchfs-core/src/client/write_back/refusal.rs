@@ -88,10 +88,13 @@ fn drop_hint(recovery: &RecoveryStore, id: &str) -> String {
     format!("all changes fail until `torchfs recover --cache-dir {directory} drop {id}` has acknowledged that")
 }
 
-/// Programs get ENOSPC or EIO.
+/// Programs get ENOSPC, EDQUOT or EIO.
 fn error_after(cause: &Error, message: String) -> Error {
     tracing::error!("{message}");
-    Error::new(if cause.kind() == ErrorKind::NoSpace { ErrorKind::NoSpace } else { ErrorKind::Io }, message)
+    match cause.kind() {
+        ErrorKind::NoSpace => Error::new(ErrorKind::NoSpace, message).with_detail(cause.detail()),
+        _ => Error::new(ErrorKind::Io, message),
+    }
 }
 
 fn not_stored(changes: &[QueuedChange], cause: &Error) -> String {

@@ -124,6 +124,7 @@ impl QueueReplay<'_> {
         };
         let (all, change) = (counted_changes(self.changes.len()), describe(self.changes, self.done));
         Error::new(kind, format!("stopped{cause} after {} of {all}: {change}: {error}", self.done))
+            .with_detail(error.detail())
     }
 
     async fn record(&mut self, record: ProgressRecord) -> Result<()> {

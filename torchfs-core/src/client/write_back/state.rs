@@ -382,7 +382,8 @@ impl QueueState {
         let (oldest, others) = self.refusals.split_first()?;
         Some(match others.len() {
             0 => oldest.error.clone(),
-            more => Error::new(oldest.error.kind(), format!("{}; `torchfs recover` lists {more} more", oldest.error)),
+            more => Error::new(oldest.error.kind(), format!("{}; `torchfs recover` lists {more} more", oldest.error))
+                .with_detail(oldest.error.detail()),
         })
     }
 

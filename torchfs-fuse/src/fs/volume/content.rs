@@ -78,7 +78,7 @@ impl Volume {
             self.kernel.bypass_pages(&open, at.offset(file.attr().size), len).await;
         }
         let offset = at.offset(file.attr().size);
-        let written = file.write_at(offset, data).await;
+        let written = if is_mapped { file.write_mapped(offset, data).await } else { file.write_at(offset, data).await };
         if is_direct {
             self.kernel.bypass_pages(&open, offset, len).await;
         }

@@ -9,8 +9,9 @@ use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_protocol::meta::{
-    AddedOp, AttrChange, ContentChange, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner, MetaOp, Name,
-    NewInode, NewKind, NodeState, OriginObject, OriginRecord, RenameMode, SetTime, Timestamp, XattrMode, XattrName,
+    AddedOp, AttrChange, ContentChange, ExtendedOp, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner,
+    MetaOp, Name, NewInode, NewKind, NodeState, OriginObject, OriginRecord, Quota, RenameMode, SetTime, Timestamp,
+    XattrMode, XattrName,
 };
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::security::{
@@ -216,11 +217,15 @@ pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
     let xattr_mode = select(vec![XattrMode::Either, XattrMode::Create, XattrMode::Replace]);
     let attrs = (proptest::option::of(0u32..0o10100), proptest::option::of(0u32..3), proptest::option::of(time()));
     let profile = (0u8..5, 0u8..3).prop_map(|(data, parity)| Profile { data, parity, ..Profile::DEFAULT });
+    let limit = |end: u64| proptest::option::of(0..end);
     let value = prop_oneof![9 => vec(any::<u8>(), 0..4), 1 => Just(vec![0; 70_000])];
     prop_oneof![
         10 => create.prop_map(|(parent, name, inode, if_exists, content)| {
             let content = content.filter(|_| inode.kind == NewKind::File || name.as_bytes() == b"d");
             MetaOp::Create { parent, name, inode, if_exists, content }
+        }),
+        3 => (directory(), limit(400), limit(9)).prop_map(|(ino, bytes, files)| {
+            ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/a/a".to_owned() }.into()
         }),
         6 => added_op().prop_map(MetaOp::from),
         3 => (file(), directory(), name()).prop_map(|(ino, parent, name)| MetaOp::Link { ino, parent, name }),

@@ -4,14 +4,16 @@ use super::operations::{origin, register, simple_op, start};
 use crate::kv::Durability;
 use crate::kv::memory::MemoryKv;
 use crate::state::{StandaloneMetaStore, delegations, fsck};
+use futures::FutureExt;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::memory::MemoryMeta;
 use torchfs_protocol::meta::{
-    AddedOp, AddedQuery, Command, FileLock, InternalOp, Listing, LockMode, LockOwner, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, Name, OpReply, OriginObjectId, QueryReply, RETENTION_DEFAULT, Timestamp, WRITE_BACK_INODE,
+    AddedOp, AddedQuery, Command, ExtendedQuery, FileLock, InternalOp, Listing, LockMode, LockOwner, MetaOp, MetaQuery,
+    MetaRequest, MetaResponse, MetaStore, Name, OpReply, OriginObjectId, QueryReply, RETENTION_DEFAULT, Timestamp,
+    WRITE_BACK_INODE,
 };
 use torchfs_protocol::{ClientId, ClusterId, ErrorKind, InodeId, RequestId, Result, StripeId};
 
@@ -130,6 +132,11 @@ impl ComparedStores {
         self.ask(query.to_query().expect("encodes")).expect("answers");
     }
 
+    fn ask_extended(&self, query: ExtendedQuery) {
+        let ask = |store: &dyn MetaStore| store.query_extended(query.clone()).now_or_never().expect("does not wait");
+        compare(ask(&self.machine), ask(&self.model), &query);
+    }
+
     /// Sends a query for names as a client that may hold a delegation.
     pub fn ask_as(&mut self, client: ClientId, query: MetaQuery) {
         let path = postcard::to_allocvec(&(client, &query)).expect("encodes");
@@ -154,7 +161,10 @@ impl ComparedStores {
 
     /// Compares the answers to all queries.
     pub fn all_the_same(&self) {
+        self.ask_extended(ExtendedQuery::TreeTotals(self.inodes.iter().copied().collect()));
         for &ino in &self.inodes {
+            self.ask_extended(ExtendedQuery::QuotaRoom(ino));
+            self.ask_extended(ExtendedQuery::Quotas { after: Some(ino) });
             self.ask_added(&AddedQuery::WriteBack(ino));
             for query in [MetaQuery::Attr(ino), MetaQuery::Open(ino), MetaQuery::Parent(ino), MetaQuery::ReadLink(ino)]
             {
@@ -238,7 +248,7 @@ fn variant(value: &impl std::fmt::Debug) -> String {
 }
 
 fn op_name(op: &MetaOp) -> String {
-    op.added().map_or_else(|| variant(op), variant)
+    op.added().map(variant).or_else(|| op.extended().map(variant)).unwrap_or_else(|| variant(op))
 }
 
 /// How often each kind of request had each outcome, as in "Rename ok" and "Rename NotEmpty".

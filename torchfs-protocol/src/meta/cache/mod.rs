@@ -161,7 +161,7 @@ struct SentRequest<'a> {
 
 impl SentRequest<'_> {
     fn answered(mut self, answer: &Result<ExtendedResponse>) {
-        self.is_answered = answer.as_ref().map_or_else(|error| is_decided(error.kind()), |_| true);
+        self.is_answered = answer.as_ref().map_or_else(is_decided, |_| true);
         match answer {
             Ok(ExtendedResponse::Base(response)) => self.cache.state.lock().answers.done(self.at, &self.op, response),
             // The operation has changed nothing that is cached.

@@ -198,6 +198,7 @@ impl NamespaceModel {
         if let Some(since) = self.forget_version(ino) {
             self.inodes.remove(&ino);
             self.locks.remove(&ino);
+            self.quotas.remove(&ino);
             // Clients that had the file open could read it since then.
             self.count_live(since);
         }

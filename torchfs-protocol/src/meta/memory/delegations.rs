@@ -81,8 +81,8 @@ impl NamespaceModel {
         directory: InodeId,
         time: Timestamp,
     ) -> Result<Attr> {
-        let setting = self.write_back(directory);
-        if !setting.is_on || setting.depth as usize > DELEGATED_DEPTH_MAX || !time.is_near(self.now) {
+        let (setting, has_room) = (self.write_back(directory), self.quota_room(directory)?.permits_queues());
+        if !setting.is_on || setting.depth as usize > DELEGATED_DEPTH_MAX || !time.is_near(self.now) || !has_room {
             return fail(ErrorKind::Conflict, format!("directory {directory} cannot be delegated now"));
         }
         let mut held = if is_new { self.new_delegation(id) } else { self.own_delegation(id) }?;
@@ -173,7 +173,7 @@ impl NamespaceModel {
         }
         check_time(SetTime::At(step.time))?;
         self.step = Some(step.clone());
-        let reply = self.run(op);
+        let reply = self.run_queued(op);
         self.step = None;
         match (reply?, &step.shown) {
             (OpReply::Named { folder, .. }, Some(shown)) => Ok(OpReply::Named { attr: self.show(shown)?, folder }),

@@ -18,7 +18,7 @@ impl NamespaceModel {
     }
 
     /// A directory, and those above it.
-    fn upwards(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(super) fn upwards(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
         let parent = move |at: &InodeId| {
             let inode = self.inodes.get(at).filter(|inode| inode.is_directory());
             (*at != InodeId::ROOT).then(|| inode.map_or(InodeId::ROOT, |inode| inode.parent))

@@ -11,14 +11,16 @@ mod directory_setting;
 mod names;
 mod origins;
 mod paths;
+mod quotas;
 mod security;
 mod versions;
 
 use super::{
-    AddedOp, AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, FileKind, FileLocks,
-    Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name,
-    NewKind, NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, RecallWaits,
-    RepairStatus, RequestChanges, SequenceStep, Timestamp, WRITE_BACK_INODE, Watch, WatchAnswer, XattrName,
+    AddedOp, AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, ExtendedAnswer, ExtendedOp,
+    ExtendedQuery, FileKind, FileLocks, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest,
+    MetaResponse, MetaStore, Name, NewKind, NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord,
+    QueryReply, Quota, RecallWaits, RepairStatus, RequestChanges, SequenceStep, Timestamp, WRITE_BACK_INODE, Watch,
+    WatchAnswer, XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, ShardId, StripeId, Version};
@@ -151,6 +153,15 @@ impl MetaStore for MemoryMeta {
         self.recalls.repeat(|| self.query_now(&query), recall).await
     }
 
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        match &query {
+            ExtendedQuery::TreeTotals(all) => self.model().exact_totals(all).map(ExtendedAnswer::TreeTotals),
+            ExtendedQuery::QuotaRoom(ino) => self.model().quota_room(*ino).map(ExtendedAnswer::QuotaRoom),
+            ExtendedQuery::Quotas { after } => self.model().list_quotas(*after).map(ExtendedAnswer::Quotas),
+            _ => ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?),
+        }
+    }
+
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
         self.model().allocate(&request)
     }
@@ -194,6 +205,7 @@ struct NamespaceModel {
     retentions: BTreeMap<InodeId, Duration>,
     /// The directories that set whether changes may be queued.
     write_backs: BTreeMap<InodeId, bool>,
+    quotas: BTreeMap<InodeId, Quota>,
     delegations: BTreeMap<ClientId, ModelDelegation>,
     /// The step of the current operation, in a sequence.
     step: Option<SequenceStep>,
@@ -285,6 +297,7 @@ impl NamespaceModel {
             versions: BTreeMap::new(),
             retentions: BTreeMap::new(),
             write_backs: BTreeMap::new(),
+            quotas: BTreeMap::new(),
             delegations: BTreeMap::new(),
             step: None,
             origins: BTreeMap::new(),
@@ -334,7 +347,7 @@ impl NamespaceModel {
 
     fn run_request(&mut self, request: &MetaRequest) -> Result<MetaResponse> {
         match request {
-            MetaRequest::Single(op) => self.run(op).map(MetaResponse::Single),
+            MetaRequest::Single(op) => self.run_within_quotas(op).map(MetaResponse::Single),
             MetaRequest::Batch(ops) if ops.len() > BATCH_OPS_MAX => {
                 fail(ErrorKind::InvalidInput, format!("batch of {} operations", ops.len()))
             }
@@ -342,15 +355,18 @@ impl NamespaceModel {
                 Some(AddedOp::Sequence { delegation, steps, is_last }) => {
                     self.run_sequence((*delegation, *is_last), &ops[1..], steps)
                 }
-                _ => Ok(MetaResponse::Batch(ops.iter().map(|op| self.run(op)).collect())),
+                _ => Ok(MetaResponse::Batch(ops.iter().map(|op| self.run_within_quotas(op)).collect())),
             },
         }
     }
 
     fn run(&mut self, op: &MetaOp) -> Result<OpReply> {
         match op {
-            MetaOp::NestedBatch(_) => match op.added() {
-                Some(op) => self.run_added(op),
+            MetaOp::NestedBatch(_) => match op.extended() {
+                Some(ExtendedOp::Added(op)) => self.run_added(op),
+                Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
+                // The model counts on request.
+                Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),
                 None => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
             },
             MetaOp::Create { parent, name, inode, if_exists, content } => {

@@ -128,12 +128,15 @@ fn answer_bytes(query: &MetaQuery) -> usize {
 fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
     match query {
         ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
+        ExtendedQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
+        ExtendedQuery::Quotas { .. } => LIST_BYTES_MAX / 4,
         ExtendedQuery::Origin(_)
         | ExtendedQuery::OriginObjects(_)
         | ExtendedQuery::OriginTotals
         | ExtendedQuery::WriteBack(_)
         | ExtendedQuery::Holders
         | ExtendedQuery::IsDelegated(_)
+        | ExtendedQuery::QuotaRoom(_)
         | ExtendedQuery::Names { .. } => 0,
     }
 }

@@ -1,0 +1,43 @@
+//! Quotas of directories.
+
+use crate::client::Client;
+use crate::error::{Context, Result};
+use crate::meta::{ExtendedOp, Quota, QuotaUsage};
+use crate::namespace::shown;
+
+impl Client {
+    /// Limits what a directory may hold, with everything below it. The default [`Quota`] removes the limits. A change
+    /// that would exceed a limit fails with an error that [is over quota](crate::Error::is_over_quota).
+    ///
+    /// ```
+    /// use torchfs_core::Client;
+    /// use torchfs_core::meta::Quota;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> torchfs_core::Result<()> {
+    /// # let client = Client::in_memory().await?;
+    /// client.set_quota("/", Quota::new(Some(5), None)).await?;
+    /// assert!(client.write_file("/labels", "cat dog").await.is_err_and(|error| error.is_over_quota()));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`. `PermissionDenied` unless the client is an administrator. `Unsupported` until all
+    /// metadata nodes are upgraded, and then `Conflict` until they have counted the existing files.
+    pub async fn set_quota(&self, path: impl AsRef<[u8]>, quota: Quota) -> Result<()> {
+        let path = path.as_ref();
+        let ino = self.stat(path).await?.ino;
+        let op = ExtendedOp::SetQuota { ino, quota, path: String::from_utf8_lossy(path).into_owned() };
+        self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
+    }
+
+    /// All directories that have a quota, sorted by path. Changes that wait in a queue of write-back are not included.
+    ///
+    /// # Errors
+    /// `Unsupported` until all metadata nodes are upgraded, and for the client of a subdirectory.
+    pub async fn quotas(&self) -> Result<Vec<QuotaUsage>> {
+        let mut quotas = self.meta().quotas().await?;
+        quotas.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(quotas)
+    }
+}

@@ -1,0 +1,226 @@
+//! Quotas, and the totals that metadata keeps for the tree below each directory.
+
+use super::types::{Attr, FileKind};
+use crate::error::{Error, ErrorDetail, ErrorKind, Result};
+use crate::ids::InodeId;
+use serde::{Deserialize, Serialize};
+use std::ops::{AddAssign, Neg};
+
+/// From this format level on, directories have totals and can have quotas.
+#[doc(hidden)]
+pub const FORMAT_LEVEL_QUOTAS: u32 = 9;
+
+/// Maximum number of directories in one query for totals, and of quotas in one answer.
+#[doc(hidden)]
+pub const TOTALS_MAX: usize = 4096;
+
+/// With less room than this, nothing is queued for write-back, because a queue cannot fail for a quota.
+const QUEUE_ROOM_BYTES: u64 = 256 << 20;
+const QUEUE_ROOM_FILES: u64 = 8192;
+
+/// The limits of everything below a directory. `None` is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Quota {
+    /// The sizes of files, without holes and parity. Earlier versions do not count.
+    pub bytes: Option<u64>,
+    /// Files, directories and links. A file with several names counts once.
+    pub files: Option<u64>,
+}
+
+impl Quota {
+    /// Creates a quota.
+    #[must_use]
+    pub fn new(bytes: Option<u64>, files: Option<u64>) -> Self {
+        Quota { bytes, files }
+    }
+
+    /// Checks a change, after which the directory has `totals`. A change that raises nothing always passes.
+    ///
+    /// # Errors
+    /// The limit that the change passes.
+    #[doc(hidden)]
+    pub fn check(self, totals: TreeTotals, change: TreeTotals) -> Result<(), QuotaExcess> {
+        let check = |limit: Option<u64>, total: i128, change: i128, unit| match limit {
+            Some(limit) if change > 0 && total > limit.into() => Err(QuotaExcess { limit, total, unit }),
+            _ => Ok(()),
+        };
+        check(self.bytes, totals.allocated, change.allocated, "bytes")?;
+        check(self.files, totals.inodes(), change.inodes(), "files and directories")
+    }
+}
+
+/// A limit that a change would pass.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct QuotaExcess {
+    limit: u64,
+    total: i128,
+    unit: &'static str,
+}
+
+impl QuotaExcess {
+    /// The error for the quota of the directory at a path. Its text is stored with the answer.
+    #[must_use]
+    pub fn error(self, path: &str) -> Error {
+        let QuotaExcess { limit, total, unit } = self;
+        quota_exceeded(&format!("{path} may have {limit} {unit}, and would have {total}"))
+    }
+}
+
+/// The error that programs see as EDQUOT.
+#[doc(hidden)]
+#[must_use]
+pub fn quota_exceeded(cause: &str) -> Error {
+    Error::new(ErrorKind::NoSpace, format!("quota exceeded: {cause}")).with_detail(Some(ErrorDetail::Quota))
+}
+
+/// A directory with a quota.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct QuotaUsage {
+    /// The directory.
+    pub ino: InodeId,
+    /// Its present path from the root of the cluster.
+    pub path: Vec<u8>,
+    /// Its limits.
+    pub quota: Quota,
+    /// What counts against [`Quota::bytes`].
+    pub bytes: u64,
+    /// What counts against [`Quota::files`].
+    pub files: u64,
+}
+
+impl QuotaUsage {
+    /// Describes a directory with these totals.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(ino: InodeId, path: Vec<u8>, quota: Quota, totals: TreeTotals) -> Self {
+        let (bytes, files) = (TreeTotals::clamped(totals.allocated), TreeTotals::clamped(totals.inodes()));
+        QuotaUsage { ino, path, quota, bytes, files }
+    }
+}
+
+/// One limit of a quota.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LimitRoom {
+    pub limit: u64,
+    /// What can still be added.
+    pub free: u64,
+}
+
+/// Of the quotas on and above a directory, the limits with the least room.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaRoom {
+    pub bytes: Option<LimitRoom>,
+    pub files: Option<LimitRoom>,
+}
+
+impl QuotaRoom {
+    /// Takes one more quota into account.
+    pub fn narrow(&mut self, quota: Quota, totals: TreeTotals) {
+        let narrow = |room: &mut Option<LimitRoom>, limit: Option<u64>, total: i128| {
+            let other = limit.map(|limit| LimitRoom { limit, free: TreeTotals::clamped(i128::from(limit) - total) });
+            *room = room.iter().copied().chain(other).min_by_key(|room| (room.free, room.limit));
+        };
+        narrow(&mut self.bytes, quota.bytes, totals.allocated);
+        narrow(&mut self.files, quota.files, totals.inodes());
+    }
+
+    /// Whether there is room for a queue of changes.
+    #[must_use]
+    pub fn permits_queues(self) -> bool {
+        self.bytes.is_none_or(|room| room.free >= QUEUE_ROOM_BYTES)
+            && self.files.is_none_or(|room| room.free >= QUEUE_ROOM_FILES)
+    }
+}
+
+/// What is below a directory, without the directory itself; or a change of that.
+///
+/// A file with several names counts in the directory with the lowest number of those that name it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeTotals {
+    pub files: i128,
+    pub directories: i128,
+    /// Symbolic links and special files.
+    pub others: i128,
+    pub bytes: i128,
+    /// The bytes without holes.
+    pub allocated: i128,
+    /// Files with bytes that exist only at an origin.
+    pub origin_files: i128,
+    pub origin_bytes: i128,
+    /// Names of files that have several.
+    pub shared_names: i128,
+}
+
+impl TreeTotals {
+    /// The totals of one inode, of whose allocated bytes `origin_bytes` exist only at an origin.
+    #[must_use]
+    pub fn of(attr: &Attr, origin_bytes: u64) -> Self {
+        let none = TreeTotals::default();
+        match attr.kind {
+            FileKind::Directory => TreeTotals { directories: 1, ..none },
+            FileKind::File => TreeTotals {
+                files: 1,
+                bytes: attr.size.into(),
+                allocated: attr.allocated.into(),
+                origin_files: (origin_bytes > 0).into(),
+                origin_bytes: origin_bytes.into(),
+                ..none
+            },
+            _ => TreeTotals { others: 1, ..none },
+        }
+    }
+
+    /// The totals of so many names of a file that has several.
+    #[must_use]
+    pub fn of_shared_names(shared_names: i128) -> Self {
+        TreeTotals { shared_names, ..TreeTotals::default() }
+    }
+
+    /// Files, directories and others.
+    #[must_use]
+    pub fn inodes(self) -> i128 {
+        self.files + self.directories + self.others
+    }
+
+    /// A total in 64 bits, which three large sparse files exceed.
+    #[must_use]
+    pub fn clamped(total: i128) -> u64 {
+        u64::try_from(total.max(0)).unwrap_or(u64::MAX)
+    }
+}
+
+impl AddAssign for TreeTotals {
+    fn add_assign(&mut self, other: TreeTotals) {
+        self.files += other.files;
+        self.directories += other.directories;
+        self.others += other.others;
+        self.bytes += other.bytes;
+        self.allocated += other.allocated;
+        self.origin_files += other.origin_files;
+        self.origin_bytes += other.origin_bytes;
+        self.shared_names += other.shared_names;
+    }
+}
+
+impl Neg for TreeTotals {
+    type Output = TreeTotals;
+
+    fn neg(self) -> TreeTotals {
+        TreeTotals {
+            files: -self.files,
+            directories: -self.directories,
+            others: -self.others,
+            bytes: -self.bytes,
+            allocated: -self.allocated,
+            origin_files: -self.origin_files,
+            origin_bytes: -self.origin_bytes,
+            shared_names: -self.shared_names,
+        }
+    }
+}
