@@ -5,7 +5,9 @@
 
 use super::added_op::AddedOp;
 use super::quota::Quota;
+use super::snapshot::SnapshotOp;
 use crate::ids::InodeId;
+use crate::security::{NewToken, TokenDescription};
 use serde::{Deserialize, Serialize};
 
 /// An operation of the extended service. `into` wraps it in a `MetaOp`, so that it is batched, ordered and repeated
@@ -26,6 +28,10 @@ pub enum ExtendedOp {
     /// Adds at most so many directory entries from before format level 9 to the totals. The leader repeats it until all
     /// are counted. Answers `Done`.
     CountEntries(u32),
+    Snapshot(SnapshotOp),
+    /// Creates a token with a name or a scope. Answers `Done`. With a scope, it fails with `Conflict` until all entries
+    /// are counted.
+    CreateToken(NewToken, TokenDescription),
 }
 
 impl ExtendedOp {
@@ -33,7 +39,10 @@ impl ExtendedOp {
     pub(super) fn added(&self) -> Option<&AddedOp> {
         match self {
             ExtendedOp::Added(op) => Some(op),
-            ExtendedOp::SetQuota { .. } | ExtendedOp::CountEntries(_) => None,
+            ExtendedOp::SetQuota { .. }
+            | ExtendedOp::CountEntries(_)
+            | ExtendedOp::Snapshot(_)
+            | ExtendedOp::CreateToken(..) => None,
         }
     }
 }

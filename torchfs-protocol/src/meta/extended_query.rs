@@ -6,7 +6,9 @@ use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::query::{MetaQuery, QueryReply};
 use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, TreeTotals};
+use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
 use crate::ids::{ClientId, InodeId};
+use crate::security::{FORMAT_LEVEL_SCOPES, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of ids in [`ExtendedQuery::OriginObjects`].
@@ -42,7 +44,12 @@ pub enum ExtendedQuery {
     /// What the quotas permit in a directory, or in the one that is charged for a file.
     QuotaRoom(InodeId),
     /// A page of the directories with a quota, by their numbers. It is empty after the last one.
-    Quotas { after: Option<InodeId> },
+    Quotas {
+        after: Option<InodeId>,
+    },
+    Snapshots(SnapshotQuery),
+    /// The tokens that have a name or a scope.
+    TokenDescriptions,
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -59,6 +66,8 @@ pub enum ExtendedAnswer {
     TreeTotals(Vec<Option<TreeTotals>>),
     QuotaRoom(QuotaRoom),
     Quotas(Vec<QuotaUsage>),
+    Snapshots(SnapshotAnswer),
+    TokenDescriptions(Vec<(TokenId, TokenDescription)>),
 }
 
 impl ExtendedQuery {
@@ -77,6 +86,8 @@ impl ExtendedQuery {
             ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
                 Some(FORMAT_LEVEL_QUOTAS)
             }
+            ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
+            ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
         }
     }
 }

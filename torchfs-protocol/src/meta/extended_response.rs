@@ -23,6 +23,8 @@ pub enum ExtendedResponse {
     ),
     /// The first of the reserved inode numbers.
     ReservedInodes(InodeId),
+    /// The number of the new snapshot.
+    SnapshotBegun(u64),
 }
 
 impl ExtendedResponse {

@@ -40,7 +40,9 @@ mod request;
 mod session;
 mod session_added;
 mod session_layer;
+mod session_snapshots;
 mod session_storage;
+mod snapshot;
 mod subdirectory;
 mod types;
 mod uncommitted_stripes;
@@ -93,6 +95,12 @@ pub use request::{Command, MetaRequest, MetaResponse};
 pub use session::MetaSession;
 #[doc(hidden)]
 pub use session_layer::SessionLayer;
+#[doc(hidden)]
+pub use snapshot::{
+    BuildStep, ContentHash, FORMAT_LEVEL_SNAPSHOTS, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart, SnapshotAnswer,
+    SnapshotOp, SnapshotQuery, snapshot_name,
+};
+pub use snapshot::{SnapshotInfo, SnapshotState, SnapshotTotals};
 pub use subdirectory::Subdirectory;
 pub use types::{
     Allocate, Allocation, Attr, AttrChange, ClusterMap, Content, ContentChange, DirEntry, FileKind, FsStat, Heartbeat,

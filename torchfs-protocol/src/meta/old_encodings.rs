@@ -70,9 +70,11 @@ impl ExtendedQuery {
             ExtendedQuery::Names { holder, query } => {
                 Ok(MetaQuery::Resolve { from: QUERY_INODE, path: encode(&(holder, query))?, follow: false })
             }
-            ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
-                no_old_encoding()
-            }
+            ExtendedQuery::TreeTotals(_)
+            | ExtendedQuery::QuotaRoom(_)
+            | ExtendedQuery::Quotas { .. }
+            | ExtendedQuery::Snapshots(_)
+            | ExtendedQuery::TokenDescriptions => no_old_encoding(),
         }
     }
 }
@@ -88,9 +90,11 @@ impl ExtendedAnswer {
             ExtendedQuery::Holders => AddedQuery::answer(&reply).map(ExtendedAnswer::Holders),
             ExtendedQuery::IsDelegated(_) => AddedQuery::answer(&reply).map(ExtendedAnswer::IsDelegated),
             ExtendedQuery::Names { .. } => Ok(ExtendedAnswer::Names(reply)),
-            ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
-                no_old_encoding()
-            }
+            ExtendedQuery::TreeTotals(_)
+            | ExtendedQuery::QuotaRoom(_)
+            | ExtendedQuery::Quotas { .. }
+            | ExtendedQuery::Snapshots(_)
+            | ExtendedQuery::TokenDescriptions => no_old_encoding(),
         }
     }
 
@@ -107,9 +111,11 @@ impl ExtendedAnswer {
             ExtendedAnswer::Holders(holders) => AddedQuery::reply(&holders),
             ExtendedAnswer::IsDelegated(exists) => AddedQuery::reply(&exists),
             ExtendedAnswer::Names(reply) => Ok(reply),
-            ExtendedAnswer::TreeTotals(_) | ExtendedAnswer::QuotaRoom(_) | ExtendedAnswer::Quotas(_) => {
-                no_old_encoding()
-            }
+            ExtendedAnswer::TreeTotals(_)
+            | ExtendedAnswer::QuotaRoom(_)
+            | ExtendedAnswer::Quotas(_)
+            | ExtendedAnswer::Snapshots(_)
+            | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),
         }
     }
 }
@@ -189,6 +195,7 @@ impl ExtendedResponse {
         match self {
             ExtendedResponse::Base(response) => response,
             ExtendedResponse::ReservedInodes(first) => OpReply::Stripes(StripeId(first.0)).into(),
+            ExtendedResponse::SnapshotBegun(_) => OpReply::Done.into(),
         }
     }
 
@@ -199,6 +206,7 @@ impl ExtendedResponse {
                 base.outcomes().filter_map(Result::err).all(|error| error.detail().is_none())
             }
             ExtendedResponse::ReservedInodes(_) => true,
+            ExtendedResponse::SnapshotBegun(_) => false,
         }
     }
 }

@@ -14,13 +14,14 @@ use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
 use super::origin::FORMAT_LEVEL_ORIGINS;
 use super::quota::FORMAT_LEVEL_QUOTAS;
+use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotOp};
 use super::types::{Attr, AttrChange, ContentChange, IfExists, NewInode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, NodeId, NodeUuid, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::Profile;
 use crate::placement::FailureDomain;
-use crate::security::{Permission, SecurityOp};
+use crate::security::{FORMAT_LEVEL_SCOPES, Permission, SecurityOp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -536,13 +537,20 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { .. } | ExtendedOp::CountEntries(_) => {
                 OpRules { format_level: FORMAT_LEVEL_QUOTAS, ..cluster }
             }
+            ExtendedOp::Snapshot(op) => {
+                let adds_records = matches!(op, SnapshotOp::Begin { .. } | SnapshotOp::SetHashes(_));
+                let usual = if op.is_public() { file } else { cluster };
+                OpRules { format_level: FORMAT_LEVEL_SNAPSHOTS, is_batched: false, adds_records, ..usual }
+            }
+            ExtendedOp::CreateToken(..) => OpRules { format_level: FORMAT_LEVEL_SCOPES, ..cluster },
         }
     }
 
     /// See [`MetaOp::is_public`].
     fn is_public(&self) -> bool {
         match self {
-            ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } => true,
+            ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } | ExtendedOp::CreateToken(..) => true,
+            ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::CountEntries(_) => false,
         }
     }
@@ -552,7 +560,8 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(op) => op.touches(),
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            ExtendedOp::CountEntries(_) => Vec::new(),
+            ExtendedOp::Snapshot(op) => op.touches(),
+            ExtendedOp::CountEntries(_) | ExtendedOp::CreateToken(..) => Vec::new(),
         }
     }
 
@@ -561,6 +570,8 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(op) => op.inodes_mut(),
             ExtendedOp::SetQuota { ino, .. } => vec![ino],
+            ExtendedOp::Snapshot(op) => op.inodes_mut(),
+            ExtendedOp::CreateToken(_, description) => description.scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CountEntries(_) => Vec::new(),
         }
     }

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::security::{TokenDescription, TokenId};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -148,6 +149,18 @@ impl MetaSession {
                 page if page.is_empty() => return Ok(quotas),
                 page => quotas.extend(page),
             }
+        }
+    }
+
+    /// [`ExtendedQuery::TokenDescriptions`]. Metadata of earlier releases has none.
+    ///
+    /// # Errors
+    /// The error of the query.
+    #[doc(hidden)]
+    pub async fn token_descriptions(&self) -> Result<BTreeMap<TokenId, TokenDescription>> {
+        match self.store().query_extended(ExtendedQuery::TokenDescriptions).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(BTreeMap::new()),
+            answer => expect_variant!(answer?, ExtendedAnswer::TokenDescriptions(all) => all.into_iter().collect()),
         }
     }
 }

@@ -6,7 +6,7 @@
 use super::{
     Allocate, Allocation, Attr, ChangedObject, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FileKind,
     Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, Name, OpenFilesReport,
-    QueryReply, Resolved, Watch, WatchAnswer, query_as,
+    QueryReply, Resolved, SnapshotQuery, Watch, WatchAnswer, query_as,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
@@ -180,7 +180,7 @@ impl MetaStore for Subdirectory {
             ExtendedResponse::Base(MetaResponse::Batch(replies)) => {
                 replies.iter_mut().flatten().flat_map(|reply| reply.inodes_mut()).collect()
             }
-            ExtendedResponse::ReservedInodes(_) => Vec::new(),
+            ExtendedResponse::ReservedInodes(_) | ExtendedResponse::SnapshotBegun(_) => Vec::new(),
         };
         inodes.into_iter().for_each(|ino| self.to_outer(ino));
         Ok(response)
@@ -214,6 +214,19 @@ impl MetaStore for Subdirectory {
             ExtendedQuery::Quotas { .. } => {
                 Err(Error::new(ErrorKind::Unsupported, "only a client of the whole file system can list its quotas"))
             }
+            ExtendedQuery::Snapshots(mut query) => {
+                match &mut query {
+                    SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) => self.to_inner(ino),
+                    SnapshotQuery::List { .. } => {
+                        let message = "only a client of the whole file system can list its snapshots";
+                        return Err(Error::new(ErrorKind::Unsupported, message));
+                    }
+                    SnapshotQuery::Progress(_) | SnapshotQuery::Totals | SnapshotQuery::Hashes(_) => {}
+                }
+                self.inner.query_extended(ExtendedQuery::Snapshots(query)).await
+            }
+            // It describes the whole cluster.
+            ExtendedQuery::TokenDescriptions => self.inner.query_extended(query).await,
             // Neither these queries nor their answers have the number of a file or directory.
             ExtendedQuery::Origin(_)
             | ExtendedQuery::OriginObjects(_)

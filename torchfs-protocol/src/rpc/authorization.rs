@@ -8,7 +8,7 @@ use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, NodeUuid};
 use crate::meta::{ExtendedQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
-use crate::security::{CertificateId, Permission, Subject};
+use crate::security::{CertificateId, Permission, Subject, TokenId};
 use crate::shard::ScrubRequest;
 use std::fmt;
 use std::sync::Arc;
@@ -24,6 +24,18 @@ pub enum Peer {
     Unknown,
     /// It has a certificate of the cluster.
     Certified(Subject, CertificateId),
+}
+
+impl Peer {
+    /// The token of a client that may use only some directories.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn scoped_token(self) -> Option<TokenId> {
+        match self {
+            Peer::Certified(subject, certificate) if certificate.is_scoped() => Some(subject.token),
+            Peer::Certified(..) | Peer::Plain | Peer::Unknown => None,
+        }
+    }
 }
 
 impl fmt::Display for Peer {
@@ -145,6 +157,8 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
             Permission::ReadFiles
         }
+        ExtendedQuery::Snapshots(_) => Permission::ReadFiles,
+        ExtendedQuery::TokenDescriptions => Permission::ReadCluster,
     }
 }
 

@@ -229,7 +229,11 @@ impl Server {
                 }
                 Some(Service::Meta) => {
                     let entry = Arc::new(self.connected_peers.entry(client.map(|client| client.ip().to_canonical())));
-                    connection.serve(self.meta.map(|meta| meta::MetaHandler { meta, peer, entry })).await;
+                    let service = match peer.scoped_token() {
+                        Some(token) => self.meta.and_then(|whole| whole.scoped(token)),
+                        None => self.meta,
+                    };
+                    connection.serve(service.map(|meta| meta::MetaHandler { meta, peer, entry })).await;
                 }
                 Some(Service::Raft) => connection.serve(self.raft.map(raft::RaftHandler)).await,
                 None => {}

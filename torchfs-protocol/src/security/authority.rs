@@ -182,12 +182,31 @@ impl CertificateAuthority {
         key: &PublicKey,
         now: SystemTime,
     ) -> Result<CertificateDer<'static>> {
+        self.issue_for_names(subject, subject.dns_names(), key, now)
+    }
+
+    /// As [`CertificateAuthority::issue`], for a client whose token has a scope.
+    ///
+    /// # Errors
+    /// `InvalidInput` for a key of another kind.
+    #[doc(hidden)]
+    pub fn issue_scoped(&self, subject: &Subject, key: &PublicKey) -> Result<CertificateDer<'static>> {
+        self.issue_for_names(subject, subject.scoped_dns_names(), key, SystemTime::now())
+    }
+
+    fn issue_for_names(
+        &self,
+        subject: &Subject,
+        names: Vec<String>,
+        key: &PublicKey,
+        now: SystemTime,
+    ) -> Result<CertificateDer<'static>> {
         if key.0.len() != PUBLIC_KEY_BYTES || key.0[0] != 4 {
             return Err(Error::new(ErrorKind::InvalidInput, "the public key is not an uncompressed P-256 key"));
         }
         let mut params = valid_for(now, CERTIFICATE_LIFETIME);
         params.distinguished_name = distinguished_name(self.cluster, &subject.role.to_string());
-        for name in subject.dns_names() {
+        for name in names {
             params.subject_alt_names.push(SanType::DnsName(name.try_into().map_err(failed)?));
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

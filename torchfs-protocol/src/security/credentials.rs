@@ -5,7 +5,7 @@ use super::authority::{
     pem_text,
 };
 use super::authority_certificates::AuthorityCertificates;
-use super::subject::Subject;
+use super::subject::{CertificateId, Subject};
 use super::verification::verify;
 use crate::error::{Error, ErrorKind, Result};
 use crate::private_dir;
@@ -78,6 +78,13 @@ impl TlsCredentials {
     #[must_use]
     pub fn subject(&self) -> &Subject {
         &self.subject
+    }
+
+    /// Whether the holder is a client whose token has a scope.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_scoped(&self) -> bool {
+        CertificateId::of(&self.certificate).is_scoped()
     }
 
     /// Whether a third of the certificate's lifetime is over, so that it has to be renewed.

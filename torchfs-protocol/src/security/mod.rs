@@ -11,6 +11,7 @@ mod credentials;
 mod join;
 mod keyring;
 mod saved_addrs;
+mod scope;
 mod seen_certificates;
 mod subject;
 mod tls;
@@ -24,6 +25,9 @@ pub use credentials::{PendingKey, TlsCredentials};
 pub use join::{JoinReply, JoinRequest, JoinToken};
 pub use keyring::{Keyring, KnownCluster};
 pub use saved_addrs::SavedAddrs;
+#[doc(hidden)]
+pub use scope::FORMAT_LEVEL_SCOPES;
+pub use scope::{ScopeDirectory, TokenDescription};
 pub use seen_certificates::SeenCertificates;
 pub(crate) use subject::Permission;
 pub use subject::{CertificateId, ClientAccess, Role, Subject, TokenId, TokenSecret};

@@ -9,6 +9,11 @@ use crate::ids::{ClusterId, MetaId, NodeUuid};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use webpki::EndEntityCert;
+
+/// Follows the token in the name of a client whose token has a scope. Earlier releases refuse such a name.
+const SCOPED: &str = "scoped";
 
 /// The token with which a certificate was obtained. Revoking the token revokes its certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -60,15 +65,28 @@ impl fmt::Debug for TokenSecret {
 
 /// Tells apart the certificates that were issued for one token. It is a hash of the certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct CertificateId([u8; 16]);
+pub struct CertificateId {
+    hash: [u8; 16],
+    /// [`Subject`] has no room for it, because programs construct that type.
+    is_scoped: bool,
+}
 
 impl CertificateId {
     /// Computes the id of a certificate in DER format.
     #[must_use]
     pub fn of(certificate: &[u8]) -> Self {
-        let mut id = [0; 16];
-        blake3::Hasher::new().update(certificate).finalize_xof().fill(&mut id);
-        CertificateId(id)
+        let mut hash = [0; 16];
+        blake3::Hasher::new().update(certificate).finalize_xof().fill(&mut hash);
+        let has_scope = |name: &str| name.split('.').nth(1) == Some(SCOPED);
+        let certificate = CertificateDer::from(certificate);
+        let is_scoped =
+            EndEntityCert::try_from(&certificate).is_ok_and(|parsed| parsed.valid_dns_names().any(has_scope));
+        CertificateId { hash, is_scoped }
+    }
+
+    /// Whether the certificate is that of a client whose token has a scope.
+    pub(crate) fn is_scoped(self) -> bool {
+        self.is_scoped
     }
 }
 
@@ -215,6 +233,11 @@ impl Subject {
         }
     }
 
+    /// The DNS names in the certificate of a client whose token has a scope.
+    pub(super) fn scoped_dns_names(&self) -> Vec<String> {
+        self.dns_names().iter().map(|name| name.replacen('.', &format!(".{SCOPED}."), 1)).collect()
+    }
+
     /// Parses the DNS names of a certificate; `None` if this release does not know such a holder.
     pub(super) fn from_dns_names<'a>(names: impl Iterator<Item = &'a str>) -> Option<Self> {
         let name = names.max_by_key(|name| name.matches('.').count())?;
@@ -226,8 +249,10 @@ impl Subject {
         let (token, role) = match *holder {
             [token, id, "meta"] => (token, Role::Meta(MetaId(id.parse().ok()?))),
             [token, uuid, "store"] => (token, Role::Store(NodeUuid(u128::from_str_radix(uuid, 16).ok()?))),
-            [token, "client"] => (token, Role::Client(ClientAccess::ReadWrite)),
-            [token, "read-only", "client"] => (token, Role::Client(ClientAccess::ReadOnly)),
+            [token, "client"] | [token, SCOPED, "client"] => (token, Role::Client(ClientAccess::ReadWrite)),
+            [token, "read-only", "client"] | [token, SCOPED, "read-only", "client"] => {
+                (token, Role::Client(ClientAccess::ReadOnly))
+            }
             [token, "admin"] => (token, Role::Admin),
             _ => return None,
         };

@@ -165,7 +165,7 @@ impl SentRequest<'_> {
         match answer {
             Ok(ExtendedResponse::Base(response)) => self.cache.state.lock().answers.done(self.at, &self.op, response),
             // The operation has changed nothing that is cached.
-            Ok(ExtendedResponse::ReservedInodes(_)) => {}
+            Ok(ExtendedResponse::ReservedInodes(_) | ExtendedResponse::SnapshotBegun(_)) => {}
             // Another client has created or removed the name, and this client does not know it yet.
             Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {
                 self.cache.state.lock().answers.forget(&self.op.touches());

@@ -367,6 +367,9 @@ impl NamespaceModel {
                 Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
                 // The model counts on request.
                 Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),
+                Some(ExtendedOp::Snapshot(_) | ExtendedOp::CreateToken(..)) => {
+                    fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name")
+                }
                 None => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
             },
             MetaOp::Create { parent, name, inode, if_exists, content } => {

@@ -7,7 +7,7 @@ use crate::meta::MetaStore;
 use crate::meta::{
     Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
     LockAction, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpenFilesReport,
-    QueryReply, Watch, WatchAnswer,
+    QueryReply, SnapshotQuery, Watch, WatchAnswer,
 };
 use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::rpc::authorization::{self, Authorizer, Peer};
@@ -15,7 +15,7 @@ use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcRespons
 use crate::rpc::peers::{ConnectedClient, PeerEntry};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
-use crate::security::{JoinReply, JoinRequest, Subject};
+use crate::security::{JoinReply, JoinRequest, Subject, TokenId};
 use crate::settings::LIST_BYTES_MAX;
 use async_trait::async_trait;
 use std::fmt::Debug;
@@ -67,6 +67,11 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     /// Tells which peer a client is, after a change or watch of it. `peer` is costly, so only holders are asked for it.
     #[doc(hidden)]
     fn identify_client(&self, _client: ClientId, _peer: &dyn Fn() -> Option<ConnectedClient>) {}
+    /// The service for the clients of a token with a scope. If there is none, all their requests are refused.
+    #[doc(hidden)]
+    fn scoped(self: Arc<Self>, _token: TokenId) -> Option<Arc<dyn MetaService>> {
+        None
+    }
     /// The id of a storage node by its number.
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
         let _ = node;
@@ -129,7 +134,9 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
     match query {
         ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
         ExtendedQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
-        ExtendedQuery::Quotas { .. } => LIST_BYTES_MAX / 4,
+        ExtendedQuery::Quotas { .. }
+        | ExtendedQuery::Snapshots(SnapshotQuery::List { .. })
+        | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
         ExtendedQuery::Origin(_)
         | ExtendedQuery::OriginObjects(_)
         | ExtendedQuery::OriginTotals
@@ -137,6 +144,7 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::Holders
         | ExtendedQuery::IsDelegated(_)
         | ExtendedQuery::QuotaRoom(_)
+        | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::Names { .. } => 0,
     }
 }

@@ -1,0 +1,77 @@
+//! The methods of [`MetaSession`] for snapshots. They fail with `Unsupported` until all metadata nodes are upgraded.
+
+use super::session::{expect_variant, unexpected};
+use super::{
+    ContentHash, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, FROZEN_HASHES_MAX, MetaSession, Name,
+    SnapshotAnswer, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
+};
+use crate::error::{ErrorKind, Result};
+use crate::ids::InodeId;
+
+#[doc(hidden)]
+impl MetaSession {
+    /// [`SnapshotOp::Begin`]. Returns the number of the snapshot.
+    ///
+    /// # Errors
+    /// The error of the operation.
+    pub async fn begin_snapshot(
+        &self,
+        (parent, parent_path): (InodeId, String),
+        source: Option<Name>,
+        label: String,
+    ) -> Result<u64> {
+        let op = ExtendedOp::Snapshot(SnapshotOp::Begin { parent, source, label, parent_path });
+        expect_variant!(self.apply_extended(op).await?, ExtendedResponse::SnapshotBegun(number) => number)
+    }
+
+    /// The answer to a query that answers with snapshots.
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn find_snapshots(&self, query: SnapshotQuery) -> Result<Vec<SnapshotInfo>> {
+        expect_variant!(self.query_snapshots(query).await?, SnapshotAnswer::Snapshots(found) => found)
+    }
+
+    /// All pages of [`SnapshotQuery::List`].
+    ///
+    /// # Errors
+    /// The error of a query. `Unsupported` for the client of a subdirectory.
+    pub async fn snapshots(&self) -> Result<Vec<SnapshotInfo>> {
+        let mut all: Vec<SnapshotInfo> = Vec::new();
+        loop {
+            match self.find_snapshots(SnapshotQuery::List { after: all.last().map(|last| last.number) }).await? {
+                page if page.is_empty() => return Ok(all),
+                page => all.extend(page),
+            }
+        }
+    }
+
+    /// [`SnapshotQuery::Totals`]. Metadata of earlier releases has no snapshots.
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn snapshot_totals(&self) -> Result<SnapshotTotals> {
+        match self.query_snapshots(SnapshotQuery::Totals).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(SnapshotTotals::default()),
+            answer => expect_variant!(answer?, SnapshotAnswer::Totals(totals) => totals),
+        }
+    }
+
+    /// [`SnapshotQuery::Hashes`] for any number of files.
+    ///
+    /// # Errors
+    /// The error of a query.
+    pub async fn frozen_hashes(&self, files: &[InodeId]) -> Result<Vec<Option<ContentHash>>> {
+        let mut hashes = Vec::with_capacity(files.len());
+        for page in files.chunks(FROZEN_HASHES_MAX) {
+            let answer = self.query_snapshots(SnapshotQuery::Hashes(page.to_vec())).await?;
+            hashes.extend(expect_variant!(answer, SnapshotAnswer::Hashes(page) => page)?);
+        }
+        Ok(hashes)
+    }
+
+    async fn query_snapshots(&self, query: SnapshotQuery) -> Result<SnapshotAnswer> {
+        let answer = self.store().query_extended(ExtendedQuery::Snapshots(query)).await?;
+        expect_variant!(answer, ExtendedAnswer::Snapshots(answer) => answer)
+    }
+}

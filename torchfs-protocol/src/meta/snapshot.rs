@@ -1,0 +1,249 @@
+//! Snapshots: trees of frozen inodes that share the stripes of their source. The leader builds and removes them in steps.
+//!
+//! The encodings depend on the order of the variants, so append new ones.
+
+use super::feed::ChangedObject;
+use super::name::{Name, XattrName};
+use super::types::{Attr, Timestamp};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{ClusterId, InodeId, Version};
+use crate::layout::Extent;
+use serde::{Deserialize, Serialize};
+
+/// From this format level on, directories can have snapshots.
+#[doc(hidden)]
+pub const FORMAT_LEVEL_SNAPSHOTS: u32 = 9;
+
+/// The version of all inodes in snapshots. No other file reaches it.
+#[doc(hidden)]
+pub const FROZEN_VERSION: Version = Version(i64::MAX as u64);
+
+/// Maximum number of files in one request that stores or reads their hashes.
+#[doc(hidden)]
+pub const FROZEN_HASHES_MAX: usize = 1024;
+
+/// A BLAKE3 hash: of the bytes of a file, or of the manifest of a snapshot.
+#[doc(hidden)]
+pub type ContentHash = [u8; 32];
+
+impl Attr {
+    /// Whether the inode belongs to a snapshot. Then it never changes.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.version == FROZEN_VERSION
+    }
+}
+
+/// The name of a snapshot: that of its source, `@`, and its label.
+///
+/// # Errors
+/// `InvalidInput` for a label that is empty or has `@`, `/` or a control character. `NameTooLong`.
+#[doc(hidden)]
+pub fn snapshot_name(source: Option<&Name>, label: &str) -> Result<Name> {
+    let name = [source.map_or(&[][..], Name::as_bytes), b"@", label.as_bytes()].concat();
+    if name.len() <= crate::settings::NAME_BYTES_MAX
+        && (label.is_empty() || label.contains(|letter: char| matches!(letter, '@' | '/') || letter.is_control()))
+    {
+        let message = format!(
+            "'{}' cannot be the label of a snapshot: it must not be empty, or have '@', '/' or control characters",
+            label.escape_debug()
+        );
+        return Err(Error::new(ErrorKind::InvalidInput, message));
+    }
+    Name::new(name)
+}
+
+/// Where a snapshot is in its life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum SnapshotState {
+    /// It waits for another one to be built.
+    Queued,
+    /// It is being built, and its path does not exist yet.
+    Building,
+    /// It can be read.
+    Ready,
+    /// Its path no longer exists, and its files are being removed.
+    Removing,
+}
+
+/// A snapshot of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotInfo {
+    /// The cluster that has it.
+    pub cluster: ClusterId,
+    /// Its number, which the cluster never uses again. Later snapshots have higher ones.
+    pub number: u64,
+    /// Its present path from the root of the cluster, like `/data@v3`.
+    pub path: Vec<u8>,
+    /// Whether it can be read.
+    pub state: SnapshotState,
+    /// Its point in time. Until its build has begun, the time of the request.
+    pub created: Timestamp,
+    /// The names of files and links in it, so far.
+    pub files: u64,
+    /// The names that it will have, approximately.
+    pub expected_files: u64,
+    /// The sizes of its files, without holes.
+    pub bytes: u64,
+    /// The part of [`SnapshotInfo::bytes`] that no other snapshot had when it was built.
+    pub added_bytes: u64,
+    /// The BLAKE3 hash of its manifest, once a client has computed it.
+    pub digest: Option<[u8; 32]>,
+}
+
+impl SnapshotInfo {
+    /// Describes a snapshot without files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(cluster: ClusterId, number: u64, path: Vec<u8>, state: SnapshotState, created: Timestamp) -> Self {
+        let (files, expected_files, bytes, added_bytes, digest) = Default::default();
+        SnapshotInfo { cluster, number, path, state, created, files, expected_files, bytes, added_bytes, digest }
+    }
+
+    /// A text that no other snapshot of any cluster has, also not a later one with the same path.
+    #[must_use]
+    pub fn id(&self) -> String {
+        format!("{}-{:x}", self.cluster, self.number)
+    }
+}
+
+/// All snapshots of a cluster together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotTotals {
+    /// Their number, in all states.
+    pub snapshots: u64,
+    /// The size on disks, with parity, of the stripes that nothing but snapshots uses.
+    pub kept_bytes: u64,
+}
+
+/// A change of snapshots. It answers `Done`, unless stated otherwise.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotOp {
+    /// Queues a snapshot, which gets its [name](snapshot_name) in `parent`. Answers `SnapshotBegun`.
+    Begin {
+        parent: InodeId,
+        /// The name of the source in `parent`. Without one, the source is `parent` itself.
+        source: Option<Name>,
+        label: String,
+        /// The path of `parent`. It saves a search when snapshots are listed.
+        parent_path: String,
+    },
+    /// Removes the name of a snapshot. Its files follow in steps.
+    Remove { parent: InodeId, name: Name },
+    /// Stores the hashes of frozen files. Fails with `Conflict` if one of them has another hash.
+    SetHashes(Vec<(InodeId, ContentHash)>),
+    /// Stores the digest of the snapshot with this root. Fails with `Conflict` if it has another one.
+    SetDigest { root: InodeId, digest: ContentHash },
+    /// Only the leader proposes it. It fails with `Stale` unless the snapshot is the next one, with this attempt.
+    Build { number: u64, attempt: u32, step: BuildStep },
+    /// Does a part of the work that builds and removals have left. Only the leader proposes it.
+    Clean,
+}
+
+/// A step of the build of a snapshot.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BuildStep {
+    /// Recalls all delegations. Until the build ends, no stripe becomes garbage.
+    Start,
+    Copy(Vec<FrozenPart>),
+    /// Gives the tree its name in `parent`.
+    Finish {
+        parent: InodeId,
+    },
+    /// Gives the tree up. Without an error, the next attempt follows.
+    Abort(Option<Error>),
+}
+
+/// A part of the tree of a snapshot. It names the inodes of the source, each of which stands for its latest frozen copy.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "most parts are the large one")]
+pub enum FrozenPart {
+    /// A new copy with its first extents and its first name. The root has no name.
+    Inode {
+        location: Option<(InodeId, Name)>,
+        attr: Attr,
+        target: Vec<u8>,
+        extents: Vec<Extent>,
+    },
+    /// A further name of a copy.
+    Name {
+        directory: InodeId,
+        name: Name,
+        source: InodeId,
+    },
+    /// Further extents of a copy that has one name, in `directory`.
+    Extents {
+        directory: InodeId,
+        source: InodeId,
+        extents: Vec<Extent>,
+    },
+    Xattr {
+        source: InodeId,
+        name: XattrName,
+        value: Vec<u8>,
+    },
+}
+
+impl SnapshotOp {
+    pub(super) fn is_public(&self) -> bool {
+        !matches!(self, SnapshotOp::Build { .. } | SnapshotOp::Clean)
+    }
+
+    pub(super) fn touches(&self) -> Vec<ChangedObject> {
+        match self {
+            SnapshotOp::Remove { parent, name } => {
+                vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
+            }
+            SnapshotOp::Begin { parent, .. } | SnapshotOp::Build { step: BuildStep::Finish { parent }, .. } => {
+                vec![ChangedObject::Inode(*parent)]
+            }
+            SnapshotOp::SetHashes(_) | SnapshotOp::SetDigest { .. } | SnapshotOp::Build { .. } | SnapshotOp::Clean => {
+                Vec::new()
+            }
+        }
+    }
+
+    pub(super) fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
+        match self {
+            SnapshotOp::Begin { parent: ino, .. }
+            | SnapshotOp::Remove { parent: ino, .. }
+            | SnapshotOp::SetDigest { root: ino, .. } => vec![ino],
+            SnapshotOp::SetHashes(_) | SnapshotOp::Build { .. } | SnapshotOp::Clean => Vec::new(),
+        }
+    }
+}
+
+/// A query about snapshots.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotQuery {
+    /// A page of all snapshots, by their numbers. It is empty after the last one. Answers `Snapshots`.
+    List {
+        after: Option<u64>,
+    },
+    /// One snapshot, or the error with which its build has failed. If it is ready, no client's cache lacks its name.
+    /// Answers `Snapshots`.
+    Progress(u64),
+    /// The snapshot whose root this is, or none. Answers `Snapshots`.
+    OfRoot(InodeId),
+    /// The snapshot that a directory is in, or none. Answers `Snapshots`.
+    OfDirectory(InodeId),
+    Totals,
+    /// The stored hashes of frozen files, in the same order.
+    Hashes(Vec<InodeId>),
+}
+
+/// The answer to a [`SnapshotQuery`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotAnswer {
+    Snapshots(Vec<SnapshotInfo>),
+    Totals(SnapshotTotals),
+    Hashes(Vec<Option<ContentHash>>),
+}

@@ -1,0 +1,67 @@
+//! [`TokenDescription`]: the name of a token, and the directories to which it is limited.
+
+use crate::ids::InodeId;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// From this format level on, tokens can have a name and a scope.
+#[doc(hidden)]
+pub const FORMAT_LEVEL_SCOPES: u32 = 9;
+
+/// What an administrator has said about a token, besides its grant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TokenDescription {
+    /// A name for people. Several tokens may have the same.
+    pub name: Option<String>,
+    /// The only directories that its clients can use. Empty: the token is not limited.
+    pub scope: Vec<ScopeDirectory>,
+}
+
+impl TokenDescription {
+    /// Creates a description.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(name: Option<String>, scope: Vec<ScopeDirectory>) -> Self {
+        TokenDescription { name, scope }
+    }
+}
+
+/// A directory of a scope, with everything below it and with its snapshots. Of several above a file, the nearest counts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ScopeDirectory {
+    /// The directory. The scope follows it when it is renamed.
+    pub ino: InodeId,
+    /// Its path from the root of the cluster.
+    pub path: String,
+    /// Whether clients may change it, or only read it.
+    pub is_writable: bool,
+    /// Whether it was removed. A new directory with the same path is not in the scope.
+    pub is_removed: bool,
+}
+
+impl ScopeDirectory {
+    /// A directory that clients may read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn readable(ino: InodeId, path: String) -> Self {
+        ScopeDirectory { ino, path, is_writable: false, is_removed: false }
+    }
+
+    /// A directory that clients may read and change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn writable(ino: InodeId, path: String) -> Self {
+        ScopeDirectory { ino, path, is_writable: true, is_removed: false }
+    }
+}
+
+impl fmt::Display for ScopeDirectory {
+    /// Writes `read PATH` or `write PATH`. Stored answers contain this text.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (action, remark) =
+            (if self.is_writable { "write" } else { "read" }, if self.is_removed { " (removed)" } else { "" });
+        write!(f, "{action} {}{remark}", crate::text::printable(self.path.as_bytes()))
+    }
+}
