@@ -262,7 +262,9 @@ async fn copies_share_the_stripes_of_their_source() {
     let mut peer = rig.peer().await;
     rig.client.write_file("/a", "content").await.unwrap();
     let stored = rig.client.status().await.unwrap().stored_bytes;
-    peer.ok(json!({"op": "copy", "from": "a", "to": "b"}), b"").await;
+    assert_eq!(peer.ok(json!({"op": "copy", "from": "a", "to": "b"}), b"").await["attributes"]["mode"], 0o640);
+    let program = peer.ok(json!({"op": "copy", "from": "a", "to": "program", "mode": 0o700}), b"").await;
+    assert_eq!(program["attributes"]["mode"], 0o700);
     let batch = json!({"op": "copy_files", "paths": ["none", "a"], "targets": ["x", "d/c"], "parents": true});
     let errors = peer.call(batch, b"").await.1["errors"].take();
     assert_eq!((errors.as_array().unwrap().len(), &errors[0]["index"]), (1, &json!(0)));

@@ -183,7 +183,10 @@ pub async fn copy(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let options = copy_options(&request)?;
     let (from, to) = (required_path(request.from, "from")?, required_path(request.to, "to")?);
     let _writing = peer.agent.writing.read().await;
-    let upload = peer.client.upload_copy(&from, &to, options).await?;
+    let upload = match request.mode {
+        Some(mode) => peer.client.upload_copy_with_mode(&from, &to, options, mode).await?,
+        None => peer.client.upload_copy(&from, &to, options).await?,
+    };
     Ok(with_attributes(&upload.commit().await?))
 }
 

@@ -55,7 +55,22 @@ impl Client {
     /// As [`Client::copy_file`].
     #[doc(hidden)]
     pub async fn upload_copy(&self, from: &[u8], to: &[u8], options: UploadOptions) -> Result<Upload> {
-        self.begin_copy(from, to, options, FillPace::AtOnce).await
+        self.begin_copy(from, to, options, None, FillPace::AtOnce).await
+    }
+
+    /// Like [`Client::upload_copy`], but a new file gets `mode` in place of the permissions of the source.
+    ///
+    /// # Errors
+    /// As [`Client::copy_file`].
+    #[doc(hidden)]
+    pub async fn upload_copy_with_mode(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        options: UploadOptions,
+        mode: u32,
+    ) -> Result<Upload> {
+        self.begin_copy(from, to, options, Some(mode), FillPace::AtOnce).await
     }
 
     /// Commits an [`upload_copy`](Client::upload_copy) for each pair of source and target, in batches. Each succeeds or
@@ -64,7 +79,8 @@ impl Client {
     pub async fn copy_files(&self, paths: &[(Vec<u8>, Vec<u8>)], options: UploadOptions) -> Vec<Result<Attr>> {
         let (pace, mut results) = (FillPace::for_files(paths.len()), Vec::with_capacity(paths.len()));
         for batch in paths.chunks(BATCH_OPS_MAX) {
-            let beginning: Vec<_> = batch.iter().map(|(from, to)| self.begin_copy(from, to, options, pace)).collect();
+            let beginning: Vec<_> =
+                batch.iter().map(|(from, to)| self.begin_copy(from, to, options, None, pace)).collect();
             let (mut uploads, mut failures) = (Vec::new(), Vec::new());
             for begun in join_all(beginning).await {
                 failures.push(begun.map(|upload| uploads.push(upload)).err());
@@ -75,13 +91,21 @@ impl Client {
         results
     }
 
-    async fn begin_copy(&self, from: &[u8], to: &[u8], options: UploadOptions, pace: FillPace) -> Result<Upload> {
+    async fn begin_copy(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        options: UploadOptions,
+        mode: Option<u32>,
+        pace: FillPace,
+    ) -> Result<Upload> {
         let attr = self.stat(from).await?;
         if attr.kind == FileKind::Directory {
             return Err(is_directory().context(shown(from)));
         }
+        let mode = mode.unwrap_or(options.mode & attr.mode);
         // A wrong target fails before anything is fetched from an origin.
-        let mut upload = self.upload(to, UploadOptions { mode: options.mode & attr.mode, ..options }).await?;
+        let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?;
         let source = Box::pin(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
         upload.sender.written = WrittenContent::shared_with(&source).context(|| shown(from))?;
         upload.source = Some(Arc::new(source));
