@@ -1,5 +1,6 @@
 //! Copies whole files: an [`Upload`] gets the extents of one version of its source, and stores nothing.
 //!
+//! Its commit brings the records of all their stripes, whose hashes prove that a token with a scope may use them.
 //! Metadata refuses extents in a stripe that no file uses any more. The copy then stores these bytes anew.
 
 use super::{Upload, UploadOptions, is_directory};
@@ -9,12 +10,12 @@ use crate::client::writing::bulk::WrittenContent;
 use crate::content::FileContent;
 use crate::error::{Context, ErrorKind, IfFound, Result};
 use crate::ids::StripeId;
-use crate::layout::Extent;
+use crate::layout::{Extent, Stripe};
 use crate::meta::{Attr, FileKind};
 use crate::namespace::shown;
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::join_all;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Commits of a copy whose source keeps releasing stripes. Each needs fewer of them than the one before.
@@ -108,9 +109,19 @@ impl Client {
         let mut upload = self.upload(to, UploadOptions { mode, ..options }).await?;
         let source = Box::pin(self.stored_version(attr.ino, pace)).await.context(|| shown(from))?;
         upload.sender.written = WrittenContent::shared_with(&source).context(|| shown(from))?;
+        upload.sender.written.stripes = stripes_of(&source).context(|| shown(from))?.into_values().collect();
         upload.source = Some(Arc::new(source));
         Ok(upload)
     }
+}
+
+/// The records of the stripes that the extents of a file name.
+fn stripes_of(file: &FileContent) -> Result<BTreeMap<StripeId, Stripe>> {
+    let mut stripes = BTreeMap::new();
+    for (_, stripe) in file.stripe_extents()? {
+        stripes.entry(stripe.id).or_insert_with(|| Arc::unwrap_or_clone(stripe));
+    }
+    Ok(stripes)
 }
 
 impl Upload {
@@ -131,13 +142,16 @@ impl Upload {
     async fn rewrite_released(&mut self, source: &FileContent) -> Result<()> {
         let (client, written, ino) = (&self.client, &mut self.sender.written, source.attr().ino);
         client.namespace().forget(ino);
-        let mut usable: BTreeSet<StripeId> = written.stripes.iter().map(|stripe| stripe.id).collect();
+        let mut gone: BTreeSet<StripeId> = source.extents().extents().iter().map(|extent| extent.stripe).collect();
         if let Some(present) = client.content().open(ino).await.if_found()? {
-            usable.extend(present.extents().extents().iter().map(|extent| extent.stripe));
+            for extent in present.extents().extents() {
+                gone.remove(&extent.stripe);
+            }
         }
         let (kept, released): (Vec<Extent>, Vec<Extent>) =
-            written.extents.iter().copied().partition(|extent| usable.contains(&extent.stripe));
+            written.extents.iter().copied().partition(|extent| !gone.contains(&extent.stripe));
         written.extents = kept;
+        written.stripes.retain(|stripe| !gone.contains(&stripe.id));
         for extent in released {
             let pieces = client.content().read_pieces(source.range(extent.offset..extent.end())?).await?;
             let stripes = client.stripes().write_all(self.profile, pieces.concat().into()).await?;
