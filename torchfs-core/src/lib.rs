@@ -158,9 +158,9 @@ pub mod traffic;
 
 #[cfg(feature = "client")]
 pub use client::{
-    AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, EpochOrder, ExistingFile, File,
-    FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
-    RecordRange, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
+    AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
+    File, FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
+    RecordRange, SnapshotDigest, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
 };
 #[cfg(feature = "client")]
 #[doc(hidden)]

@@ -9,7 +9,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `builder`, `connection` | settings; the tasks and credentials of a client over the network |
-//! | `paths` | names, trees, earlier versions and whole files by path |
+//! | `paths` | names, trees, earlier versions, snapshots and whole files by path |
 //! | `files` | open files: reads, writes, commits, locks |
 //! | `writing` | the way of new bytes into stripes: staging, small writes, uploads |
 //! | `write_back` | the queue of changes that are accepted and not committed |
@@ -52,6 +52,7 @@ pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
 #[doc(hidden)]
 pub use paths::removal::{Disposal, TreeRemoval};
+pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, VersionDepth};
 pub use recovery::Recovered;

@@ -70,3 +70,15 @@ pub fn locate(given: &OsStr) -> Result<LocatedPath> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_snapshot_is_a_name_in_each_spelling() {
+        for given in ["torchfs:/data@v3/a", "torchfs://data@v3/a", "torchfs:///data@v3/a", "//data@v3/a"] {
+            assert_eq!(locate(OsStr::new(given)).expect(given).path.bytes(), b"/data@v3/a", "{given}");
+        }
+    }
+}

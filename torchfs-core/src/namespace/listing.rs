@@ -45,7 +45,7 @@ impl DirectoryPages {
     }
 
     /// Whether the client's cache of metadata gets pages with extents.
-    pub(super) fn remembered(self, is_remembered: bool) -> Self {
+    pub(crate) fn remembered(self, is_remembered: bool) -> Self {
         DirectoryPages { is_remembered, ..self }
     }
 

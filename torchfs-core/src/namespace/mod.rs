@@ -5,6 +5,7 @@
 pub(crate) mod glob;
 
 mod changes;
+mod frozen;
 mod listing;
 mod locks;
 mod paths;
@@ -14,6 +15,8 @@ pub(crate) mod walk;
 mod watch;
 
 pub(crate) use changes::ChangeAcceptor;
+#[doc(hidden)]
+pub use frozen::refuse_frozen;
 pub use listing::DirectoryPages;
 pub(crate) use locks::FILE_HANDLE;
 pub use locks::{LockRelease, LockTable};

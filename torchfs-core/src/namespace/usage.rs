@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::ops::AddAssign;
 
-/// A path and everything below it. A file with several names counts once.
+/// A path and everything below it, except for the snapshots below it. A file with several names counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TreeUsage {
@@ -99,7 +99,9 @@ impl UsageCounter {
             _ => TreePages::new(namespace, attr.ino, root, 0),
         };
         while let Some(page) = pages.next_page_entering(&|_, _| false).await {
-            let page = page.map_err(|(path, error)| error.context(path))?;
+            let mut page = page.map_err(|(path, error)| error.context(path))?;
+            // As in the totals of metadata, a snapshot counts only from inside.
+            page.listing.entries.retain(|entry| attr.is_frozen() || !entry.attr.is_frozen());
             let attrs: Vec<&Attr> = page.listing.entries.iter().map(|entry| &entry.attr).collect();
             let known = self.known_usages(namespace, &attrs, page.depth).await?;
             let mut sum = TreeUsage::default();

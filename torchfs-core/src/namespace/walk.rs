@@ -10,13 +10,13 @@ use futures::future::join_all;
 use std::collections::VecDeque;
 
 /// Concurrent listings: enough to hide the round trip, few enough to leave capacity of the leader to others.
-const LISTINGS: usize = 8;
+pub(crate) const LISTINGS: usize = 8;
 
 /// Pages that a deep walk keeps for the directories that it has yet to return to.
-const PAGES_AHEAD_MAX: usize = 64;
+pub(crate) const PAGES_AHEAD_MAX: usize = 64;
 
 /// Directory entries per request, if the content of files is requested too.
-const ENTRIES_WITH_EXTENTS: u32 = 1024;
+pub(crate) const ENTRIES_WITH_EXTENTS: u32 = 1024;
 
 /// A file, directory or other entry that [`Client::walk`](crate::Client::walk) has found.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -37,6 +37,7 @@ use torchfs_core::client::Outage;
 use torchfs_core::latency::Latency;
 use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, RenameMode};
 use torchfs_core::metrics::{InstanceCounter, MOUNT_OPENS};
+use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::policy::DataFile;
 use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result, UserCredentials};
 use torchfs_trace::TraceRecorder;
@@ -377,6 +378,9 @@ impl Volume {
 
     pub async fn open(&self, ino: InodeId, request: OpenRequest) -> Result<OpenReply> {
         let file = self.client.open_inode(ino).await?;
+        if request.access == AccessMode::Write || request.truncate {
+            refuse_frozen(&file.attr())?;
+        }
         if request.access == AccessMode::Read {
             file.begin_reading();
         }

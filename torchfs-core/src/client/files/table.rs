@@ -7,6 +7,7 @@ use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, FileKind};
+use crate::namespace::refuse_frozen;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
@@ -43,15 +44,21 @@ impl OpenFiles {
 }
 
 impl Client {
-    /// Opens the content of an inode, for reading and writing.
+    /// Opens the content of an inode, for reading and writing. A file of a snapshot is opened for reading only.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, or `InvalidInput` for other inodes without content.
     pub async fn open_inode(&self, ino: InodeId) -> Result<File> {
-        self.open_as(ino, OpenMode::ReadWrite).await
+        self.open_in_mode(ino, None).await
     }
 
+    /// Fails with `ReadOnly` if the file is in a snapshot and the mode allows writes.
     pub(in crate::client) async fn open_as(&self, ino: InodeId, mode: OpenMode) -> Result<File> {
+        self.open_in_mode(ino, Some(mode)).await
+    }
+
+    /// Without a mode, the file gets all that it allows.
+    async fn open_in_mode(&self, ino: InodeId, mode: Option<OpenMode>) -> Result<File> {
         // Taken before the request: otherwise a commit of this client could begin and end during it without notice.
         let known = self.open_files().get(ino);
         let base = Arc::new(self.content().open(ino).await?);
@@ -59,6 +66,10 @@ impl Client {
             FileKind::File => {}
             FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
             _ => return Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
+        }
+        let mode = mode.unwrap_or(if base.attr.is_frozen() { OpenMode::Read } else { OpenMode::ReadWrite });
+        if mode != OpenMode::Read {
+            refuse_frozen(&base.attr)?;
         }
         if base.attr.nlink == 0 {
             self.inner.reporter.note_unlinked(ino);

@@ -4,6 +4,9 @@
 
 mod quotas;
 pub(super) mod removal;
+pub(super) mod snapshot_digest;
+mod snapshots;
+mod sorted_walk;
 pub(super) mod tree;
 pub(super) mod versions;
 mod whole_files;
@@ -20,7 +23,7 @@ use crate::remote_path::RemotePath;
 use crate::settings::DIRECTORY_DEPTH_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use removal::{Disposal, TreeRemoval};
+use removal::{Disposal, TreeRemoval, check_removable};
 use std::path::Path;
 
 /// Further passes over a tree before [`Client::remove_all`] fails. Other clients may change entries between listing and
@@ -162,7 +165,8 @@ impl Client {
     /// Removes a path and everything below it, in batches. Returns the number of removed names.
     ///
     /// # Errors
-    /// `NotFound`, or the first error that persists after retries.
+    /// `NotFound`, or the first error that persists after retries. `ReadOnly` for a path in a snapshot, and for one with a
+    /// snapshot below it. Then only snapshots and the directories that lead to them are left.
     pub async fn remove_all(&self, path: impl AsRef<[u8]>) -> Result<u64> {
         let path = path.as_ref();
         self.remove_tree(path, Disposal::Keep).await.context(|| shown(path))
@@ -192,13 +196,14 @@ impl Client {
     async fn remove_tree(&self, path: &[u8], disposal: Disposal) -> Result<u64> {
         let (attr, resolved) = self.existing_no_follow(path).await?;
         let (parent, name) = parent_and_name(resolved)?;
+        check_removable(&attr)?;
         if attr.kind != FileKind::Directory {
             let removed = self.vfs().unlink(parent, name).await?;
             return self.dispose(vec![removed.ino], disposal).await.map(|()| 1);
         }
         let (mut removed, mut passes) = (0, 0);
         loop {
-            let mut failure = None;
+            let mut failure: Option<Error> = None;
             let on_failure = &mut |path: &Path, error: Error| {
                 if error.kind() != ErrorKind::NotEmpty {
                     failure.get_or_insert_with(|| error.context(shown(path.as_os_str().as_encoded_bytes())));
@@ -209,6 +214,10 @@ impl Client {
             let mut removal = TreeRemoval { client: self, disposal, is_kept: &|_, _| false, on_failure };
             removed += removal.remove_pages(tree).await?;
             passes += 1;
+            // No further pass would remove a snapshot.
+            if let Some(error) = failure.take_if(|error| error.kind() == ErrorKind::ReadOnly) {
+                return Err(error);
+            }
             match self.namespace().rmdir(parent, name.clone()).await {
                 Ok(()) => return Ok(removed + 1),
                 Err(error) if error.kind() != ErrorKind::NotEmpty => return Err(error),

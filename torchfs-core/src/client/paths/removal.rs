@@ -6,8 +6,9 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
+use crate::messages::hinted;
 use crate::meta::{Attr, DirEntry, FileKind, MetaOp, Name, OpReply};
-use crate::namespace::{TreePage, TreePages};
+use crate::namespace::{TreePage, TreePages, refuse_frozen};
 use crate::remote_path::RemotePath;
 use crate::settings::BATCH_OPS_MAX;
 use std::ffi::OsStr;
@@ -36,7 +37,7 @@ pub struct TreeRemoval<'a> {
     pub disposal: Disposal,
     /// Whether an entry stays, with everything below it and the directories that lead to it.
     pub is_kept: &'a (dyn Fn(&Path, &Attr) -> bool + Sync),
-    /// Receives the entries that cannot be removed. Its error ends the removal.
+    /// Receives the entries that cannot be removed, such as snapshots. Its error ends the removal.
     pub on_failure: &'a mut (dyn FnMut(&Path, Error) -> Result<()> + Send),
 }
 
@@ -61,7 +62,8 @@ impl TreeRemoval<'_> {
     pub(super) async fn remove_pages(&mut self, tree: TreePages) -> Result<u64> {
         let (mut tree, is_kept) = (tree.depth_first(), self.is_kept);
         // The size of a directory is the number of its entries.
-        let enters = |path: &RemotePath, attr: &Attr| attr.size > 0 && !is_kept(relative(path), attr);
+        let enters =
+            |path: &RemotePath, attr: &Attr| attr.size > 0 && !attr.is_frozen() && !is_kept(relative(path), attr);
         let (mut open, mut ops, mut pages, mut removed) = (Vec::new(), Vec::new(), 0, 0);
         let mut moved: Option<(InodeId, usize)> = None;
         while let Some(page) = tree.next_page_entering(&enters).await {
@@ -88,6 +90,9 @@ impl TreeRemoval<'_> {
                 let path = directory.join(name.as_bytes());
                 if is_kept(relative(&path), &attr) {
                     open.iter_mut().for_each(|above| above.has_kept_entries = true);
+                } else if let Err(error) = check_removable(&attr) {
+                    open.iter_mut().for_each(|above| above.has_kept_entries = true);
+                    (self.on_failure)(relative(&path), error)?;
                 } else if attr.kind != FileKind::Directory {
                     ops.push((path, MetaOp::Unlink { parent: ino, name }));
                 } else if attr.size == 0 {
@@ -128,6 +133,11 @@ impl TreeRemoval<'_> {
         }
         Ok(removed)
     }
+}
+
+/// Refuses a snapshot and its parts.
+pub(super) fn check_removable(attr: &Attr) -> Result<()> {
+    refuse_frozen(attr).map_err(|error| hinted(error, "`torchfs snapshot rm` removes a whole snapshot"))
 }
 
 /// Adds the removals of the open directories beyond the first `count`, innermost first. The top one stays.

@@ -24,8 +24,8 @@ pub enum PatternScope {
 }
 
 impl Client {
-    /// All entries below a directory, each after its parent. Symbolic links below it are not followed. Entries that are
-    /// created or removed meanwhile may be missing or included.
+    /// All entries below a directory, each after its parent. Symbolic links below it are not followed, and snapshots are
+    /// entered like other directories. Entries that are created or removed meanwhile may be missing or included.
     ///
     /// # Errors
     /// The stream ends after an error: `NotFound`, `NotDirectory`, or another error of metadata.
@@ -124,7 +124,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The files and bytes of a path and everything below it. [`UsageCounter`] also counts each directory.
+    /// The files and bytes of a path and everything below it, except for the snapshots below it. [`UsageCounter`] also
+    /// counts each directory.
     ///
     /// # Errors
     /// `NotFound`, or other errors of metadata.

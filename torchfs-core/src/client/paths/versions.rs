@@ -161,7 +161,9 @@ impl Client {
             // A deleted directory has no entries.
             let entries = self.namespace().list(directory).entries().try_collect::<Vec<_>>().await.if_found()?;
             let deleted = below.iter().map(|found| (&found.version.attr, found.path.clone()));
-            let existing = entries.iter().flatten().map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
+            // Snapshots have no earlier versions.
+            let existing = entries.iter().flatten().filter(|entry| !entry.attr.is_frozen());
+            let existing = existing.map(|entry| (&entry.attr, path.join(entry.name.as_bytes())));
             let mut queries = Vec::new();
             for (&Attr { ino, kind, .. }, path) in deleted.chain(existing) {
                 match kind {
@@ -256,10 +258,10 @@ impl Client {
     async fn restore_below(&self, root: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
         self.restore_in(root, since, files).await?;
         let mut tree = TreePages::new(self.namespace(), root, RemotePath::new(b"/"), usize::MAX);
-        while let Some(page) = tree.next_page_entering(&|_, _| true).await {
+        while let Some(page) = tree.next_page_entering(&|_, attr| !attr.is_frozen()).await {
             // The walk lists these later, and so also enters the directories that come back in them.
             for entry in page.map_err(|(_, error)| error)?.listing.entries {
-                if entry.attr.kind == FileKind::Directory {
+                if entry.attr.kind == FileKind::Directory && !entry.attr.is_frozen() {
                     self.restore_in(entry.attr.ino, since, files).await?;
                 }
             }

@@ -2,10 +2,10 @@
 
 use crate::client::writing::bulk::WrittenContent;
 use crate::client::writing::upload::is_directory;
-use crate::client::{Client, File, OpenOptions};
+use crate::client::{Client, File, OpenMode, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
-use crate::namespace::shown;
+use crate::namespace::{refuse_frozen, shown};
 use bytes::Bytes;
 
 impl Client {
@@ -21,7 +21,7 @@ impl Client {
     /// replaced when the new one is [committed](File::close), and not before.
     ///
     /// # Errors
-    /// `NotFound` for the parent directory, `IsDirectory`.
+    /// `NotFound` for the parent directory, `IsDirectory`, `ReadOnly` in a snapshot.
     pub async fn create(&self, path: impl AsRef<[u8]>) -> Result<File> {
         OpenOptions::new().write(true).create(true).truncate(true).open(self, path).await
     }
@@ -30,7 +30,7 @@ impl Client {
     pub(in crate::client) async fn open_or_create(&self, path: &[u8], inode: NewInode) -> Result<File> {
         let resolved = self.namespace().resolve(path).await?;
         match (resolved.attr, resolved.name) {
-            (Some(attr), _) => self.open_inode(attr.ino).await,
+            (Some(attr), _) => self.open_as(attr.ino, OpenMode::ReadWrite).await,
             (None, Some(name)) => self.vfs().create_inode(resolved.parent, name, inode, IfExists::Keep).await,
             (None, None) => Err(Error::new(ErrorKind::IsDirectory, "this is the root directory")),
         }
@@ -65,7 +65,10 @@ impl Client {
         let mut inode = self.new_inode(NewKind::File);
         match &resolved.attr {
             Some(attr) if attr.kind == FileKind::Directory => return Err(is_directory()),
-            Some(attr) => inode = inode.with_permissions_of(attr),
+            Some(attr) => {
+                refuse_frozen(attr)?;
+                inode = inode.with_permissions_of(attr);
+            }
             None => {}
         }
         if resolved.attr.is_none()

@@ -18,6 +18,7 @@ mod periodic;
 mod quotas;
 mod recover;
 mod sequential;
+mod snapshots;
 mod versions;
 mod write_back;
 mod writes;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use torchfs_core::meta::AttrChange;
+use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::{ErrorKind, File, InodeId, PeriodicCommits, Result};
 
 /// Below this size, waiting for the cluster takes longer than sending the content.
@@ -249,6 +250,7 @@ impl Volume {
             Err(error) if error.kind() == ErrorKind::NotFound => self.kernel.open_file(ino).ok_or(error)?,
             opened => opened?,
         };
+        refuse_frozen(&file.attr())?;
         file.truncate(size).await?;
         self.commit(&file, CommitUrgency::Now).await
     }

@@ -108,6 +108,24 @@ async fn an_open_file_follows_a_commit_of_another_client_and_the_kernel_drops_it
     assert!(volume.attr(attr.ino).await.expect("attributes").0.version > Version::NEW);
 }
 
+#[tokio::test]
+async fn a_file_of_a_snapshot_opens_only_for_reading() {
+    let (volume, _, other) = mount().await;
+    other.write_file("/labels", "cat").await.expect("written");
+    other.create_snapshot("/", "v1").await.expect("made");
+    let root = volume.lookup(InodeId::ROOT, name("@v1")).await.expect("found").ino;
+    let ino = volume.lookup(root, name("labels")).await.expect("found").ino;
+    let handle = volume.open(ino, open_request(AccessMode::Read)).await.expect("opened").handle;
+    let refusals = [
+        volume.open(ino, open_request(AccessMode::Write)).await.err(),
+        volume.open(ino, OpenRequest { truncate: true, ..open_request(AccessMode::Read) }).await.err(),
+        volume.set_attr(ino, Some(0), None, AttrChange::default()).await.err(),
+        volume.create(root, name("new"), new_file(), open_request(AccessMode::Write)).await.err(),
+    ];
+    assert_eq!(refusals.map(|error| error.map(|error| error.kind())), [Some(ErrorKind::ReadOnly); 4]);
+    assert_eq!(volume.read(handle, 0, 100).await.expect("read"), "cat");
+}
+
 /// An invalidation would let the kernel ignore the first attributes, and refuse access to ordinary users.
 #[tokio::test]
 async fn the_root_is_not_invalidated_before_the_kernel_has_its_attributes() {

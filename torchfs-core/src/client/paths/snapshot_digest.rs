@@ -1,0 +1,354 @@
+//! [`SnapshotDigest`]: the BLAKE3 hash of the manifest of a snapshot.
+//!
+//! Metadata keeps the hash of each frozen file, and snapshots share unchanged files. So each file is read only once.
+
+use super::sorted_walk::{SortedEntry, SortedWalk};
+use crate::blocking::blocking;
+use crate::client::Client;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::messages::hinted;
+use crate::meta::{ContentHash, ExtendedOp, FROZEN_HASHES_MAX, FileKind, SnapshotOp};
+use crate::namespace::shown;
+use crate::remote_path::RemotePath;
+use crate::text::{printable, shell_quoted_bytes};
+use crate::waits::WaitCause;
+use blake3::{Hash, Hasher};
+use bytes::Bytes;
+use futures::future::try_join;
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
+
+/// A batch of entries ends at this size. That limits its extents, and the work that an interruption loses.
+const BATCH_BYTES_MAX: u64 = 4 << 30;
+
+/// Most bytes that are read together: one full shard.
+const GROUP_BYTES_MAX: u64 = 4 << 20;
+
+/// Most files that are read together.
+const GROUP_FILES_MAX: usize = 256;
+
+/// Identifies the content of a snapshot, or of a directory in one. It is displayed as 64 hexadecimal digits.
+///
+/// It is the BLAKE3 hash of a *manifest*. That has one record for each entry below the directory, sorted by the bytes of
+/// the paths. A record is `KIND HASH PATH`, with single spaces between them and a NUL at the end:
+///
+/// - `KIND` is the letter of `find -printf %y`: `f`, `d`, `l`, `p`, `s`, `c` or `b`.
+/// - `HASH` is the BLAKE3 hash, in lower-case hexadecimal, of the bytes of a file or of the target of a link. All other
+///   entries have the hash of no bytes.
+/// - `PATH` leads from the directory to the entry, like `train/0.png`.
+///
+/// So it does not depend on owners, permissions, times, the cluster, or the way in which files are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotDigest {
+    /// The hash of the manifest.
+    pub digest: [u8; 32],
+    /// The entries that are not directories.
+    pub files: u64,
+    /// The files that this call has read. Empty ones need no read.
+    pub files_read: u64,
+    /// Their sizes.
+    pub bytes_read: u64,
+}
+
+impl fmt::Display for SnapshotDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Hash::from_bytes(self.digest).to_hex().as_str())
+    }
+}
+
+/// Settings of [`Client::snapshot_digest_with`].
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct DigestOptions {
+    /// Reads all files again, and fails with `Corrupt` if a stored hash differs. Otherwise the hashes that other clients
+    /// have stored are trusted.
+    pub verifies: bool,
+    /// Walks the tree even if its digest is stored, so that the caller gets the manifest.
+    pub wants_manifest: bool,
+}
+
+impl Client {
+    /// The digest of a snapshot, or of a directory in one. Only the files whose hashes no client has stored are read, past
+    /// the cache. The call stores their hashes and the digest of a whole snapshot, if this client may.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`, `InvalidInput` for a directory that is in no snapshot, and the errors of reads.
+    /// `Corrupt` if a hash differs from a stored one.
+    pub async fn snapshot_digest(&self, path: impl AsRef<[u8]>) -> Result<SnapshotDigest> {
+        self.snapshot_digest_with(path, DigestOptions::default(), |_, _| {}, |_| {}).await
+    }
+
+    /// [`Client::snapshot_digest`] with settings. `progress` gets the number of finished files, and the bytes read so far.
+    /// `manifest` gets each record with its NUL, in order. Neither is called if the stored digest is the answer.
+    ///
+    /// # Errors
+    /// As [`Client::snapshot_digest`].
+    pub async fn snapshot_digest_with(
+        &self,
+        path: impl AsRef<[u8]>,
+        options: DigestOptions,
+        mut progress: impl FnMut(u64, u64) + Send,
+        mut manifest: impl FnMut(&[u8]) + Send,
+    ) -> Result<SnapshotDigest> {
+        let path = path.as_ref();
+        let run = DigestRun {
+            client: self,
+            options,
+            progress: &mut progress,
+            manifest: &mut manifest,
+            may_store: true,
+            result: SnapshotDigest { digest: [0; 32], files: 0, files_read: 0, bytes_read: 0 },
+        };
+        Box::pin(run.digest(path)).await.context(|| shown(path))
+    }
+}
+
+/// One computation of a digest.
+struct DigestRun<'a> {
+    client: &'a Client,
+    options: DigestOptions,
+    progress: &'a mut (dyn FnMut(u64, u64) + Send),
+    manifest: &'a mut (dyn FnMut(&[u8]) + Send),
+    /// False once metadata has refused to store a hash.
+    may_store: bool,
+    result: SnapshotDigest,
+}
+
+impl DigestRun<'_> {
+    async fn digest(mut self, path: &[u8]) -> Result<SnapshotDigest> {
+        let attr = self.client.existing(path).await?;
+        if attr.kind != FileKind::Directory {
+            return Err(Error::new(ErrorKind::NotDirectory, "only a directory has a digest"));
+        } else if !attr.is_frozen() {
+            let error = Error::new(ErrorKind::InvalidInput, "this directory is in no snapshot");
+            let source = shell_quoted_bytes(RemotePath::new(path).bytes());
+            return Err(hinted(error, format!("make one with `torchfs snapshot {source} LABEL`")));
+        }
+        let snapshot = self.client.snapshot_of_root(attr.ino).await?;
+        if let Some(snapshot) = &snapshot
+            && let Some(digest) = snapshot.digest
+            && !self.options.verifies
+            && !self.options.wants_manifest
+        {
+            return Ok(SnapshotDigest { digest, files: snapshot.files, ..self.result });
+        }
+        let digest = self.hash_tree(attr.ino).await?;
+        match snapshot.map(|snapshot| snapshot.digest) {
+            Some(Some(stored)) => check_hash(digest, stored).context(|| "the manifest")?,
+            Some(None) => self.store(SnapshotOp::SetDigest { root: attr.ino, digest }).await?,
+            None => {}
+        }
+        Ok(SnapshotDigest { digest, ..self.result })
+    }
+
+    async fn hash_tree(&mut self, root: InodeId) -> Result<ContentHash> {
+        let (mut walk, mut hasher) = (SortedWalk::new(self.client.namespace(), root), Box::new(Hasher::new()));
+        let mut batch = next_batch(&mut walk).await?;
+        while !batch.is_empty() {
+            let (next, records) = try_join(Box::pin(next_batch(&mut walk)), Box::pin(self.records(&batch))).await?;
+            let update = move || {
+                hasher.update(&records);
+                Ok(hasher)
+            };
+            hasher = blocking(update).await?;
+            batch = next;
+        }
+        Ok(hasher.finalize().into())
+    }
+
+    /// The part of the manifest that has these entries.
+    async fn records(&mut self, batch: &[Arc<SortedEntry>]) -> Result<Vec<u8>> {
+        let hashes = self.file_hashes(batch).await?;
+        let mut records = Vec::new();
+        for entry in batch {
+            let attr = entry.content.attr();
+            let hash = match hashes.get(&attr.ino) {
+                Some(hash) => Hash::from_bytes(*hash),
+                None => blake3::hash(entry.target.as_deref().unwrap_or_default()),
+            };
+            let start = records.len();
+            records.extend_from_slice(&[kind_letter(attr.kind), b' ']);
+            records.extend_from_slice(hash.to_hex().as_bytes());
+            records.push(b' ');
+            records.extend_from_slice(&entry.path);
+            records.push(0);
+            (self.manifest)(&records[start..]);
+            self.result.files += u64::from(attr.kind != FileKind::Directory);
+        }
+        (self.progress)(self.result.files, self.result.bytes_read);
+        Ok(records)
+    }
+
+    /// The hashes of all regular files of a batch that are not empty.
+    async fn file_hashes(&mut self, batch: &[Arc<SortedEntry>]) -> Result<HashMap<InodeId, ContentHash>> {
+        let (mut files, mut inodes, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+        for entry in batch {
+            let attr = entry.content.attr();
+            if attr.kind == FileKind::File && attr.size > 0 && seen.insert(attr.ino) {
+                files.push(entry.clone());
+                inodes.push(attr.ino);
+            }
+        }
+        let stored = self.client.meta().frozen_hashes(&inodes).await?;
+        if stored.len() != inodes.len() {
+            let message = format!("metadata sent {} hashes for {} files", stored.len(), inodes.len());
+            return Err(Error::new(ErrorKind::Protocol, message));
+        }
+        let (mut hashes, mut unread) = (HashMap::new(), Vec::new());
+        for ((file, ino), stored) in files.into_iter().zip(inodes).zip(stored) {
+            hashes.extend(stored.map(|hash| (ino, hash)));
+            if stored.is_none() || self.options.verifies {
+                unread.push(file);
+            }
+        }
+        let (computed, mut new) = (self.hash_files(&unread).await?, Vec::new());
+        for (file, hash) in unread.iter().zip(computed) {
+            let ino = file.content.attr().ino;
+            match hashes.insert(ino, hash) {
+                Some(stored) => check_hash(hash, stored).context(|| printable(&file.path))?,
+                None => new.push((ino, hash)),
+            }
+        }
+        if !new.is_empty() {
+            self.store(SnapshotOp::SetHashes(new)).await?;
+        }
+        Ok(hashes)
+    }
+
+    /// Reads files that are not empty, and returns their hashes in order. Tasks read ahead, within the client's window.
+    async fn hash_files(&mut self, files: &[Arc<SortedEntry>]) -> Result<Vec<ContentHash>> {
+        let (mut groups, mut reads) = (FileGroups { files, offset: 0 }, VecDeque::new());
+        let (mut hasher, mut hashes) = (Box::new(Hasher::new()), Vec::new());
+        loop {
+            let reads_max = (self.client.stripes().read_window_bytes() / GROUP_BYTES_MAX).max(1) as usize;
+            while reads.len() < reads_max && !groups.files.is_empty() {
+                reads.push_back(AbortOnDropHandle::new(tokio::spawn(read_group(self.client.clone(), groups.take()))));
+            }
+            let Some(read) = reads.pop_front() else { return Ok(hashes) };
+            let pieces = read.await.map_err(|error| Error::caused(ErrorKind::Cancelled, "read files", error))??;
+            let bytes: u64 = pieces.iter().map(|piece| piece.bytes.len() as u64).sum();
+            self.result.files_read += pieces.iter().filter(|piece| piece.is_last).count() as u64;
+            self.result.bytes_read += bytes;
+            self.client.stripes().note_used(bytes);
+            let update = move || {
+                for piece in pieces {
+                    hasher.update(&piece.bytes);
+                    if piece.is_last {
+                        hashes.push(*hasher.finalize().as_bytes());
+                        hasher.reset();
+                    }
+                }
+                Ok((hasher, hashes))
+            };
+            (hasher, hashes) = blocking(update).await?;
+            (self.progress)(self.result.files + hashes.len() as u64, self.result.bytes_read);
+        }
+    }
+
+    async fn store(&mut self, op: SnapshotOp) -> Result<()> {
+        if !self.may_store {
+            return Ok(());
+        }
+        let applied = Box::pin(self.client.namespace().apply_for_done(ExtendedOp::Snapshot(op).into())).await;
+        let Err(error) = applied else { return Ok(()) };
+        match error.kind() {
+            ErrorKind::PermissionDenied | ErrorKind::ReadOnly | ErrorKind::NoSpace => {
+                tracing::debug!("hashes are not stored, so the next digest reads the files again: {error}");
+                self.may_store = false;
+                Ok(())
+            }
+            // Another client has stored another hash meanwhile.
+            ErrorKind::Conflict => Err(error.with_kind(ErrorKind::Corrupt)),
+            _ => Err(error),
+        }
+    }
+}
+
+/// The next entries, whose hashes fit into one request. It is empty at the end.
+async fn next_batch(walk: &mut SortedWalk) -> Result<Vec<Arc<SortedEntry>>> {
+    let (mut batch, mut bytes) = (Vec::new(), 0_u64);
+    while batch.len() < FROZEN_HASHES_MAX && bytes < BATCH_BYTES_MAX {
+        let Some(entry) = walk.next_entry().await? else { break };
+        bytes = bytes.saturating_add(entry.content.attr().size);
+        batch.push(Arc::new(entry));
+    }
+    Ok(batch)
+}
+
+/// Ranges of files that are read together.
+type FileGroup = Vec<(Arc<SortedEntry>, Range<u64>)>;
+
+/// Divides files into groups. Small files share one, and a large file has many.
+struct FileGroups<'a> {
+    files: &'a [Arc<SortedEntry>],
+    /// Earlier groups have this many bytes of the first file.
+    offset: u64,
+}
+
+impl FileGroups<'_> {
+    fn take(&mut self) -> FileGroup {
+        let (mut group, mut bytes) = (Vec::new(), 0);
+        while let Some((file, rest)) = self.files.split_first() {
+            let size = file.content.attr().size;
+            let len = (size - self.offset).min(GROUP_BYTES_MAX);
+            if bytes + len > GROUP_BYTES_MAX || group.len() == GROUP_FILES_MAX {
+                break;
+            }
+            group.push((file.clone(), self.offset..self.offset + len));
+            (bytes, self.offset) = (bytes + len, self.offset + len);
+            if self.offset == size {
+                (self.files, self.offset) = (rest, 0);
+            }
+        }
+        group
+    }
+}
+
+/// Consecutive bytes of a file.
+struct HashedPiece {
+    bytes: Bytes,
+    is_last: bool,
+}
+
+async fn read_group(client: Client, group: FileGroup) -> Result<Vec<HashedPiece>> {
+    let attempt = || Box::pin(try_read_group(&client, &group));
+    client.inner.patience.repeat(WaitCause::Storage, attempt).await
+}
+
+async fn try_read_group(client: &Client, group: &[(Arc<SortedEntry>, Range<u64>)]) -> Result<Vec<HashedPiece>> {
+    let mut ranges = Vec::with_capacity(group.len());
+    for (file, range) in group {
+        ranges.push(file.content.range(range.clone()).context(|| printable(&file.path))?);
+    }
+    let (answers, mut pieces) = (client.content().read_many(ranges).await, Vec::with_capacity(group.len()));
+    for ((file, range), answer) in group.iter().zip(answers) {
+        let bytes = answer.context(|| printable(&file.path))?;
+        pieces.push(HashedPiece { bytes, is_last: range.end == file.content.attr().size });
+    }
+    Ok(pieces)
+}
+
+fn check_hash(computed: ContentHash, stored: ContentHash) -> Result<()> {
+    if computed == stored {
+        return Ok(());
+    }
+    let (computed, stored) = (Hash::from_bytes(computed), Hash::from_bytes(stored));
+    Err(Error::new(ErrorKind::Corrupt, format!("has the hash {computed}, but {stored} is stored for it")))
+}
+
+fn kind_letter(kind: FileKind) -> u8 {
+    match kind {
+        FileKind::File => b'f',
+        FileKind::Directory => b'd',
+        FileKind::Symlink => b'l',
+        FileKind::Fifo => b'p',
+        FileKind::Socket => b's',
+        FileKind::CharDevice => b'c',
+        FileKind::BlockDevice => b'b',
+    }
+}
