@@ -142,6 +142,12 @@ impl ShardId {
         let index = self.index.checked_sub(BLOCK_HASHES_INDEX)?;
         Some(ShardId { index, ..self })
     }
+
+    /// Returns the shard from which a read of this id is answered.
+    #[cfg(feature = "network")]
+    pub(crate) fn stored_shard(self) -> ShardId {
+        self.proven_shard().or(self.hashed_shard()).unwrap_or(self)
+    }
 }
 
 impl fmt::Display for ShardId {

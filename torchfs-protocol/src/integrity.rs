@@ -8,9 +8,12 @@
 //! it and the block hashes. So a reader verifies a small range without receiving the rest of its blocks.
 
 mod proof;
+mod read_key;
 
 #[cfg(feature = "network")]
 pub(crate) use proof::prove;
+#[doc(hidden)]
+pub use read_key::ReadKey;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::BLOCK_BYTES;
@@ -64,6 +67,15 @@ impl ShardHash {
     #[must_use]
     pub fn of(shard: &[u8]) -> Self {
         ShardHash(blake3::hash(shard).into())
+    }
+
+    /// Computes the hash of a shard from its [`block_hashes`]. `None` for a shard of one block, which has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_block_hashes(block_hashes: &[u8]) -> Option<Self> {
+        let (hashes, _) = block_hashes.as_chunks::<HASH_BYTES>();
+        // The length of the last block shapes the tree only inside that block.
+        (hashes.len() > 1).then(|| root(hashes, hashes.len() * BLOCK_BYTES))
     }
 
     /// Verifies whole blocks of a shard of `shard_bytes` bytes. They begin at `offset`, a multiple of 64 KiB.
@@ -171,6 +183,7 @@ mod tests {
             if len > BLOCK_BYTES {
                 prop_assert_eq!(root(hashes.as_chunks().0, len), ShardHash::of(&shard));
             }
+            prop_assert_eq!(ShardHash::of_block_hashes(&hashes), (len > BLOCK_BYTES).then(|| ShardHash::of(&shard)));
         }
 
         #[test]

@@ -290,6 +290,15 @@ impl ClientBuilder {
     }
 }
 
+impl Client {
+    /// Whether its token has a scope. The answer changes when its credentials are replaced.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_scoped(&self) -> bool {
+        self.stripes().is_scoped()
+    }
+}
+
 /// Opens the cache, and what lies in its directory: writes saved for recovery, and pins.
 async fn open_cache(cache: CacheBuilder, cluster: ClusterId) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
     let open = move || {

@@ -40,6 +40,9 @@ const MEMORY_DEADLINE: Duration = Duration::from_secs(20);
 /// After a failure to store, readers store nothing for this long.
 const FAILURE_PAUSE: Duration = Duration::from_secs(30);
 
+/// The same after a refusal, as for a file that the token may only read. Each attempt leaves garbage for a day.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(3600);
+
 /// What a client has fetched from the origins of lazy imports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -177,7 +180,9 @@ impl UnstoredPart {
 
 impl PartTable {
     fn recent_failure(&self) -> Option<Error> {
-        self.failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_PAUSE).map(|(_, error)| error.clone())
+        let (at, error) = self.failure.as_ref()?;
+        let pause = if error.kind() == ErrorKind::PermissionDenied { REFUSAL_PAUSE } else { FAILURE_PAUSE };
+        (at.elapsed() < pause).then(|| error.clone())
     }
 }
 

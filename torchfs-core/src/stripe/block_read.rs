@@ -2,16 +2,16 @@
 //!
 //! The hash of the shard comes from metadata, and shows damage as well as a node that has altered data. A part of a shard
 //! comes as whole chunks with their [proof](crate::integrity). Without a hash, it comes as whole blocks, whose checksums
-//! show only damage.
+//! show only damage. A client with a scope also needs the hash for the key of its request.
 
 use super::offload;
 use crate::checksum::verify_blocks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
-use crate::integrity::ShardHash;
+use crate::integrity::{ReadKey, ShardHash};
 use crate::layout::{Stripe, widen_to_blocks, widen_to_chunks};
 use crate::metrics::CLIENT_CHECKSUM_FAILURES;
-use crate::shard::{ShardBlocks, ShardRead, ShardStores};
+use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStores};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -40,6 +40,18 @@ impl BlockRead {
         ShardRead { shard, range: self.range.clone() }
     }
 
+    /// The request of a client with a scope.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if the hash of the shard is not known.
+    pub(super) fn keyed_request(&self) -> Result<KeyedRead> {
+        let Some(hash) = &self.hash else {
+            let message = "a token with a scope needs its hash, which the next scrub of its node records";
+            return Err(Error::new(ErrorKind::PermissionDenied, message));
+        };
+        Ok(KeyedRead { read: self.request(), key: ReadKey::of(self.shard, hash) })
+    }
+
     fn needs_proof(&self) -> bool {
         self.hash.is_some() && self.range.len() < self.shard_bytes as usize
     }
@@ -59,7 +71,14 @@ impl BlockRead {
     /// # Errors
     /// `Corrupt` if the answer does not match its checksums or the hash, or the error of the node.
     pub(super) async fn run(self, stores: &Arc<dyn ShardStores>, node: NodeId) -> Result<Bytes> {
-        let answer = stores.store(node).await?.get(self.request()).await?;
+        let store = stores.store(node).await?;
+        let answer = if stores.is_scoped() {
+            let reads = vec![self.keyed_request()?];
+            let answer = store.get_with_keys(reads).await?.pop();
+            answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "the node has not answered the read"))??
+        } else {
+            store.get(self.request()).await?
+        };
         offload(self.range.len(), move || self.verify(answer)).await?
     }
 

@@ -31,7 +31,8 @@ impl StripeIo {
     ///
     /// # Errors
     /// `Unavailable` if fewer than k shards can be read now, `DataLoss` if fewer than k can exist, `Stale` if the
-    /// stripe was deleted, `InvalidInput` for a range outside the stripe.
+    /// stripe was deleted, `InvalidInput` for a range outside the stripe. `PermissionDenied` if the token has a scope,
+    /// and the record lacks the right hashes.
     pub async fn read(&self, stripe: &Arc<Stripe>, range: Range<u32>) -> Result<Bytes> {
         join(self.read_pieces(stripe, range).await?).await
     }
@@ -47,7 +48,8 @@ impl StripeIo {
             Ok(pieces) => return Ok(pieces),
             Err(failed) => failed,
         };
-        let may_have_moved = matches!(failed.error.kind(), ErrorKind::Unavailable | ErrorKind::DataLoss);
+        let may_have_moved =
+            matches!(failed.error.kind(), ErrorKind::Unavailable | ErrorKind::DataLoss | ErrorKind::PermissionDenied);
         let moved = if may_have_moved { self.look_up_nodes(&stripe).await } else { None };
         let Some(moved) = moved else {
             return self.read_damaged(&stripe, stripe.shape.covering(range), failed).await;

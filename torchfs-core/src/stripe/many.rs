@@ -89,8 +89,14 @@ impl StripeIo {
     async fn get_many(&self, slot: &RequestSlot, reads: &[(Arc<Stripe>, BlockRead)]) -> Vec<Option<Bytes>> {
         let (node, reads) = (slot.node(), reads.iter().map(|(_, read)| read.clone()).collect::<Vec<_>>());
         let verified = slot.run(async move {
-            let requests = reads.iter().map(BlockRead::request).collect();
-            let answers = self.shared.stores.store(node).await?.get_many(requests).await?;
+            let store = self.shared.stores.store(node).await?;
+            let answers = if self.is_scoped() {
+                let requests = reads.iter().map(BlockRead::keyed_request).collect::<Result<Vec<_>>>()?;
+                store.get_with_keys(requests).await?
+            } else {
+                let requests = reads.iter().map(BlockRead::request).collect();
+                store.get_many(requests).await?
+            };
             if answers.len() != reads.len() {
                 tracing::warn!(%node, asked = reads.len(), answered = answers.len(), "answers are missing");
                 return Ok(Vec::new());

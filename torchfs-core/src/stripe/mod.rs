@@ -46,6 +46,8 @@ mod proof_test;
 #[cfg(test)]
 mod rig_test;
 #[cfg(test)]
+mod scope_test;
+#[cfg(test)]
 mod store_test;
 
 pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
@@ -146,6 +148,11 @@ impl StripeIo {
             used_bytes,
         };
         StripeIo { shared: Arc::new(shared) }
+    }
+
+    /// Whether the present credentials have a scope.
+    pub(crate) fn is_scoped(&self) -> bool {
+        self.shared.stores.is_scoped()
     }
 
     /// Counts bytes of files that a reader got.

@@ -9,7 +9,7 @@ use crate::ids::{NodeId, ShardId};
 use crate::layout::widen_to_blocks;
 use crate::rpc::Payload;
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, SHARD_BYTES_MAX};
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
+use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -51,6 +51,10 @@ impl ShardStores for ProofFallback {
 
     fn last_progress(&self, node: NodeId) -> Option<Instant> {
         self.stores.last_progress(node)
+    }
+
+    fn is_scoped(&self) -> bool {
+        self.stores.is_scoped()
     }
 }
 
@@ -168,6 +172,11 @@ impl ShardStore for ProvingStore {
             }
         }
         self.get_from_blocks(&reads).await
+    }
+
+    /// A node that knows keys also knows proofs.
+    async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        Ok(self.inner.get_with_keys(reads).await?.into_iter().map(missing_as_not_found).collect())
     }
 
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {

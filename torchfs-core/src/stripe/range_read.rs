@@ -10,6 +10,7 @@
 //! A node without a shard may have deleted it or lost it. Only metadata knows, so it is asked.
 //! - `Stale`: no file uses the stripe any more. Open the file again.
 //! - `DataLoss`: fewer than k shards can exist, because too many are missing or damaged on nodes that answer.
+//! - `PermissionDenied`: the token has a scope, and too few of the shards that exist accept its keys.
 //! - `Unavailable`: anything else. A node that does not answer may have the missing shard.
 
 use super::block_read::BlockRead;
@@ -54,6 +55,7 @@ pub(super) const CONDITION_DEADLINE: Duration = Duration::from_secs(5);
 const DELETED: (ErrorKind, &str) = (ErrorKind::Stale, "was deleted; open the file again");
 const LOST: (ErrorKind, &str) = (ErrorKind::DataLoss, "is lost: too few of its shards exist");
 const UNAVAILABLE: (ErrorKind, &str) = (ErrorKind::Unavailable, "cannot be read now");
+const REFUSED: (ErrorKind, &str) = (ErrorKind::PermissionDenied, "cannot be read with this token");
 const UNKNOWN: (ErrorKind, &str) = (ErrorKind::Unavailable, "is lost or was deleted, and metadata does not say which");
 
 /// Whether the error means that the copy is damaged, not that the node is unreachable. `InvalidInput` means that the
@@ -413,6 +415,8 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Reports the shards that could not be used: damaged, missing, and those of unreachable nodes.
     fn report(&self) {
+        // A client with a scope only looks for moved shards. Nodes report their damaged and missing ones themselves.
+        let may_report = || !self.shared.stores.is_scoped();
         let failed = |index: usize| {
             let (shard, node) = (&self.shards[index], self.stripe.nodes[index]);
             let is_bad = match &shard.failure {
@@ -421,7 +425,7 @@ impl<'a> StripeRangeRead<'a> {
                 None if self.has_late_request(index) && self.shared.reads.is_always_late(node?) => false,
                 None => return None,
             };
-            Some(FailedShard { shard: self.stripe.shard(index), node, is_bad })
+            Some(FailedShard { shard: self.stripe.shard(index), node, is_bad: is_bad && may_report() })
         };
         self.shared.reporter.report((0..self.shards.len()).filter_map(failed));
     }
@@ -434,6 +438,8 @@ impl<'a> StripeRangeRead<'a> {
             (false, true) => LOST,
             (false, false) => UNAVAILABLE,
         };
+        let (kind, meaning) =
+            if (kind, meaning) == UNAVAILABLE && self.is_refused() { REFUSED } else { (kind, meaning) };
         if kind != ErrorKind::Stale {
             self.report();
         }
@@ -447,8 +453,18 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Whether fewer than k shards can exist.
     fn is_lost(&self) -> bool {
-        let is_bad = |error: &Error| error.kind() == ErrorKind::NotFound || is_damage(error.kind());
-        let bad = |index: &usize| self.shards[*index].failure.as_ref().is_some_and(is_bad);
+        self.have_too_many_failed(|kind| kind == ErrorKind::NotFound || is_damage(kind))
+    }
+
+    /// Whether a client with a scope can use fewer than k shards, however long it waits for nodes.
+    fn is_refused(&self) -> bool {
+        let is_final = |kind| matches!(kind, ErrorKind::NotFound | ErrorKind::PermissionDenied) || is_damage(kind);
+        self.shared.stores.is_scoped() && self.have_too_many_failed(is_final)
+    }
+
+    /// Whether more than m shards have failed in a way that `counts`.
+    fn have_too_many_failed(&self, counts: impl Fn(ErrorKind) -> bool) -> bool {
+        let bad = |index: &usize| self.shards[*index].failure.as_ref().is_some_and(|error| counts(error.kind()));
         self.shape.stored_shards().filter(bad).count() > usize::from(self.shape.profile.parity)
     }
 

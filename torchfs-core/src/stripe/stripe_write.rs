@@ -419,7 +419,11 @@ pub(super) fn copies_of(stripe: &Stripe) -> impl Iterator<Item = ShardCopy> + '_
     held.filter_map(|(index, node)| node.map(|node| (node, stripe.shard(index))))
 }
 
+/// Deletes copies as far as possible. A client with a scope may not, and leaves them to garbage collection.
 pub(super) async fn delete_copies(stores: Arc<dyn ShardStores>, copies: Vec<ShardCopy>) {
+    if stores.is_scoped() {
+        return;
+    }
     let mut by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
     for (node, shard) in copies {
         by_node.entry(node).or_default().push(shard);

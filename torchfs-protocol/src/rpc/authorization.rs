@@ -4,6 +4,7 @@
 
 use super::extended::{ExtendedRpcRequest, MetaMessage};
 use super::security_settings::Security;
+use super::store_message::{ExtendedStoreRequest, StoreMessage};
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, NodeUuid};
@@ -49,7 +50,34 @@ impl fmt::Display for Peer {
 }
 
 /// What a request to a storage node needs.
-pub(super) fn of_store_request(request: &StoreRpcRequest) -> Permission {
+pub(super) fn of_store_message(message: &StoreMessage) -> Permission {
+    match message {
+        StoreMessage::Base(request) => of_store_request(request),
+        StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => Permission::ReadShards,
+    }
+}
+
+/// Checks a request to a storage node of a client whose token has a scope. It also needs the permission of its role.
+///
+/// # Errors
+/// `PermissionDenied` that names what is refused.
+pub(super) fn check_scoped_store_message(message: &StoreMessage) -> Result<()> {
+    let refused = match message {
+        // The store checks each key.
+        StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => return Ok(()),
+        // The handler lets it replace nothing.
+        StoreMessage::Base(StoreRpcRequest::Put { .. }) => return Ok(()),
+        StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Status }) => return Ok(()),
+        StoreMessage::Base(StoreRpcRequest::Scrub { request: ScrubRequest::Start }) => "start a scrub",
+        StoreMessage::Base(StoreRpcRequest::Get { .. } | StoreRpcRequest::GetMany { .. }) => "read without keys",
+        StoreMessage::Base(StoreRpcRequest::Stat { .. } | StoreRpcRequest::List { .. }) => "list shards",
+        // Not even those that it has created: a snapshot may use one by now, or repair may have counted it as its copy.
+        StoreMessage::Base(StoreRpcRequest::Delete { .. }) => "delete shards",
+    };
+    Err(Error::new(ErrorKind::PermissionDenied, format!("a token with a scope does not permit to {refused}")))
+}
+
+fn of_store_request(request: &StoreRpcRequest) -> Permission {
     match request {
         StoreRpcRequest::Get { .. } | StoreRpcRequest::GetMany { .. } => Permission::ReadShards,
         StoreRpcRequest::Stat { .. } | StoreRpcRequest::List { .. } => Permission::ReadFiles,

@@ -10,7 +10,7 @@ use super::transport::ConnectionProgress;
 use super::{Service, Socket, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
-use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TransportMode};
+use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TransportMode};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,6 +122,13 @@ impl Endpoint {
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         Some(self.security.borrow().tls.as_ref()?.credentials()?.subject().role)
+    }
+
+    /// Whether its present certificate is that of a client whose token has a scope.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_scoped(&self) -> bool {
+        self.security.borrow().tls.as_ref().and_then(|tls| tls.credentials()).is_some_and(TlsCredentials::is_scoped)
     }
 
     /// The authority of its certificate, if it has one.

@@ -37,6 +37,8 @@ mod raft;
 mod request_handler;
 mod resolver;
 mod response_budget;
+#[cfg(test)]
+mod scoped_store_test;
 mod secure_stream;
 mod security_settings;
 #[cfg(test)]
@@ -47,6 +49,7 @@ mod socket;
 mod stall_detector;
 mod status_queries;
 mod store;
+mod store_message;
 #[cfg(test)]
 mod store_test;
 mod transport;

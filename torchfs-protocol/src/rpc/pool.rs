@@ -1,7 +1,7 @@
 //! [`StorePool`]: connections to the storage nodes of a cluster, one per node. It follows the cluster map.
 
 use super::resolver::is_first_lookup_recent;
-use super::{Endpoint, StoreClient};
+use super::{Endpoint, Security, StoreClient};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::meta::{ClusterMap, MetaQuery, MetaStore, NodeState, QueryReply};
@@ -30,6 +30,8 @@ pub struct StorePool {
     refreshing: Semaphore,
     known: Mutex<KnownNodes>,
     received_bytes: Arc<InstanceCounter>,
+    /// The latest settings of the endpoint, and whether they have a scope. Otherwise each read parses them.
+    scope: Mutex<Option<(Arc<Security>, bool)>>,
 }
 
 #[derive(Debug, Default)]
@@ -49,7 +51,8 @@ impl StorePool {
     #[must_use]
     pub fn new(meta: Arc<dyn MetaStore>, endpoint: Endpoint) -> Self {
         let received_bytes = Arc::new(InstanceCounter::new(&CLIENT_RECEIVED_BYTES));
-        StorePool { meta, endpoint, refreshing: Semaphore::new(1), known: Mutex::default(), received_bytes }
+        let (known, scope) = Default::default();
+        StorePool { meta, endpoint, refreshing: Semaphore::new(1), known, received_bytes, scope }
     }
 
     fn member(&self, node: NodeId) -> Option<(NodeState, Arc<StoreClient>)> {
@@ -125,6 +128,13 @@ impl ShardStores for StorePool {
 
     fn last_progress(&self, node: NodeId) -> Option<Instant> {
         self.member(node)?.1.last_progress()
+    }
+
+    fn is_scoped(&self) -> bool {
+        let security = Arc::clone(&self.endpoint.security().borrow());
+        let mut scope = self.scope.lock();
+        scope.take_if(|(known, _)| !Arc::ptr_eq(known, &security));
+        scope.get_or_insert_with(|| (security, self.endpoint.is_scoped())).1
     }
 
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>> {

@@ -1,7 +1,7 @@
 //! [`ShardWriters`]: the clients that have recently written shards. A client may delete only those.
 //!
 //! Writers delete shards of stripes that they give up. Everything else is deleted by storage nodes themselves, as
-//! metadata tells them.
+//! metadata tells them. A client with a scope is no writer here, because it deletes nothing.
 
 use super::authorization::Peer;
 use crate::error::{Error, ErrorKind, Result};
@@ -30,7 +30,7 @@ struct RecentShards {
 
 impl ShardWriters {
     pub(super) fn record(&self, shard: ShardId, writer: Peer) {
-        if writer == Peer::Plain {
+        if writer == Peer::Plain || writer.scoped_token().is_some() {
             return;
         }
         let mut recent = self.0.lock();

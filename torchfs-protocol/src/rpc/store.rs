@@ -4,6 +4,7 @@ use super::authorization::{self, Authorizer, Peer};
 use super::connection::Connection;
 use super::request_handler::RequestHandler;
 use super::shard_writers::ShardWriters;
+use super::store_message::{ExtendedStoreRequest, StoreMessage};
 use super::{Endpoint, Payload, Service, StoreRpcRequest, StoreRpcResponse};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
@@ -11,7 +12,7 @@ use crate::ids::ShardId;
 use crate::meta::NodeRecord;
 use crate::metrics::InstanceCounter;
 use crate::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
-use crate::shard::{ScrubControl, ScrubRequest, ScrubStatus, ShardBlocks, ShardRead, ShardStat, ShardStore};
+use crate::shard::{KeyedRead, ScrubControl, ScrubRequest, ScrubStatus, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use async_trait::async_trait;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,7 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Larger shards are stored over a connection of their own.
 const SMALL_PUT_BYTES_MAX: usize = 256 * 1024;
 
-type StoreConnection = Connection<StoreRpcRequest, StoreRpcResponse>;
+type StoreConnection = Connection<StoreMessage, StoreRpcResponse>;
 
 /// A client of the storage node at one address. It connects with its first request.
 ///
@@ -96,15 +97,41 @@ impl StoreClient {
     }
 
     /// Sends a request. While the node is busy, the request is repeated.
-    async fn call(&self, connection: &StoreConnection, make: impl Fn() -> StoreRpcRequest) -> Result<StoreRpcResponse> {
+    async fn call<R: Into<StoreMessage>>(
+        &self,
+        connection: &StoreConnection,
+        make: impl Fn() -> R,
+    ) -> Result<StoreRpcResponse> {
         let (end, mut pauses) = (Instant::now() + SHARD_DEADLINE, Backoff::new(BUSY_PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
             let pause = pauses.next_pause();
-            match connection.call(&make, SHARD_DEADLINE).await {
+            match connection.call(|| make().into(), SHARD_DEADLINE).await {
                 Err(error) if error.is_busy() && Instant::now() + pause < end => sleep(pause).await,
                 answer => return answer,
             }
         }
+    }
+
+    /// Sends reads in as few requests as their answers fit into. `bytes` is the maximum size of an answer.
+    async fn get_in_parts<T: Clone + Sync>(
+        &self,
+        reads: &[T],
+        bytes: fn(&T) -> usize,
+        request: fn(Vec<T>) -> StoreMessage,
+    ) -> Result<Vec<Result<ShardBlocks>>> {
+        let mut answers = Vec::with_capacity(reads.len());
+        let mut rest = reads;
+        while !rest.is_empty() {
+            let (now, later) = rest.split_at(fitting(rest.iter().map(bytes)));
+            let part: Vec<_> = answer!(self, || request(now.to_vec()), GetMany)?;
+            if part.len() != now.len() {
+                let message = format!("{} sent {} answers to {} reads", self.addr(), part.len(), now.len());
+                return Err(Error::new(ErrorKind::Protocol, message));
+            }
+            answers.extend(part);
+            rest = later;
+        }
+        Ok(answers)
     }
 
     /// Returns the progress of the node's scrub, or starts a full pass.
@@ -129,19 +156,12 @@ impl ShardStore for StoreClient {
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
-        let mut answers = Vec::with_capacity(reads.len());
-        let mut rest = &reads[..];
-        while !rest.is_empty() {
-            let (now, later) = rest.split_at(fitting(rest));
-            let part: Vec<_> = answer!(self, || StoreRpcRequest::GetMany { reads: now.to_vec() }, GetMany)?;
-            if part.len() != now.len() {
-                let message = format!("{} sent {} answers to {} reads", self.addr(), part.len(), now.len());
-                return Err(Error::new(ErrorKind::Protocol, message));
-            }
-            answers.extend(part);
-            rest = later;
-        }
-        Ok(answers)
+        self.get_in_parts(&reads[..], read_bytes, |reads| StoreMessage::Base(StoreRpcRequest::GetMany { reads })).await
+    }
+
+    async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        let request: fn(_) -> _ = |reads| StoreMessage::New(ExtendedStoreRequest::GetWithKeys(reads));
+        self.get_in_parts(&reads[..], keyed_read_bytes, request).await
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {
@@ -157,14 +177,32 @@ impl ShardStore for StoreClient {
     }
 }
 
-/// Returns how many of the reads fit into one frame: at least one.
-fn fitting(reads: &[ShardRead]) -> usize {
+/// Returns how many answers of these sizes fit into one frame: at least one.
+fn fitting(sizes: impl Iterator<Item = usize>) -> usize {
     let mut bytes = 0;
-    let mut fits = |read: &ShardRead| {
-        bytes += read_bytes(read);
+    let fits = |size: &usize| {
+        bytes += size;
         bytes <= ANSWER_BYTES_MAX
     };
-    reads.iter().take(GET_MANY_MAX).take_while(|read| fits(read)).count().max(1)
+    sizes.take(GET_MANY_MAX).take_while(fits).count().max(1)
+}
+
+/// Checks that answers of these sizes fit into one frame.
+fn check_sizes(sizes: impl ExactSizeIterator<Item = usize>) -> Result<()> {
+    let count = sizes.len();
+    if count > GET_MANY_MAX {
+        let message = format!("{count} reads in one request; at most {GET_MANY_MAX} are possible");
+        return Err(Error::new(ErrorKind::InvalidInput, message));
+    }
+    if fitting(sizes) < count {
+        let message = format!("the answer would be larger than {ANSWER_BYTES_MAX} bytes: split the request");
+        return Err(Error::new(ErrorKind::TooLarge, message));
+    }
+    Ok(())
+}
+
+fn keyed_read_bytes(keyed: &KeyedRead) -> usize {
+    read_bytes(&keyed.read)
 }
 
 /// Maximum size of the answer to a read, whose range is widened to whole blocks.
@@ -184,22 +222,31 @@ pub(super) struct StoreHandler {
 
 #[async_trait]
 impl RequestHandler for StoreHandler {
-    type Request = StoreRpcRequest;
+    type Request = StoreMessage;
     type Response = StoreRpcResponse;
 
-    fn authorize(&self, request: &StoreRpcRequest, authorizer: &Authorizer) -> Result<()> {
-        authorizer.require(authorization::of_store_request(request))?;
-        match request {
-            StoreRpcRequest::Delete { shards } => self.writers.check_deletion(shards, self.peer),
+    fn authorize(&self, message: &StoreMessage, authorizer: &Authorizer) -> Result<()> {
+        authorizer.require(authorization::of_store_message(message))?;
+        if self.peer.scoped_token().is_some() {
+            authorization::check_scoped_store_message(message)?;
+        }
+        match message {
+            StoreMessage::Base(StoreRpcRequest::Delete { shards }) => self.writers.check_deletion(shards, self.peer),
             _ => Ok(()),
         }
     }
 
-    fn is_change(request: &StoreRpcRequest) -> bool {
-        matches!(request, StoreRpcRequest::Put { .. } | StoreRpcRequest::Delete { .. })
+    fn is_change(message: &StoreMessage) -> bool {
+        matches!(message, StoreMessage::Base(StoreRpcRequest::Put { .. } | StoreRpcRequest::Delete { .. }))
     }
 
-    fn response_bytes(request: &StoreRpcRequest) -> usize {
+    fn response_bytes(message: &StoreMessage) -> usize {
+        let request = match message {
+            StoreMessage::Base(request) => request,
+            StoreMessage::New(ExtendedStoreRequest::GetWithKeys(reads)) => {
+                return reads.iter().map(keyed_read_bytes).sum();
+            }
+        };
         match request {
             StoreRpcRequest::Get { read } => read_bytes(read),
             StoreRpcRequest::GetMany { reads } => reads.iter().map(read_bytes).sum(),
@@ -209,28 +256,40 @@ impl RequestHandler for StoreHandler {
         }
     }
 
-    async fn handle(self, request: StoreRpcRequest) -> StoreRpcResponse {
+    async fn handle(self, message: StoreMessage) -> StoreRpcResponse {
+        match message {
+            StoreMessage::Base(request) => self.handle_base(request).await,
+            StoreMessage::New(ExtendedStoreRequest::GetWithKeys(reads)) => {
+                if let Err(error) = check_sizes(reads.iter().map(keyed_read_bytes)) {
+                    return StoreRpcResponse::GetMany(Err(error));
+                }
+                StoreRpcResponse::GetMany(self.store.get_with_keys(reads).await)
+            }
+        }
+    }
+}
+
+impl StoreHandler {
+    async fn handle_base(self, request: StoreRpcRequest) -> StoreRpcResponse {
         let store = self.store;
         match request {
             StoreRpcRequest::Put { shard, data, checksums } => {
-                let stored = store.put(shard, data, checksums).await;
+                let stored = match self.peer.scoped_token() {
+                    Some(_) => store.put_without_replacing(shard, data, checksums).await,
+                    None => store.put(shard, data, checksums).await,
+                };
                 if stored.is_ok() {
                     self.writers.record(shard, self.peer);
                 }
                 StoreRpcResponse::Put(stored)
             }
             StoreRpcRequest::Get { read } => StoreRpcResponse::Get(store.get(read).await),
-            StoreRpcRequest::GetMany { reads } if reads.len() > GET_MANY_MAX => {
-                let message = format!("{} reads in one request; at most {GET_MANY_MAX} are possible", reads.len());
-                StoreRpcResponse::GetMany(Err(Error::new(ErrorKind::InvalidInput, message)))
+            StoreRpcRequest::GetMany { reads } => {
+                if let Err(error) = check_sizes(reads.iter().map(read_bytes)) {
+                    return StoreRpcResponse::GetMany(Err(error));
+                }
+                StoreRpcResponse::GetMany(store.get_many(reads).await)
             }
-            StoreRpcRequest::GetMany { reads }
-                if reads.len() > 1 && reads.iter().map(read_bytes).sum::<usize>() > ANSWER_BYTES_MAX =>
-            {
-                let message = format!("the answer would be larger than {ANSWER_BYTES_MAX} bytes: split the request");
-                StoreRpcResponse::GetMany(Err(Error::new(ErrorKind::TooLarge, message)))
-            }
-            StoreRpcRequest::GetMany { reads } => StoreRpcResponse::GetMany(store.get_many(reads).await),
             StoreRpcRequest::Delete { shards } => StoreRpcResponse::Delete(store.delete(shards).await),
             StoreRpcRequest::Stat { shard } => StoreRpcResponse::Stat(store.stat(shard).await),
             StoreRpcRequest::List { after, limit } => StoreRpcResponse::List(store.list(after, limit).await),

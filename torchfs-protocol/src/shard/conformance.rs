@@ -3,11 +3,11 @@
 //! It checks everything that is visible through the trait. Each implementation tests damage at rest, full disks and
 //! power loss by itself. The store may hold other shards, because the suite uses its own stripes.
 
-use super::{ShardRead, ShardStat, ShardStore};
+use super::{KeyedRead, ShardRead, ShardStat, ShardStore};
 use crate::checksum::{block_checksums, verify_blocks};
 use crate::error::ErrorKind;
 use crate::ids::{ShardId, StripeId};
-use crate::integrity::{ShardHash, block_hashes};
+use crate::integrity::{ReadKey, ShardHash, block_hashes};
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use bytes::Bytes;
 use std::ops::Range;
@@ -31,6 +31,7 @@ pub async fn suite(store: Arc<dyn ShardStore>) {
     deleted_shards_are_gone(store).await;
     lists_are_sorted_pages(store).await;
     equal_puts_at_once_all_succeed(store).await;
+    only_the_key_of_a_shard_reads_it(store).await;
 }
 
 fn shard(stripe: u64, index: u8) -> ShardId {
@@ -109,6 +110,26 @@ async fn block_hashes_are_served_like_a_shard(store: &dyn ShardStore) {
     verify_blocks(&hashes.data, &hashes.checksums).expect("checksums in the answer");
     let error = store.put(small.block_hashes(), data.clone().into(), block_checksums(&data)).await.expect_err("put");
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
+}
+
+async fn only_the_key_of_a_shard_reads_it(store: &dyn ShardStore) {
+    let kind = |answer: crate::Result<super::ShardBlocks>| answer.map_err(|error| error.kind());
+    for (index, len) in [1, BLOCK_BYTES, BLOCK_BYTES + 1, 5 * BLOCK_BYTES + 77].into_iter().enumerate() {
+        let (id, data) = (shard(20, index as u8), bytes(len, 20));
+        put(store, id, &data).await;
+        let hash = ShardHash::of(&data);
+        let keys = [ReadKey::of(id, &ShardHash::of(b"")), ReadKey::of(id, &hash), ReadKey::of(shard(21, 0), &hash)];
+        for part in [id, id.proven_chunks(), id.block_hashes()] {
+            let read = ShardRead { shard: part, range: 0..1 };
+            let reads = keys.map(|key| KeyedRead { read: read.clone(), key }).to_vec();
+            let (plain, denied) = (kind(store.get(read).await), Err(ErrorKind::PermissionDenied));
+            let answers = store.get_with_keys(reads).await.expect("get_with_keys");
+            assert!(answers.into_iter().map(kind).eq([denied.clone(), plain, denied]), "{part} of {len} bytes");
+        }
+        store.delete(vec![id]).await.expect("delete");
+        let reads = vec![KeyedRead { read: ShardRead { shard: id, range: 0..1 }, key: keys[1] }];
+        assert_eq!(kind(store.get_with_keys(reads).await.expect("get_with_keys").remove(0)), Err(ErrorKind::NotFound));
+    }
 }
 
 /// A store may know no proofs. Then it finds none.

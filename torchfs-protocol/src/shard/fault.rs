@@ -94,7 +94,7 @@ impl FaultyStore {
     async fn get_altered(&self, read: ShardRead) -> Result<ShardBlocks> {
         // It fails where the inner store does.
         self.inner.get(read.clone()).await?;
-        let shard = read.shard.proven_shard().or(read.shard.hashed_shard()).unwrap_or(read.shard);
+        let shard = read.shard.stored_shard();
         let whole = self.inner.get(ShardRead { shard, range: 0..u32::MAX }).await?;
         let data: Vec<u8> = whole.data.iter().map(|byte| byte ^ 1).collect();
         let (copy, checksums) = (MemoryStore::default(), block_checksums(&data));

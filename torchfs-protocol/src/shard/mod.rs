@@ -8,12 +8,15 @@ pub mod conformance;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fault;
 mod full;
+mod keyed;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 mod proven;
 mod scrub;
 
 pub use full::{no_space, node_is_full, space_is_being_freed};
+#[doc(hidden)]
+pub use keyed::{KeyedRead, damaged_shard_exists};
 pub use proven::error_of_proven_read;
 pub use scrub::{ScrubControl, ScrubRequest, ScrubStatus};
 
@@ -99,6 +102,26 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
 
     /// Lists the stored shards in ascending order, starting after `after`.
     async fn list(&self, after: Option<ShardId>, limit: u32) -> Result<Vec<ShardStat>>;
+
+    /// [`ShardStore::get_many`] for clients with a scope. A read whose key does not fit is `PermissionDenied`. A shard
+    /// that is missing, or too damaged to tell its hash, gives its usual error with any key.
+    ///
+    /// The default reads each shard whole, so a wrapper should pass the call on.
+    #[doc(hidden)]
+    async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        let mut answers = Vec::with_capacity(reads.len());
+        for read in reads {
+            answers.push(keyed::get_with_key(self, read).await);
+        }
+        Ok(answers)
+    }
+
+    /// [`ShardStore::put`] for clients with a scope. A damaged shard is `Exists`, where `put` may replace it.
+    #[doc(hidden)]
+    async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
+        keyed::check_undamaged(self, shard).await?;
+        self.put(shard, data, checksums).await
+    }
 }
 
 /// The storage nodes of a cluster by number.
@@ -123,5 +146,11 @@ pub trait ShardStores: Debug + Send + Sync + 'static {
     /// `None` if that is unknown: then only answers count.
     fn last_progress(&self, _node: NodeId) -> Option<tokio::time::Instant> {
         None
+    }
+
+    /// Whether the present credentials have a scope. Nodes then answer only reads with keys, and delete nothing.
+    #[doc(hidden)]
+    fn is_scoped(&self) -> bool {
+        false
     }
 }

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use torchfs_core::checksum::{block_checksums, verify_blocks};
-use torchfs_core::integrity::block_hashes;
+use torchfs_core::integrity::{ReadKey, ShardHash, block_hashes};
 use torchfs_core::layout::widen_to_blocks;
 use torchfs_core::settings::BLOCK_BYTES;
 use torchfs_core::shard::ShardBlocks;
@@ -80,12 +80,21 @@ pub enum ShardPart {
     BlockHashes,
 }
 
+/// A read of a part of a shard.
+#[derive(Clone, Debug)]
+pub struct ShardPartRead {
+    /// What it returns.
+    pub part: ShardPart,
+    /// The key of a client with a scope. It is checked against the same open file that the part comes from.
+    pub key: Option<ReadKey>,
+}
+
 /// Reads parts of a shard with one open.
 ///
 /// # Errors
 /// `NotFound`, also for the block hashes of a shard of one block. `InvalidInput` for a range outside the shard,
-/// `Corrupt`, `Protocol`, or I/O errors.
-pub fn read(path: &Path, expected: ShardIdentity, parts: &[ShardPart]) -> Vec<Result<ShardBlocks>> {
+/// `PermissionDenied` for a wrong key, `Corrupt`, `Protocol`, or I/O errors.
+pub fn read(path: &Path, expected: ShardIdentity, parts: &[ShardPartRead]) -> Vec<Result<ShardBlocks>> {
     match ShardFile::open(path, expected, Wait::ForDisk).map_err(|failure| failure.into_error(path)) {
         Ok(file) => parts.iter().map(|part| file.part(part).map_err(|failure| failure.into_error(path))).collect(),
         Err(error) => vec![Err(error); parts.len()],
@@ -94,7 +103,7 @@ pub fn read(path: &Path, expected: ShardIdentity, parts: &[ShardPart]) -> Vec<Re
 
 /// Like [`read`], for the first parts whose bytes are all in the page cache. It ends at a read that would wait for the
 /// disk, or fails.
-pub fn read_cached(path: &Path, expected: ShardIdentity, parts: &[ShardPart]) -> Vec<Result<ShardBlocks>> {
+pub fn read_cached(path: &Path, expected: ShardIdentity, parts: &[ShardPartRead]) -> Vec<Result<ShardBlocks>> {
     let certain = |failure| match failure {
         // EAGAIN: the read would wait. EINVAL, EOPNOTSUPP, ENOSYS and EPERM: the kernel, the file system or a seccomp
         // profile lacks such reads. `read` needs none of them, and reports all other errors.
@@ -153,6 +162,7 @@ struct ShardFile {
     header: ShardHeader,
     wait: Wait,
     hashes: OnceCell<Vec<u8>>,
+    hash: OnceCell<ShardHash>,
 }
 
 impl ShardFile {
@@ -171,11 +181,14 @@ impl ShardFile {
         fixed.copy_from_slice(&head);
         let header = ShardHeader::decode(&fixed)?;
         check_header(&header, expected, file_bytes)?;
-        Ok(ShardFile { file, header, wait, hashes: OnceCell::new() })
+        Ok(ShardFile { file, header, wait, hashes: OnceCell::new(), hash: OnceCell::new() })
     }
 
-    fn part(&self, part: &ShardPart) -> Result<ShardBlocks, ReadError> {
-        match part {
+    fn part(&self, read: &ShardPartRead) -> Result<ShardBlocks, ReadError> {
+        if let Some(key) = &read.key {
+            key.check(self.header.shard, &self.hash()?)?;
+        }
+        match &read.part {
             ShardPart::Data(range) => self.blocks(range),
             ShardPart::ProvenChunks(range) => self.proven_chunks(range),
             ShardPart::BlockHashes => self.block_hashes(),
@@ -217,11 +230,36 @@ impl ShardFile {
         }
     }
 
-    fn proven_chunks(&self, range: &Range<u32>) -> Result<ShardBlocks, ReadError> {
+    /// [`ShardFile::hashes`], read once.
+    fn known_hashes(&self) -> Result<&[u8], ReadError> {
         let hashes = match self.hashes.get() {
             Some(hashes) => hashes,
             None => self.hashes().map(|hashes| self.hashes.get_or_init(|| hashes))?,
         };
+        Ok(hashes.as_slice())
+    }
+
+    /// Returns the hash of the shard, from its block hashes or from its only block.
+    fn hash(&self) -> Result<ShardHash, ReadError> {
+        if let Some(hash) = self.hash.get() {
+            return Ok(*hash);
+        }
+        let computed = self.known_hashes().and_then(|hashes| match ShardHash::of_block_hashes(hashes) {
+            Some(hash) => Ok(hash),
+            None => self.blocks(&(0..u32::MAX)).map(|whole| ShardHash::of(&whole.data)),
+        });
+        match computed {
+            Ok(hash) => Ok(*self.hash.get_or_init(|| hash)),
+            // The message would show checksums of the content to a client that may have no key.
+            Err(ReadError::Other(error)) if error.kind() == ErrorKind::Corrupt => {
+                Err(corrupt("the bytes from which its hash follows are damaged".to_owned()).into())
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn proven_chunks(&self, range: &Range<u32>) -> Result<ShardBlocks, ReadError> {
+        let hashes = self.known_hashes()?;
         Ok(self.blocks(range)?.into_proven_chunks(range, hashes)?)
     }
 

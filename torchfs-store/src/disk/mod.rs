@@ -33,6 +33,7 @@ use crate::disk::file::ShardIdentity;
 use crate::disk::journal::{Journal, JournalSettings};
 use crate::disk::meter::LoadMeter;
 use crate::disk::space::DiskSpace;
+use crate::disk::write::DamagedFile;
 use crate::engine::StorageEngine;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
@@ -43,11 +44,11 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use torchfs_core::disk_monitor::DiskMonitor;
-use torchfs_core::integrity::ShardHash;
+use torchfs_core::integrity::{ReadKey, ShardHash};
 use torchfs_core::meta::NodeLoad;
 use torchfs_core::rpc::Payload;
 use torchfs_core::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_DEADLINE};
-use torchfs_core::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
+use torchfs_core::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
 use tracing::warn;
 
@@ -135,6 +136,22 @@ impl DiskStore {
         if let Ok(Err(error)) = done {
             warn!(%error, "the next start of {} replays its journal", self.root().display());
         }
+    }
+
+    async fn put_shard(&self, shard: ShardId, data: Payload, checksums: Vec<u32>, damaged: DamagedFile) -> Result<()> {
+        let _request = self.0.meter.begin();
+        self.0.check_disk()?;
+        let _write = self.0.meter.begin_write();
+        self.writing(move |inner| write::put(inner, shard, &data, checksums, damaged)).await
+    }
+
+    async fn get_all(&self, reads: Vec<(ShardRead, Option<ReadKey>)>) -> Result<Vec<Result<ShardBlocks>>> {
+        let _request = self.0.meter.begin();
+        if reads.len() > GET_MANY_MAX {
+            let message = format!("{} reads in one request; at most {GET_MANY_MAX} are possible", reads.len());
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(self.read_many(reads).await)
     }
 
     async fn reading<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
@@ -370,24 +387,26 @@ impl StorageEngine for DiskStore {
 #[async_trait]
 impl ShardStore for DiskStore {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        let _request = self.0.meter.begin();
-        self.0.check_disk()?;
-        let _write = self.0.meter.begin_write();
-        self.writing(move |inner| write::put(inner, shard, &data, checksums)).await
+        self.put_shard(shard, data, checksums, DamagedFile::Replace).await
+    }
+
+    async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
+        self.put_shard(shard, data, checksums, DamagedFile::Keep).await
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
         let _request = self.0.meter.begin();
-        self.read_many(vec![read]).await.remove(0)
+        self.read_many(vec![(read, None)]).await.remove(0)
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
-        let _request = self.0.meter.begin();
-        if reads.len() > GET_MANY_MAX {
-            let message = format!("{} reads in one request; at most {GET_MANY_MAX} are possible", reads.len());
-            return Err(Error::new(ErrorKind::InvalidInput, message));
-        }
-        Ok(self.read_many(reads).await)
+        let reads = reads.into_iter().map(|read| (read, None)).collect();
+        self.get_all(reads).await
+    }
+
+    async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        let reads = reads.into_iter().map(|KeyedRead { read, key }| (read, Some(key))).collect();
+        self.get_all(reads).await
     }
 
     async fn delete(&self, shards: Vec<ShardId>) -> Result<()> {

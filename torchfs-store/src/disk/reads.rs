@@ -1,9 +1,10 @@
 //! The reads of one request. Those of a shard share one open, one header and, if they wait for the disk, one thread.
 
-use super::file::{self, ShardIdentity, ShardPart};
+use super::file::{self, ShardIdentity, ShardPart, ShardPartRead};
 use super::{DiskStore, Inner, closed};
 use futures::{StreamExt, stream};
 use std::path::Path;
+use torchfs_core::integrity::ReadKey;
 use torchfs_core::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, SHARD_BYTES_MAX};
 use torchfs_core::shard::{ShardBlocks, ShardRead, error_of_proven_read};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
@@ -23,15 +24,15 @@ struct NumberedRead {
     shard: ShardId,
     start: u32,
     len: usize,
-    part: ShardPart,
+    wanted: ShardPartRead,
     number: usize,
 }
 
 impl DiskStore {
-    /// Returns an answer for each read.
-    pub(super) async fn read_many(&self, reads: Vec<ShardRead>) -> Vec<Result<ShardBlocks>> {
+    /// Returns an answer for each read. Those with a key are answered only if it fits.
+    pub(super) async fn read_many(&self, reads: Vec<(ShardRead, Option<ReadKey>)>) -> Vec<Result<ShardBlocks>> {
         let (count, mut bytes, mut wanted) = (reads.len(), 0, Vec::with_capacity(reads.len()));
-        for (number, ShardRead { shard, range }) in reads.into_iter().enumerate() {
+        for (number, (ShardRead { shard, range }, key)) in reads.into_iter().enumerate() {
             // Counts the requested bytes, not the existing ones, so that the order of disk answers does not matter.
             bytes += (range.len() + 2 * BLOCK_BYTES).min(SHARD_BYTES_MAX);
             if bytes > ANSWER_BYTES_MAX {
@@ -43,7 +44,7 @@ impl DiskStore {
                 (None, Some(shard)) => (shard, ShardPart::BlockHashes),
                 (None, None) => (shard, ShardPart::Data(range)),
             };
-            wanted.push(NumberedRead { shard, start, len, part, number });
+            wanted.push(NumberedRead { shard, start, len, wanted: ShardPartRead { part, key }, number });
         }
         wanted.sort_unstable_by_key(|read| (read.shard, read.start));
         let mut reading = Vec::new();
@@ -59,7 +60,7 @@ impl DiskStore {
 
     async fn read_shard_parts(&self, reads: &[NumberedRead]) -> Vec<(usize, Result<ShardBlocks>)> {
         let answers = self.read_parts(reads).await.unwrap_or_else(|error| vec![Err(error); reads.len()]);
-        let numbered = |(read, answer): (&NumberedRead, Result<ShardBlocks>)| match read.part {
+        let numbered = |(read, answer): (&NumberedRead, Result<ShardBlocks>)| match read.wanted.part {
             ShardPart::ProvenChunks(_) => (read.number, answer.map_err(error_of_proven_read)),
             ShardPart::Data(_) | ShardPart::BlockHashes => (read.number, answer),
         };
@@ -72,7 +73,7 @@ impl DiskStore {
         }
         let shard = reads[0].shard;
         let (expected, path) = (self.0.expected(shard)?, self.0.data_dir.shard(shard));
-        let mut parts: Vec<ShardPart> = reads.iter().map(|read| read.part.clone()).collect();
+        let mut parts: Vec<ShardPartRead> = reads.iter().map(|read| read.wanted.clone()).collect();
         let mut answers = Vec::with_capacity(parts.len());
         if reads.iter().all(|read| read.len <= CACHED_READ_BYTES_MAX) {
             let cached = file::read_cached(&path, expected, &parts);
@@ -90,8 +91,13 @@ impl DiskStore {
 
 impl Inner {
     /// Reads parts together, and each failed one again by itself, to tell damage from a failed disk. Blocking.
-    fn read_from_disk(&self, path: &Path, expected: ShardIdentity, parts: &[ShardPart]) -> Vec<Result<ShardBlocks>> {
-        let checked = |(answer, part): (Result<ShardBlocks>, &ShardPart)| {
+    fn read_from_disk(
+        &self,
+        path: &Path,
+        expected: ShardIdentity,
+        parts: &[ShardPartRead],
+    ) -> Vec<Result<ShardBlocks>> {
+        let checked = |(answer, part): (Result<ShardBlocks>, &ShardPartRead)| {
             let again = || file::read(path, expected, std::slice::from_ref(part)).remove(0);
             self.check_read(expected.shard, answer, again)
         };

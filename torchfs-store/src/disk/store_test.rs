@@ -53,6 +53,12 @@ async fn get_kind(store: &DiskStore, shard: ShardId) -> ErrorKind {
     get(store, shard).await.expect_err("get must fail").kind()
 }
 
+/// Reads the first block with the key of a shard that has these bytes.
+async fn get_with_key(store: &DiskStore, shard: ShardId, data: &[u8]) -> Result<Bytes> {
+    let read = KeyedRead { read: ShardRead { shard, range: 0..1 }, key: ReadKey::of(shard, &ShardHash::of(data)) };
+    Ok(store.get_with_keys(vec![read]).await?.remove(0)?.data.0)
+}
+
 fn file_of(store: &DiskStore, shard: ShardId) -> PathBuf {
     store.0.data_dir.shard(shard)
 }
@@ -114,6 +120,56 @@ async fn a_flipped_bit_anywhere_never_gives_wrong_bytes() {
     assert_eq!(store.damaged(10), [id]);
     fs::write(&path, &good).expect("writes");
     assert_eq!(get(&store, id).await.expect("whole again"), data);
+}
+
+#[tokio::test]
+async fn a_wrong_key_is_no_damage_and_damage_is_no_wrong_key() {
+    let (_root, store) = new_store();
+    for (id, data) in [(shard(5, 0), content(100, 7)), (shard(5, 1), content(3 * BLOCK_BYTES, 7))] {
+        put(&store, id, &data).await.expect("put");
+        assert_eq!(get_with_key(&store, id, b"").await.expect_err("another key").kind(), ErrorKind::PermissionDenied);
+        assert!(!store.damaged(10).contains(&id));
+        let path = file_of(&store, id);
+        let mut bytes = fs::read(&path).expect("reads");
+        if data.len() > BLOCK_BYTES {
+            *bytes.last_mut().expect("has bytes") ^= 1;
+            fs::write(&path, &bytes).expect("writes");
+            get_with_key(&store, id, &data).await.expect("the other blocks stay readable");
+        }
+        // The only block, or the first block hash.
+        bytes[format::HEADER_BYTES] ^= 1;
+        fs::write(&path, &bytes).expect("writes");
+        let error = get_with_key(&store, id, &data).await.expect_err("damaged");
+        assert!(error.kind() == ErrorKind::Corrupt && !error.to_string().contains("checksum"), "{error}");
+        assert!(store.damaged(10).contains(&id), "the node reports it");
+    }
+}
+
+#[tokio::test]
+async fn the_put_of_a_client_with_a_scope_changes_no_file() {
+    let (_root, store) = new_store();
+    let put_scoped = async |id: ShardId, data: &Bytes| {
+        store.put_without_replacing(id, data.clone().into(), block_checksums(data)).await.map_err(|error| error.kind())
+    };
+    // Small shards go through the journal.
+    for (id, len) in [(shard(5, 0), 1000), (shard(5, 1), 3 * BLOCK_BYTES)] {
+        let (data, other, path) = (content(len, 1), content(len, 2), file_of(&store, id));
+        assert_eq!(put_scoped(id, &data).await, Ok(()));
+        assert_eq!(put_scoped(id, &data).await, Ok(()), "a repeated request");
+        let good = fs::read(&path).expect("reads");
+        let mut flipped = good.clone();
+        *flipped.last_mut().expect("has bytes") ^= 1;
+        for file in [good.clone(), flipped, good[..100].to_vec(), Vec::new()] {
+            fs::write(&path, &file).expect("writes");
+            assert_eq!(put_scoped(id, &other).await, Err(ErrorKind::Exists));
+            assert_eq!(put_scoped(id, &data.slice(..10)).await, Err(ErrorKind::Exists));
+            assert_eq!(put_scoped(id.block_hashes(), &other).await, Err(ErrorKind::InvalidInput));
+            assert_eq!(put_scoped(id.proven_chunks(), &other).await, Err(ErrorKind::InvalidInput));
+            assert!(fs::read(&path).expect("reads") == file);
+        }
+        put(&store, id, &data).await.expect("repair replaces it");
+        assert_eq!(get(&store, id).await.expect("held"), data);
+    }
 }
 
 #[tokio::test]
@@ -198,6 +254,8 @@ async fn block_hashes_of_a_file_of_format_1_are_computed() {
     fs::write(&path, file).expect("writes");
     assert_eq!(get(&store, id).await.expect("held"), data);
     assert_eq!(get(&store, id.block_hashes()).await.expect("computed"), block_hashes(&data));
+    assert_eq!(get_with_key(&store, id, &data).await.expect("the key fits"), data.slice(..BLOCK_BYTES));
+    assert_eq!(get_with_key(&store, id, b"").await.expect_err("another key").kind(), ErrorKind::PermissionDenied);
     let proven = store.get(ShardRead { shard: id.proven_chunks(), range: 1024..2048 }).await.expect("computed");
     let (chunk, proof) = proven.data.split_at(1024);
     ShardHash::of(&data).verify_chunks(data.len(), 1024, chunk, proof).expect("proven");

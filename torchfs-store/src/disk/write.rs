@@ -11,13 +11,23 @@ use std::path::{Path, PathBuf};
 use torchfs_core::checksum::verify_blocks;
 use torchfs_core::integrity::block_hashes;
 use torchfs_core::settings::SHARD_BYTES_MAX;
+use torchfs_core::shard::damaged_shard_exists;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, ShardId};
+
+/// What a put does with a damaged file that has the name of its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DamagedFile {
+    /// The new bytes take its place.
+    Replace,
+    /// The put fails. The good blocks of the file may be needed, and nothing shows that the new bytes are right.
+    Keep,
+}
 
 /// Stores a shard durably.
 ///
 /// # Errors
 /// See [`ShardStore`](torchfs_core::shard::ShardStore).
-pub fn put(inner: &Inner, shard: ShardId, data: &[u8], checksums: Vec<u32>) -> Result<()> {
+pub fn put(inner: &Inner, shard: ShardId, data: &[u8], checksums: Vec<u32>, damaged: DamagedFile) -> Result<()> {
     if shard.hashed_shard().is_some() {
         return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} names block hashes, not a shard")));
     }
@@ -28,7 +38,7 @@ pub fn put(inner: &Inner, shard: ShardId, data: &[u8], checksums: Vec<u32>) -> R
     let expected = inner.expected(shard)?;
     verify_blocks(data, &checksums).context(|| format!("shard {shard} on arrival"))?;
     inner.durable.check()?;
-    let new = ShardPut { inner, expected, path: inner.data_dir.shard(shard), data };
+    let new = ShardPut { inner, expected, path: inner.data_dir.shard(shard), data, damaged };
     // This check only saves work. The check in `rename_synced` decides.
     if let ExistingShard::Same = new.existing()? {
         return new.sync_name();
@@ -101,6 +111,7 @@ struct ShardPut<'a> {
     expected: ShardIdentity,
     path: PathBuf,
     data: &'a [u8],
+    damaged: DamagedFile,
 }
 
 impl ShardPut<'_> {
@@ -113,6 +124,9 @@ impl ShardPut<'_> {
             Ok(blocks) if *blocks.data.0 == *self.data => Ok(ExistingShard::Same),
             Ok(_) => Err(Error::new(ErrorKind::Exists, format!("shard {} is here with other bytes", self.shard()))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(ExistingShard::Nothing),
+            Err(error) if error.kind() == ErrorKind::Corrupt && self.damaged == DamagedFile::Keep => {
+                Err(damaged_shard_exists(self.shard()))
+            }
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 let file_bytes = fs::symlink_metadata(&self.path).map_or(0, |metadata| metadata.len());
                 Ok(ExistingShard::Damaged(file_bytes))

@@ -1,0 +1,35 @@
+//! [`StoreMessage`]: the requests of [`StoreRpc`](super::StoreRpc), and later ones, which are no API.
+
+use super::StoreRpcRequest;
+use super::peers::Introducing;
+use crate::meta::Appended;
+use crate::shard::KeyedRead;
+use serde::{Deserialize, Serialize};
+use tarpc::RequestName;
+
+/// A request on a connection to a storage node.
+pub(super) type StoreMessage = Appended<StoreRpcRequest, ExtendedStoreRequest>;
+
+/// The encoding depends on the order of the variants. Nodes before release 0.3 cannot decode any.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ExtendedStoreRequest {
+    /// Answered like `GetMany`. Only clients with a scope send it, whose certificates earlier releases refuse.
+    GetWithKeys(Vec<KeyedRead>),
+}
+
+impl From<StoreRpcRequest> for StoreMessage {
+    fn from(request: StoreRpcRequest) -> Self {
+        StoreMessage::Base(request)
+    }
+}
+
+impl RequestName for StoreMessage {
+    fn name(&self) -> &str {
+        match self {
+            StoreMessage::Base(request) => request.name(),
+            StoreMessage::New(ExtendedStoreRequest::GetWithKeys(_)) => "StoreRpc.get_with_keys",
+        }
+    }
+}
+
+impl Introducing for StoreMessage {}
