@@ -5,6 +5,7 @@
 use crate::cluster_page::{PageWithXattrs, list_one, listed};
 use crate::exclusions::Exclusions;
 use crate::op_queue::is_of_the_cluster;
+use crate::sharing::shared_file;
 use crate::sync::plan::ListedEntry;
 use crate::walk::{EntryContent, OwnerPolicy, SharedContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
 use crate::xattr::Xattrs;
@@ -13,19 +14,21 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc::Sender;
-use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use torchfs_core::namespace::{Namespace, TreePage, TreePages};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 
-/// Walks a tree depth first. Subdirectories are entered after all entries of their parent.
+/// Walks a tree depth first. Subdirectories are entered after all entries of their parent. Snapshots below the root are
+/// left out.
 #[derive(Debug)]
 pub struct ClusterWalker<'a> {
     namespace: &'a Namespace,
     owner: OwnerPolicy,
     root: &'a RemotePath,
     exclusions: &'a Exclusions,
+    /// Whether the root is in a snapshot. Otherwise, each frozen entry is a snapshot of its own.
+    is_frozen: bool,
     found: Sender<WalkEvent>,
     slots: Slot,
     /// The first name of each file that has several.
@@ -44,6 +47,7 @@ impl<'a> ClusterWalker<'a> {
             owner: OwnerPolicy::of(client),
             root,
             exclusions,
+            is_frozen: false,
             found,
             slots: TARGET_PARENT,
             linked: HashMap::new(),
@@ -58,7 +62,8 @@ impl<'a> ClusterWalker<'a> {
     /// Errors of the cluster, and `Cancelled` if the receiver was dropped.
     pub async fn walk(mut self, attr: Attr, name: Name) -> Result<()> {
         let (namespace, root, exclusions) = (self.namespace, self.root, self.exclusions);
-        let (ino, kind) = (attr.ino, attr.kind);
+        let (ino, kind, is_frozen) = (attr.ino, attr.kind, attr.is_frozen());
+        self.is_frozen = is_frozen;
         let mut first = list_one(namespace, attr).await?;
         first.listing.entries[0].name = name;
         self.visit(first).await?;
@@ -66,7 +71,9 @@ impl<'a> ClusterWalker<'a> {
             return Ok(());
         }
         let mut pages = TreePages::with_extents(namespace, ino, root.clone()).depth_first();
-        let enters = |path: &RemotePath, attr: &Attr| !is_excluded(exclusions, root, path, attr);
+        let enters = |path: &RemotePath, attr: &Attr| {
+            (is_frozen || !attr.is_frozen()) && !is_excluded(exclusions, root, path, attr)
+        };
         while let Some(page) = pages.next_page_entering(&enters).await {
             match page {
                 Ok(TreePage { directory, listing, .. }) => {
@@ -93,7 +100,9 @@ impl<'a> ClusterWalker<'a> {
         let stripes = ListedStripes::new(stripes);
         for entry in entries {
             let path = if parent == TARGET_PARENT { directory.clone() } else { directory.join(entry.name.as_bytes()) };
-            if !is_excluded(self.exclusions, self.root, &path, &entry.attr) {
+            if entry.attr.is_frozen() && !self.is_frozen {
+                self.send(WalkEvent::Snapshot(entry.name)).await?;
+            } else if !is_excluded(self.exclusions, self.root, &path, &entry.attr) {
                 let found = self.describe(path, parent, &entry, xattrs.get(&entry.attr.ino), &stripes)?;
                 self.send(WalkEvent::Entry(Box::new(found))).await?;
             }
@@ -135,7 +144,7 @@ impl<'a> ClusterWalker<'a> {
         }
         let (ino, kind, size) = (entry.attr.ino, entry.attr.kind, entry.attr.size);
         let what = if kind == FileKind::File {
-            let stored = WrittenContent::shared_with(&FileContent::of_entry(entry, stripes)).ok();
+            let stored = shared_file(&FileContent::of_entry(entry, stripes)).ok();
             EntryContent::Shared(Box::new(SharedContent { ino, size, stored }))
         } else {
             EntryContent::Plain

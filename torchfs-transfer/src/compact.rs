@@ -101,7 +101,7 @@ struct Compactor<'a> {
     options: CompactOptions,
     progress: &'a Progress,
     packers: HashMap<Profile, StripePacker<SourceFile>>,
-    /// The wasteful files with several names that were found so far.
+    /// The wasteful files found so far that may have further names. Successive snapshots name the same files.
     linked: HashSet<InodeId>,
     report: CompactReport,
 }
@@ -115,7 +115,10 @@ impl<'a> Compactor<'a> {
     /// Collects the files below a directory, and moves those that fill a stripe.
     async fn collect(&mut self, ino: InodeId, path: RemotePath) {
         let mut tree = TreePages::with_extents(self.client.namespace(), ino, path).depth_first().one_at_a_time();
-        while let Some(page) = self.with_pause(tree.next_page_entering(&|_, _| true)).await {
+        // A token with a scope cannot move the files of snapshots.
+        let is_scoped = self.client.is_scoped();
+        let enters = move |_: &RemotePath, attr: &Attr| !(is_scoped && attr.is_frozen());
+        while let Some(page) = self.with_pause(tree.next_page_entering(&enters)).await {
             let (path, added) = match page {
                 Ok(TreePage { directory, listing, .. }) => {
                     (directory.clone(), self.add_page(&directory, listing).await)
@@ -173,7 +176,7 @@ impl<'a> Compactor<'a> {
         };
         let is_recent = self.options.unchanged_since.is_some_and(|since| file.attr.ctime > since);
         let Some(profile) = file.attr.profile.filter(|_| !is_recent && file.is_wasteful()) else { return };
-        if file.attr.nlink > 1 && !self.linked.insert(file.attr.ino) {
+        if (file.attr.nlink > 1 || file.attr.is_frozen()) && !self.linked.insert(file.attr.ino) {
             return;
         }
         let len = file.data_bytes();

@@ -15,7 +15,7 @@ use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
 ///
 /// Each file is one committed version of its source, and becomes visible only when it is complete. Attributes and
 /// existing entries are treated as by [`put_tree`](crate::put_tree). `source` may name an
-/// [earlier version](Client::named_version) of a file.
+/// [earlier version](Client::named_version) of a file. Snapshots below `source` are left out.
 ///
 /// ```
 /// use torchfs_transfer::{TreeOptions, copy_tree};

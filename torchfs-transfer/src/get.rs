@@ -45,7 +45,8 @@ const FAILURES_MAX: u32 = 8;
 ///
 /// Times, links, holes and `user.*` attributes (where the local file system supports them) are preserved. Owners are
 /// preserved only for root, modes and device nodes according to the options. Existing files are replaced. Existing
-/// directories are merged and keep their attributes. No symbolic link below `target` is followed.
+/// directories are merged and keep their attributes. No symbolic link below `target` is followed. Snapshots below
+/// `source` are left out.
 ///
 /// # Errors
 /// See [`put_tree`](crate::put_tree).
@@ -66,6 +67,7 @@ pub async fn get_tree(
     let target = target.to_owned();
     let (tree, target) = blocking(move || (LocalTree::new(&target).map(Arc::new), target)).await?;
     let mut get = TreeDownload::new(client, tree?, options);
+    get.is_frozen = attr.is_frozen();
     if attr.kind == FileKind::Directory {
         let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await.context(shown)?;
         let xattrs = xattrs.into_values().flatten().collect();
@@ -155,6 +157,8 @@ pub struct TreeDownload<'a> {
     pub report: TreeReport,
     /// Set for a sync.
     pub target: Option<LocalTarget>,
+    /// Whether the source is in a snapshot. Otherwise, each frozen entry is a snapshot of its own.
+    pub is_frozen: bool,
     directories: Vec<PendingDirectory>,
     listings: JoinSet<(PendingDirectory, Result<ComparedPage>)>,
     /// Changes of existing entries before further ones are created.
@@ -203,6 +207,7 @@ impl<'a> TreeDownload<'a> {
             options,
             report: TreeReport::default(),
             target: None,
+            is_frozen: false,
             directories: Vec::new(),
             listings: JoinSet::new(),
             preparing: JoinSet::new(),
@@ -286,11 +291,17 @@ impl<'a> TreeDownload<'a> {
         self.add_listed(path, page, local)
     }
 
-    /// Adds the entries of a directory. A sync leaves out those that exist.
+    /// Adds the entries of a directory. Leaves out snapshots, and a sync also those that exist.
     ///
     /// # Errors
     /// `Protocol` if metadata sent an incomplete entry.
-    pub fn add_listed(&mut self, path: PathBuf, mut page: PageWithXattrs, local: Vec<LocalEntry>) -> Result<()> {
+    pub fn add_listed(&mut self, path: PathBuf, mut page: PageWithXattrs, mut local: Vec<LocalEntry>) -> Result<()> {
+        if !self.is_frozen {
+            for snapshot in page.listing.entries.extract_if(.., |entry| entry.attr.is_frozen()) {
+                // An earlier copy of it stays.
+                local.retain(|there| there.listed.name != snapshot.name);
+            }
+        }
         let Some(target) = &mut self.target else { return self.add_to(&path, page) };
         let LocalChanges { entered, filled, linked, work } = target.plan(&path, &mut page, local)?;
         self.new_directories.extend(filled);

@@ -1,7 +1,10 @@
 //! Copies between local files and a cluster: whole directory trees with [`put_tree`] and [`get_tree`], single streams
 //! with [`put_stream`] and [`get_stream`]. [`sync_to_cluster`] and [`sync_from_cluster`] copy only what has changed.
 //! [`sync_from_objects`] and [`sync_to_objects`] do that for buckets. [`copy_tree`] and [`sync_within_cluster`] copy
-//! inside a cluster, and move no data.
+//! inside a cluster, and move no data. [`diff_trees`] compares two directories of a cluster, and [`restore_snapshot`]
+//! makes one equal to a snapshot.
+//!
+//! Copies leave out the snapshots below their source, and delete none in their target.
 //!
 //! Small files are packed into shared stripes, and many requests are in flight at a time. Memory stays limited whatever
 //! the size of a tree.
@@ -25,6 +28,7 @@ mod compact;
 mod content_reader;
 mod copy;
 mod daily_compaction;
+mod diff;
 mod exclusions;
 mod fetch_plan;
 mod get;
@@ -37,8 +41,12 @@ mod op_queue;
 mod options;
 mod put;
 mod report;
+mod restore;
 #[cfg(test)]
 mod rig_test;
+mod sharing;
+#[cfg(test)]
+mod snapshot_test;
 mod source;
 mod source_walk;
 mod stream;
@@ -56,6 +64,7 @@ pub use compact::{CompactOptions, CompactReport, compact_tree};
 pub use content_reader::ContentReader;
 pub use copy::copy_tree;
 pub use daily_compaction::compact_if_due;
+pub use diff::{TreeChange, TreeChangeKind, TreeDiff, diff_trees};
 pub use exclusions::Exclusions;
 pub use get::get_tree;
 pub use import::{import_lazy, import_object_lazy};
@@ -64,6 +73,7 @@ pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_t
 pub use options::{Progress, SourceLink, TreeOptions};
 pub use put::put_tree;
 pub use report::TreeReport;
+pub use restore::{RestoreOptions, restore_snapshot};
 pub use stream::{get_stream, put_stream};
 pub use sync::options::SyncOptions;
 pub use sync::report::{PlannedAction, SyncReport};

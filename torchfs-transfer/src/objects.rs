@@ -86,8 +86,8 @@ pub async fn put_object(
 /// Makes the objects of `target` equal to the regular files below the directory `source` in the cluster.
 ///
 /// An object is skipped if it was written from a file with the same size and modification time, or if the file is a
-/// copy of it. Nothing is deleted before the listing is complete. The source is only read. Call
-/// [`ObjectTarget::finish_aborts`] before the process ends.
+/// copy of it. Nothing is deleted before the listing is complete. The source is only read, and snapshots below it are
+/// left out. Call [`ObjectTarget::finish_aborts`] before the process ends.
 ///
 /// # Errors
 /// `NotDirectory` if the source is none, and `InvalidInput` for [`SyncOptions::is_checksum`]. Errors of the listing and

@@ -1,11 +1,11 @@
 //! The metadata side of `put`: collects operations into batches. Operations wait while they refer to an inode without a
 //! known number. This module does no I/O; the driver sends the batches.
 
+use crate::sharing::shared_file;
 use crate::walk::{Slot, TARGET_PARENT};
 use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{
@@ -66,7 +66,7 @@ impl PendingOp {
         }
         let OpKind::Create { inode, content, .. } = &mut self.what else { unreachable!("only a file has a source") };
         inode.mtime = Some(version.attr().mtime);
-        *content = Some(WrittenContent::shared_with(version)?.into_file(version.attr().size, inode.mtime));
+        *content = Some(shared_file(version)?.into_file(version.attr().size, inode.mtime));
         Ok(())
     }
 }

@@ -289,7 +289,7 @@ impl<'a> TreeUpload<'a> {
     fn add_found(&mut self, found: WalkEvent) {
         match found {
             WalkEvent::Failed(path, error) => self.report.failed.push((path, error)),
-            WalkEvent::DirectoryEnd { .. } => {}
+            WalkEvent::DirectoryEnd { .. } | WalkEvent::Snapshot(_) => {}
             WalkEvent::Flush => self.flush_packers(),
             WalkEvent::Kept { slot, ino } => {
                 let failed = self.ops.resolve_slot(slot, ino);

@@ -24,7 +24,7 @@ use cluster_target::ClusterTarget;
 use directory_reader::EntryWithXattrs;
 use local_target::LocalTarget;
 use options::SyncOptions;
-use report::SyncReport;
+use report::{SyncReport, frozen_target};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -39,11 +39,11 @@ const NESTED: &str = "source and target are the same directory, or one contains 
 /// Makes the directory `target` in the cluster equal to a local directory. Creates it with its parents if necessary.
 ///
 /// Unchanged files are skipped, so a repeated call continues one that was interrupted. Everything that
-/// [`put_tree`](crate::put_tree) preserves is compared and copied.
+/// [`put_tree`](crate::put_tree) preserves is compared and copied. Snapshots in the target stay.
 ///
 /// # Errors
-/// If the source or target is no directory or one contains the other, or the cluster fails. Entries that cannot be
-/// copied or deleted are listed in the report.
+/// If the source or target is no directory or one contains the other, if the target is in a snapshot, or if the cluster
+/// fails. Entries that cannot be copied or deleted are listed in the report.
 pub async fn sync_to_cluster(
     client: &Client,
     source: &Path,
@@ -69,7 +69,8 @@ pub async fn sync_to_cluster(
 /// necessary.
 ///
 /// Changed files are copied as by [`copy_tree`](crate::copy_tree), which moves no data. Unchanged files are skipped,
-/// so a repeated call continues one that was interrupted.
+/// so a repeated call continues one that was interrupted. Snapshots below both directories are left alone, so the target
+/// may contain a source that is in a snapshot.
 ///
 /// # Errors
 /// See [`sync_to_cluster`].
@@ -89,6 +90,7 @@ pub async fn sync_within_cluster(
     }
     let root = ClusterRoot::open(client, target, &options).await?;
     if let Some(ino) = root.destination.existing_target
+        && !attr.is_frozen()
         && (is_within(namespace, ino, attr.ino).await? || is_within(namespace, attr.ino, ino).await?)
     {
         return Err(nested());
@@ -125,6 +127,7 @@ pub async fn sync_from_cluster(
     }
     let parent = path.parent().map(Path::to_owned).unwrap_or_default();
     let mut download = TreeDownload::new(client, Arc::clone(&tree), options.copy.clone());
+    download.is_frozen = attr.is_frozen();
     download.target = Some(LocalTarget::new(client, tree, path.clone(), options));
     let root = DirEntry { name, attr, target: None, extents: Vec::new() };
     let listing = Listing { entries: vec![root], stripes: Vec::new(), more: false };
@@ -176,6 +179,9 @@ impl ClusterRoot {
             Err(error) if error.kind() == ErrorKind::NotFound => client.mkdir_all(path).await?,
             found => checked_directory(found?, path)?,
         };
+        if attr.is_frozen() {
+            return Err(frozen_target().context(RemotePath::new(path)));
+        }
         let destination = Destination::find(client.namespace(), path, true).await?;
         let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await?.remove(&attr.ino);
         let entry = DirEntry { name: destination.name.clone(), attr, target: None, extents: Vec::new() };

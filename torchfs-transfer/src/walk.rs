@@ -35,6 +35,8 @@ pub enum WalkEvent {
     Entry(Box<SourceEntry>),
     /// A path that cannot be read.
     Failed(PathBuf, Error),
+    /// A snapshot in the current directory. It is not copied, and an entry of the target with its name stays.
+    Snapshot(Name),
     /// All entries of a directory were sent, or it cannot be listed. Only for a sync.
     DirectoryEnd {
         /// The directory.

@@ -16,7 +16,7 @@ use crate::put::TreeUpload;
 use crate::source_walk::Destination;
 use crate::sync::cluster_removal::ClusterRemoval;
 use crate::sync::options::SyncOptions;
-use crate::sync::report::{PlannedAction, in_the_way};
+use crate::sync::report::{PlannedAction, frozen_target, in_the_way};
 use crate::walk::{EntryContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -145,6 +145,7 @@ impl<M: FileMaker> TreeDownload<'_, M> {
                 let message = format!("{}: is not a directory", String::from_utf8_lossy(target));
                 return Err(Error::new(ErrorKind::NotDirectory, message));
             }
+            Ok(attr) if attr.is_frozen() => return Err(frozen_target().context(String::from_utf8_lossy(target))),
             found => Some(found?.ino),
         };
         let mut comparison = ListingComparison::new(client.namespace(), directory, listing, &options.exclusions);
@@ -376,7 +377,7 @@ impl<M: FileMaker> ObjectDownload<'_, M> {
                 ComparedName::Object { name, object, there } => {
                     self.start(ObjectFile { parent, name, object, there: there.map(|there| there.entry) }).await?;
                 }
-                ComparedName::OnlyInCluster(there) if is_protected(&there) => {}
+                ComparedName::OnlyInCluster(there) if is_protected(&there) || there.entry.attr.is_frozen() => {}
                 ComparedName::OnlyInCluster(there) if self.options.is_delete && !may_be_failed(&there) => {
                     extra.push(there.into())
                 }

@@ -60,6 +60,7 @@ pub async fn upload_tree(
     };
     let upload = ObjectUpload {
         options,
+        is_frozen: attr.is_frozen(),
         writer: Arc::new(writer),
         tasks: TaskWindow::new(),
         group: Vec::new(),
@@ -114,6 +115,8 @@ enum KeyOutcome {
 /// Starts the work on each file, and counts the results.
 struct ObjectUpload<'a> {
     options: &'a SyncOptions,
+    /// Whether the source is in a snapshot.
+    is_frozen: bool,
     writer: Arc<ObjectWriter>,
     tasks: TaskWindow<Vec<KeyOutcome>>,
     /// Small files without a task, and the room that they need in the window.
@@ -125,8 +128,21 @@ struct ObjectUpload<'a> {
 
 impl ObjectUpload<'_> {
     async fn run(mut self, mut comparison: ListingComparison<'_>) -> Result<ObjectReport> {
-        let mut extra = Vec::new();
+        let (mut extra, mut depth_in_snapshot) = (Vec::new(), 0_usize);
         while let Some(compared) = comparison.next().await? {
+            // Objects below the name of a snapshot stay as they are.
+            match &compared {
+                ComparedName::Enter { there, .. }
+                    if depth_in_snapshot > 0 || there.as_ref().is_some_and(|there| self.is_snapshot(there)) =>
+                {
+                    depth_in_snapshot += 1;
+                }
+                ComparedName::Leave => depth_in_snapshot = depth_in_snapshot.saturating_sub(1),
+                _ => {}
+            }
+            if depth_in_snapshot > 0 {
+                continue;
+            }
             let (there, object) = match compared {
                 ComparedName::Enter { there, .. } => (there.filter(|there| !there.is_directory()), None),
                 ComparedName::Object { object, there: Some(there), .. } if !there.is_directory() => {
@@ -161,11 +177,16 @@ impl ObjectUpload<'_> {
         Ok(self.report)
     }
 
+    fn is_snapshot(&self, there: &ClusterEntry) -> bool {
+        !self.is_frozen && there.entry.attr.is_frozen()
+    }
+
     /// Adds an entry that has no objects yet, with everything below it.
     async fn add_tree(&mut self, top: ClusterEntry) -> Result<()> {
         let (mut next, mut directories) = (Some(top), Vec::new());
         loop {
             match next {
+                Some(there) if self.is_snapshot(&there) => {}
                 Some(there) if there.is_directory() && !there.is_empty_directory() => {
                     let namespace = self.writer.client.namespace();
                     directories.push(ClusterEntries::new(namespace, Some(there.entry.attr.ino), there.path));

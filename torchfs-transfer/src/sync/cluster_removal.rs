@@ -7,7 +7,8 @@ use torchfs_core::client::{Disposal, TreeRemoval};
 use torchfs_core::meta::{Attr, DirEntry, FileKind};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 
-/// Removes entries with everything below them. Excluded entries stay, with the directories that lead to them.
+/// Removes entries with everything below them. Excluded entries and snapshots stay, with the directories that lead to
+/// them.
 #[derive(Debug)]
 pub struct ClusterRemoval<'a> {
     client: &'a Client,
@@ -30,7 +31,9 @@ impl<'a> ClusterRemoval<'a> {
     /// # Errors
     /// Errors of the cluster.
     pub async fn remove(&mut self, parent: InodeId, path: &Path, entries: Vec<DirEntry>) -> Result<()> {
-        let is_kept = &|path: &Path, attr: &Attr| self.exclusions.contains(path, attr.kind == FileKind::Directory);
+        let is_kept = &|path: &Path, attr: &Attr| {
+            attr.is_frozen() || self.exclusions.contains(path, attr.kind == FileKind::Directory)
+        };
         let on_failure = &mut |path: &Path, error: Error| {
             match error.kind() {
                 ErrorKind::NotEmpty if !self.exclusions.is_empty() => {}

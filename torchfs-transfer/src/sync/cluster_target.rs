@@ -2,16 +2,17 @@
 //! on what has to be copied, and removes what the source does not have.
 //!
 //! The rule: the target keeps an entry unless the source was listed completely and lacks it, or has something else.
+//! It always keeps its snapshots.
 
 use super::cluster_removal::ClusterRemoval;
 use super::content::{ComparedFile, FilePair, have_same_content};
 use super::directory_reader::{DirectoryReader, EntryWithXattrs};
 use super::options::SyncOptions;
 use super::plan::{EntryChange, ListedEntry, ReplacedEntry, SyncPlanner};
-use super::report::{PlannedAction, SyncReport, in_the_way};
+use super::report::{PlannedAction, SyncReport, frozen_target, in_the_way};
 use crate::cluster_page::listed;
 use crate::op_queue::is_of_the_cluster;
-use crate::walk::{EntryContent, SourceEntry, TARGET_PARENT, WalkEvent};
+use crate::walk::{EntryContent, SharedContent, SourceEntry, TARGET_PARENT, WalkEvent};
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -40,7 +41,7 @@ struct ComparedDirectory {
     /// The attributes of its source, if the target's must be set at the end.
     attributes: AttrChange,
     is_changed: bool,
-    /// Entries of the source that could not be examined. Those of the target stay.
+    /// Entries of the source that could not be examined, or are snapshots. Those of the target stay.
     unreadable: HashSet<Vec<u8>>,
 }
 
@@ -108,6 +109,11 @@ impl<'a> ClusterTarget<'a> {
                     self.compare(std::mem::take(&mut entries), is_listed).await?;
                     self.end_directory(slot, is_listed).await?;
                 }
+                WalkEvent::Snapshot(name) => {
+                    if let Some(directory) = self.directories.last_mut() {
+                        directory.unreadable.insert(name.as_bytes().to_vec());
+                    }
+                }
                 event => {
                     if let (WalkEvent::Failed(path, _), Some(directory)) = (&event, self.directories.last_mut()) {
                         let name = path.file_name().unwrap_or_default();
@@ -148,14 +154,18 @@ impl<'a> ClusterTarget<'a> {
         let mut changes = Vec::new();
         for (at, (entry, (change, same_name))) in entries.into_iter().zip(plan.changes).enumerate() {
             let same_name = same_name.map(|there_at| (&there[there_at].0, &target[there_at]));
+            let is_snapshot = same_name.is_some_and(|(there, _)| there.attr.is_frozen());
+            let change = if is_snapshot { EntryChange::Copy(ReplacedEntry::Obstacle) } else { change };
             self.apply(entry, &source[at], change, same_name, &mut changes).await?;
         }
         self.set_attributes(changes).await?;
+        let mut extra: Vec<&DirEntry> = plan.extra.into_iter().map(|at| &there[at].0).collect();
+        extra.retain(|entry| !entry.attr.is_frozen());
         if self.options.is_delete {
-            let extra = plan.extra.into_iter().map(|at| there[at].0.clone()).collect();
+            let extra = extra.into_iter().cloned().collect();
             self.remove(extra).await?;
         } else {
-            self.report.only_in_target += plan.extra.len() as u64;
+            self.report.only_in_target += extra.len() as u64;
         }
         Ok(())
     }
@@ -204,6 +214,9 @@ impl<'a> ClusterTarget<'a> {
         replaced: ReplacedEntry,
         there: Option<&DirEntry>,
     ) -> Result<()> {
+        if there.is_some_and(|there| there.attr.is_frozen()) {
+            return self.pass(WalkEvent::Skipped(Box::new(entry), frozen_target())).await;
+        }
         if self.options.is_dry_run {
             let obstacle = there.filter(|there| there.attr.kind == FileKind::Directory && !self.options.is_delete);
             match obstacle {
@@ -237,8 +250,9 @@ impl<'a> ClusterTarget<'a> {
         let namespace = self.client.namespace();
         let (ino, target, attributes) = match kept {
             Some((there, _)) => {
-                let ino = there.attr.ino;
-                (Some(ino), DirectoryReader::new(namespace, ino), self.attribute_change(source, there))
+                let (ino, pages) = (there.attr.ino, namespace.list(there.attr.ino));
+                let pages = if self.options.is_checksum { pages.with_extents() } else { pages };
+                (Some(ino), DirectoryReader::new(namespace, pages), self.attribute_change(source, there))
             }
             None => (None, DirectoryReader::of(None), AttrChange::default()),
         };
@@ -359,6 +373,10 @@ async fn read_content(
             && let (Some(size), true) = (listed.size, listed.size == target[at].size)
         {
             let other = match &entry.what {
+                EntryContent::Shared(content) if has_extents_of(&there[at].0, content) => {
+                    target[at].has_source_content = Some(true);
+                    continue;
+                }
                 EntryContent::Shared(content) => ComparedFile::InCluster(content.ino),
                 _ => ComparedFile::Local(entry.path.clone()),
             };
@@ -369,6 +387,12 @@ async fn read_content(
     for (at, is_same) in places.into_iter().zip(have_same_content(client, pairs).await) {
         target[at].has_source_content = Some(is_same);
     }
+}
+
+/// Whether a file that was listed with its extents shares all bytes of another one with its length.
+fn has_extents_of(file: &DirEntry, other: &SharedContent) -> bool {
+    let stored = other.stored.as_ref();
+    stored.is_some_and(|stored| stored.extents == file.extents && stored.data_bytes() == file.attr.allocated)
 }
 
 fn shown(path: &Path) -> String {

@@ -5,9 +5,9 @@ use crate::tasks::joined;
 use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use tokio::task::JoinSet;
+use torchfs_core::Result;
 use torchfs_core::meta::{DirEntry, Name};
 use torchfs_core::namespace::{DirectoryPages, Namespace};
-use torchfs_core::{InodeId, Result};
 
 /// An entry with its extended attributes.
 pub type EntryWithXattrs = (DirEntry, Option<Xattrs>);
@@ -26,8 +26,8 @@ type RequestedPage = (PageWithXattrs, (Namespace, DirectoryPages));
 
 impl DirectoryReader {
     /// Prepares reading a directory.
-    pub fn new(namespace: &Namespace, ino: InodeId) -> Self {
-        DirectoryReader { pages: Some((namespace.clone(), namespace.list(ino))), ..DirectoryReader::of(None) }
+    pub fn new(namespace: &Namespace, pages: DirectoryPages) -> Self {
+        DirectoryReader { pages: Some((namespace.clone(), pages)), ..DirectoryReader::of(None) }
     }
 
     /// A reader that has all entries already.

@@ -82,6 +82,11 @@ impl SyncReport {
     }
 }
 
+/// The error for a target that is a snapshot, or in one.
+pub fn frozen_target() -> Error {
+    Error::new(ErrorKind::ReadOnly, "the target is a snapshot, which cannot be changed")
+}
+
 /// The error for a directory in place of a file, whose entries the user does not want to delete.
 pub fn in_the_way() -> Error {
     Error::new(ErrorKind::IsDirectory, "the target has a directory with files of this name")

@@ -1,6 +1,7 @@
 //! [`ContentWriter`]: stores the content of members. Bytes that the existing file has already are not written again.
 
 use super::member::MemberContent;
+use crate::sharing::shared_range;
 use crate::tasks::stripes_in_flight;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
@@ -24,8 +25,8 @@ pub struct MemberExtents {
 }
 
 impl MemberExtents {
-    fn shared(extents: Vec<Extent>) -> Self {
-        MemberExtents { content: WrittenContent { extents, stripes: Vec::new() }, ..MemberExtents::default() }
+    fn shared(content: WrittenContent) -> Self {
+        MemberExtents { content, ..MemberExtents::default() }
     }
 
     /// Whether a file consists of the same bytes of the same stripes.
@@ -54,7 +55,7 @@ impl ContentWriter<'_> {
         let mut comparisons = Vec::new();
         for (index, (content, existing)) in contents.into_iter().enumerate() {
             match content {
-                MemberContent::Stored(extents) => stored[index] = MemberExtents::shared(extents),
+                MemberContent::Stored(content) => stored[index] = MemberExtents::shared(content),
                 MemberContent::InMemory(part) => {
                     comparisons.push(async move { (index, self.equal_extents(&part, existing).await, part) });
                 }
@@ -114,11 +115,11 @@ impl ContentWriter<'_> {
     }
 
     /// The extents of a file that have the bytes of a part. A file that cannot be read differs, and so is replaced.
-    async fn equal_extents(self, part: &ContentPart, file: Option<&FileContent>) -> Option<Vec<Extent>> {
-        let (file, mut ranges, mut extents) = (file?, Vec::new(), Vec::new());
+    async fn equal_extents(self, part: &ContentPart, file: Option<&FileContent>) -> Option<WrittenContent> {
+        let (file, mut ranges, mut extents) = (file?, Vec::new(), WrittenContent::default());
         for offsets in &part.ranges {
             let range = file.range(offsets.clone()).ok()?;
-            extents.extend(range.shared_extents(offsets.start)?);
+            extents.extend(shared_range(range.clone(), offsets.start)?);
             ranges.push(range);
         }
         let mut rest = &part.data[..];

@@ -16,7 +16,9 @@ use std::hash::BuildHasher;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::client::bulk::{EntryCreation, ExistingPermissions, NameOccupant, create_entries, replace_entries};
+use torchfs_core::client::bulk::{
+    EntryCreation, ExistingPermissions, NameOccupant, WrittenContent, create_entries, replace_entries,
+};
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewKind};
@@ -131,7 +133,8 @@ impl<'a> Extraction<'a> {
     async fn create(&mut self, members: Vec<Member>) -> Result<()> {
         let (mut members, places) = self.find_places(members).await?;
         let contents = members.iter_mut().zip(&places).map(|(member, place)| {
-            (std::mem::replace(&mut member.content, MemberContent::Stored(Vec::new())), place.similar_file.as_deref())
+            let empty = MemberContent::Stored(WrittenContent::default());
+            (std::mem::replace(&mut member.content, empty), place.similar_file.as_deref())
         });
         let contents: Vec<_> = contents.collect();
         let stored = self.writer.store(contents).await?;

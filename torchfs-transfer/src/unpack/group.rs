@@ -12,8 +12,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
-use torchfs_core::client::bulk::ContentPart;
-use torchfs_core::layout::{Extent, Profile};
+use torchfs_core::client::bulk::{ContentPart, WrittenContent};
+use torchfs_core::layout::Profile;
 use torchfs_core::meta::{NewInode, NewKind};
 use torchfs_core::settings::{FILE_BYTES_MAX, PATH_BYTES_MAX};
 use torchfs_core::stripe::content_bytes_per_stripe;
@@ -142,7 +142,7 @@ impl GroupSender {
         let mode = if matches!(kind, NewKind::Symlink(_)) { 0o777 } else { mode & mask };
         let (uid, gid) = header.owner.filter(|_| is_root).unwrap_or(self.owner);
         let (path, inode) = (self.in_directory(path), NewInode { kind, mode, uid, gid, mtime: header.mtime });
-        Ok(Member { path, inode, link_to, size, content: MemberContent::Stored(Vec::new()) })
+        Ok(Member { path, inode, link_to, size, content: MemberContent::Stored(WrittenContent::default()) })
     }
 
     fn check_wanted(&self, path: &[u8], kind: &MemberKind) -> Result<(), Omission> {
@@ -172,8 +172,13 @@ impl GroupSender {
     /// Adds a member with the content that it has.
     pub fn add(&mut self, member: Member) {
         let link_bytes = if let NewKind::Symlink(target) = &member.inode.kind { target.len() } else { 0 };
-        let extents = if let MemberContent::Stored(extents) = &member.content { extents.len() } else { 0 };
-        self.group.memory_bytes += (link_bytes + extents * size_of::<Extent>()) as u64;
+        let location_bytes = if let MemberContent::Stored(stored) = &member.content {
+            let hash_bytes: usize = stored.stripes.iter().map(|stripe| size_of_val(&stripe.hashes[..])).sum();
+            size_of_val(&stored.extents[..]) + size_of_val(&stored.stripes[..]) + hash_bytes
+        } else {
+            0
+        };
+        self.group.memory_bytes += (link_bytes + location_bytes) as u64;
         self.progress().files_total.fetch_add(member.is_file().into(), Relaxed);
         self.group.members.push(member);
     }

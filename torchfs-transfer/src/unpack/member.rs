@@ -2,8 +2,7 @@
 //! consists of valid names, so it cannot lead out of a directory.
 
 use tokio::sync::mpsc;
-use torchfs_core::client::bulk::ContentPart;
-use torchfs_core::layout::Extent;
+use torchfs_core::client::bulk::{ContentPart, WrittenContent};
 use torchfs_core::meta::{Name, NewInode, NewKind, Timestamp};
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result};
@@ -49,7 +48,7 @@ pub struct Member {
 #[derive(Debug)]
 pub enum MemberContent {
     /// They are stored. Members without bytes have no extents.
-    Stored(Vec<Extent>),
+    Stored(WrittenContent),
     /// They fit one stripe.
     InMemory(ContentPart),
     /// They follow in parts, each for one stripe. Fewer than `data_bytes` arrive if the archive fails.

@@ -8,9 +8,11 @@ use super::format::{is_tar_header, refusal};
 use super::group::GroupSender;
 use super::member::{Member, MemberContent, MemberHeader, MemberKind};
 use super::tar_records::{BLOCK_BYTES, EXTENSION_BYTES_MAX, TarRecords};
+use crate::sharing::shared_range;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use tar::Header;
+use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::content::FileContent;
 use torchfs_core::meta::Timestamp;
 use torchfs_core::{Error, ErrorKind};
@@ -141,13 +143,15 @@ impl TarInput<'_> {
             TarInput::Streamed(reader) => return sender.add_with_data(member, ranges, &mut reader.take(data_bytes)),
         };
         self.skip(data_bytes)?;
-        let mut extents = Vec::new();
+        let mut stored = WrittenContent::default();
         for range in ranges {
             let data = archive.range(start..start + (range.end - range.start)).map_err(io::Error::other)?;
-            extents.extend(data.shared_extents(range.start).expect("all of the archive can be shared"));
             start = data.offsets().end;
+            stored.extend(shared_range(data, range.start).expect("all of the archive can be shared"));
         }
-        sender.add(Member { content: MemberContent::Stored(extents), ..member });
+        // The pieces of a sparse member follow each other in the archive.
+        stored.stripes.dedup_by_key(|stripe| stripe.id);
+        sender.add(Member { content: MemberContent::Stored(stored), ..member });
         Ok(())
     }
 
