@@ -10,9 +10,10 @@ use crate::trace::Trace;
 use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::patience::Patience;
@@ -72,6 +73,8 @@ pub struct Machines {
     pub store_processes: Mutex<Vec<StoreProcess>>,
     /// Storage machines that stop, or start another node, before the next step.
     pub store_changes: Mutex<Vec<(usize, Option<StoreProcess>)>>,
+    /// Makes the storage nodes collect garbage, which they otherwise do once an hour.
+    pub collection: Notify,
     /// The newest metadata.
     pub committed: Arc<CommittedState>,
     /// The files of each client.
@@ -81,6 +84,7 @@ pub struct Machines {
     /// Operations that failed, as faults can cause.
     pub failed_operations: AtomicU64,
     operations_left: AtomicU64,
+    metas: Mutex<[Weak<MetaNode>; METAS]>,
     directory: PathBuf,
 }
 
@@ -97,12 +101,14 @@ impl Machines {
             disks: (0..stores + SPARE_DISKS).map(|_| disk()).collect(),
             store_processes: Mutex::new((0..stores).map(|disk| StoreProcess { disk, port: STORE_PORT }).collect()),
             store_changes: Mutex::default(),
+            collection: Notify::new(),
             trace,
             committed,
             models: (0..CLIENTS).map(|_| Mutex::default()).collect(),
             versions: VersionLog::default(),
             failed_operations: AtomicU64::new(0),
             operations_left: AtomicU64::new(operations),
+            metas: Mutex::default(),
             directory,
         })
     }
@@ -110,6 +116,13 @@ impl Machines {
     /// Takes one of the remaining operations. Returns false if none is left.
     pub fn begin_operation(&self) -> bool {
         self.operations_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+    }
+
+    /// The machine of the running metadata node that leads in the latest term.
+    #[must_use]
+    pub fn leader(&self) -> Option<usize> {
+        let term = |number: usize| Some((self.metas.lock()[number].upgrade()?.consensus().leading()?, number));
+        (0..METAS).filter_map(term).max().map(|(_, number)| number)
     }
 
     /// Records an event.
@@ -216,7 +229,8 @@ pub async fn run_meta(machines: Arc<Machines>, number: usize) -> Result<()> {
     };
     let listener = SimulatedListener::bind(META_PORT, machines.connections.clone()).await.io(|| "listen")?;
     let engine = Arc::new(machines.kvs[number].clone());
-    let node = MetaNode::start_on(engine, config, settings(), listener).await?;
+    let node = Arc::new(MetaNode::start_on(engine, config, settings(), listener).await?);
+    machines.metas.lock()[number] = Arc::downgrade(&node);
     machines.committed.follow(number, node.state());
     node.wait().await
 }
@@ -242,7 +256,16 @@ pub async fn run_store(machines: Arc<Machines>, number: usize) -> Result<()> {
     let listener = SimulatedListener::bind(port, machines.connections.clone()).await.io(|| "listen")?;
     let meta = Arc::new(connect_meta().await);
     let node = StoreNode::start_on(machines.disks[disk].clone(), meta, config, listener).await?;
-    node.wait().await
+    loop {
+        tokio::select! {
+            biased;
+            ended = node.wait() => return ended,
+            () = machines.collection.notified() => {}
+        }
+        if let Err(error) = Box::pin(node.collect_garbage()).await {
+            info!(%error, "storage machine {number} cannot collect garbage");
+        }
+    }
 }
 
 async fn connect_meta() -> MetaClient {

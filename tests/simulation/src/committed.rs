@@ -3,10 +3,13 @@
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use torchfs_core::StripeId;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{MetaQuery, QueryReply};
-use torchfs_core::settings::GET_MANY_MAX;
+use torchfs_core::meta::{
+    DirEntry, ExtendedAnswer, ExtendedQuery, MetaQuery, QueryReply, SnapshotAnswer, SnapshotInfo, SnapshotQuery,
+    Timestamp,
+};
+use torchfs_core::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX};
+use torchfs_core::{InodeId, StripeId};
 use torchfs_meta::kv::{END, KeyValue, KvRead};
 use torchfs_meta::raft::StateStore;
 use torchfs_meta::state;
@@ -66,6 +69,37 @@ impl CommittedState {
     pub fn stripe(&self, id: StripeId) -> Option<Stripe> {
         let (_, view) = self.newest()?;
         records(&*view, &[id]).pop()
+    }
+
+    /// The first page of a directory that is not delegated.
+    #[must_use]
+    pub fn entries(&self, ino: InodeId) -> Vec<DirEntry> {
+        let Some((_, view)) = self.newest() else { return Vec::new() };
+        let list = MetaQuery::List { ino, after: None, limit: LIST_ENTRIES_MAX as u32, extents: false };
+        match state::query(&*view, &list) {
+            Ok(QueryReply::Listing(listing)) => listing.entries,
+            other => panic!("the state does not answer: {other:?}"),
+        }
+    }
+
+    /// The first page of the snapshots, in all states.
+    #[must_use]
+    pub fn snapshots(&self) -> Vec<SnapshotInfo> {
+        let Some((_, view)) = self.newest() else { return Vec::new() };
+        match state::query_extended(&*view, &ExtendedQuery::Snapshots(SnapshotQuery::List { after: None })) {
+            Ok(ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(snapshots))) => snapshots,
+            other => panic!("the state does not answer: {other:?}"),
+        }
+    }
+
+    /// Whether inodes without a name, or shards of no file, wait for their deletion.
+    #[must_use]
+    pub fn has_garbage(&self) -> bool {
+        let never = Timestamp { seconds: u32::MAX.into(), nanos: 0 };
+        self.newest().is_none_or(|(_, view)| {
+            let orphans = state::orphans(&*view, &[], never, 1).expect("the state answers");
+            !orphans.is_empty() || state::garbage_bytes(&*view).expect("the state answers") > 0
+        })
     }
 
     /// The rules that the state violates.

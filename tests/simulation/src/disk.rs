@@ -92,6 +92,12 @@ impl SimulatedDisk {
         Some(ShardHash::of(&whole.ok()?.data))
     }
 
+    /// All shards, in ascending order.
+    #[must_use]
+    pub fn held(&self) -> Vec<ShardId> {
+        self.shards.held()
+    }
+
     /// The number of the node, once it is registered.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {

@@ -7,12 +7,13 @@
 //! torchfs-simulation --seed N [--operations N] [--bug]
 //! torchfs-simulation --seed N --bandwidth [--stores N] [--rate MB/S]
 //! torchfs-simulation --seed N --write-back [--operations N] [--bug]
+//! torchfs-simulation --seed N --snapshots
 //! ```
 //!
 //! It prints violated invariants and a hash of all events. `--bug` plants a bug that a simulation must find. With
 //! `RUST_LOG=torchfs_simulation=info`, it prints all faults. `--bandwidth` transfers a large file over limited links
 //! instead, without faults; `--rate` replaces its usual cases. `--write-back` runs clients with write-back on a
-//! smaller cluster.
+//! smaller cluster. `--snapshots` makes and removes snapshots there, while leaders crash.
 
 mod bandwidth;
 mod cluster;
@@ -25,6 +26,7 @@ mod links;
 mod lost_disks;
 mod model;
 mod network;
+mod snapshots;
 mod trace;
 mod workload;
 mod write_back;
@@ -66,7 +68,8 @@ fn flag(name: &str) -> bool {
 fn main() -> ExitCode {
     let seed = option("--seed").expect("--seed N is missing");
     let usual_operations = if flag("--write-back") { write_back::OPERATIONS } else { 500 };
-    let operations = if flag("--bandwidth") { 0 } else { option("--operations").unwrap_or(usual_operations) };
+    let has_own_work = flag("--bandwidth") || flag("--snapshots");
+    let operations = if has_own_work { 0 } else { option("--operations").unwrap_or(usual_operations) };
     // Before anything uses a random number, such as the hash function of a map.
     mad_turmoil::rand::set_rng(rand_0_10::rngs::StdRng::seed_from_u64(seed));
     let filter = tracing_subscriber::EnvFilter::from_default_env();
@@ -102,7 +105,13 @@ fn main() -> ExitCode {
 
 /// Runs the work with faults, then checks the cluster without faults. Returns the simulated time.
 fn simulate(machines: &Arc<Machines>, seed: u64, stores: usize, operations: u64) -> Duration {
-    let (step, stores) = if flag("--write-back") { (write_back::STEP, write_back::STORES) } else { (STEP, stores) };
+    let (step, stores) = if flag("--write-back") {
+        (write_back::STEP, write_back::STORES)
+    } else if flag("--snapshots") {
+        (write_back::STEP, snapshots::STORES)
+    } else {
+        (STEP, stores)
+    };
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
         .tick_duration(step)
@@ -114,6 +123,12 @@ fn simulate(machines: &Arc<Machines>, seed: u64, stores: usize, operations: u64)
     start_nodes(&mut sim, machines, stores);
     if flag("--write-back") {
         let mut scenario = write_back::WriteBackScenario::start(&mut sim, machines, seed, operations);
+        run(&mut sim, machines, |sim| scenario.step(sim));
+        println!("seed {seed} totals: {}", scenario.totals());
+        return sim.elapsed();
+    }
+    if flag("--snapshots") {
+        let mut scenario = snapshots::SnapshotScenario::start(&mut sim, machines, seed);
         run(&mut sim, machines, |sim| scenario.step(sim));
         println!("seed {seed} totals: {}", scenario.totals());
         return sim.elapsed();

@@ -1,5 +1,5 @@
-//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number, and
-//! `TORCHFS_WRITE_BACK_SEEDS` the number or the range of those with write-back.
+//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number. `TORCHFS_WRITE_BACK_SEEDS` and
+//! `TORCHFS_SNAPSHOT_SEEDS` set the number or the range of those with write-back, and with snapshots.
 
 use std::ops::RangeInclusive;
 use std::process::{Command, Output};
@@ -29,6 +29,10 @@ const WRITE_BACK_TOTALS: [&str; 8] = [
     "refusals_for_space",
 ];
 
+/// Number of seeds with snapshots in the quick tier, and in both tiers together.
+const QUICK_SNAPSHOT_SEEDS: u64 = 1;
+const ALL_SNAPSHOT_SEEDS: u64 = 3;
+
 /// Seeds within which the planted bug must be found.
 const BUG_SEEDS: u64 = 5;
 
@@ -39,6 +43,13 @@ fn simulate(seed: u64, arguments: &[&str]) -> Output {
 
 fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
+}
+
+/// The first and the last seed that a variable of the environment asks for.
+fn chosen_seeds(variable: &str, usual_count: u64) -> [u64; 2] {
+    let seeds = std::env::var(variable).unwrap_or_else(|_| usual_count.to_string());
+    let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
+    [first, last].map(|seed| seed.parse().expect("COUNT or FIRST-LAST"))
 }
 
 /// Runs the seeds on all cores. Returns what they have printed.
@@ -64,7 +75,7 @@ fn assert_invariants_hold(seeds: RangeInclusive<u64>, arguments: &[&str]) -> Str
     printed.into_inner().expect("no thread panics")
 }
 
-/// Adds up one of the [`WRITE_BACK_TOTALS`] that seeds have printed.
+/// Adds up one of the totals that seeds have printed.
 fn total(printed: &str, name: &str) -> u64 {
     let counts = printed.split_whitespace().filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
     counts.map(|count| count.parse::<u64>().expect("a number")).sum()
@@ -93,9 +104,7 @@ fn no_further_seed_violates_an_invariant() {
 
 #[test]
 fn no_seed_violates_an_invariant_of_write_back() {
-    let seeds = std::env::var("TORCHFS_WRITE_BACK_SEEDS").unwrap_or_else(|_| QUICK_SEEDS.to_string());
-    let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
-    let [first, last] = [first, last].map(|seed| seed.parse::<u64>().expect("COUNT or FIRST-LAST"));
+    let [first, last] = chosen_seeds("TORCHFS_WRITE_BACK_SEEDS", QUICK_SEEDS);
     let are_many = last + 1 >= first + MANY_WRITE_BACK_SEEDS;
     let printed = assert_invariants_hold(first..=last, &["--write-back"]);
     assert_exercised(&printed, if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
@@ -121,6 +130,24 @@ fn no_further_seed_violates_an_invariant_of_write_back() {
 fn a_planted_bug_is_found_with_write_back() {
     let is_found = |seed| text(&simulate(seed, &["--write-back", "--bug"])).contains("no prefix");
     assert!((1..=BUG_SEEDS).any(is_found), "a state that lacks a synchronised change is not noticed");
+}
+
+/// Each seed has crashes of the leader during a build and during a removal, or it fails.
+#[test]
+fn no_seed_violates_an_invariant_of_snapshots() {
+    let [first, last] = chosen_seeds("TORCHFS_SNAPSHOT_SEEDS", QUICK_SNAPSHOT_SEEDS);
+    let printed = assert_invariants_hold(first..=last, &["--snapshots"]);
+    for name in ["CrashInCopy", "CrashInRemoval"] {
+        let total = total(&printed, name);
+        println!("{name}: {total}");
+        assert!(total > last - first, "a seed lacks {name}:\n{printed}");
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn no_further_seed_violates_an_invariant_of_snapshots() {
+    assert_invariants_hold(QUICK_SNAPSHOT_SEEDS + 1..=ALL_SNAPSHOT_SEEDS, &["--snapshots"]);
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! A cluster whose metadata is lost and restored from a backup. Its storage nodes delete nothing before an administrator
 //! has confirmed that.
 
-use crate::cluster::{TestCluster, content, keep_no_versions, until};
+use crate::cluster::{TestCluster, content, keep_no_versions, name, until};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::MembersRequest;
-use torchfs_core::{Client, ErrorKind, MetaId, NodeId};
+use torchfs_core::{Client, DigestOptions, ErrorKind, InodeId, MetaId, NodeId};
 use torchfs_meta::{MetaSettings, backup};
 use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
@@ -74,6 +74,45 @@ async fn files_of_a_backup_are_whole_and_later_ones_wait_for_a_confirmation() {
     until("the shards of lost files are deleted", async || collect(&cluster).await > 0).await;
     check(&client, "/old", &old).await;
     check(&client, "/new", &new).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn snapshots_of_a_backup_keep_their_files_and_digests() {
+    let mut cluster = TestCluster::with_storage(1, Profile::DEFAULT, SETTINGS()).await;
+    let client = cluster.file_client().await;
+    keep_no_versions(&cluster.session().await).await;
+    let (old, new) = (content(1, 50_000), content(2, 50_000));
+    client.mkdir("/data").await.expect("creates");
+    client.write_file("/data/old", old.clone()).await.expect("writes");
+    let id = client.create_snapshot("/data", "v1").await.expect("is made").id();
+    let digest = client.snapshot_digest("/data@v1").await.expect("reads").digest;
+    client.purge("/data/old").await.expect("removes");
+    client.write_file("/data/new", new.clone()).await.expect("writes");
+    // The backup does not wait for this one.
+    let (root, source) = ((InodeId::ROOT, "/".to_owned()), Some(name("data")));
+    client.meta().begin_snapshot(root, source, "v2".to_owned()).await.expect("begins");
+    let file = save_backup(&cluster, &client).await;
+    let lost = client.create_snapshot("/data", "v3").await.expect("is made").id();
+
+    restore(&mut cluster, &file).await;
+
+    let client = cluster.file_client().await;
+    client.meta().store().change_members(MembersRequest::ConfirmRestore).await.expect("confirms");
+    until("the second snapshot is built", async || client.stat("/data@v2").await.is_ok()).await;
+    assert_ne!(client.create_snapshot("/data", "v3").await.expect("its name is free").id(), lost);
+    client.purge("/data").await.expect("removes");
+    // Longer than all settings.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    collect(&cluster).await;
+    check(&client, "/data@v1/old", &old).await;
+    check(&client, "/data@v2/new", &new).await;
+    let info = client.snapshot_info("/data@v1").await.expect("answers").expect("is a snapshot");
+    assert_eq!((info.id(), info.digest), (id, Some(digest)));
+    let mut options = DigestOptions::default();
+    options.verifies = true;
+    let again = Box::pin(client.snapshot_digest_with("/data@v1", options, |_, _| {}, |_| {})).await;
+    assert_eq!(again.expect("reads").digest, digest);
 }
 
 /// Regression: the file was lost, because the backup named only the former nodes of its shards.
