@@ -10,7 +10,7 @@ use torchfs_core::layout::Profile;
 use torchfs_core::meta::{MetaSession, MetaStore, Name, NewInode, NewKind};
 use torchfs_core::rpc::{Endpoint, MetaClient};
 use torchfs_core::security::Encryption;
-use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
+use torchfs_meta::{MetaConfig, MetaNode};
 
 const NODES: u64 = 3;
 
@@ -21,7 +21,6 @@ pub struct MetaCluster {
     pub nodes: BTreeMap<MetaId, MetaNode>,
     peers: BTreeMap<MetaId, String>,
     directory: PathBuf,
-    settings: MetaSettings,
 }
 
 /// A temporary directory in `TORCHFS_BENCH_DIR`, or in the current one.
@@ -34,18 +33,13 @@ pub fn bench_directory() -> TempDir {
 impl MetaCluster {
     /// Starts new nodes with their data in `directory`.
     pub async fn start(directory: &Path) -> Self {
-        MetaCluster::start_with(directory, MetaSettings::default()).await
-    }
-
-    /// As [`MetaCluster::start`], with other settings.
-    pub async fn start_with(directory: &Path, settings: MetaSettings) -> Self {
         let mut listeners = BTreeMap::new();
         for id in 1..=NODES {
             listeners.insert(MetaId(id), TcpListener::bind("127.0.0.1:0").await.expect("binds"));
         }
         let addr = |listener: &TcpListener| listener.local_addr().expect("an address").to_string();
         let peers = listeners.iter().map(|(&id, listener)| (id, addr(listener))).collect();
-        let mut cluster = MetaCluster { nodes: BTreeMap::new(), peers, directory: directory.to_owned(), settings };
+        let mut cluster = MetaCluster { nodes: BTreeMap::new(), peers, directory: directory.to_owned() };
         for (id, listener) in listeners {
             cluster.start_on(id, listener).await;
         }
@@ -68,7 +62,7 @@ impl MetaCluster {
             is_insecure: true,
             encryption: Encryption::default(),
         };
-        self.nodes.insert(id, MetaNode::start_with(config, self.settings, listener).await.expect("starts"));
+        self.nodes.insert(id, MetaNode::start(config, listener).await.expect("starts"));
     }
 
     /// The data directory of a node.
