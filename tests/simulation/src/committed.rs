@@ -86,7 +86,7 @@ impl CommittedState {
     #[must_use]
     pub fn snapshots(&self) -> Vec<SnapshotInfo> {
         let Some((_, view)) = self.newest() else { return Vec::new() };
-        match state::query_extended(&*view, &ExtendedQuery::Snapshots(SnapshotQuery::List { after: None })) {
+        match state::query_extended(&*view, None, &ExtendedQuery::Snapshots(SnapshotQuery::List { after: None })) {
             Ok(ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(snapshots))) => snapshots,
             other => panic!("the state does not answer: {other:?}"),
         }
