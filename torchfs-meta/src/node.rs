@@ -170,6 +170,7 @@ impl MetaNode {
         let reclaimer = SpaceReclaimer::new(consensus.clone(), files);
         tasks.spawn(until(&stop, async move { security.run().await }));
         tasks.spawn(until(&stop, async move { leader_tasks.run().await }));
+        tasks.spawn(until(&stop, server.clone().work_on_snapshots()));
         tasks.spawn(until(&stop, async move { reporting.collect_reports().await }));
         tasks.spawn(until(&stop, async move { trimming.trim_log(settings.compaction.keep).await }));
         tasks.spawn(until(&stop, async move { reclaimer.run().await }));

@@ -16,6 +16,7 @@ use torchfs_protocol::meta::{
 };
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
+use torchfs_protocol::security::{FORMAT_LEVEL_SCOPES, TokenId};
 use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{ClientId, Error, ErrorKind, MetaId, RequestId, Result};
 
@@ -70,9 +71,14 @@ impl Proposer {
     /// - `Timeout`, `Unavailable`: the outcome is unknown.
     /// - Otherwise the error of the operation itself.
     pub async fn propose(&self, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
+        self.propose_in_scope(None, command).await
+    }
+
+    /// [`Proposer::propose`] for a client with the scope of a token, if one is given.
+    pub(crate) async fn propose_in_scope(&self, token: Option<TokenId>, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         check(&command.op)?;
         self.consensus.check_space(&command).await.map_err(|refused| self.fault(refused))?;
-        self.propose_unchecked(command).await
+        self.propose_unchecked(token, command).await
     }
 
     /// Proposes an internal change of the leader, and waits until it is applied.
@@ -97,17 +103,21 @@ impl Proposer {
         };
         let _open = OpenRequest(self, sequence);
         let request = RequestId { client: self.client, sequence };
-        let (response, _) = self.propose_unchecked(Command { request, answered_below, op: op.into() }).await?;
+        let (response, _) = self.propose_unchecked(None, Command { request, answered_below, op: op.into() }).await?;
         Ok(response.into_base().into_single()?)
     }
 
-    async fn propose_unchecked(&self, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
+    async fn propose_unchecked(&self, token: Option<TokenId>, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
         check_format_level(command.op.format_level(), self.state.format_level())?;
         let has_two_times = self.state.format_level() >= FORMAT_LEVEL_TWO_TIMES;
         let wall = has_two_times.then(|| self.consensus.reports().wall_time());
-        let proposal = Proposal::new(self.cluster_time(), wall, &command)?;
+        let mut proposal = Proposal::new(self.cluster_time(), wall, &command)?;
+        if let Some(token) = token {
+            check_format_level(FORMAT_LEVEL_SCOPES, self.state.format_level())?;
+            proposal = proposal.with_scope(token)?;
+        }
         if proposal.len() > PROPOSAL_BYTES_MAX {
             let message =
                 format!("a change of {} bytes; at most {PROPOSAL_BYTES_MAX} are possible: split it", proposal.len());

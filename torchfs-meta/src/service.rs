@@ -7,6 +7,8 @@ mod health;
 mod holders;
 mod numbers;
 mod recalls;
+mod scoped;
+mod snapshots;
 
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
@@ -33,11 +35,11 @@ use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_REPAIR,
     Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, Status, Watch, WatchAnswer, taken_over,
+    MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
-use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject};
+use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject, TokenId};
 use torchfs_protocol::shard::space_is_being_freed;
 use torchfs_protocol::{ClientId, Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
 
@@ -323,14 +325,9 @@ fn check_is_gone(record: &NodeRecord, wanted: &str, presence: Presence) -> Resul
     }
 }
 
-#[async_trait]
-#[warn(clippy::missing_trait_methods)]
-impl MetaService for MetadataServer {
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
-        self.apply_extended(command).await.map(ExtendedResponse::into_base)
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+/// The requests for files. If a token is given, they are limited to its scope.
+impl MetadataServer {
+    async fn apply_in_scope(&self, token: Option<TokenId>, command: Command) -> Result<ExtendedResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
         self.check_delegations(&command).await?;
@@ -343,7 +340,7 @@ impl MetaService for MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
-        let (reply, position) = self.proposer.propose(command).await?;
+        let (reply, position) = self.proposer.propose_in_scope(token, command).await?;
         if delegates {
             self.recalls.lock().holders.add(client);
         } else if commits_queue {
@@ -368,11 +365,18 @@ impl MetaService for MetadataServer {
         })
     }
 
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
-        self.read_barrier().await?;
+    async fn query_extended_in_scope(&self, token: Option<TokenId>, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        let term = self.read_barrier().await?;
         match query {
             ExtendedQuery::Names { holder, query } => {
-                self.read_names(Some(holder), query).await.map(ExtendedAnswer::Names)
+                self.read_names(token, Some(holder), query).await.map(ExtendedAnswer::Names)
+            }
+            // They are machines of other tokens.
+            ExtendedQuery::Holders if token.is_some() => Ok(ExtendedAnswer::Holders(Vec::new())),
+            ExtendedQuery::Snapshots(SnapshotQuery::Progress(_)) => {
+                let answer = self.read(move |view| state::query_extended(view, token, &query)).await?;
+                self.announce_if_ready(term, &answer).await?;
+                Ok(answer)
             }
             ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
             ExtendedQuery::Origin(_)
@@ -382,13 +386,15 @@ impl MetaService for MetadataServer {
             | ExtendedQuery::TreeTotals(_)
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
-            | ExtendedQuery::IsDelegated(_) => Ok(self.read(move |view| state::query_extended(view, &query)).await?),
+            | ExtendedQuery::Snapshots(_)
+            | ExtendedQuery::TokenDescriptions
+            | ExtendedQuery::IsDelegated(_) => Ok(self.read(move |view| state::query_extended(view, token, &query)).await?),
         }
     }
 
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+    async fn query_in_scope(&self, token: Option<TokenId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
         if let Some(query) = ExtendedQuery::of_base(&query) {
-            return Ok(self.query_extended(query).await?.into_base()?);
+            return Ok(self.query_extended_in_scope(token, query).await?.into_base()?);
         }
         if let MetaQuery::Abandoned(stripes) = &query {
             check_shards(stripes.len())?;
@@ -397,7 +403,10 @@ impl MetaService for MetadataServer {
         match query {
             MetaQuery::Status => Ok(QueryReply::Status(Box::new(self.status(term).await?))),
             MetaQuery::Health => Ok(QueryReply::Health(Box::new(self.health(term).await?))),
-            MetaQuery::ShardMoves(node) => Ok(QueryReply::ShardMoves(self.next_moves(term, node))),
+            MetaQuery::ShardMoves(node) => {
+                state::check_scope(&*self.state.view()?, token, &query)?;
+                Ok(QueryReply::ShardMoves(self.next_moves(term, node)))
+            }
             MetaQuery::Repair => Ok(QueryReply::Repair(self.repair_status(term)?)),
             MetaQuery::FsStat => {
                 let loads = self.node_tracker.lock().for_term(term).loads();
@@ -413,7 +422,7 @@ impl MetaService for MetadataServer {
                     ..state
                 }))
             }
-            _ if query.reads_names() => self.read_names(None, query).await,
+            _ if query.reads_names() => self.read_names(token, None, query).await,
             // These read many records; the others one or a few.
             MetaQuery::Abandoned(_)
             | MetaQuery::StripeConditions(_)
@@ -425,15 +434,35 @@ impl MetaService for MetadataServer {
             | MetaQuery::Open(_)
             | MetaQuery::Versions { .. }
             | MetaQuery::Retention(_)
-            | MetaQuery::Profile(_) => Ok(self.read(move |view| state::query(view, &query)).await?),
-            MetaQuery::Lock { lock, .. } => match state::query(&*self.state.view()?, &query)? {
+            | MetaQuery::Profile(_) => Ok(self.read(move |view| state::query_in_scope(view, token, &query)).await?),
+            MetaQuery::Lock { lock, .. } => match state::query_in_scope(&*self.state.view()?, token, &query)? {
                 QueryReply::Lock(conflict) => {
                     Ok(QueryReply::Lock(conflict.map(|conflict| conflict.for_client(lock.owner.client))))
                 }
                 answer => Ok(answer),
             },
-            query => Ok(state::query(&*self.state.view()?, &query)?),
+            query => Ok(state::query_in_scope(&*self.state.view()?, token, &query)?),
         }
+    }
+}
+
+#[async_trait]
+#[warn(clippy::missing_trait_methods)]
+impl MetaService for MetadataServer {
+    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
+        self.apply_extended(command).await.map(ExtendedResponse::into_base)
+    }
+
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        self.apply_in_scope(None, command).await
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        self.query_extended_in_scope(None, query).await
+    }
+
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+        self.query_in_scope(None, query).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault> {
@@ -521,6 +550,10 @@ impl MetaService for MetadataServer {
 
     fn identify_client(&self, client: ClientId, peer: &dyn Fn() -> Option<ConnectedClient>) {
         self.recalls.lock().holders.identify(client, peer);
+    }
+
+    fn scoped(self: Arc<Self>, token: TokenId) -> Option<Arc<dyn MetaService>> {
+        Some(Arc::new(scoped::ScopedService { server: self, token }))
     }
 
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {

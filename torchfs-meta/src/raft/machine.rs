@@ -291,10 +291,10 @@ impl StateStore {
                     changed.membership = StoredMembership::new(Some(entry.log_id()), membership.clone());
                 }
                 EntryPayload::Normal(proposal) => {
-                    let (time, wall, command) = proposal.decode()?;
+                    let (time, wall, token, command) = proposal.decode_with_scope()?;
                     let times = self.entry_times(record.time, time, wall);
                     changed.time = times.cluster;
-                    (batch, outcome) = state::apply_extended(&*kv, times, &command)?;
+                    (batch, outcome) = state::apply_extended(&*kv, times, token, &command)?;
                     sets_level =
                         matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. })));
                     changed_keys = Some(RequestChanges { by: command.request, what: state::changes(&batch) });

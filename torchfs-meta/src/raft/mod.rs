@@ -46,6 +46,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use torchfs_protocol::meta::{Command, ExtendedResponse, MetaResponse, Timestamp};
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 openraft::declare_raft_types!(
@@ -83,15 +84,29 @@ impl Proposal {
         Ok(Proposal { encoded: encoded.into() })
     }
 
+    /// Limits the command to the scope of a token. The proposal must have a wall time.
+    pub(crate) fn with_scope(self, token: TokenId) -> Result<Self> {
+        Ok(Proposal { encoded: [&self.encoded[..], &encode(&token)?].concat().into() })
+    }
+
     /// Decodes the arguments of [`Proposal::new`].
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`] if this is not a proposal of this version.
     pub fn decode(&self) -> Result<(Timestamp, Option<Timestamp>, Command)> {
-        let ((time, command), rest) = postcard::take_from_bytes(&self.encoded)
-            .map_err(|error| Error::caused(ErrorKind::Corrupt, "decode a log entry", error))?;
-        let wall = if rest.is_empty() { None } else { Some(decode(rest, "the wall time of a log entry")?) };
-        Ok((time, wall, command))
+        self.decode_with_scope().map(|(time, wall, _, command)| (time, wall, command))
+    }
+
+    /// [`Proposal::decode`], with the token of [`Proposal::with_scope`].
+    pub(crate) fn decode_with_scope(&self) -> Result<(Timestamp, Option<Timestamp>, Option<TokenId>, Command)> {
+        let damaged = |error| Error::caused(ErrorKind::Corrupt, "decode a log entry", error);
+        let ((time, command), rest) = postcard::take_from_bytes(&self.encoded).map_err(damaged)?;
+        if rest.is_empty() {
+            return Ok((time, None, None, command));
+        }
+        let (wall, rest) = postcard::take_from_bytes(rest).map_err(damaged)?;
+        let token = if rest.is_empty() { None } else { Some(decode(rest, "the token of a log entry")?) };
+        Ok((time, Some(wall), token, command))
     }
 
     /// The size in bytes.

@@ -12,6 +12,7 @@ use torchfs_protocol::meta::{
     AddedOp, Command, DelegationHolder, DelegationId, MetaOp, MetaQuery, MetaRequest, NodeState, QueryReply,
 };
 use torchfs_protocol::rpc::MetaFault;
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 use tracing::info;
 
@@ -71,13 +72,13 @@ impl MetadataServer {
     }
 
     /// Answers a query for names, after the delegations that it meets have ended. Those of `holder` do not count.
-    pub(super) async fn read_names(&self, holder: Option<ClientId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
-        let blocking = match self.try_read_names(holder, &query).await? {
+    pub(super) async fn read_names(&self, token: Option<TokenId>, holder: Option<ClientId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+        let blocking = match self.try_read_names(token, holder, &query).await? {
             Ok(reply) => return Ok(reply),
             Err(blocking) => blocking,
         };
         self.recall(blocking).await?;
-        match self.try_read_names(holder, &query).await? {
+        match self.try_read_names(token, holder, &query).await? {
             Ok(reply) => Ok(reply),
             Err(blocking) => Err(self.blocked(blocking)?.into()),
         }
@@ -85,19 +86,20 @@ impl MetadataServer {
 
     async fn try_read_names(
         &self,
+        token: Option<TokenId>,
         client: Option<ClientId>,
         query: &MetaQuery,
     ) -> Result<Result<QueryReply, BlockingDelegation>> {
         let query = query.clone();
         match query {
-            MetaQuery::Lookup { .. } => state::query_names(&*self.state.view()?, client, &query),
+            MetaQuery::Lookup { .. } => state::query_names(&*self.state.view()?, token, client, &query),
             // These read many records.
-            _ => self.read(move |view| state::query_names(view, client, &query)).await,
+            _ => self.read(move |view| state::query_names(view, token, client, &query)).await,
         }
     }
 
     /// Recalls a delegation, and waits a moment for its end.
-    async fn recall(&self, blocking: BlockingDelegation) -> Result<(), MetaFault> {
+    pub(super) async fn recall(&self, blocking: BlockingDelegation) -> Result<(), MetaFault> {
         let began = Instant::now();
         {
             let contested = &mut self.recalls.lock().contested;

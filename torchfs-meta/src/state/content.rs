@@ -7,7 +7,7 @@ use super::keys;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{charges, directory_setting, lock, members, origin, quota, retention, stripe, xattr};
+use super::{charges, directory_setting, frozen, lock, members, origin, quota, retention, stripe, xattr};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{Attr, ContentChange, OriginObjectId, SetTime, Timestamp, VersionEnd};
@@ -34,6 +34,7 @@ pub(super) fn commit(
     check(content)?;
     let mut inode = inode::get(tx, ino)?;
     inode::require_file(ino, &inode)?;
+    frozen::require_changeable(&inode)?;
     lock::check_client(tx, ino)?;
     if version.is_some_and(|version| version != inode.version) {
         return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
@@ -180,7 +181,7 @@ fn adjust(tx: &mut Tx<'_>, time: Timestamp, ino: InodeId, inode: &InodeRecord, l
                 origin::adjust_object(tx, object, bytes)?;
                 origin_bytes += bytes;
             }
-            None => stripe::adjust(tx, time, id, bytes)?,
+            None => stripe::adjust(tx, time, id, bytes, if inode.is_frozen() { bytes } else { 0 })?,
         }
     }
     origin::adjust_file(tx, ino, inode, origin_bytes)
@@ -211,7 +212,7 @@ fn detach(
     let allocated = chunks.iter().flatten().map(|extent| u64::from(extent.len)).sum();
     let orphan_since = Some(times.cluster);
     let orphan = InodeRecord { nlink: 0, allocated, xattr_bytes: 0, orphan_since, ..file.clone() };
-    inode::put(tx, ino, &orphan)?;
+    inode::put_any(tx, ino, &orphan)?;
     let at_origin = chunks.iter().flatten().filter(|extent| OriginObjectId::of(extent.stripe).is_some());
     origin::transfer(tx, (from, file), (ino, &orphan), at_origin.map(|extent| u64::from(extent.len)).sum())?;
     tx.put(keys::orphan(times.cluster, ino), &())?;
@@ -274,7 +275,7 @@ fn collect(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<usize>
     adjust(tx, since, ino, &inode, &live)?;
     inode.allocated = inode.allocated.saturating_add_signed(live.values().sum());
     if inode.allocated > 0 {
-        inode::put(tx, ino, &inode)?;
+        inode::put_any(tx, ino, &inode)?;
         return Ok(extents);
     }
     xattr::clear(tx, ino)?;

@@ -6,8 +6,9 @@
 use super::directory_setting::WRITE_BACK;
 use super::inode::{self, edit_counters};
 use super::record::InodeBody;
+use super::scope_cache::Right;
 use super::tx::{BlockingDelegation, Tx, TxResult, fail};
-use super::{EntryTimes, ancestry, keys, quota};
+use super::{EntryTimes, ancestry, keys, quota, scope};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -239,7 +240,7 @@ pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) ->
 
 /// See [`AddedOp::SetWriteBack`].
 pub(super) fn set_write_back(tx: &mut Tx<'_>, ino: InodeId, write_back: Option<bool>) -> TxResult<()> {
-    inode::directory(tx, ino)?;
+    inode::changeable_directory(tx, ino)?;
     recall_all(tx)?;
     WRITE_BACK.set(tx, ino, write_back)
 }
@@ -255,6 +256,9 @@ pub(super) fn setting(tx: &Tx<'_>, ino: InodeId) -> TxResult<WriteBackSetting> {
     };
     let Some(inode) = inode::find(tx, directory)?.filter(|inode| inode.nlink > 0) else { return Ok(setting) };
     let InodeBody::Directory { profile, .. } = inode.body else { return Ok(setting) };
+    if inode.is_frozen() || !scope::permits(tx, directory, Right::Write)? {
+        return Ok(setting);
+    }
     let found = WRITE_BACK.effective(tx, directory)?;
     (setting.is_on, setting.is_own) = (found.value, found.distance == 0 && directory == ino);
     if setting.is_on {

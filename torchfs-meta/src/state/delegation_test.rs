@@ -321,7 +321,7 @@ fn other_clients_wait_and_can_repeat_their_requests() {
         MetaQuery::Resolve { from: InodeId::ROOT, path: b"held/own".to_vec(), follow: true },
     ];
     for read in &reads {
-        let is_blocked = |client| query_names(&state.machine.kv, client, read).expect("reads").is_err();
+        let is_blocked = |client| query_names(&state.machine.kv, None, client, read).expect("reads").is_err();
         assert_eq!([None, Some(ClientId(9)), Some(HOLDER)].map(is_blocked), [true, true, false], "{read:?}");
     }
     assert!(state.attr(held).is_some(), "attributes do not wait");
@@ -338,7 +338,7 @@ fn a_repeated_reservation_gets_the_same_numbers() {
     let mut state = DelegatedState::new();
     let command = state.command(MetaRequest::Single(AddedOp::ReserveInodes(FIRST).into()));
     for _ in 0..2 {
-        let (batch, outcome) = apply_extended(&state.machine.kv, time(100).into(), &command).expect("is sound");
+        let (batch, outcome) = apply_extended(&state.machine.kv, time(100).into(), None, &command).expect("is sound");
         assert_eq!(outcome, Ok(ExtendedResponse::ReservedInodes(InodeId(state.reserved + RESERVED_INODES))));
         state.machine.kv.write(batch, Durability::Process).expect("writes");
     }
@@ -347,7 +347,7 @@ fn a_repeated_reservation_gets_the_same_numbers() {
 #[test]
 fn no_bytes_in_an_extended_query_crash_a_metadata_node() {
     let state = DelegatedState::new();
-    let answer = |query: &ExtendedQuery| query_extended(&state.machine.kv, query).map_err(|error| error.kind());
+    let answer = |query: &ExtendedQuery| query_extended(&state.machine.kv, None, query).map_err(|error| error.kind());
     let names = |query| ExtendedQuery::Names { holder: HOLDER, query };
     let objects = |count| ExtendedQuery::OriginObjects(vec![OriginObjectId(1); count]);
     assert_eq!(answer(&names(MetaQuery::Open(state.held))), Err(ErrorKind::InvalidInput));

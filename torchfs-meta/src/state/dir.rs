@@ -4,6 +4,7 @@ use super::EntryTimes;
 use super::ancestry;
 use super::charges;
 use super::content;
+use super::frozen;
 use super::inode::{self, CountChange};
 use super::keys;
 use super::record::{EntryRecord, InodeBody, InodeRecord};
@@ -77,6 +78,7 @@ fn create_new(
     new: &NewInode,
     content: Option<&ContentChange>,
 ) -> TxResult<Attr> {
+    frozen::require_changeable(parent)?;
     let above = ancestry::ancestry(tx, location.0, parent)?;
     ancestry::check_depth(tx, above, new.kind.kind())?;
     let (ino, kind) = (tx.given_inode.take().map_or_else(|| inode::new_id(tx), Ok)?, new.kind.kind());
@@ -115,6 +117,7 @@ fn replace(
 ) -> TxResult<Attr> {
     let profile = ancestry::ancestry(tx, parent_ino, parent)?.profile;
     let mut inode = inode::get_named(tx, ino)?;
+    frozen::require_changeable(&inode)?;
     let whole = ContentChange { keep_bytes: Some(0), ..content.cloned().unwrap_or_else(ContentChange::nothing) };
     charges::reweigh(tx, ino, &mut inode, |tx, inode| {
         content::keep_replaced(tx, times, ino, inode, &whole)?;
@@ -141,6 +144,7 @@ pub(super) fn link(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, location: E
     if inode.is_directory() {
         return fail(ErrorKind::NotPermitted, format!("inode {ino} is a folder, which has one name only"));
     }
+    frozen::require_changeable(&inode)?;
     if inode.nlink == 0 {
         if tx.format_level()? < FORMAT_LEVEL_NAMING {
             return fail(ErrorKind::NotFound, format!("inode {ino} was removed"));
@@ -188,7 +192,9 @@ pub(super) fn existing(tx: &Tx<'_>, location: EntryLocation<'_>) -> TxResult<Ent
 }
 
 pub(super) fn require_empty(tx: &Tx<'_>, location: EntryLocation<'_>, directory: EntryRecord) -> TxResult<()> {
-    match inode::get_named(tx, directory.ino)?.size {
+    let inode = inode::get_named(tx, directory.ino)?;
+    frozen::require_changeable(&inode)?;
+    match inode.size {
         0 => Ok(()),
         entries => fail(ErrorKind::NotEmpty, format!("folder '{}' has {entries} entries", location.1)),
     }
@@ -196,6 +202,17 @@ pub(super) fn require_empty(tx: &Tx<'_>, location: EntryLocation<'_>, directory:
 
 /// Adds an entry and updates its directory.
 pub(super) fn add_entry(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    location: EntryLocation<'_>,
+    entry: EntryRecord,
+) -> TxResult<()> {
+    add_uncharged(tx, times, location, entry)?;
+    charges::entry_added(tx, location.0, &keys::entry(location.0, location.1), entry)
+}
+
+/// As [`add_entry`], without a change of totals.
+pub(super) fn add_uncharged(
     tx: &mut Tx<'_>,
     times: EntryTimes,
     location: EntryLocation<'_>,
@@ -212,13 +229,22 @@ pub(super) fn add_entry(
     parent.mtime = times.wall;
     parent.ctime = times.wall;
     inode::put(tx, location.0, &parent)?;
-    let key = keys::entry(location.0, location.1);
-    charges::entry_added(tx, location.0, &key, entry)?;
-    tx.put(key, &entry)
+    tx.put(keys::entry(location.0, location.1), &entry)
 }
 
 /// Removes an entry and updates its directory.
 pub(super) fn remove_entry(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    location: EntryLocation<'_>,
+    entry: EntryRecord,
+) -> TxResult<()> {
+    remove_uncharged(tx, times, location, entry)?;
+    charges::entry_removed(tx, location.0, &keys::entry(location.0, location.1), entry)
+}
+
+/// As [`remove_entry`], without a change of totals.
+pub(super) fn remove_uncharged(
     tx: &mut Tx<'_>,
     times: EntryTimes,
     location: EntryLocation<'_>,
@@ -232,8 +258,6 @@ pub(super) fn remove_entry(
     parent.mtime = times.wall;
     parent.ctime = times.wall;
     inode::put(tx, location.0, &parent)?;
-    let key = keys::entry(location.0, location.1);
-    charges::entry_removed(tx, location.0, &key, entry)?;
-    tx.delete(key);
+    tx.delete(keys::entry(location.0, location.1));
     Ok(())
 }

@@ -13,7 +13,7 @@ use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_VERSIONS, OriginObjectI
 use torchfs_protocol::{ErrorKind, InodeId, StripeId};
 
 /// Maximum number of extents in one chunk, which is about 16 KiB.
-const CHUNK_EXTENTS: usize = 1024;
+pub(super) const CHUNK_EXTENTS: usize = 1024;
 
 /// Number of chunks that one scan reads.
 const SCAN_CHUNKS: usize = 16;

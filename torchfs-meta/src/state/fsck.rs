@@ -12,7 +12,7 @@ use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{delegation, directory_setting, origin, tree_count, version};
+use super::{delegation, directory_setting, origin, snapshot, tree_count, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.directories();
     check.orphans(&tx)?;
     check.versions(&tx)?;
-    check.contents();
+    check.contents(&tx)?;
     check.origins(&tx)?;
     check.xattrs(&tx)?;
     check.stripes(&tx)?;
@@ -43,6 +43,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.totals();
     check.wrong.extend(delegation::faults(&tx)?);
     check.wrong.extend(tree_count::faults(&tx, &check.inodes)?);
+    check.wrong.extend(snapshot::faults(&tx, &check.inodes)?);
     Ok(check.wrong)
 }
 
@@ -124,7 +125,9 @@ impl RecordChecker {
                 true => u32::from(inode.nlink > 0),
                 false => inode.nlink,
             };
-            self.expect(found == expected, || format!("inode {ino} has {found} names, should have {expected}"));
+            // Snapshots count the names of their inodes themselves.
+            let is_right = found == expected || inode.is_frozen() && inode.nlink > 0;
+            self.expect(is_right, || format!("inode {ino} has {found} names, should have {expected}"));
             self.expect(ino < self.counters.next_inode, || format!("inode {ino} was never handed out"));
         }
     }
@@ -193,7 +196,7 @@ impl RecordChecker {
         Ok(())
     }
 
-    fn contents(&mut self) {
+    fn contents(&mut self, tx: &Tx<'_>) -> TxResult<()> {
         let mut live: BTreeMap<u64, u64> = BTreeMap::new();
         for (ino, chunks) in self.extents.clone() {
             let mut end = 0;
@@ -226,8 +229,11 @@ impl RecordChecker {
             let found = live.get(&id).copied().unwrap_or(0);
             let garbage = record.garbage_since.is_some();
             self.expect(record.live_bytes == found, || format!("stripe {id} counts {} of {found}", record.live_bytes));
-            self.expect(garbage == (found == 0), || format!("stripe {id}: garbage {garbage}, {found} live bytes"));
+            let is_held = found == 0 && tx.get::<()>(&keys::TreeTable::HeldStripes.key(id))?.is_some();
+            let is_right = garbage == (found == 0) || is_held;
+            self.expect(is_right, || format!("stripe {id}: garbage {garbage}, {found} live bytes"));
         }
+        Ok(())
     }
 
     fn origins(&mut self, tx: &Tx<'_>) -> TxResult<()> {
@@ -250,6 +256,11 @@ impl RecordChecker {
             self.expect(id < self.counters.next_stripe.0, || format!("object {id} was never handed out"));
         }
         self.expect(of_objects.is_empty(), || format!("objects are named and not there: {of_objects:?}"));
+        let files = keys::TreeTable::ObjectFiles;
+        for id in tx.scan(&files.start(), &files.end(), usize::MAX)?.iter().filter_map(|(key, _)| keys::last_number(key)) {
+            let exists = tx.get::<ObjectRecord>(&keys::object(OriginObjectId(id)))?.is_some();
+            self.expect(exists, || format!("object {id} has a file and is not there"));
+        }
         let counted = numbered::<u64>(tx, keys::ORIGIN_BYTES)?;
         self.expect(counted == of_files, || "the bytes of files at origins are not what the extents say".to_owned());
         of_files.retain(|ino, _| self.inodes.get(ino).is_some_and(|inode| inode.nlink > 0));
@@ -349,7 +360,7 @@ impl RecordChecker {
     }
 
     fn totals(&mut self) {
-        let named: Vec<_> = self.inodes.values().filter(|inode| inode.nlink > 0).collect();
+        let named: Vec<_> = self.inodes.values().filter(|inode| inode.nlink > 0 && !inode.is_frozen()).collect();
         let files = named.iter().filter(|inode| inode.kind() == FileKind::File);
         let live = || self.stripes.values().filter(|record| record.garbage_since.is_none());
         let expected = StateCounters {

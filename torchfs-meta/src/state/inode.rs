@@ -5,12 +5,13 @@ use super::directory_setting::{PROFILE, RETENTION};
 use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
-use super::{keys, origin, retention};
+use super::{frozen, keys, origin, retention};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
     Attr, AttrChange, FORMAT_LEVEL_VERSIONS, Name, RETENTION_MAX, SetTime, Timestamp, VersionEnd,
 };
+use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 
 /// The permission bits, with suid, sgid and sticky.
@@ -70,10 +71,34 @@ pub(super) fn directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<InodeRecord> {
     if inode.nlink == 0 {
         return fail(ErrorKind::NotFound, format!("folder {ino} was removed"));
     }
+    if frozen::is_incomplete(tx, ino, &inode)? {
+        return fail(ErrorKind::NotFound, format!("the snapshot of directory {ino} was removed"));
+    }
     Ok(inode)
 }
 
+/// Whether [`directory`] succeeds.
+pub(super) fn is_named_directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<bool> {
+    match find(tx, ino)?.filter(|inode| inode.is_directory() && inode.nlink > 0) {
+        Some(inode) => Ok(!frozen::is_incomplete(tx, ino, &inode)?),
+        None => Ok(false),
+    }
+}
+
+/// As [`directory`], for a change of its settings.
+pub(super) fn changeable_directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<InodeRecord> {
+    let inode = directory(tx, ino)?;
+    frozen::require_changeable(&inode).map(|()| inode)
+}
+
+/// Writes an inode that an operation has changed. This is where changes of snapshots are refused.
 pub(super) fn put(tx: &mut Tx<'_>, ino: InodeId, inode: &InodeRecord) -> TxResult<()> {
+    frozen::require_changeable(inode)?;
+    put_any(tx, ino, inode)
+}
+
+/// Writes an inode that may be frozen, to build or to remove it.
+pub(super) fn put_any(tx: &mut Tx<'_>, ino: InodeId, inode: &InodeRecord) -> TxResult<()> {
     tx.put(keys::inode(ino), inode)
 }
 
@@ -89,7 +114,8 @@ pub(super) fn parent_of(ino: InodeId, inode: &InodeRecord) -> TxResult<InodeId> 
     }
 }
 
-/// Records the directory in which a file got its last name. It determines how long replaced content is kept.
+/// Records the directory in which a file got or lost its last name. It determines how long replaced content is kept, and
+/// which scopes have the file.
 pub(super) fn note_directory(tx: &Tx<'_>, inode: &mut InodeRecord, parent: InodeId) -> TxResult<()> {
     if let InodeBody::File { directory, .. } = &mut inode.body
         && tx.format_level()? >= FORMAT_LEVEL_VERSIONS
@@ -138,9 +164,13 @@ pub(super) fn drop_name(
     end: VersionEnd,
 ) -> TxResult<Attr> {
     let mut inode = get_named(tx, ino)?;
+    frozen::require_changeable(&inode)?;
     inode.nlink = if inode.is_directory() { 0 } else { inode.nlink.saturating_sub(1) };
     inode.ctime = times.wall;
     if inode.nlink == 0 {
+        if tx.format_level()? >= FORMAT_LEVEL_SCOPES {
+            note_directory(tx, &mut inode, location.0)?;
+        }
         let is_new = tx.first_new_inode.is_some_and(|first| ino >= first);
         let seconds = match inode.is_directory() {
             _ if is_new => 0,
@@ -215,7 +245,7 @@ pub(super) fn set_profile(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, prof
 }
 
 pub(super) fn set_retention(tx: &mut Tx<'_>, ino: InodeId, retention: Option<Duration>) -> TxResult<()> {
-    directory(tx, ino)?;
+    changeable_directory(tx, ino)?;
     if retention.is_some_and(|retention| retention > RETENTION_MAX) {
         return fail(ErrorKind::InvalidInput, format!("deleted files can be kept for at most {RETENTION_MAX:?}"));
     }

@@ -107,16 +107,64 @@ pub(super) fn count_progress() -> Vec<u8> {
     vec![META, 15]
 }
 
+pub(super) fn snapshot_summary() -> Vec<u8> {
+    vec![META, 16]
+}
+
+pub(super) fn snapshot_jobs() -> Vec<u8> {
+    vec![META, 17]
+}
+
+/// No record has this key. A command deletes it to say that no client can have cached what it changes.
+pub(super) fn unwatched() -> Vec<u8> {
+    vec![META, 18]
+}
+
+/// The tables inside of [`TREES`], by the second byte of their keys.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TreeTable {
+    Totals,
+    Quotas,
+    Snapshots,
+    Frozen,
+    LatestCopies,
+    HeldStripes,
+    FrozenBytes,
+    ObjectFiles,
+}
+
+impl TreeTable {
+    pub(super) fn start(self) -> Vec<u8> {
+        vec![TREES, self as u8]
+    }
+
+    pub(super) fn end(self) -> Vec<u8> {
+        vec![TREES, self as u8 + 1]
+    }
+
+    pub(super) fn key(self, number: u64) -> Vec<u8> {
+        [&[TREES, self as u8][..], &number.to_be_bytes()].concat()
+    }
+}
+
 pub(super) fn tree_totals(directory: InodeId) -> Vec<u8> {
-    [&[TREES, 0][..], &directory.0.to_be_bytes()].concat()
+    TreeTable::Totals.key(directory.0)
+}
+
+pub(super) fn frozen(ino: InodeId) -> Vec<u8> {
+    TreeTable::Frozen.key(ino.0)
+}
+
+pub(super) fn frozen_names_in(ino: InodeId, directory: InodeId) -> Vec<u8> {
+    [&frozen(ino)[..], &directory.0.to_be_bytes()].concat()
 }
 
 pub(super) fn quotas() -> Vec<u8> {
-    vec![TREES, 1]
+    TreeTable::Quotas.start()
 }
 
 pub(super) fn quota(directory: InodeId) -> Vec<u8> {
-    [&quotas()[..], &directory.0.to_be_bytes()].concat()
+    TreeTable::Quotas.key(directory.0)
 }
 
 pub(super) fn names(ino: InodeId) -> Vec<u8> {
@@ -145,6 +193,14 @@ pub(super) fn replacement_authority() -> Vec<u8> {
 
 pub(super) fn listed_access() -> Vec<u8> {
     vec![ACCESS, 3]
+}
+
+pub(super) fn token_descriptions() -> Vec<u8> {
+    vec![ACCESS, 4]
+}
+
+pub(super) fn token_description(id: TokenId) -> Vec<u8> {
+    [&token_descriptions()[..], &id.0.to_be_bytes()].concat()
 }
 
 pub(super) fn token(id: TokenId) -> Vec<u8> {

@@ -7,6 +7,7 @@ use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, extent, keys, origin, xattr};
 use torchfs_protocol::ErrorKind;
 use torchfs_protocol::meta::{Attr, IfExists, NewInode, NewKind, OriginObject, OriginObjectId, XattrMode, XattrName};
+use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 
 /// See [`AddedOp::CreateLazy`](torchfs_protocol::meta::AddedOp::CreateLazy).
 pub(super) fn create(
@@ -37,6 +38,9 @@ pub(super) fn create(
     }
     extent::count_new(tx, content.extents.len())?;
     let attr = dir::create(tx, times, location, new, if_exists, Some(&content))?;
+    if !content.extents.is_empty() && tx.format_level()? >= FORMAT_LEVEL_SCOPES {
+        tx.put(keys::TreeTable::ObjectFiles.key(id.0), &attr.ino)?;
+    }
     let Some((name, value)) = attribute else { return Ok(attr) };
     if attr.ino.0 >= next_inode {
         return xattr::set_first(tx, times, attr.ino, name, value);

@@ -1,8 +1,9 @@
 //! Lists a directory in pages, which are limited in entries and in bytes.
 
 use super::record::{EntryRecord, InodeBody, InodeRecord};
+use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, decode, fail, successor};
-use super::{delegation, extent, inode, keys, stripe, xattr};
+use super::{delegation, extent, inode, keys, scope, stripe, xattr};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{DirEntry, Listing, Name, OriginObjectId};
@@ -46,11 +47,10 @@ pub(super) fn list(
     }
     delegation::check_names(tx, ino)?;
     inode::directory(tx, ino)?;
-    let prefix = keys::entries(ino);
-    let from = after.map_or_else(|| prefix.clone(), |after| successor(&keys::entry(ino, after)));
-    let entry =
-        |key: &[u8], bytes: &[u8]| Ok((xattr::name_in::<Name>(key, &prefix)?, decode::<EntryRecord>(key, bytes)?));
-    let found = tx.read_range(&from, &keys::end_of(&prefix), limit + 1, entry)?;
+    let found = match scope::permits(tx, ino, Right::Read)? {
+        true => entries(tx, ino, after, limit + 1)?,
+        false => entries_into_scope(tx, ino, after, limit + 1)?,
+    };
     let mut page = ListPage::default();
     let (count, mut found) = (found.len(), found.into_iter().take(limit).peekable());
     while found.peek().is_some() && page.bytes < LIST_BYTES_MAX {
@@ -64,6 +64,28 @@ pub(super) fn list(
     }
     let more = page.entries.len() < count;
     Ok(Listing { entries: page.entries, stripes: page.stripes.into_values().collect(), more })
+}
+
+/// At most `limit` entries of a directory.
+pub(super) fn entries(tx: &Tx<'_>, ino: InodeId, after: Option<&Name>, limit: usize) -> TxResult<Vec<(Name, EntryRecord)>> {
+    let prefix = keys::entries(ino);
+    let from = after.map_or_else(|| prefix.clone(), |after| successor(&keys::entry(ino, after)));
+    let entry = |key: &[u8], bytes: &[u8]| Ok((xattr::name_in::<Name>(key, &prefix)?, decode(key, bytes)?));
+    tx.read_range(&from, &keys::end_of(&prefix), limit, entry)
+}
+
+/// The entries of a directory above the sender's scope that lead into it: at least `limit`, or all.
+fn entries_into_scope(tx: &Tx<'_>, ino: InodeId, after: Option<&Name>, limit: usize) -> TxResult<Vec<(Name, EntryRecord)>> {
+    let (mut found, mut after) = (Vec::new(), after.cloned());
+    while found.len() < limit {
+        let page = entries(tx, ino, after.as_ref(), LIST_ENTRIES_MAX)?;
+        let Some((last, _)) = page.last() else { break };
+        after = Some(last.clone());
+        for (name, entry) in page {
+            found.extend(scope::leads_inside(tx, entry)?.then_some((name, entry)));
+        }
+    }
+    Ok(found)
 }
 
 /// Inodes and extents that are read in advance, ordered by inode number. Files that were created one after the other

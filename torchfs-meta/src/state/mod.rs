@@ -8,7 +8,8 @@
 //!   unless it is a sequence.
 //! - Stored answers contain the texts of errors. A changed text makes replicas of different releases differ.
 //! - Every part of a [`Command`] is checked before use. No input causes a panic.
-//! - Permissions are not checked here, because the caller is unknown. Therefore chown does not clear the suid and sgid
+//! - The scope of a token is checked here (`scope_rules.rs`). Other permissions are not, because the user is unknown.
+//!   Therefore chown does not clear the suid and sgid
 //!   bits. Callers that enforce permissions send the new mode too.
 
 mod ancestry;
@@ -24,6 +25,7 @@ mod dir;
 mod directory_setting;
 mod extent;
 mod format;
+mod frozen;
 mod fsck;
 mod health;
 mod inode;
@@ -48,8 +50,12 @@ mod rename;
 mod repair_survey;
 mod resolve;
 mod retention;
+mod scope;
+mod scope_cache;
+mod scope_rules;
 mod security;
 mod sequence;
+mod snapshot;
 mod standalone;
 #[cfg(test)]
 mod state_test;
@@ -81,10 +87,14 @@ pub use lock::lock_holders;
 pub use members::{last_meta_id, restore, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
-pub(crate) use query::{query_extended, query_names};
+#[doc(hidden)]
+pub use query::query_extended;
+pub(crate) use query::{check_scope, query_in_scope, query_names};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
-pub(crate) use security::is_unlisted;
+pub(crate) use scope_rules::changes_in_scope;
+pub(crate) use security::{has_scope, is_unlisted};
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
+pub(crate) use snapshot::{SnapshotHost, run_snapshot_work};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
@@ -95,10 +105,12 @@ pub(crate) use tx::BlockingDelegation;
 pub use version::next_versions;
 
 use crate::kv::{KvRead, WriteBatch};
+use std::borrow::Cow;
 use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
-    OpReply, Timestamp,
+    OpReply, SnapshotOp, Timestamp,
 };
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 use tree_cache::TreeCache;
@@ -133,18 +145,25 @@ impl From<Timestamp> for EntryTimes {
 /// # Errors
 /// If the store fails or holds an invalid record. No further command may be applied then.
 pub fn apply(view: &dyn KvRead, times: EntryTimes, command: &Command) -> Result<(WriteBatch, Result<MetaResponse>)> {
-    let (batch, outcome) = apply_extended(view, times, command)?;
+    let (batch, outcome) = apply_extended(view, times, None, command)?;
     Ok((batch, outcome.map(ExtendedResponse::into_base)))
 }
 
-/// [`apply`] with the answers that [`OpReply`] lacks.
+/// [`apply`] with the answers that [`OpReply`] lacks. If a token is given, the command is limited to its scope.
 pub(crate) fn apply_extended(
     view: &dyn KvRead,
     times: EntryTimes,
+    token: Option<TokenId>,
     command: &Command,
 ) -> Result<(WriteBatch, Result<ExtendedResponse>)> {
     let mut tx = Tx::new(view);
-    match apply_once(&mut tx, times, command) {
+    scope::enter(&mut tx, token)?;
+    let mut command = Cow::Borrowed(command);
+    if token.is_some() {
+        // Each operation must show them, also if the first one fails.
+        command.to_mut().op.restore_repeated_hashes();
+    }
+    match apply_once(&mut tx, times, &command) {
         Ok(reply) => Ok((tx.into_batch(), reply)),
         // This error occurs before any write. The answer cannot or must not be stored.
         Err(TxError::Refused(error)) => Ok((WriteBatch::default(), Err(error))),
@@ -155,6 +174,11 @@ pub(crate) fn apply_extended(
 /// The inodes and names that a batch of [`apply`] changes.
 #[must_use]
 pub fn changes(batch: &WriteBatch) -> Vec<ChangedObject> {
+    // The steps of a snapshot would overflow the feed, which empties the caches of all clients.
+    let unwatched = keys::unwatched();
+    if batch.changes.iter().any(|(key, _)| *key == unwatched) {
+        return Vec::new();
+    }
     let mut changes: Vec<ChangedObject> = batch.changes.iter().filter_map(|(key, _)| keys::subject(key)).collect();
     changes.sort_unstable();
     changes.dedup();
@@ -237,6 +261,7 @@ fn shortened(error: Error) -> Error {
 }
 
 fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
+    scope_rules::check_op(tx, op)?;
     match op {
         MetaOp::Create { parent, name, inode, if_exists, content } => {
             let attr = dir::create(tx, times, (*parent, name), inode, *if_exists, content.as_ref())?;
@@ -272,6 +297,10 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
             inode::set_profile(tx, times, *ino, *profile).map(done)
         }
         MetaOp::NestedBatch(_) => match op.extended() {
+            // Its changes must be alone in their entry: see `changes`.
+            Some(ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean)) => {
+                fail(ErrorKind::InvalidInput, "a step of a snapshot cannot be part of a batch")
+            }
             Some(op) => Ok(run_extended(tx, times, op)?.into_base().into_single()?),
             None => fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves"),
         },
@@ -297,6 +326,7 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
 }
 
 fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult<ExtendedResponse> {
+    scope_rules::check_extended_op(tx, op)?;
     match op {
         ExtendedOp::Added(op) => run_added(tx, times, op),
         ExtendedOp::SetQuota { ino, quota, path } => {
@@ -304,6 +334,10 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
             quota::set(tx, *ino, *quota, path).map(|()| OpReply::Done.into())
         }
         ExtendedOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(|()| OpReply::Done.into()),
+        ExtendedOp::Snapshot(op) => snapshot::run(tx, times, op),
+        ExtendedOp::CreateToken(token, description) => {
+            security::create_described(tx, times.wall, token, description).map(|()| OpReply::Done.into())
+        }
     }
 }
 

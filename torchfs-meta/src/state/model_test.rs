@@ -24,6 +24,15 @@ use torchfs_protocol::meta::{
 };
 use torchfs_protocol::{ClientId, ClusterId, InodeId, RequestId, Result};
 
+/// Random requests that often succeed if they are applied in this order.
+pub(super) fn requests() -> impl Strategy<Value = Vec<MetaRequest>> {
+    vec(step(), 40..120).prop_map(|steps| {
+        let mut pair = ComparedStores::new();
+        steps.iter().for_each(|step| pair.same(step));
+        pair.log.into_iter().map(|(_, _, request)| request).collect()
+    })
+}
+
 proptest! {
     #[test]
     fn the_state_machine_does_what_the_model_does(

@@ -7,6 +7,7 @@ use super::keys;
 use super::record::{InodeRecord, ObjectRecord};
 use super::tx::{Tx, TxResult, broken, fail};
 use torchfs_protocol::meta::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// See [`AddedOp::CreateOrigin`](torchfs_protocol::meta::AddedOp::CreateOrigin).
@@ -38,7 +39,12 @@ pub(super) fn adjust_object(tx: &mut Tx<'_>, id: OriginObjectId, bytes: i64) -> 
         return broken(format!("object {} is named and not there", id.0));
     };
     match record.live_bytes.checked_add_signed(bytes) {
-        Some(0) => tx.delete(keys::object(id)),
+        Some(0) => {
+            tx.delete(keys::object(id));
+            if tx.format_level()? >= FORMAT_LEVEL_SCOPES {
+                tx.delete(keys::TreeTable::ObjectFiles.key(id.0));
+            }
+        }
         Some(live_bytes) => tx.put(keys::object(id), &ObjectRecord { live_bytes, ..record })?,
         None => {
             return broken(format!("object {} has {} live bytes, {bytes} are to be added", id.0, record.live_bytes));

@@ -5,7 +5,7 @@ use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{BlockingDelegation, Tx, TxResult, fail};
 use super::{
-    ancestry, delegation, dir, extent, health, list, lock, moved, origin, quota, resolve, security, stripe, totals,
+    ancestry, delegation, dir, extent, health, list, lock, moved, origin, quota, resolve, scope, scope_rules, security, snapshot, stripe, totals,
     undelete, version, xattr,
 };
 use crate::kv::KvRead;
@@ -15,6 +15,7 @@ use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{
     Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply, TOTALS_MAX,
 };
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 
 /// Answers a query. [`MetaQuery::FsStat`], [`MetaQuery::Status`] and [`MetaQuery::Health`] also need data from
@@ -24,9 +25,15 @@ use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 /// # Errors
 /// The error of the query; [`ErrorKind::Corrupt`] or an error of the store if the store fails.
 pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
+    query_in_scope(view, None, query)
+}
+
+/// [`query`] for a client with the scope of a token, if one is given.
+pub(crate) fn query_in_scope(view: &dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> Result<QueryReply> {
     if let Some(query) = ExtendedQuery::of_base(query) {
-        return query_extended(view, &query)?.into_base();
+        return query_extended(view, token, &query)?.into_base();
     }
+    let tx = checked(view, token, query)?;
     match query {
         MetaQuery::Map => return totals::map(view).map(QueryReply::Map),
         MetaQuery::Security => return security::security_state(view).map(QueryReply::Security),
@@ -45,12 +52,30 @@ pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
         }
         _ => {}
     }
-    Ok(answer(&Tx::new(view), query)?)
+    Ok(answer(&tx, query)?)
+}
+
+/// Starts a transaction for a query that the scope of a token permits.
+fn checked<'a>(view: &'a dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> TxResult<Tx<'a>> {
+    let mut tx = Tx::new(view);
+    scope::enter(&mut tx, token)?;
+    scope_rules::check_query(&tx, query).map(|()| tx)
+}
+
+/// Checks a query that the leader answers from its memory.
+pub(crate) fn check_scope(view: &dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> Result<()> {
+    Ok(checked(view, token, query).map(drop)?)
 }
 
 /// Answers a query of the extended service. Only the leader can describe the holders, so that is `Unsupported` here.
-pub(crate) fn query_extended(view: &dyn KvRead, query: &ExtendedQuery) -> Result<ExtendedAnswer> {
-    let tx = &Tx::new(view);
+///
+/// # Errors
+/// As for [`query`].
+#[doc(hidden)]
+pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &ExtendedQuery) -> Result<ExtendedAnswer> {
+    let tx = &mut Tx::new(view);
+    scope::enter(tx, token)?;
+    scope_rules::check_extended_query(tx, query)?;
     Ok(match query {
         ExtendedQuery::Origin(id) => ExtendedAnswer::Origin(origin::get(tx, *id)?),
         ExtendedQuery::OriginObjects(ids) if ids.len() > ORIGIN_OBJECTS_MAX => {
@@ -63,7 +88,7 @@ pub(crate) fn query_extended(view: &dyn KvRead, query: &ExtendedQuery) -> Result
         ExtendedQuery::Holders => return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot answer this")),
         ExtendedQuery::IsDelegated(id) => ExtendedAnswer::IsDelegated(delegation::exists(tx, *id)?),
         ExtendedQuery::Names { holder, query } => {
-            ExtendedAnswer::Names(query_names(view, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
+            ExtendedAnswer::Names(query_names(view, token, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
         }
         ExtendedQuery::TreeTotals(directories) => {
             let delegated = delegation::directories(tx, &directories[..directories.len().min(TOTALS_MAX)])?;
@@ -71,19 +96,22 @@ pub(crate) fn query_extended(view: &dyn KvRead, query: &ExtendedQuery) -> Result
         }
         ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(quota::room(tx, *ino)?),
         ExtendedQuery::Quotas { after } => ExtendedAnswer::Quotas(quota::list(tx, *after)?),
+        ExtendedQuery::Snapshots(query) => ExtendedAnswer::Snapshots(snapshot::answer(tx, query)?),
+        ExtendedQuery::TokenDescriptions => ExtendedAnswer::TokenDescriptions(security::descriptions(tx)?),
     })
 }
 
 /// Answers a query for names, or returns the delegation that it must wait for. Those of `client` do not count.
 pub(crate) fn query_names(
     view: &dyn KvRead,
+    token: Option<TokenId>,
     client: Option<ClientId>,
     query: &MetaQuery,
 ) -> Result<Result<QueryReply, BlockingDelegation>> {
     if !query.reads_names() {
         return Err(Error::new(ErrorKind::InvalidInput, "a holder's query must be a lookup, a listing or a path"));
     }
-    let mut tx = Tx::new(view);
+    let mut tx = checked(view, token, query)?;
     tx.client = client;
     let answer = answer(&tx, query);
     tx.blocking.get().map_or_else(|| Ok(Ok(answer?)), |blocking| Ok(Err(blocking)))

@@ -1,30 +1,28 @@
 //! Sets and lists quotas, and answers queries for totals. `tree_totals.rs` enforces the limits.
 
 use super::record::EntryRecord;
+use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail, successor};
 use super::xattr::name_in;
-use super::{charges, inode, keys, tree_totals};
+use super::{charges, inode, keys, scope, tree_totals};
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::meta::{FileKind, Name, Quota, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals};
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Errors name a directory with at most this many characters.
-const LABEL_CHARS_MAX: usize = 256;
+pub(super) const LABEL_CHARS_MAX: usize = 256;
 
-/// A page of quotas ends when its paths have this many bytes.
-const PAGE_PATH_BYTES: usize = 256 << 10;
+/// A page of quotas or snapshots ends when its paths have this many bytes.
+pub(super) const PAGE_PATH_BYTES: usize = 256 << 10;
 
 /// See [`ExtendedOp::SetQuota`](torchfs_protocol::meta::ExtendedOp::SetQuota).
 pub(super) fn set(tx: &mut Tx<'_>, ino: InodeId, quota: Quota, path: &str) -> TxResult<()> {
-    inode::directory(tx, ino)?;
+    inode::changeable_directory(tx, ino)?;
     if quota == Quota::default() {
         return forget(tx, ino);
     }
-    if !tree_totals::is_complete(tx)? {
-        let message = "the cluster is still counting the files from before its upgrade; try again in a few minutes";
-        return fail(ErrorKind::Conflict, message);
-    }
+    tree_totals::require_complete(tx)?;
     let label: String = path.chars().take(LABEL_CHARS_MAX).collect();
     tx.put(keys::quota(ino), &printable(label.as_bytes()))?;
     tree_totals::set_limits(tx, ino, quota)
@@ -39,14 +37,10 @@ pub(super) fn forget(tx: &mut Tx<'_>, directory: InodeId) -> TxResult<()> {
     tree_totals::set_limits(tx, directory, Quota::default())
 }
 
-fn is_named_directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<bool> {
-    Ok(inode::find(tx, ino)?.is_some_and(|inode| inode.is_directory() && inode.nlink > 0))
-}
-
 /// A directory and all above it, up to the first that is `known`. It is empty if `ino` is no directory with a name.
 fn upwards(tx: &Tx<'_>, mut ino: InodeId, known: &BTreeSet<InodeId>) -> TxResult<Vec<InodeId>> {
     let mut found = Vec::new();
-    let mut has_next = is_named_directory(tx, ino)?;
+    let mut has_next = inode::is_named_directory(tx, ino)?;
     while has_next && !known.contains(&ino) {
         found.push(ino);
         has_next = ino != InodeId::ROOT;
@@ -83,7 +77,7 @@ pub(super) fn exact_totals(
         above_queues.extend(upwards(tx, directory, &above_queues)?);
     }
     let totals = |&ino: &InodeId| {
-        if !tree_totals::is_complete(tx)? || above_queues.contains(&ino) || !is_named_directory(tx, ino)? {
+        if !tree_totals::is_complete(tx)? || above_queues.contains(&ino) || !inode::is_named_directory(tx, ino)? || !scope::permits(tx, ino, Right::Read)? {
             return Ok(None);
         }
         Ok(Some(tree_totals::record(tx, ino)?.totals).filter(|totals| totals.shared_names == 0))
@@ -98,7 +92,7 @@ pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsa
     for entry in tx.entries(&from, &keys::end_of(&keys::quotas()), 1024) {
         let (key, label) = entry?;
         let ino = InodeId(keys::last_number(&key).unwrap_or_default());
-        if is_named_directory(tx, ino)? {
+        if inode::is_named_directory(tx, ino)? && scope::permits(tx, ino, Right::Pass)? {
             let (record, path) =
                 (tree_totals::record(tx, ino)?, names.path(tx, ino, &decode::<String>(&key, &label)?)?);
             bytes += path.len();
@@ -113,11 +107,11 @@ pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsa
 
 /// The names of the directories in the parents that were searched so far.
 #[derive(Default)]
-struct DirectoryNames(BTreeMap<InodeId, Name>);
+pub(super) struct DirectoryNames(BTreeMap<InodeId, Name>);
 
 impl DirectoryNames {
     /// A parent is searched only if the directory in it has another name than in `label`.
-    fn path(&mut self, tx: &Tx<'_>, directory: InodeId, label: &str) -> TxResult<Vec<u8>> {
+    pub(super) fn path(&mut self, tx: &Tx<'_>, directory: InodeId, label: &str) -> TxResult<Vec<u8>> {
         let (mut names, mut guesses) = (Vec::new(), label.rsplit('/').filter_map(|name| Name::new(name).ok()));
         for pair in upwards(tx, directory, &BTreeSet::new())?.windows(2) {
             let name = match guesses.next() {

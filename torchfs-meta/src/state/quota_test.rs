@@ -10,27 +10,27 @@ use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
 const ROOT: InodeId = InodeId::ROOT;
 
 impl Machine {
-    fn made(&mut self, op: MetaOp) -> InodeId {
+    pub(super) fn made(&mut self, op: MetaOp) -> InodeId {
         self.run(op).expect("succeeds").attr().expect("an inode").ino
     }
 
-    fn directory(&mut self, parent: InodeId, text: &str) -> InodeId {
+    pub(super) fn directory(&mut self, parent: InodeId, text: &str) -> InodeId {
         let inode = NewInode { kind: NewKind::Directory, ..file() };
         self.made(MetaOp::Create { parent, name: name(text), inode, if_exists: IfExists::Fail, content: None })
     }
 
-    fn limit(&mut self, ino: InodeId, bytes: Option<u64>, files: Option<u64>) -> Result<OpReply> {
+    pub(super) fn limit(&mut self, ino: InodeId, bytes: Option<u64>, files: Option<u64>) -> Result<OpReply> {
         self.run(ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/team".to_owned() }.into())
     }
 
-    fn below(&self, directory: InodeId) -> Option<TreeTotals> {
-        let answer = query_extended(&self.kv, &ExtendedQuery::TreeTotals(vec![directory])).expect("answers");
+    pub(super) fn below(&self, directory: InodeId) -> Option<TreeTotals> {
+        let answer = query_extended(&self.kv, None, &ExtendedQuery::TreeTotals(vec![directory])).expect("answers");
         let ExtendedAnswer::TreeTotals(totals) = answer else { panic!("{answer:?}") };
         totals[0]
     }
 }
 
-fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> MetaOp {
+pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> MetaOp {
     let mode = RenameMode::Replace;
     MetaOp::Rename { parent: from.0, name: name(from.1), new_parent: to.0, new_name: name(to.1), mode }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::layout::{Profile, Stripe};
-use torchfs_protocol::meta::{Attr, FileKind, Name, NewKind, OriginObject, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{Attr, FROZEN_VERSION, FileKind, Name, NewKind, OriginObject, SnapshotTotals, Timestamp, VersionEnd};
 use torchfs_protocol::{InodeId, MapVersion, NodeId, StripeId, Version};
 
 /// The next free numbers, and running totals of the tables.
@@ -167,6 +167,11 @@ impl InodeRecord {
         self.kind() == FileKind::Directory
     }
 
+    /// Whether it belongs to a snapshot, or did before it lost its last name.
+    pub(super) fn is_frozen(&self) -> bool {
+        self.version == FROZEN_VERSION
+    }
+
     pub(super) fn attr(&self, ino: InodeId) -> Attr {
         Attr {
             ino,
@@ -253,6 +258,25 @@ impl StripeRecord {
         let placed = self.stripe.nodes.iter().enumerate().filter(|(_, node)| node.is_some());
         placed.map(|(index, _)| self.stripe.shape.shard_len(index) as u64).sum()
     }
+}
+
+/// What each change of a stripe must know about snapshots. It is stored from the first snapshot on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SnapshotSummary {
+    pub totals: SnapshotTotals,
+    pub hold: StripeHold,
+}
+
+/// What happens to stripes without live bytes. A build may still name them, because it copies an earlier state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum StripeHold {
+    /// They are garbage.
+    #[default]
+    Off,
+    /// They are listed instead.
+    On,
+    /// New ones are garbage, and those in the list from this one on have yet to become so.
+    Releasing(StripeId),
 }
 
 /// The record of a client. Its answers are separate records.

@@ -1,9 +1,10 @@
 //! Path resolution according to path_resolution(7): component by component, including links and `..`.
 
 use super::record::{InodeBody, InodeRecord};
+use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail};
 use super::xattr::name_in;
-use super::{delegation, inode, keys};
+use super::{delegation, inode, keys, scope};
 use torchfs_protocol::meta::{Name, Resolved};
 use torchfs_protocol::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use torchfs_protocol::{ErrorKind, InodeId};
@@ -67,6 +68,7 @@ impl PathWalk {
 
     /// Resolves one component. Returns the result if it was the last one and is not a directory.
     fn step(&mut self, tx: &Tx<'_>, name: Name, last: LastLink) -> TxResult<Option<Resolved>> {
+        scope::require_name(tx, (self.at, &name))?;
         delegation::check_names(tx, self.at)?;
         let is_last = self.todo.is_empty();
         let Some(entry) = inode::entry(tx, (self.at, &name))? else {
@@ -106,6 +108,7 @@ impl PathWalk {
 
     /// Returns the result for a path that ends in a directory.
     fn arrive(mut self, tx: &Tx<'_>) -> TxResult<Resolved> {
+        scope::require(tx, self.at, Right::Pass)?;
         let directory = inode::get_named(tx, self.at)?;
         let attr = Some(directory.attr(self.at));
         if self.at == InodeId::ROOT {

@@ -1,20 +1,27 @@
 //! Tokens and access rules: which connections the nodes accept.
 
 use super::EntryTimes;
-use super::keys;
+use super::quota::DirectoryNames;
+use super::{inode, keys, scope, tree_totals};
 use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::BTreeSet;
 use torchfs_protocol::meta::Timestamp;
 use torchfs_protocol::security::{
-    AuthorityPem, NewToken, PublicKey, Role, SecurityOp, SecurityState, Subject, TokenId, TokenRecord, TokenSecret,
+    AuthorityPem, ClientAccess, NewToken, TokenDescription, TokenGrant, PublicKey, Role, SecurityOp, SecurityState, Subject, TokenId, TokenRecord, TokenSecret,
     unknown_token,
 };
+use torchfs_protocol::text::printable;
 use torchfs_protocol::{ErrorKind, Result};
 
 /// Maximum number of tokens. All of them are read when one is created, and listed for each storage node.
 const TOKENS_MAX: usize = 4096;
+
+/// Limits of the name and the scope of a token. Each request of its clients reads them.
+const NAME_CHARS_MAX: usize = 64;
+const SCOPE_DIRECTORIES_MAX: usize = 64;
+const SCOPE_PATH_BYTES_MAX: usize = 4096;
 
 /// What every metadata node enforces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -122,8 +129,67 @@ fn create_token(tx: &mut Tx<'_>, now: Timestamp, token: &NewToken) -> TxResult<(
     if known.len() >= TOKENS_MAX {
         return fail(ErrorKind::TooLarge, format!("the cluster has {TOKENS_MAX} tokens, and more are not possible"));
     }
-    obsolete.into_iter().for_each(|(id, _)| tx.delete(keys::token(id)));
+    for (id, _) in obsolete {
+        tx.delete(keys::token(id));
+        if tx.get::<TokenDescription>(&keys::token_description(id))?.is_some() {
+            tx.delete(keys::token_description(id));
+        }
+    }
     tx.put(keys::token(token.id), &TokenRecord::new(token, now))
+}
+
+/// See [`ExtendedOp::CreateToken`](torchfs_protocol::meta::ExtendedOp::CreateToken).
+pub(super) fn create_described(tx: &mut Tx<'_>, now: Timestamp, token: &NewToken, description: &TokenDescription) -> TxResult<()> {
+    let is_name = |name: &String| (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && printable(name.as_bytes()) == *name;
+    if !description.name.as_ref().is_none_or(is_name) {
+        let message = format!("the name of a token must have 1 to {NAME_CHARS_MAX} characters, and no control characters");
+        return fail(ErrorKind::InvalidInput, message);
+    }
+    let directories = &description.scope;
+    if directories.len() > SCOPE_DIRECTORIES_MAX
+        || directories.iter().map(|directory| directory.path.len()).sum::<usize>() > SCOPE_PATH_BYTES_MAX
+    {
+        let message = format!(
+            "a scope can have at most {SCOPE_DIRECTORIES_MAX} directories, with {SCOPE_PATH_BYTES_MAX} bytes in their paths"
+        );
+        return fail(ErrorKind::TooLarge, message);
+    }
+    let mut seen = BTreeSet::new();
+    for directory in directories {
+        // Files from before the count do not lead to their directories.
+        tree_totals::require_complete(tx)?;
+        inode::directory(tx, directory.ino)?;
+        let fault = match token.grant {
+            _ if !seen.insert(directory.ino) => "the directory is in the scope twice",
+            TokenGrant::Client(ClientAccess::ReadOnly) if directory.is_writable => "the token is read-only",
+            TokenGrant::Client(_) => continue,
+            TokenGrant::Meta | TokenGrant::Store | TokenGrant::Admin => "only the token of a client can have a scope",
+        };
+        return fail(ErrorKind::InvalidInput, format!("{directory}: {fault}"));
+    }
+    create_token(tx, now, token)?;
+    tx.put(keys::token_description(token.id), description)
+}
+
+/// Whether the certificates of a token are limited to some directories.
+pub(crate) fn has_scope(view: &dyn KvRead, token: TokenId) -> Result<bool> {
+    let description: Option<TokenDescription> = Tx::new(view).get(&keys::token_description(token))?;
+    Ok(description.is_some_and(|description| !description.scope.is_empty()))
+}
+
+/// The names and scopes of tokens, with the present paths. A client with a scope gets only its own.
+pub(super) fn descriptions(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenDescription)>> {
+    let prefix = tx.scope.as_ref().map_or_else(keys::token_descriptions, |scope| keys::token_description(scope.token));
+    let (mut found, mut names) = (Vec::new(), DirectoryNames::default());
+    for (key, bytes) in tx.scan(&prefix, &keys::end_of(&prefix), TOKENS_MAX)? {
+        let mut description: TokenDescription = decode(&key, &bytes)?;
+        scope::mark_removed(tx, &mut description)?;
+        for directory in description.scope.iter_mut().filter(|directory| !directory.is_removed) {
+            directory.path = String::from_utf8_lossy(&names.path(tx, directory.ino, &directory.path)?).into_owned();
+        }
+        found.push((keys::token_id(&key)?, description));
+    }
+    Ok(found)
 }
 
 pub(super) fn use_token(tx: &mut Tx<'_>, times: EntryTimes, id: TokenId, key: Option<&PublicKey>) -> TxResult<()> {

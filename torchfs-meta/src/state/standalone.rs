@@ -3,7 +3,7 @@
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
 
 use super::{
-    COUNTED_ENTRIES_MAX, apply, are_entries_counted, are_stripes_counted, changes, delegations, fs_stat,
+    BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, run_snapshot_work, apply_extended, are_entries_counted, are_stripes_counted, changes, delegations, fs_stat,
     garbage_shards, health, horizon, map, nodes, query, query_extended, totals,
 };
 use crate::kv::memory::MemoryKv;
@@ -15,8 +15,8 @@ use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
     AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, ExtendedAnswer, ExtendedOp,
-    ExtendedQuery, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery,
-    MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits, RequestChanges, Status,
+    ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery,
+    MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits, RequestChanges, SnapshotQuery, Status,
     Timestamp, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::FailureDomain;
@@ -37,6 +37,8 @@ pub struct StandaloneMetaStore {
     /// Off for programs, because they expect clients to see [`StandaloneMetaStore::apply_now`] at once.
     grants_leases: bool,
     recalls: RecallWaits,
+    /// The turn to work on snapshots. A request for one does that work itself.
+    snapshot_turn: tokio::sync::Semaphore,
 }
 
 /// State that is not in the key-value store.
@@ -69,6 +71,7 @@ impl StandaloneMetaStore {
             leases,
             grants_leases: false,
             recalls,
+            snapshot_turn: tokio::sync::Semaphore::new(1),
         };
         let release = env!("CARGO_PKG_VERSION").to_owned();
         store.internal(InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release })?;
@@ -123,6 +126,10 @@ impl StandaloneMetaStore {
     /// # Errors
     /// The error of the operation.
     pub fn apply_now(&self, command: &Command) -> Result<MetaResponse> {
+        self.apply_public(command).map(ExtendedResponse::into_base)
+    }
+
+    fn apply_public(&self, command: &Command) -> Result<ExtendedResponse> {
         if !command.op.is_public() {
             return Err(Error::new(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this"));
         }
@@ -138,11 +145,11 @@ impl StandaloneMetaStore {
         inner.sequence += 1;
         let request = RequestId { client: inner.client, sequence: inner.sequence };
         let command = Command { request, answered_below: inner.sequence, op: op.into() };
-        self.write(inner, &command)?.into_single()
+        self.write(inner, &command)?.into_base().into_single()
     }
 
-    fn write(&self, inner: &mut StandaloneState, command: &Command) -> Result<MetaResponse> {
-        let (batch, answer) = apply(&*self.kv, inner.now.into(), command)?;
+    fn write(&self, inner: &mut StandaloneState, command: &Command) -> Result<ExtendedResponse> {
+        let (batch, answer) = apply_extended(&*self.kv, inner.now.into(), None, command)?;
         let what = changes(&batch);
         self.kv.write(batch, self.durability)?;
         inner.applied += 1;
@@ -222,11 +229,34 @@ fn rotated(nodes: &[NodeId], by: u64) -> Vec<NodeId> {
 }
 
 #[async_trait]
+impl SnapshotHost for StandaloneMetaStore {
+    fn present_view(&self) -> Result<Box<dyn KvRead>> {
+        self.kv.view()
+    }
+
+    async fn propose(&self, op: MetaOp) -> Result<()> {
+        self.apply_own(&mut self.inner.lock(), op).map(drop)
+    }
+
+    async fn ask_to_return(&self, _blocking: BlockingDelegation) -> Result<()> {
+        self.recall_others(None)
+    }
+}
+
+#[async_trait]
 impl MetaStore for StandaloneMetaStore {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
+        self.apply_extended(command).await.map(ExtendedResponse::into_base)
+    }
+
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
         let client = command.request.client;
-        let (attempt, recall) = (|| self.apply_now(&command), || self.recall_others(Some(client)));
+        let (attempt, recall) = (|| self.apply_public(&command), || self.recall_others(Some(client)));
         let response = self.recalls.apply(&command.op, attempt, recall).await?;
+        if command.op.ops().iter().any(|op| matches!(op.extended(), Some(ExtendedOp::Snapshot(_)))) {
+            let _turn = self.snapshot_turn.acquire().await;
+            run_snapshot_work(self).await?;
+        }
         let number = self.inner.lock().applied;
         if !command.op.touches().is_empty() {
             self.leases.seen_by_others(client, self.feed.last_change_by(client, number)).await;
@@ -247,11 +277,15 @@ impl MetaStore for StandaloneMetaStore {
             let _no_change = self.inner.lock();
             match question {
                 ExtendedQuery::Holders => self.holders().map(ExtendedAnswer::Holders),
-                _ => query_extended(self.view(), &question),
+                _ => query_extended(self.view(), None, &question),
             }
         };
         let client = if let ExtendedQuery::Names { holder, .. } = question { Some(holder) } else { None };
-        self.recalls.repeat(answer, || self.recall_others(client)).await
+        let answer = self.recalls.repeat(answer, || self.recall_others(client)).await?;
+        if matches!(question, ExtendedQuery::Snapshots(SnapshotQuery::Progress(_))) {
+            self.leases.seen_by_all(self.feed.last_change()).await;
+        }
+        Ok(answer)
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

@@ -5,9 +5,10 @@
 //! Therefore a node may delete its shards without asking again.
 
 use super::inode::{counters, edit_counters};
-use super::record::{StateCounters, StripeRecord};
+use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{keys, origin, parity};
+use super::keys::TreeTable;
+use super::{frozen, keys, origin, parity};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{
@@ -189,7 +190,8 @@ fn distinct_nodes(stripe: &Stripe) -> Vec<NodeId> {
 
 /// Changes the number of live bytes of a stripe that is not garbage. At zero the stripe becomes garbage. `time` is the
 /// last time at which a client could open these bytes. The latest of these times is when the stripe became garbage.
-pub(super) fn adjust(tx: &mut Tx<'_>, time: Timestamp, id: StripeId, bytes: i64) -> TxResult<()> {
+/// `frozen_bytes` is the part of `bytes` that belongs to frozen files.
+pub(super) fn adjust(tx: &mut Tx<'_>, time: Timestamp, id: StripeId, bytes: i64, frozen_bytes: i64) -> TxResult<()> {
     let mut record = get_named(tx, id)?;
     let Some(live_bytes) = record.live_bytes.checked_add_signed(bytes) else {
         return broken(format!("stripe {id} has {} live bytes, {bytes} are to be added", record.live_bytes));
@@ -197,12 +199,32 @@ pub(super) fn adjust(tx: &mut Tx<'_>, time: Timestamp, id: StripeId, bytes: i64)
     record.live_bytes = live_bytes;
     let trimmed = if bytes < 0 { tx.get::<Timestamp>(&keys::trimmed(id))? } else { None };
     let last = trimmed.map_or(time, |trimmed| trimmed.max(time));
-    if live_bytes == 0 {
+    let hold = frozen::stripe_hold(tx)?;
+    if hold.is_some() {
+        frozen::count_stripe(tx, &record, bytes, frozen_bytes)?;
+    }
+    if live_bytes == 0 && hold == Some(StripeHold::On) {
+        tx.put(keys::trimmed(id), &last)?;
+        tx.put(TreeTable::HeldStripes.key(id.0), &())?;
+    } else if live_bytes == 0 {
         tx.delete(keys::trimmed(id));
         become_garbage(tx, last, &mut record)?;
     } else if bytes < 0 && trimmed != Some(last) {
         tx.put(keys::trimmed(id), &last)?;
     }
+    tx.put(keys::stripe(id), &record)
+}
+
+/// Makes garbage of a stripe that was held for a snapshot, unless it has got live bytes since.
+pub(super) fn release(tx: &mut Tx<'_>, id: StripeId) -> TxResult<()> {
+    tx.delete(TreeTable::HeldStripes.key(id.0));
+    let is_unused = |record: &StripeRecord| record.live_bytes == 0 && record.garbage_since.is_none();
+    let Some(mut record) = find(tx, id)?.filter(is_unused) else { return Ok(()) };
+    let Some(since) = tx.get(&keys::trimmed(id))? else {
+        return broken(format!("stripe {id} is held and has no time"));
+    };
+    tx.delete(keys::trimmed(id));
+    become_garbage(tx, since, &mut record)?;
     tx.put(keys::stripe(id), &record)
 }
 

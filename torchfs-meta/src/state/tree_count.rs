@@ -1,5 +1,6 @@
 //! Adds the directory entries from before format level 9 to the totals, in steps, and checks the totals.
 
+use super::keys::TreeTable;
 use super::record::{EntryRecord, InodeRecord, NamesRecord};
 use super::tree_cache::{CountProgress, TreeRecord};
 use super::tree_totals::{self, OnExcess};
@@ -47,10 +48,13 @@ pub(super) fn count_entries(tx: &mut Tx<'_>, limit: u32) -> TxResult<()> {
 pub(super) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResult<Vec<String>> {
     let table = |table: u8| tx.entries(&[table], &[table + 1], 4096).collect::<TxResult<Vec<_>>>();
     let (progress, mut faults) = (tree_totals::progress(tx)?, Vec::new());
+    // Snapshots have rules of their own.
+    let is_frozen = |ino: InodeId| inodes.get(&ino.0).is_some_and(InodeRecord::is_frozen);
     let mut directories_of: BTreeMap<InodeId, Vec<InodeId>> = BTreeMap::new();
     for (key, bytes) in table(keys::ENTRIES)? {
-        if progress.is_some_and(|progress| progress.includes(&key)) {
-            directories_of.entry(decode::<EntryRecord>(&key, &bytes)?.ino).or_default().push(keys::numbered(&key)?);
+        let ino = decode::<EntryRecord>(&key, &bytes)?.ino;
+        if progress.is_some_and(|progress| progress.includes(&key)) && !is_frozen(ino) {
+            directories_of.entry(ino).or_default().push(keys::numbered(&key)?);
         }
     }
     let mut own: BTreeMap<InodeId, TreeTotals> = BTreeMap::new();
@@ -80,13 +84,17 @@ pub(super) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResu
 
     let mut expected = with_all_below(&own, inodes);
     let (mut limited, mut listed) = (BTreeSet::new(), BTreeSet::new());
-    for (key, bytes) in table(keys::TREES)? {
+    for entry in tx.entries(&TreeTable::Totals.start(), &TreeTable::Quotas.end(), 4096) {
+        let (key, bytes) = entry?;
         let directory = InodeId(keys::last_number(&key).unwrap_or_default());
         if !inodes.get(&directory.0).is_some_and(InodeRecord::is_directory) {
             faults.push(format!("inode {directory} has totals or a quota and is no directory"));
         }
         if key == keys::quota(directory) {
             listed.insert(directory);
+            continue;
+        }
+        if is_frozen(directory) {
             continue;
         }
         let (TreeRecord { totals, quota }, expected) =

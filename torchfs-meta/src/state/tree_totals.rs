@@ -5,7 +5,7 @@
 
 use super::tree_cache::{CountProgress, TreeRecord};
 use super::tx::{Tx, TxResult, fail};
-use super::{inode, keys};
+use super::{frozen, inode, keys};
 use std::collections::BTreeMap;
 use torchfs_protocol::meta::{Quota, QuotaRoom, TreeTotals};
 use torchfs_protocol::{ErrorKind, InodeId};
@@ -41,6 +41,13 @@ pub(super) fn set_progress(tx: &mut Tx<'_>, progress: &CountProgress) -> TxResul
 /// Whether the totals include all entries.
 pub(super) fn is_complete(tx: &Tx<'_>) -> TxResult<bool> {
     Ok(matches!(progress(tx)?, Some(CountProgress::Complete { .. })))
+}
+
+pub(super) fn require_complete(tx: &Tx<'_>) -> TxResult<()> {
+    if is_complete(tx)? {
+        return Ok(());
+    }
+    fail(ErrorKind::Conflict, "the cluster is still counting the files from before its upgrade; try again in a few minutes")
 }
 
 /// The record of a directory before the present operation.
@@ -117,6 +124,7 @@ pub(super) fn settle(tx: &mut Tx<'_>, on_excess: OnExcess) -> TxResult<QuotaRoom
     Ok(room)
 }
 
+/// The next directory whose totals include this one. Those of a snapshot end at its root.
 fn parent(tx: &mut Tx<'_>, directory: InodeId) -> TxResult<Option<InodeId>> {
     tx.tree.steps += 1;
     if directory == InodeId::ROOT {
@@ -125,8 +133,12 @@ fn parent(tx: &mut Tx<'_>, directory: InodeId) -> TxResult<Option<InodeId>> {
     if let Some(parent) = tx.tree.parents.get(&directory) {
         return Ok(Some(*parent));
     }
-    let parent = inode::parent_of(directory, &inode::get_named(tx, directory)?)?;
+    let inode = inode::get_named(tx, directory)?;
     tx.tree.steps += READ_STEPS;
+    if frozen::source_of_root(tx, directory, &inode)?.is_some() {
+        return Ok(None);
+    }
+    let parent = inode::parent_of(directory, &inode)?;
     tx.tree.parents.insert(directory, parent);
     Ok(Some(parent))
 }

@@ -3,6 +3,8 @@
 //! The state machine accesses the store only through this type. It turns every failure of the store into
 //! [`TxError::Broken`], which cannot be confused with the outcome of an operation.
 
+use super::record::SnapshotSummary;
+use super::scope_cache::ScopeCache;
 use super::tree_cache::TreeCache;
 use super::walk_cache::WalkCache;
 use crate::kv::{KeyValue, KvRead, WriteBatch};
@@ -92,6 +94,10 @@ pub(super) struct Tx<'a> {
     pub(super) known_format_level: OnceCell<u32>,
     pub(super) walks: WalkCache,
     pub(super) tree: TreeCache,
+    /// The summary of snapshots when the command first read it.
+    pub(super) snapshots: OnceCell<Option<SnapshotSummary>>,
+    /// The scope of the sender's token, if it has one.
+    pub(super) scope: Option<ScopeCache>,
     /// The client whose command is applied.
     pub(super) client: Option<ClientId>,
     /// How many extent chunks the command has read so far: see [`super::extent`].
@@ -133,6 +139,8 @@ impl<'a> Tx<'a> {
             known_format_level: OnceCell::new(),
             walks,
             tree,
+            snapshots: OnceCell::new(),
+            scope: None,
             client: None,
             extent_chunks_read: 0,
             first_new_inode: None,

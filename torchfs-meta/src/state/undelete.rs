@@ -77,7 +77,7 @@ fn drop_one(tx: &mut Tx<'_>, ino: InodeId, since: Timestamp) -> TxResult<bool> {
     version::unlist(tx, ino, until)?;
     tx.delete(keys::orphan(until, ino));
     tx.put(keys::orphan(since, ino), &())?;
-    inode::put(tx, ino, &inode)?;
+    inode::put_any(tx, ino, &inode)?;
     Ok(true)
 }
 

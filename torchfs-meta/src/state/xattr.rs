@@ -117,6 +117,12 @@ pub(super) fn names(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<XattrName>> {
     each(tx, ino, |key, _| name_in(key, &prefix))
 }
 
+/// All attributes with their values.
+pub(super) fn all(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<(XattrName, Vec<u8>)>> {
+    let prefix = keys::xattrs(ino);
+    each(tx, ino, |key, bytes| Ok((name_in(key, &prefix)?, decode(key, bytes)?)))
+}
+
 /// Deletes all attributes of an inode.
 pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId) -> TxResult<()> {
     each(tx, ino, |key, _| Ok(key.to_vec()))?.into_iter().for_each(|key| tx.delete(key));

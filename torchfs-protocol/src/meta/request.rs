@@ -38,6 +38,18 @@ pub enum MetaResponse {
 }
 
 impl MetaRequest {
+    /// Gives all records of a stripe the hashes of its first one. Sessions send them once in a batch.
+    #[doc(hidden)]
+    pub fn restore_repeated_hashes(&mut self) {
+        let mut first = std::collections::BTreeMap::new();
+        for stripe in self.ops_mut().iter_mut().filter_map(MetaOp::content_mut).flat_map(|change| &mut change.stripes) {
+            let hashes = first.entry(stripe.id).or_insert_with(|| stripe.hashes.clone());
+            if stripe.hashes.is_empty() && hashes.len() == stripe.nodes.len() {
+                stripe.hashes.clone_from(hashes);
+            }
+        }
+    }
+
     /// The operations in order.
     #[must_use]
     pub fn ops(&self) -> &[MetaOp] {

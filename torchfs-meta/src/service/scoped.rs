@@ -1,0 +1,107 @@
+//! [`ScopedService`]: the requests of a client whose token has a scope. `state/scope_rules.rs` has the rules for files.
+
+use super::MetadataServer;
+use crate::state;
+use async_trait::async_trait;
+use std::sync::Arc;
+use torchfs_protocol::meta::{
+    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
+    MembersReply, MembersRequest, MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+};
+use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
+use torchfs_protocol::security::{JoinReply, JoinRequest, Subject, TokenId};
+use torchfs_protocol::{ClientId, NodeId, NodeUuid, StripeId};
+
+/// The role of the certificate is checked before, so requests of nodes and administrators do not arrive here.
+#[derive(Debug)]
+pub(super) struct ScopedService {
+    pub(super) server: Arc<MetadataServer>,
+    pub(super) token: TokenId,
+}
+
+#[async_trait]
+#[warn(clippy::missing_trait_methods)]
+impl MetaService for ScopedService {
+    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
+        self.apply_extended(command).await.map(ExtendedResponse::into_base)
+    }
+
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        self.server.apply_in_scope(Some(self.token), command).await
+    }
+
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+        let mut reply = self.server.query_in_scope(Some(self.token), query).await?;
+        match &mut reply {
+            // Storage nodes give a shard to whoever knows its hash.
+            QueryReply::StripeRecords(stripes) => stripes.iter_mut().flatten().for_each(|stripe| stripe.hashes.clear()),
+            QueryReply::Security(state) => {
+                state.tokens.retain(|token| token.id == self.token);
+                state.revoked.clear();
+                state.plain_peers.clear();
+            }
+            _ => {}
+        }
+        Ok(reply)
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        self.server.query_extended_in_scope(Some(self.token), query).await
+    }
+
+    async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault> {
+        let (mut answer, token) = (self.server.watch(watch).await?, self.token);
+        if let Some(all) = answer.changed.take_if(|all| !all.is_empty()) {
+            answer.changed = self.server.read(move |view| state::changes_in_scope(view, token, all)).await?;
+        }
+        Ok(answer)
+    }
+
+    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault> {
+        self.server.allocate(request).await
+    }
+
+    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault> {
+        self.server.heartbeat(beat).await
+    }
+
+    async fn report_open_files(&self, report: OpenFilesReport) -> Result<Vec<String>, MetaFault> {
+        self.server.report_open_files(report).await
+    }
+
+    async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
+        self.server.join(request, peer).await
+    }
+
+    async fn change_members(&self, request: MembersRequest, peer: Peer) -> Result<MembersReply, MetaFault> {
+        self.server.change_members(request, peer).await
+    }
+
+    async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
+        self.server.suspect_stripes().await
+    }
+
+    fn identify_client(&self, client: ClientId, peer: &dyn Fn() -> Option<ConnectedClient>) {
+        self.server.identify_client(client, peer);
+    }
+
+    fn scoped(self: Arc<Self>, _token: TokenId) -> Option<Arc<dyn MetaService>> {
+        None
+    }
+
+    fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
+        self.server.node_uuid(node)
+    }
+
+    fn is_unlisted(&self, subject: &Subject) -> bool {
+        self.server.is_unlisted(subject)
+    }
+
+    fn leads(&self) -> bool {
+        self.server.leads()
+    }
+
+    fn format_level(&self) -> u32 {
+        self.server.format_level()
+    }
+}

@@ -1,0 +1,75 @@
+//! The leader as the host of the work on snapshots.
+
+use super::MetadataServer;
+use crate::kv::KvRead;
+use crate::state::{BlockingDelegation, SnapshotHost, run_snapshot_work};
+use async_trait::async_trait;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+use torchfs_protocol::holder_waits::blocking_holder;
+use torchfs_protocol::meta::{ExtendedAnswer, MetaOp, SnapshotAnswer, SnapshotState};
+use torchfs_protocol::rpc::MetaFault;
+use torchfs_protocol::{Error, ErrorKind, Result};
+use tracing::debug;
+
+/// Time between two looks for work.
+const WORK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl MetadataServer {
+    /// Builds and removes snapshots while this node leads, until dropped.
+    pub(crate) async fn work_on_snapshots(self: Arc<Self>) {
+        loop {
+            sleep(WORK_INTERVAL).await;
+            if self.consensus.leading().is_some()
+                && let Err(error) = run_snapshot_work(&*self).await
+            {
+                debug!(%error, "the work on snapshots is postponed");
+            }
+        }
+    }
+
+    /// If a snapshot is ready, waits until no client's cache can lack its name.
+    pub(super) async fn announce_if_ready(&self, term: u64, answer: &ExtendedAnswer) -> Result<(), MetaFault> {
+        if let ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) = answer
+            && found.iter().any(|snapshot| snapshot.state == SnapshotState::Ready)
+        {
+            // The state has a change a moment before the feed. A barrier ends after both.
+            self.read_barrier().await?;
+            self.leases.leads(term);
+            self.leases.seen_by_all(self.state.feed().last_change()).await;
+        }
+        Ok(())
+    }
+}
+
+fn error_of(fault: MetaFault) -> Error {
+    match fault {
+        MetaFault::NotLeader(_) => Error::new(ErrorKind::Unavailable, "another metadata node leads"),
+        MetaFault::Failed(error) => error,
+    }
+}
+
+#[async_trait]
+impl SnapshotHost for MetadataServer {
+    fn present_view(&self) -> Result<Box<dyn KvRead>> {
+        self.state.view()
+    }
+
+    async fn propose(&self, op: MetaOp) -> Result<()> {
+        self.skip_numbers().await.map_err(error_of)?;
+        self.proposer.propose_own(op).await.map(drop).map_err(error_of)
+    }
+
+    async fn ask_to_return(&self, blocking: BlockingDelegation) -> Result<()> {
+        self.recall(blocking).await.map_err(error_of).or_else(|error| blocking_holder(&error).map(drop).ok_or(error))
+    }
+
+    fn is_metadata_full(&self) -> bool {
+        self.consensus.is_disk_short()
+    }
+
+    fn is_storage_full(&self) -> Result<bool> {
+        self.consensus.leading().map_or(Ok(false), |term| Ok(self.excess_bytes(term)? > 0))
+    }
+}

@@ -1,0 +1,213 @@
+//! Snapshots: requests, and the beginning and end of their builds.
+//!
+//! A snapshot is a tree of frozen inodes, whose extents name the stripes of the source. The leader copies it from one
+//! view of the state (`reader`, `copy`), and removes it in steps (`clean`). `work` decides what comes next.
+
+mod check;
+mod clean;
+mod copy;
+mod jobs;
+mod query;
+mod reader;
+#[cfg(test)]
+mod snapshot_test;
+mod work;
+
+pub(super) use check::faults;
+pub(super) use query::answer;
+pub(crate) use work::{SnapshotHost, run_snapshot_work};
+
+use super::frozen::{self, SnapshotPhase, SnapshotRecord};
+use super::keys::{self, TreeTable};
+use super::quota::LABEL_CHARS_MAX;
+use super::record::{EntryRecord, InodeBody, StripeHold};
+use super::tx::{Tx, TxResult, fail};
+use super::{EntryTimes, delegation, dir, inode};
+use jobs::{FailedSnapshot, SnapshotJobs};
+use torchfs_protocol::meta::{
+    BuildStep, ContentHash, ExtendedResponse, FileKind, Name, OpReply, SnapshotOp, TreeTotals,
+    snapshot_name,
+};
+use torchfs_protocol::{Error, ErrorKind, InodeId, StripeId};
+
+/// Maximum number of snapshots of a cluster.
+const SNAPSHOTS_MAX: u64 = 16_384;
+
+/// Maximum number of snapshots that wait for their build, and of remembered failures.
+const BUILDS_MAX: usize = 256;
+
+/// A snapshot fails when its build was interrupted so often.
+const ATTEMPTS_MAX: u32 = 8;
+
+pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResult<ExtendedResponse> {
+    match op {
+        SnapshotOp::Begin { parent, source, label, parent_path } => {
+            return begin(tx, times, (*parent, parent_path), source.as_ref(), label).map(ExtendedResponse::SnapshotBegun);
+        }
+        SnapshotOp::Remove { parent, name } => remove(tx, times, (*parent, name))?,
+        SnapshotOp::SetHashes(hashes) => set_hashes(tx, hashes)?,
+        SnapshotOp::SetDigest { root, digest } => {
+            let (number, mut record) = of_root(tx, *root)?;
+            set_once(&mut record.digest, *digest)?;
+            tx.put(TreeTable::Snapshots.key(number), &record)?;
+        }
+        SnapshotOp::Build { number, attempt, step } => build(tx, times, *number, *attempt, step)?,
+        SnapshotOp::Clean => clean::step(tx, times)?,
+    }
+    Ok(OpReply::Done.into())
+}
+
+fn begin(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    (parent, parent_path): (InodeId, &str),
+    source_name: Option<&Name>,
+    label: &str,
+) -> TxResult<u64> {
+    let name = snapshot_name(source_name, label)?;
+    inode::directory(tx, parent)?;
+    let source = source_name.map_or(Ok(parent), |source| dir::existing(tx, (parent, source)).map(|entry| entry.ino))?;
+    let totals = reader::check_source(tx, source)?;
+    require_free(tx, (parent, &name))?;
+    let mut jobs = SnapshotJobs::read(tx)?;
+    for &other in &jobs.builds {
+        let other = jobs::record(tx, other)?;
+        let has_failed = matches!(other.phase, SnapshotPhase::Clearing { is_repeated: false, .. });
+        if (other.parent, &other.name) == (parent, &name) && !has_failed {
+            return fail(ErrorKind::Exists, format!("snapshot '{name}' is already being made"));
+        }
+    }
+    if jobs.builds.len() >= BUILDS_MAX {
+        return fail(ErrorKind::TooLarge, format!("{BUILDS_MAX} snapshots wait for their build; try again later"));
+    }
+    if frozen::summary(tx)?.totals.snapshots >= SNAPSHOTS_MAX {
+        return fail(ErrorKind::TooLarge, format!("the cluster has {SNAPSHOTS_MAX} snapshots, and more are not possible"));
+    }
+    // Inode numbers are not used again, even after a restore.
+    let number = inode::new_id(tx)?.0;
+    let record = SnapshotRecord {
+        source,
+        parent,
+        parent_path: parent_path.chars().take(LABEL_CHARS_MAX).collect(),
+        name,
+        phase: SnapshotPhase::Queued,
+        attempt: 0,
+        created: times.wall,
+        root: None,
+        expected_files: TreeTotals::clamped(totals.files + totals.others),
+        added_bytes: 0,
+        digest: None,
+    };
+    tx.put(TreeTable::Snapshots.key(number), &record)?;
+    frozen::edit_summary(tx, |summary| summary.totals.snapshots += 1)?;
+    jobs.builds.push_back(number);
+    jobs.write(tx).map(|()| number)
+}
+
+fn require_free(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<()> {
+    match inode::entry(tx, location)? {
+        Some(_) => fail(ErrorKind::Exists, format!("'{}' exists", location.1)),
+        None => Ok(()),
+    }
+}
+
+fn build(tx: &mut Tx<'_>, times: EntryTimes, number: u64, attempt: u32, step: &BuildStep) -> TxResult<()> {
+    let mut jobs = SnapshotJobs::read(tx)?;
+    let (phase, hold) = match step {
+        BuildStep::Start => (SnapshotPhase::Queued, StripeHold::Off),
+        _ => (SnapshotPhase::Building, StripeHold::On),
+    };
+    let is_next = jobs.builds.front() == Some(&number) && frozen::summary(tx)?.hold == hold;
+    let is_due = |record: &SnapshotRecord| is_next && record.attempt == attempt && record.phase == phase;
+    let Some(mut record) = frozen::snapshot(tx, number)?.filter(is_due) else {
+        return fail(ErrorKind::Stale, "another leader has worked on the snapshot");
+    };
+    let releasing = StripeHold::Releasing(StripeId(0));
+    match step {
+        BuildStep::Start => {
+            record.phase = SnapshotPhase::Building;
+            frozen::edit_summary(tx, |summary| summary.hold = StripeHold::On)?;
+            delegation::recall_all(tx)?;
+        }
+        BuildStep::Copy(parts) => copy::add_parts(tx, times, number, &mut record, parts)?,
+        BuildStep::Finish { .. } => {
+            add_name(tx, times, &record)?;
+            record.phase = SnapshotPhase::Ready;
+            frozen::edit_summary(tx, |summary| summary.hold = releasing)?;
+            jobs.builds.pop_front();
+            jobs.write(tx)?;
+        }
+        BuildStep::Abort(error) => {
+            record.attempt += 1;
+            let message = format!("the build was interrupted {ATTEMPTS_MAX} times, because metadata had no steady leader");
+            let error = error.clone().or((record.attempt >= ATTEMPTS_MAX).then(|| Error::new(ErrorKind::Conflict, message)));
+            let trail = record.root.map(|root| (root, None)).into_iter().collect();
+            record.phase = SnapshotPhase::Clearing { trail, is_repeated: error.is_none() };
+            frozen::edit_summary(tx, |summary| summary.hold = releasing)?;
+            let (source, parent) = (record.source, record.parent);
+            jobs.failures.extend(error.map(|error| FailedSnapshot { number, source, parent, error }));
+            jobs.failures.drain(..jobs.failures.len().saturating_sub(BUILDS_MAX));
+            jobs.write(tx)?;
+        }
+    }
+    tx.put(TreeTable::Snapshots.key(number), &record)
+}
+
+/// Gives a complete tree its name.
+fn add_name(tx: &mut Tx<'_>, times: EntryTimes, record: &SnapshotRecord) -> TxResult<()> {
+    let Some(root) = record.root else { return fail(ErrorKind::InvalidInput, "the snapshot has no root") };
+    if !inode::is_named_directory(tx, record.parent)? {
+        return fail(ErrorKind::NotFound, format!("the directory of '{}' was removed meanwhile", record.name));
+    }
+    let location = (record.parent, &record.name);
+    require_free(tx, location)?;
+    dir::add_uncharged(tx, times, location, EntryRecord { ino: root, kind: FileKind::Directory })?;
+    set_parent(tx, root, record.parent)
+}
+
+fn set_parent(tx: &mut Tx<'_>, root: InodeId, parent: InodeId) -> TxResult<()> {
+    let mut inode = inode::get_named(tx, root)?;
+    inode.body = InodeBody::Directory { parent, profile: None };
+    inode::put_any(tx, root, &inode)
+}
+
+/// The snapshot with this root, which is ready.
+fn of_root(tx: &Tx<'_>, root: InodeId) -> TxResult<(u64, SnapshotRecord)> {
+    inode::directory(tx, root)?;
+    match frozen::snapshot_of(tx, root)? {
+        Some((number, record)) if record.root == Some(root) => Ok((number, record)),
+        Some((_, record)) => fail(ErrorKind::InvalidInput, format!("this is only a part of snapshot '{}'", record.name)),
+        None => fail(ErrorKind::InvalidInput, "this directory is no snapshot"),
+    }
+}
+
+fn remove(tx: &mut Tx<'_>, times: EntryTimes, location: (InodeId, &Name)) -> TxResult<()> {
+    inode::directory(tx, location.0)?;
+    let entry = dir::existing(tx, location)?;
+    let (number, mut record) = of_root(tx, entry.ino)?;
+    dir::remove_uncharged(tx, times, location, entry)?;
+    set_parent(tx, entry.ino, entry.ino)?;
+    record.phase = SnapshotPhase::Clearing { trail: vec![(entry.ino, None)], is_repeated: false };
+    tx.put(TreeTable::Snapshots.key(number), &record)?;
+    let mut jobs = SnapshotJobs::read(tx)?;
+    jobs.removals.push_back(number);
+    jobs.write(tx)
+}
+
+/// Skips files that no snapshot has.
+fn set_hashes(tx: &mut Tx<'_>, hashes: &[(InodeId, ContentHash)]) -> TxResult<()> {
+    query::check_count(hashes.len())?;
+    for &(ino, hash) in hashes {
+        let Some(mut record) = frozen::find(tx, ino)? else { continue };
+        set_once(&mut record.hash, hash)?;
+        tx.put(keys::frozen(ino), &record)?;
+    }
+    Ok(())
+}
+
+fn set_once(stored: &mut Option<ContentHash>, hash: ContentHash) -> TxResult<()> {
+    if *stored.get_or_insert(hash) != hash {
+        return fail(ErrorKind::Conflict, "another client has stored another hash for the same content");
+    }
+    Ok(())
+}

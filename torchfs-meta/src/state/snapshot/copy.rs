@@ -1,0 +1,152 @@
+//! Adds the parts that the leader has read from its view to the tree of a snapshot.
+
+use crate::state::extent::{self, CHUNK_EXTENTS, LiveChange};
+use crate::state::frozen::{self, FrozenRecord, SnapshotRecord};
+use crate::state::keys::{self, TreeTable};
+use crate::state::record::{EntryRecord, InodeBody, InodeRecord};
+use crate::state::tx::{Tx, TxResult, fail};
+use crate::state::{EntryTimes, inode, stripe, tree_totals, xattr};
+use std::collections::BTreeMap;
+use torchfs_protocol::layout::Extent;
+use torchfs_protocol::meta::{Attr, FROZEN_VERSION, FileKind, FrozenPart, Name, TreeTotals};
+use torchfs_protocol::{ErrorKind, InodeId};
+
+/// What one name of an inode adds to the totals in a snapshot. Only a walk can tell which names share an inode.
+pub(super) fn weight(attr: &Attr) -> TreeTotals {
+    let mut weight = TreeTotals::of(attr, 0);
+    weight += TreeTotals::of_shared_names((attr.kind != FileKind::Directory && attr.nlink > 1).into());
+    weight
+}
+
+pub(super) fn add_parts(
+    tx: &mut Tx<'_>,
+    times: EntryTimes,
+    number: u64,
+    record: &mut SnapshotRecord,
+    parts: &[FrozenPart],
+) -> TxResult<()> {
+    tx.delete(keys::unwatched());
+    let mut step = CopyStep { number, record, directories: BTreeMap::new(), live: LiveChange::new() };
+    parts.iter().try_for_each(|part| step.add(tx, times, part))?;
+    for growth in step.directories.into_values() {
+        let mut inode = inode::get_named(tx, growth.copy)?;
+        inode.size += growth.entries;
+        inode.nlink = inode.nlink.saturating_add(TreeTotals::clamped(growth.totals.directories) as u32);
+        inode::put_any(tx, growth.copy, &inode)?;
+        tree_totals::charge(tx, growth.copy, growth.totals);
+    }
+    for (id, bytes) in step.live {
+        if stripe::find(tx, id)?.is_none_or(|record| record.garbage_since.is_some()) {
+            return fail(ErrorKind::Stale, format!("stripe {id} was deleted"));
+        }
+        stripe::adjust(tx, times.cluster, id, bytes, bytes)?;
+    }
+    Ok(())
+}
+
+/// One step of a build. Directories and stripes are written once, at its end.
+struct CopyStep<'a> {
+    number: u64,
+    record: &'a mut SnapshotRecord,
+    /// By the number of the source.
+    directories: BTreeMap<InodeId, DirectoryGrowth>,
+    live: LiveChange,
+}
+
+struct DirectoryGrowth {
+    copy: InodeId,
+    entries: u64,
+    totals: TreeTotals,
+}
+
+impl CopyStep<'_> {
+    fn add(&mut self, tx: &mut Tx<'_>, times: EntryTimes, part: &FrozenPart) -> TxResult<()> {
+        match part {
+            FrozenPart::Inode { location, attr, target, extents } => {
+                let ino = inode::new_id(tx)?;
+                let parent = location.as_ref().map_or(Ok(ino), |(source, _)| self.directory(tx, *source).map(|it| it.copy))?;
+                let mut inode = frozen_inode(attr, target, parent)?;
+                self.add_extents(tx, ino, &mut inode, extents)?;
+                inode::put_any(tx, ino, &inode)?;
+                let (source, source_version, snapshot) = (attr.ino, attr.version, self.number);
+                let names = location.is_some().into();
+                tx.put(keys::frozen(ino), &FrozenRecord { source, source_version, snapshot, names, hash: None })?;
+                tx.put(TreeTable::LatestCopies.key(source.0), &ino)?;
+                let Some((directory, name)) = location else {
+                    (self.record.root, self.record.created) = (Some(ino), times.wall);
+                    return Ok(());
+                };
+                self.add_entry(tx, (*directory, name), &inode.attr(ino), 0)
+            }
+            FrozenPart::Name { directory, name, source } => {
+                let ino = latest_copy(tx, *source)?;
+                let record = frozen::get_named(tx, ino)?;
+                tx.put(keys::frozen(ino), &FrozenRecord { names: record.names + 1, ..record })?;
+                let key = keys::frozen_names_in(ino, self.directory(tx, *directory)?.copy);
+                let (attr, others) = (inode::get_named(tx, ino)?.attr(ino), tx.get(&key)?.unwrap_or(0));
+                self.add_entry(tx, (*directory, name), &attr, others)
+            }
+            FrozenPart::Extents { directory, source, extents } => {
+                let ino = latest_copy(tx, *source)?;
+                let mut inode = inode::get_named(tx, ino)?;
+                let bytes = self.add_extents(tx, ino, &mut inode, extents)?;
+                self.directory(tx, *directory)?.totals.allocated += i128::from(bytes);
+                inode::put_any(tx, ino, &inode)
+            }
+            FrozenPart::Xattr { source, name, value } => {
+                let ino = latest_copy(tx, *source)?;
+                let mut inode = inode::get_named(tx, ino)?;
+                inode.xattr_bytes = inode.xattr_bytes.saturating_add(xattr::list_bytes(name));
+                tx.put(keys::xattr(ino, name), value)?;
+                inode::put_any(tx, ino, &inode)
+            }
+        }
+    }
+
+    fn directory(&mut self, tx: &Tx<'_>, source: InodeId) -> TxResult<&mut DirectoryGrowth> {
+        let copy = self.directories.get(&source).map_or_else(|| latest_copy(tx, source), |known| Ok(known.copy))?;
+        Ok(self.directories.entry(source).or_insert(DirectoryGrowth { copy, entries: 0, totals: TreeTotals::default() }))
+    }
+
+    /// Adds a name of a frozen inode, which has `others` in the same directory.
+    fn add_entry(&mut self, tx: &mut Tx<'_>, (source, name): (InodeId, &Name), attr: &Attr, others: u32) -> TxResult<()> {
+        let directory = self.directory(tx, source)?;
+        directory.entries += 1;
+        directory.totals += weight(attr);
+        if attr.kind != FileKind::Directory {
+            tx.put(keys::frozen_names_in(attr.ino, directory.copy), &others.saturating_add(1))?;
+        }
+        tx.put(keys::entry(directory.copy, name), &EntryRecord { ino: attr.ino, kind: attr.kind })
+    }
+
+    /// Appends extents, and returns their size. The inode is changed but not written.
+    fn add_extents(&mut self, tx: &mut Tx<'_>, ino: InodeId, inode: &mut InodeRecord, extents: &[Extent]) -> TxResult<u64> {
+        extent::put(tx, ino, extents.chunks(CHUNK_EXTENTS))?;
+        extents.iter().for_each(|extent| *self.live.entry(extent.stripe).or_default() += i64::from(extent.len));
+        let bytes: u64 = extents.iter().map(|extent| u64::from(extent.len)).sum();
+        inode.allocated += bytes;
+        self.record.added_bytes = self.record.added_bytes.saturating_add(bytes);
+        Ok(bytes)
+    }
+}
+
+fn latest_copy(tx: &Tx<'_>, source: InodeId) -> TxResult<InodeId> {
+    frozen::latest_copy(tx, source)?.map_or_else(|| fail(ErrorKind::Stale, format!("inode {source} has no copy")), Ok)
+}
+
+/// The copy of an inode, without entries, extents and extended attributes.
+pub(super) fn frozen_inode(attr: &Attr, target: &[u8], parent: InodeId) -> TxResult<InodeRecord> {
+    let body = match (attr.kind, attr.profile) {
+        (FileKind::File, Some(profile)) => InodeBody::File { profile, directory: None },
+        (FileKind::File, None) => return fail(ErrorKind::InvalidInput, "a file needs a profile"),
+        (FileKind::Directory, _) => InodeBody::Directory { parent, profile: None },
+        (FileKind::Symlink, _) => InodeBody::Symlink(target.to_vec()),
+        (FileKind::Fifo, _) => InodeBody::Fifo,
+        (FileKind::Socket, _) => InodeBody::Socket,
+        (FileKind::CharDevice, _) => InodeBody::CharDevice(attr.rdev),
+        (FileKind::BlockDevice, _) => InodeBody::BlockDevice(attr.rdev),
+    };
+    let Attr { mode, uid, gid, atime, mtime, ctime, .. } = *attr;
+    let empty = InodeRecord { uid, gid, atime, mtime, version: FROZEN_VERSION, ..InodeRecord::new(body, mode, ctime) };
+    Ok(if empty.is_directory() { empty } else { InodeRecord { nlink: attr.nlink, size: attr.size, ..empty } })
+}
