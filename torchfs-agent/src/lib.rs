@@ -17,6 +17,7 @@ mod receipt;
 mod request;
 mod server;
 mod session;
+mod snapshots;
 mod state;
 mod writes;
 

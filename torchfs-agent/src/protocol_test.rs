@@ -104,6 +104,22 @@ impl RawPeer {
         assert_eq!(error["errno"], errno.raw_os_error(), "{header}: {answer}");
     }
 
+    /// The last answer to a request that may have several.
+    async fn last_answer(&mut self, header: Value) -> Value {
+        let mut answer = self.call(header, b"").await.1;
+        while answer["more"] == true {
+            answer = self.receive().await.1;
+        }
+        answer
+    }
+
+    /// Like `last_answer`, for a request that must succeed.
+    async fn done(&mut self, header: Value) -> Value {
+        let answer = self.last_answer(header.clone()).await;
+        assert!(answer["error"].is_null(), "{header}: {answer}");
+        answer
+    }
+
     /// Reads ranges of paths or of a handle. A failed entry is its errno.
     async fn read(&mut self, source: Value, ranges: &[(i64, i64)]) -> Vec<Result<Vec<u8>, i64>> {
         let columns = ranges.iter().map(|range| range.0).chain(ranges.iter().map(|range| range.1));
@@ -276,6 +292,64 @@ async fn copies_share_the_stripes_of_their_source() {
     assert_eq!(rig.client.status().await.unwrap().stored_bytes, stored);
     peer.ok(json!({"op": "remove", "paths": ["a"]}), b"").await;
     assert_eq!(peer.read("b\0d/c\0e".into(), &[(0, -1); 3]).await, vec![bytes("content"); 3]);
+}
+
+#[tokio::test]
+async fn a_snapshot_is_made_once_found_listed_and_removed() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    peer.ok(json!({"op": "put", "files": [["p/d/a", 3], ["p/d/e/b", 2], ["p/d@taken", 0]]}), b"oldbb").await;
+    rig.client.symlink("p/d/e", "inner").await.unwrap();
+    let create = |path: &str, label: &str, exist_ok: bool| json!({"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok});
+    let made = peer.done(create("/p/d", "v1", true)).await["snapshot"].take();
+    assert_eq!(json!([made["path"], made["state"], made["files"], made["bytes"]]), json!(["/p/d@v1", "ready", 2, 5]));
+    for (request, errno) in [
+        (create("/p/d", "v1", false), Errno::EXIST),
+        (create("/p/d", "taken", true), Errno::EXIST),
+        (create("/p/d", "a/b", true), Errno::INVAL),
+        (create("/p/none", "v1", true), Errno::NOENT),
+        (json!({"op": "create", "path": "/p/d@v1/a"}), Errno::ROFS),
+        (json!({"op": "create", "path": "/p/d@v1/new/a", "parents": true}), Errno::ROFS),
+        (json!({"op": "remove_snapshot", "path": "/p/d"}), Errno::INVAL),
+        (json!({"op": "remove_snapshot", "path": "/p/d@v1", "id": "another"}), Errno::STALE),
+    ] {
+        assert_eq!(peer.last_answer(request.clone()).await["error"]["errno"], errno.raw_os_error(), "{request}");
+    }
+    peer.ok(json!({"op": "remove", "paths": ["p/d"], "recursive": true}), b"").await;
+    assert_eq!(peer.done(create("p/d/", "v1", true)).await["snapshot"], made, "it outlives its source");
+    assert_eq!(peer.read("p/d@v1/a".into(), &[(0, -1)]).await, [bytes("old")]);
+
+    let found = peer.last_answer(json!({"op": "find_snapshots", "paths": ["p/d@v1/e/b", "p/d@taken", "inner"]})).await;
+    assert_eq!((&found["snapshots"], &found["errors"][0]["index"]), (&json!([made, null, null]), &json!(2)));
+    assert_eq!(peer.done(json!({"op": "list_snapshots"})).await["snapshots"], json!([made]));
+    peer.done(json!({"op": "remove_snapshot", "path": "/p/d@v1", "id": made["id"]})).await;
+    assert_eq!(peer.done(json!({"op": "list_snapshots"})).await["snapshots"], json!([]));
+}
+
+#[tokio::test]
+async fn a_snapshot_has_a_digest_and_is_compared_and_restored() {
+    let rig = AgentRig::start().await;
+    let mut peer = rig.peer().await;
+    peer.ok(json!({"op": "put", "files": [["d/changed", 3], ["d/e/kept", 1], ["d/gone", 1]]}), b"oldkg").await;
+    peer.done(json!({"op": "create_snapshot", "path": "d", "label": "v1"})).await;
+    let digest = json!({"op": "snapshot_digest", "path": "d@v1"});
+    let (computed, stored) = (peer.done(digest.clone()).await, peer.done(digest).await);
+    assert_eq!(computed["digest"], rig.client.snapshot_digest(b"/d@v1".as_slice()).await.unwrap().to_string());
+    assert_eq!(computed, stored);
+
+    peer.ok(json!({"op": "put", "files": [["d/changed", 5], ["d/new", 1]]}), b"othern").await;
+    peer.ok(json!({"op": "remove", "paths": ["d/gone"]}), b"").await;
+    let diff = json!({"op": "diff_snapshot", "path": "d@v1"});
+    let expected = json!([["content", "changed"], ["removed", "gone"], ["added", "new"]]);
+    assert_eq!(peer.done(diff.clone()).await["differences"], expected);
+    let part = peer.last_answer(json!({"op": "restore_snapshot", "path": "d@v1/e"})).await;
+    assert_eq!(part["error"]["errno"], Errno::INVAL.raw_os_error());
+
+    peer.done(json!({"op": "restore_snapshot", "path": "d@v1", "to": "clone"})).await;
+    peer.done(json!({"op": "restore_snapshot", "path": "d@v1"})).await;
+    assert_eq!(peer.done(diff).await["differences"], json!([]));
+    let read = peer.read("d/changed\0d/new\0clone/gone".into(), &[(0, -1); 3]).await;
+    assert_eq!(read, [bytes("old"), Err(2), bytes("g")]);
 }
 
 #[tokio::test]

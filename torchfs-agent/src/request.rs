@@ -43,6 +43,13 @@ pub enum AgentOp {
     Stats,
     Control,
     Stop,
+    CreateSnapshot,
+    FindSnapshots,
+    ListSnapshots,
+    RemoveSnapshot,
+    SnapshotDigest,
+    DiffSnapshot,
+    RestoreSnapshot,
     #[default]
     #[serde(other)]
     Unknown,
@@ -53,6 +60,19 @@ impl AgentOp {
     pub fn changes_files(self) -> bool {
         use AgentOp::{Commit, Copy, CopyFiles, Mkdir, Put, Remove, Rename, Rmdir, Touch};
         matches!(self, Mkdir | Rename | Copy | CopyFiles | Remove | Rmdir | Touch | Commit | Put)
+    }
+
+    pub fn is_about_snapshots(self) -> bool {
+        matches!(
+            self,
+            AgentOp::CreateSnapshot
+                | AgentOp::FindSnapshots
+                | AgentOp::ListSnapshots
+                | AgentOp::RemoveSnapshot
+                | AgentOp::SnapshotDigest
+                | AgentOp::DiffSnapshot
+                | AgentOp::RestoreSnapshot
+        )
     }
 }
 
@@ -98,6 +118,10 @@ pub struct AgentRequest {
     pub begins: bool,
     pub continues: bool,
     pub until: Option<OrderLifetime>,
+    pub label: Option<String>,
+    pub exist_ok: bool,
+    pub id: Option<String>,
+    pub to_id: Option<String>,
 }
 
 /// Both end the orders of a name with their connection.

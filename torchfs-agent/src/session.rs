@@ -4,7 +4,7 @@ use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, 
 use crate::frame::{FrameStream, SEND_BUFFER_BYTES};
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState};
-use crate::{names, orders, reads, writes};
+use crate::{names, orders, reads, snapshots, writes};
 use bytes::Bytes;
 use rustix::io::Errno;
 use std::io;
@@ -111,6 +111,7 @@ impl AgentSession {
                 return Box::pin(names::list_files(&peer.client, request, stream)).await;
             }
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
+            _ if op.is_about_snapshots() => Box::pin(snapshots::answer(peer, request, stream)).await?,
             _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
             _ => Box::pin(execute(peer, request, payload)).await,
         };
@@ -254,7 +255,8 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Orders => Ok(orders::orders(agent)),
         AgentOp::Stats => Ok(orders::stats(agent)),
         AgentOp::Stop => Ok(done()),
-        AgentOp::Hello | AgentOp::Read | AgentOp::List | AgentOp::ListFiles | AgentOp::Control | AgentOp::Unknown => {
+        // `answer` executes the other known requests. The Python package recognises this message.
+        _ => {
             let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);
             Err(RequestError::new(Errno::OPNOTSUPP, message))
         }

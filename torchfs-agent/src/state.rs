@@ -31,6 +31,9 @@ const MEMORY_DEADLINE: Duration = Duration::from_secs(300);
 /// Deadline for deleting the stripes of discarded uploads. The cluster deletes the rest after a day.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(2);
 
+/// Snapshots that are compared or restored at a time.
+const TREES_AT_A_TIME: usize = 2;
+
 #[derive(Debug)]
 pub struct AgentState {
     pub client: Client,
@@ -47,6 +50,10 @@ pub struct AgentState {
     pub answer_pool: MemoryPool,
     pub upload_pool: MemoryPool,
     pub socket_pool: MemoryPool,
+    /// One digest of a snapshot is computed at a time.
+    pub digest_turns: Semaphore,
+    /// For the requests that compare or restore snapshots.
+    pub tree_turns: Semaphore,
     /// Locked for reading by all that have stored stripes and may still commit them.
     pub writing: Arc<RwLock<()>>,
     pub appends: Arc<GatheredAppends>,
@@ -107,6 +114,8 @@ impl AgentState {
             answer_pool: pool(MemoryUse::AgentAnswers),
             upload_pool: pool(MemoryUse::AgentUploads),
             socket_pool: pool(MemoryUse::AgentSockets),
+            digest_turns: Semaphore::new(1),
+            tree_turns: Semaphore::new(TREES_AT_A_TIME),
             writing,
             appends,
             _append_committer,

@@ -48,7 +48,7 @@ def sent_requests(monkeypatch, *, as_to_earlier_agent=False):
         sent.append({**header, **json.loads(first_line.strip() or "{}")})
         if as_to_earlier_agent:
             header = {key.replace("continues", "unknown"): value for key, value in header.items()}
-            if header["op"] in ("list_files", "announce_indices", "copy_files", "create_copy"):
+            if header["op"] in ("list_files", "announce_indices", "copy_files", "create_copy") or "snapshot" in header["op"]:
                 header["op"] = "unknown"
             elif header["op"] == "announce":
                 payload = [first_line.replace(b'"continues"', b'"unknown"'), *payload[1:]]

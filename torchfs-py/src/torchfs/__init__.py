@@ -17,6 +17,7 @@ from torchfs.files import FileDataset, file_dataset, listing
 from torchfs.mount import Mount, find_mount, stats
 from torchfs.records import Record, RecordDataset, RecordIndex, record_dataset
 from torchfs._datasets.tar_index import tar_records, webdataset_records
+from torchfs._client.snapshots import Snapshot, snapshot, snapshots
 from torchfs._client.write_back import sync
 
 __path__.extend(_old_names.__path__)
@@ -34,8 +35,9 @@ _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announ
 
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [
-    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "file_dataset", "find_mount", "listing", "npy_records",
-    "read_many", "record_dataset", "stats", "sync", "tar_records", "token_records", "webdataset_records",
+    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "file_dataset", "find_mount", "listing",
+    "npy_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync", "tar_records", "token_records",
+    "webdataset_records",
 ]
 if find_spec("torch"):
     __all__.extend(_LAZY)

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
 from torchfs._datasets.fingerprints import fingerprint
+from torchfs._datasets.snapshot_ids import snapshot_ids
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
 from torchfs._samplers.state_template import loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
@@ -31,6 +32,7 @@ class ResumableSampler(DistributedSampler):
     """Yields what DistributedSampler yields, and has a state that is the same on all ranks.
 
     The state has `seed`, `epoch` and `consumed`. Its `samples`, `shuffle` and `fingerprint` tell which order that refers to.
+    If the dataset is in a snapshot, `snapshot` has its id.
 
     All ranks take their samples in turn from one permutation, so the consumed samples are its beginning. After
     `load_state_dict`, the ranks share the rest. The length stays that of a whole epoch, because frameworks ask for it once.
@@ -45,6 +47,8 @@ class ResumableSampler(DistributedSampler):
     """
 
     _identity: Mapping[str, int] = {}
+    # The ids of the snapshots that the dataset reads.
+    _snapshot = ""
     # With `window`: the keys that it adds to the state, and the order.
     _window_sizes: Mapping[str, int] = {}
     _window_order: WindowOrder | None = None
@@ -77,6 +81,7 @@ class ResumableSampler(DistributedSampler):
         elif sample_bytes is not None:
             raise ValueError("sample_bytes= has no effect without window=")
         self._identify()
+        self._snapshot = snapshot_ids(dataset)
         if not pad and not drop_last:
             self.total_size = len(dataset)
             self.num_samples = len(range(self.rank, self.total_size, self.num_replicas))
@@ -115,7 +120,7 @@ class ResumableSampler(DistributedSampler):
             self._received = count * batch_size
             yield batch
 
-    def state_dict(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, Any]:
         """The position after the last batch. All ranks must have received equally many batches.
 
         Raises RuntimeError if that is unknown, because a DataLoader with workers is used without `track`.
@@ -127,14 +132,15 @@ class ResumableSampler(DistributedSampler):
             )
         return self._state(self._drawn if self._received is None else self._received)
 
-    def load_state_dict(self, state: Mapping[str, int]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next pass continue at `state`, which any rank of a job of any size may have saved.
 
-        Raises ValueError if it is the state of other samples, or of another order.
+        Raises ValueError if it is the state of other samples, of another order, or of another snapshot.
         """
         for key in ("seed", "epoch", "consumed"):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
+        self._check_snapshot(state.get("snapshot"))
         self._check_identity(state)
         if not 0 <= state["consumed"] <= len(self.dataset):
             raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
@@ -150,6 +156,20 @@ class ResumableSampler(DistributedSampler):
         self._identity = {"samples": len(self.dataset), "shuffle": shuffle, "fingerprint": fingerprint(self.dataset)}
         if self._window_sizes:
             self._window_order = WindowOrder(self.dataset, self._window_sizes["window"], self._window_sizes["sample_bytes"])
+
+    def _check_snapshot(self, saved: str | None) -> None:
+        """States of live data and of earlier releases name none."""
+        if saved is None:
+            return
+        # Another snapshot may have got the path since the sampler was made.
+        self._snapshot = snapshot_ids(self.dataset)
+        if saved != self._snapshot:
+            present = f"the snapshot {self._snapshot}" if self._snapshot else "no known snapshot"
+            raise ValueError(
+                f"the state does not fit this sampler: it is of the snapshot {saved}, and the dataset is in {present}. "
+                "To keep the position anyway, delete 'snapshot' from the state. "
+                "To begin a new epoch, call set_epoch and load no state"
+            )
 
     def _check_identity(self, state: Mapping[str, int]) -> None:
         """States of earlier releases have none of these keys."""
@@ -183,19 +203,21 @@ class ResumableSampler(DistributedSampler):
         self.epoch, self._start, self._resumes = epoch, consumed, consumed > 0
         self._drawn, self._received, self._drawn_for_workers = 0, None, False
 
-    def _state(self, own_samples: int) -> dict[str, int]:
+    def _state(self, own_samples: int) -> dict[str, Any]:
         consumed = min(self._start + own_samples * self.num_replicas, len(self.dataset))
         if not self._is_identified():
             self._identify()
-        state = {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
+        state: dict[str, Any] = {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
+        if self._snapshot:
+            state["snapshot"] = self._snapshot
         if order := self._window_order:
             is_first_window = self._start > 0 and order.window_at(consumed - 1) == order.window_at(self._start - 1)
             state.update(self._window_sizes, window_ranks=self._start_ranks if is_first_window else self.num_replicas)
         return self._loadable(state)
 
-    def _loadable(self, state: dict[str, int]) -> dict[str, int]:
-        """No state of an earlier release fits a sampler with a window."""
-        return state if self._window_order else loadable(state)
+    def _loadable(self, state: dict[str, Any]) -> dict[str, Any]:
+        """No state of an earlier release fits a sampler with a window, but one of live data does."""
+        return state if self._window_order and not self._snapshot else loadable(state)
 
     def _begin(self) -> Iterator[int]:
         """Begins a pass, and returns the samples of this rank."""
@@ -244,12 +266,12 @@ class _SamplerPass:
         self._sampler._drawn += 1
         return sample
 
-    def state_dict(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, Any]:
         sampler = self._sampler
         state = sampler._state(sampler._drawn)
         return state if self._samples is not None or sampler._resumes else sampler._loadable({**state, "consumed": 0})
 
-    def load_state_dict(self, state: Mapping[str, int]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         sampler = self._sampler
         requested = sampler._requested_epoch
         sampler.load_state_dict(state)

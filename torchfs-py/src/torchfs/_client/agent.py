@@ -34,7 +34,10 @@ _IDLE_CONNECTIONS_MAX = 32
 _LONG_OPERATIONS = frozenset({"commit", "control", "copy", "copy_files", "create_copy", "list_files", "remove", "seal", "sync"})
 _LONG_FACTOR = 12
 
-_CHANGES = frozenset({"commit", "copy", "copy_files", "mkdir", "put", "remove", "rename", "rmdir", "touch"})
+_CHANGES = frozenset({
+    "commit", "copy", "copy_files", "create_snapshot", "mkdir", "put", "remove", "remove_snapshot", "rename", "restore_snapshot",
+    "rmdir", "touch",
+})
 
 
 class Entry(NamedTuple):
@@ -201,6 +204,20 @@ class Agent:
         if answer.get("queued") is True and not queues.note_queued(connection):
             self._sync_change(path)
         return _check(answer, path)
+
+    def answers(self, header: Header, *, path: str | None, repeatable: bool) -> list[Header]:
+        """Like `request`, for one with several answers. Leaves out those that only show that the agent is working."""
+
+        def receive(connection: Connection) -> list[Header]:
+            found = []
+            while (answer := connection.receive()).get("more"):
+                if len(answer) > 1:
+                    found.append(answer)
+            return [*found, answer]
+
+        found, _ = self._exchange(header, (), receive, path, repeatable=repeatable)
+        _check(found[-1], path)
+        return found
 
     def request_handle(self, header: Header, path: str) -> tuple[Header, Connection]:
         """The answer to `open` or `create`, and the connection, which the caller keeps as long as the handle."""

@@ -1,6 +1,6 @@
 """`StateTemplate`: a state of a sampler into which `torch.distributed.checkpoint.load` can also load an earlier release's.
 
-That function fills the present state, and fails if the checkpoint lacks one of its keys.
+That function fills the present state, and fails if the checkpoint lacks one of its keys. A state of live data lacks `snapshot`.
 """
 
 from __future__ import annotations
@@ -15,15 +15,19 @@ _LOADER = "torch.distributed.checkpoint.state_dict_loader"
 _FIRST_KEYS = ("seed", "epoch", "consumed")
 
 
-class StateTemplate(dict[str, int]):
+class StateTemplate(dict[str, Any]):
     """Hides the later keys from a load whose checkpoint has none. They keep their values, so they match the sampler."""
 
     def items(self) -> Any:
         for frame in _loader_frames():
             stored = getattr(frame.f_locals.get("metadata"), "state_dict_metadata", None)
-            samplers = (key.removesuffix("consumed") for key in stored or () if key.endswith("consumed"))
-            if stored and not any(f"{sampler}fingerprint" in stored for sampler in samplers):
+            if not stored:
+                continue
+            samplers = [key.removesuffix("consumed") for key in stored if key.endswith("consumed")]
+            if "window" not in self and not any(f"{sampler}fingerprint" in stored for sampler in samplers):
                 return {key: self[key] for key in _FIRST_KEYS}.items()
+            if not any(f"{sampler}snapshot" in stored for sampler in samplers):
+                return {key: value for key, value in super().items() if key != "snapshot"}.items()
         return super().items()
 
     def __reduce__(self) -> Any:
@@ -34,7 +38,7 @@ class StateTemplate(dict[str, int]):
         return StateTemplate(self)
 
 
-def loadable(state: dict[str, int]) -> dict[str, int]:
+def loadable(state: dict[str, Any]) -> dict[str, Any]:
     """A template if `state` may become one: during a load, or before the first sample. Any other stays a plain dict."""
     is_template = _LOADER in sys.modules and (not state["consumed"] or any(_loader_frames()))
     return StateTemplate(state) if is_template else state

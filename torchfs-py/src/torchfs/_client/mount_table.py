@@ -1,0 +1,54 @@
+"""The mounts of this machine, from proc_pid_mountinfo(5). The program has the same rules in `mount_table.rs`."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import NamedTuple
+
+from torchfs._client.urls import path_of
+
+
+class MountedDirectory(NamedTuple):
+    point: str
+    # The metadata nodes, as for `--meta`. None if the mount does not tell them.
+    meta: str | None
+    # From the root of the cluster. None for a mount of another file system.
+    directory: str | None
+
+
+class MountTable:
+    """The mounts at the time of its creation. A system without /proc has none."""
+
+    def __init__(self) -> None:
+        try:
+            with open("/proc/self/mountinfo", "rb") as table:
+                self._mounts = [_parsed(line.rstrip(b"\n").split(b" ")) for line in table]
+        except FileNotFoundError:
+            self._mounts = []
+
+    def locate(self, path: str) -> tuple[str | None, str] | None:
+        """The metadata nodes and the path in the cluster for a local path. None unless it is on a mount of TorchFS."""
+        if all(mount.directory is None for mount in self._mounts):
+            return None
+        real = os.path.join(os.path.realpath(path), "")
+        # A later mount on the same directory hides an earlier one.
+        above = (mount for mount in reversed(self._mounts) if real.startswith(os.path.join(mount.point, "")))
+        mount = max(above, key=lambda each: len(each.point), default=None)
+        if mount is None or mount.directory is None:
+            return None
+        return mount.meta, path_of(f"{mount.directory}/{real[len(mount.point) :]}")
+
+
+def _parsed(words: list[bytes]) -> MountedDirectory:
+    separator = words.index(b"-", 6)
+    root, point, kind, source = map(_unescaped, (*words[3:5], *words[separator + 1 : separator + 3]))
+    # Earlier releases made the second form as root.
+    if kind != "fuse.torchfs" and (kind, source) != ("fuse", "torchfs"):
+        return MountedDirectory(point, None, None)
+    addresses, _, directory = source.partition(":/")
+    return MountedDirectory(point, addresses if ":" in addresses else None, f"/{directory}{root}")
+
+
+def _unescaped(word: bytes) -> str:
+    return os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), word))

@@ -1,0 +1,167 @@
+"""`snapshot`, `snapshots` and `Snapshot`. An object stands for one snapshot, never for a later one with the same path."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Sequence
+from contextlib import closing
+from datetime import datetime, timezone
+from typing import NamedTuple
+
+from torchfs._client.agent import Agent, agent_for, errors_of, header_parts
+from torchfs._client.connection import Header
+from torchfs._client.mount_table import MountTable
+from torchfs._client.urls import PREFIX, is_url, path_of, url_of
+from torchfs.mount import PathLike
+
+# The end of the error with which an agent of an earlier release answers.
+_UNKNOWN_REQUEST = "does not know this `op`"
+
+
+class Difference(NamedTuple):
+    """`kind` is "added", "removed", "type", "content" or "attributes". `path` is relative to both directories."""
+
+    kind: str
+    path: str
+
+
+class Snapshot:
+    """A read-only copy of a directory at one point in time. Created by `snapshot`. It can be pickled.
+
+    id: a text that no other snapshot has, also not a later one with the same URL.
+    url: its root, such as `torchfs:///data@v3`.
+    created: its point in time.
+    files, bytes: the number of its files and links, and their sizes without holes.
+
+    The methods raise OSError after its removal: ESTALE if another snapshot has its URL, else ENOENT.
+    """
+
+    def __init__(self, agent: Agent, description: Header) -> None:
+        self._agent = agent
+        self._digest: str | None = description["digest"]
+        self.id: str = description["id"]
+        self.url = url_of(description["path"])
+        self.created = datetime.fromtimestamp(description["created_ns"] / 1e9, timezone.utc)
+        self.files: int = description["files"]
+        self.bytes: int = description["bytes"]
+
+    def __repr__(self) -> str:
+        return f"<Snapshot {self.url} {self.id}>"
+
+    def __eq__(self, other: object) -> bool:
+        return self.id == other.id if isinstance(other, Snapshot) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    @property
+    def digest(self) -> str:
+        """A BLAKE3 hash of its paths and contents, in hexadecimal. Equal trees have the same one, in any cluster.
+
+        Its first use in the cluster reads all files that no earlier digest has read.
+        """
+        if self._digest is None:
+            self._digest = str(self._request({"op": "snapshot_digest"})[-1]["digest"])
+        return self._digest
+
+    def diff(self, other: Snapshot | PathLike | None = None) -> list[Difference]:
+        """What has changed from this snapshot to another one, or to a directory. By default, that is its source."""
+        header: Header = {"op": "diff_snapshot"}
+        if isinstance(other, Snapshot):
+            header.update(to=path_of(other.url), to_id=other.id)
+        elif other is not None:
+            header["to"] = self._path_in_cluster(other)
+        return [Difference(*each[:2]) for answer in self._request(header) for each in answer.get("differences", ())]
+
+    def restore(self, to: PathLike | None = None) -> None:
+        """Makes its source equal to it, and deletes what was added there. With `to`, makes a writable clone.
+
+        No data is copied. It is not atomic: after an error, call it again.
+        """
+        self._request({"op": "restore_snapshot", **({} if to is None else {"to": self._path_in_cluster(to)})})
+
+    def remove(self) -> None:
+        """Removes it for good. Programs that read it get errors."""
+        self._request({"op": "remove_snapshot"}, repeatable=False)
+
+    def _request(self, header: Header, *, repeatable: bool = True) -> list[Header]:
+        path = path_of(self.url)
+        return _answers(self._agent, {**header, "path": path, "id": self.id}, path, repeatable=repeatable)
+
+    def _path_in_cluster(self, place: PathLike) -> str:
+        if is_url(place):
+            return path_of(place)
+        agent, path = _locate(place, None)
+        with closing(agent.connect()) as connection:
+            if not self.id.startswith(f"{connection.cluster}-"):
+                raise OSError(errno.EXDEV, f"this is in another cluster than {self.url}", os.fspath(place))
+        return path
+
+
+def snapshot(url: PathLike, label: str | None = None, *, exist_ok: bool = False, meta: str | None = None) -> Snapshot:
+    """The snapshot that `url` is in. With `label`, makes a snapshot of the directory `url`, and returns when it can be read.
+
+    `snapshot("torchfs:///data", "v3")` makes `torchfs:///data@v3`. `url` may also be a path on a mount.
+    exist_ok: an existing snapshot with this label is returned, and one that is being built is awaited. So all ranks may
+        call it at once. By default, both raise FileExistsError.
+    meta: the metadata nodes of the cluster, as for `--meta`.
+
+    Without `label`, raises ValueError if `url` is in no snapshot.
+    """
+    if label is None and exist_ok:
+        raise ValueError("exist_ok= has no effect without a label")
+    if label is not None and not isinstance(label, str):
+        raise TypeError(f'the label of a snapshot is a text such as "v3", not {label!r}')
+    agent, path = _locate(url, meta)
+    if label is not None:
+        header = {"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok}
+        return Snapshot(agent, _answers(agent, header, path, repeatable=exist_ok)[-1]["snapshot"])
+    (found,) = snapshots_of(agent, [path])
+    if isinstance(found, OSError):
+        raise found
+    if found is None:
+        raise ValueError(f'{os.fspath(url)} is in no snapshot: to make one, pass a label such as "v1"')
+    return found
+
+
+def snapshots(url: PathLike | None = None, *, meta: str | None = None) -> list[Snapshot]:
+    """The snapshots that can be read, sorted by URL. With `url`: those of this directory and of all below it."""
+    agent, path = _locate(PREFIX if url is None else url, meta)
+    answers = _answers(agent, {"op": "list_snapshots"}, None, repeatable=True)
+    ready = [each for answer in answers for each in answer.get("snapshots", ()) if each["state"] == "ready"]
+    top = path.rstrip("/") + "/"
+    return [
+        Snapshot(agent, each) for each in ready if f"{each['path']}/".startswith(top) or each["path"].rpartition("@")[0] == path
+    ]
+
+
+def snapshots_of(agent: Agent, paths: Sequence[str]) -> list[Snapshot | OSError | None]:
+    """For each path in the cluster: the snapshot that it is in, None, or its error."""
+    results: list[Snapshot | OSError | None] = []
+    for part in header_parts(paths):
+        some = list(paths[part])
+        answer = _answers(agent, {"op": "find_snapshots", "paths": some}, some[0], repeatable=True)[-1]
+        for found, error in zip(answer["snapshots"], errors_of(answer, some)):
+            results.append(error if found is None else Snapshot(agent, found))
+    return results
+
+
+def _locate(place: PathLike, meta: str | None) -> tuple[Agent, str]:
+    """The agent and the path in the cluster for a URL, or for a path on a mount."""
+    if is_url(place):
+        return agent_for(meta), path_of(place)
+    found = MountTable().locate(os.fsdecode(place))
+    if found is None:
+        raise ValueError(f"{os.fsdecode(place)} is not on a TorchFS mount: a path in the cluster begins with torchfs://")
+    return agent_for(meta or found[0]), found[1]
+
+
+def _answers(agent: Agent, header: Header, path: str | None, *, repeatable: bool) -> list[Header]:
+    try:
+        return agent.answers(header, path=path, repeatable=repeatable)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP or not str(error.strerror).endswith(_UNKNOWN_REQUEST):
+            raise
+        advice = "install the same release of the program and the package, and run `torchfs agent stop`"
+        raise OSError(errno.EOPNOTSUPP, f"the running agent is too old for snapshots: {advice}", error.filename) from None
