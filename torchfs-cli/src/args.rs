@@ -11,6 +11,7 @@ mod mount_options;
 mod quota;
 mod refusal;
 mod sim;
+mod snapshot;
 mod sync;
 mod trace;
 mod units;
@@ -32,6 +33,7 @@ pub use mount_options::{MountOption, translate_mount_helper};
 pub use quota::{QuotaAction, QuotaArgs, QuotaLimit};
 pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
+pub use snapshot::{SnapshotAction, SnapshotArgs, SnapshotDigestArgs, SnapshotRestoreArgs};
 pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
@@ -183,6 +185,8 @@ pub enum CliCommand {
     Versions(VersionsArgs),
     /// Restore deleted files and directories, or the version before a file was replaced
     Undelete(UndeleteArgs),
+    /// Keep a read-only state of a directory without copying data; or list, compare, restore and remove such snapshots
+    Snapshot(SnapshotArgs),
     /// Show the total size of the files below a path
     Du(DuArgs),
     /// Show used and free space

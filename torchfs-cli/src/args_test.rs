@@ -116,6 +116,14 @@ fn all_commands_accept_their_flags() {
         &["quota", "set", "/a", "/b", "--bytes", "10T", "--files", "none"],
         &["quota", "rm", "/a"],
         &["quota", "ls", "--json"],
+        &["snapshot", "/a", "v1", "--json"],
+        &["snapshot", "/a@v1"],
+        &["snapshot", "create", "/a", "ls"],
+        &["snapshot", "ls", "/a", "--json"],
+        &["snapshot", "rm", "/a@v1", "/a@v2"],
+        &["snapshot", "diff", "/a@v1", "/b"],
+        &["snapshot", "restore", "/a@v1", "--to", "/b", "--dry-run", "--force"],
+        &["snapshot", "digest", "/a@v1", "--verify", "--manifest"],
         &["ln", "-s", "a", "/b"],
         &["status", "--json"],
         &["meta", "--id", "4", "--listen", "a:1", "--data", "d", "--meta", "a:1"],
@@ -182,6 +190,12 @@ fn the_meta_flag_works_before_and_after_the_command() {
 }
 
 #[test]
+fn a_flag_may_precede_a_subcommand_of_snapshot() {
+    let CliCommand::Snapshot(args) = command(&["snapshot", "-q", "--json", "ls"]) else { panic!("another command") };
+    assert!(args.json && args.path.is_none() && matches!(args.action, Some(SnapshotAction::Ls { path: None })));
+}
+
+#[test]
 fn invalid_command_lines_are_rejected() {
     let lines: &[&[&str]] = &[
         &[],
@@ -202,6 +216,9 @@ fn invalid_command_lines_are_rejected() {
         &["policy", "set", "/a"],
         &["quota", "set", "/a"],
         &["quota", "set", "/a", "--files", "5M"],
+        &["snapshot"],
+        &["snapshot", "rm"],
+        &["snapshot", "/a", "v1", "v2"],
         &["node", "drain", "3", "--cancel", "--wait"],
         &["repair"],
         &["completions", "cobol"],

@@ -194,6 +194,11 @@ pub fn origin_text(files: u64, bytes: u64) -> Option<String> {
     (files > 0).then(|| format!("only at their origin: {}; {commands}", text()))
 }
 
+/// The space that removing all snapshots would free.
+pub fn kept_by_snapshots_text(kept_bytes: u64) -> String {
+    format!("space that only snapshots keep: {}, with parity", size_text(kept_bytes))
+}
+
 #[cfg(test)]
 #[path = "output_test.rs"]
 mod tests;

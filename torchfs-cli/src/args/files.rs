@@ -271,10 +271,10 @@ Examples:
   torchfs df
   torchfs df /team    also what the quotas on and above /team leave
 
-\"for content\" is the free space divided by the redundancy of the root directory's profile. Used space includes parity and \
-deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only the content of \
-existing files. After a rebalance or a drain, the old copies of moved shards count as used for up to an hour. Those of \
-compacted files stay until 25 hours after the latest metadata backup.
+\"for content\" is the free space divided by the redundancy of the root directory's profile. Used space includes parity, \
+snapshots, and deleted files that can be restored. df(1) on a mount leaves out parity, and `torchfs du` counts only \
+the content of existing files. After a rebalance or a drain, the old copies of moved shards count as used for up to an \
+hour. Those of compacted files stay until 25 hours after the latest metadata backup.
 
 Nodes take some more space on their disks: a metadata node reserves 32 MiB, and a storage node has a journal for small \
 shards. Storage nodes that share a disk need --capacity, or its free space is counted several times."

@@ -3,6 +3,7 @@
 use super::get::{check_sources, note_left_out};
 use super::paths::{PatternScope, RemotePaths, expand_all};
 use super::put::report_tree;
+use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{REPEAT_HINT, Summary, sync_hint};
 use super::{TargetPath, needs_recursive, sources_and_target};
 use crate::args::{CpArgs, GlobalArgs, RemotePath};
@@ -66,7 +67,7 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
         ..TreeOptions::default()
     };
     let bar = ProgressDisplay::start("cp", state.progress.clone(), global);
-    let (mut total, mut failed) = (TreeReport::default(), 0);
+    let (mut total, mut failed, mut trees) = (TreeReport::default(), 0, Vec::new());
     for (number, source) in sources.iter().enumerate() {
         let target = match (&target, source.file_name()) {
             // `DIR/.` means the content of DIR.
@@ -91,6 +92,7 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
         };
         if !global.quiet && !args.json {
             note_left_out(source, &report);
+            trees.extend((report.directories > 0).then(|| source.clone()));
         }
         total.files += report.files;
         total.directories += report.directories;
@@ -100,6 +102,7 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
         results.note(report_tree("cp", report, Path::to_path_buf))?;
     }
     drop(bar);
+    note_snapshots_left_out(&client, &trees).await;
     if args.json {
         json::print(&json::object! {
             copied_files: total.files,

@@ -1,4 +1,4 @@
-//! `torchfs df`: used and free space, and the room that quotas leave.
+//! `torchfs df`: used and free space, what snapshots keep, and the room that quotas leave.
 
 use super::connect;
 use super::paths::find_path;
@@ -26,12 +26,16 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
     };
     let room = client.namespace().quota_room(directory).await?;
     let space = json::SpaceJson::from(client.fs_stat().await?);
+    let snapshots = client.snapshot_totals().await?;
     let mut out = output::stdout();
     if args.json {
-        json::write(&mut out, &json::space(&space, room))?;
+        json::write(&mut out, &json::space(&space, room, snapshots.kept_bytes))?;
     } else {
         write_table(&mut out, &space)?;
         write_room(&mut out, &space, room)?;
+        if snapshots.snapshots > 0 {
+            writeln!(out, "{}", output::kept_by_snapshots_text(snapshots.kept_bytes))?;
+        }
         let (status, retained) =
             tokio::join!(timeout(DELETED_PATIENCE, client.status()), admin::retained_totals(&client));
         if let Ok(Ok(status)) = status {

@@ -4,6 +4,7 @@ use super::cat::to_stdout;
 use super::objects::{check_flags, not_in_torchfs, parse_url};
 use super::paths::{RemotePaths, check_distinct_names};
 use super::put::report_tree;
+use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
 use super::{LinkHandling, needs_recursive, sources_and_target, versions};
 use crate::args::{GetArgs, GlobalArgs, RemotePath};
@@ -88,16 +89,17 @@ async fn get(global: &GlobalArgs, args: GetArgs, state: &GetState, summary: Summ
         TreeOptions { preserve_permissions, devices, progress: state.progress.clone(), ..TreeOptions::default() };
     let links = LinkHandling::for_recursive(args.recursive);
     let bar = ProgressDisplay::start("get", options.progress.clone(), global);
-    let mut shown = PathBuf::from(target);
+    let (mut shown, mut trees) = (PathBuf::from(target), Vec::new());
     for (number, source) in sources.iter().enumerate() {
         if let (Ok(target), false) = (local.path(source), matches!(local, LocalTarget::Stream(_))) {
             *state.current.lock() = Some((source.clone(), target.clone(), sources.len() - number - 1));
             shown = if sources.len() == 1 { target } else { shown };
         }
-        let copied = one(global, &client, source, &local, links, &options).await;
+        let copied = one(global, &client, source, &local, links, &options, &mut trees).await;
         results.note(copied.map_err(|failure| failure.context(source)))?;
     }
     drop(bar);
+    note_snapshots_left_out(&client, &trees).await;
     if !matches!(local, LocalTarget::Stream(_)) {
         let shown = printable(shown.as_os_str().as_bytes());
         summary.show_copied(&state.progress, shown, &results);
@@ -119,6 +121,7 @@ pub async fn check_sources(client: &Client, sources: &[RemotePath]) -> CommandRe
     check_distinct_names(files.into_iter().filter_map(RemotePath::file_name))
 }
 
+/// Copies a source. Adds it to `trees` if it is a directory whose snapshots are worth a remark.
 async fn one(
     global: &GlobalArgs,
     client: &Client,
@@ -126,6 +129,7 @@ async fn one(
     target: &LocalTarget,
     links: LinkHandling,
     options: &TreeOptions,
+    trees: &mut Vec<RemotePath>,
 ) -> CommandResult {
     if let LocalTarget::Stream(path) = target {
         return to_stream(client, source, path).await;
@@ -144,6 +148,7 @@ async fn one(
     let report = get_tree(client, content.bytes(), &target, options.clone()).await?;
     if !global.quiet {
         note_left_out(source, &report);
+        trees.extend((report.directories > 0).then(|| source.clone()));
     }
     report_tree("get", report, |path| below(source, path.strip_prefix(&target).unwrap_or(Path::new(""))))
 }

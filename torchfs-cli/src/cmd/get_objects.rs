@@ -3,6 +3,7 @@
 use super::get::below;
 use super::objects::{copy_failure, note_failed, note_skipped};
 use super::paths::{RemotePaths, check_distinct_names};
+use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{REPEAT_HINT, Summary};
 use super::{needs_recursive, sources_and_target};
 use crate::args::{GetArgs, GlobalArgs, RemotePath};
@@ -85,6 +86,7 @@ impl BucketExport<'_> {
         let report = sync_to_objects(client, source.bytes(), &target, options).await.map_err(copy_failure)?;
         if !self.global.quiet {
             note_skipped(&report.skipped, |path| below(source, path));
+            note_snapshots_left_out(client, std::slice::from_ref(source)).await;
         }
         let mut results = BatchResult::new("get");
         note_failed(&mut results, report.sync.copied.failed, |path| below(source, path))?;

@@ -38,6 +38,8 @@ mod repair;
 mod rm;
 mod scrub;
 mod sim;
+mod snapshot;
+mod snapshot_paths;
 mod stat;
 mod stats;
 mod status;
@@ -142,6 +144,7 @@ async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
         CliCommand::Unpack(args) => unpack::run(global, args, stop).await,
         CliCommand::Import(args) => import::run(global, args, stop).await,
         CliCommand::Rm(args) => rm::run(global, args, stop).await,
+        CliCommand::Snapshot(args) => Box::pin(snapshot::run(global, args, stop)).await,
         CliCommand::Warm(args) => warm::run(global, args, stop).await,
         CliCommand::Trace(args) => trace::run(global, args, stop).await,
         CliCommand::Completions(args) => completions::run(args),

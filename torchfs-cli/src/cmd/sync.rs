@@ -5,6 +5,7 @@ use super::objects::{
     abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_skipped, parse_url,
 };
 use super::paths::{RemotePaths, mark_mounted, marked_or_mounted};
+use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::Summary;
 use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
@@ -122,7 +123,7 @@ async fn sync(
     state: &SyncState,
 ) -> CommandResult<ObjectReport> {
     let client = state.client.get_or_try_init(|| connect(global)).await?;
-    let _bar = ProgressDisplay::start("sync", options.copy.progress.clone(), global);
+    let bar = ProgressDisplay::start("sync", options.copy.progress.clone(), global);
     let (mut report, access) = (ObjectReport::default(), args.bucket.access());
     match paths {
         SyncPaths::Up { source, target } => {
@@ -148,6 +149,13 @@ async fn sync(
             let bucket = state.bucket.get_or_try_init(|| async { ObjectTarget::open(target, &access) }).await?;
             report = sync_to_objects(client, source.bytes(), bucket, options).await.map_err(copy_failure)?;
         }
+    }
+    drop(bar);
+    if let SyncPaths::Down { source, .. } | SyncPaths::Within { source, .. } | SyncPaths::ToObjects { source, .. } = paths
+        && !global.quiet
+        && !args.json
+    {
+        note_snapshots_left_out(client, std::slice::from_ref(source)).await;
     }
     Ok(report)
 }

@@ -27,12 +27,13 @@ use torchfs_core::RemotePath;
 use torchfs_core::admin::{FileFinding, FsckReport, TokenList};
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::{Extent, Profile, Stripe};
-use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, QuotaRoom, QuotaUsage, StripeCondition};
+use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, QuotaRoom, QuotaUsage, SnapshotInfo, StripeCondition};
 use torchfs_core::namespace::TreeUsage;
 use torchfs_core::security::{ClusterContext, Token};
 use torchfs_core::text::controls_terminal;
 use torchfs_trace::simulation::{AnnouncementPolicy, EpochReport, SimulationReport, SimulationSettings};
 use torchfs_trace::{OpenedFile, TraceSummary};
+use torchfs_transfer::TreeChange;
 
 /// Writes a value as indented JSON and a newline.
 ///
@@ -229,8 +230,48 @@ pub fn quota(usage: &QuotaUsage) -> impl Serialize + use<> {
     }
 }
 
+/// `snapshot --json`, and an element of `snapshot ls --json`.
+pub fn snapshot(snapshot: &SnapshotInfo, state: &'static str) -> impl Serialize + use<> {
+    object! {
+        #[serde(flatten)]
+        path: path_fields(Some(snapshot.path.as_slice())),
+        id: snapshot.id(),
+        /// queued, building, ready or removing.
+        state: state,
+        created: time_text(snapshot.created),
+        files: snapshot.files,
+        bytes: snapshot.bytes,
+        added_bytes: snapshot.added_bytes,
+        /// Null until a client has computed it.
+        digest: snapshot.digest.map(|digest| hex(&digest)),
+    }
+}
+
+/// A line of `snapshot diff --json`.
+pub fn tree_change(word: &'static str, path: &[u8], change: &TreeChange) -> impl Serialize + use<> {
+    let side = |attr: &Attr| {
+        object! {
+            #[serde(rename = "type")]
+            kind: kind_word(attr.kind),
+            mode: format!("{:04o}", attr.mode),
+            uid: attr.uid,
+            gid: attr.gid,
+            size: attr.size,
+            mtime: time_text(attr.mtime),
+        }
+    };
+    object! {
+        change: word,
+        #[serde(flatten)]
+        path: path_fields(Some(path)),
+        /// Null for a tree without the entry.
+        old: change.old.as_ref().map(side),
+        new: change.new.as_ref().map(side),
+    }
+}
+
 /// `df --json`. The fields of a limit are null if no quota has one.
-pub fn space(cluster: &SpaceJson, room: QuotaRoom) -> impl Serialize {
+pub fn space(cluster: &SpaceJson, room: QuotaRoom, snapshot_bytes: u64) -> impl Serialize {
     object! {
         #[serde(flatten)]
         cluster: cluster,
@@ -238,6 +279,8 @@ pub fn space(cluster: &SpaceJson, room: QuotaRoom) -> impl Serialize {
         quota_free_bytes: room.bytes.map(|bytes| bytes.free.min(cluster.content_bytes)),
         quota_files: room.files.map(|files| files.limit),
         quota_free_files: room.files.map(|files| files.free),
+        /// The part of `used_bytes` that nothing but snapshots uses.
+        snapshot_bytes: snapshot_bytes,
     }
 }
 
@@ -274,8 +317,11 @@ impl From<FsStat> for SpaceJson {
 /// The field `path`, and `path_hex` with all its bytes if they are not UTF-8.
 fn path_fields(path: Option<&[u8]>) -> impl Serialize + use<> {
     let raw = path.filter(|path| std::str::from_utf8(path).is_err());
-    let hex = raw.map(|path| object! { path_hex: path.iter().map(|byte| format!("{byte:02x}")).collect::<String>() });
-    object! { path: path.map(lossy), #[serde(flatten)] hex: hex }
+    object! { path: path.map(lossy), #[serde(flatten)] raw: raw.map(|path| object! { path_hex: hex(path) }) }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A file of `status --files --json`.

@@ -420,6 +420,19 @@ async fn copies_work_with_azurite() {
     BucketRig::new(TestServer::azurite().await).await.check_all().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn an_export_leaves_out_snapshots_and_keeps_their_earlier_exports() {
+    let bucket = BucketRig::new(TestServer::garage().await).await;
+    bucket.rig.write_file("/team/data/d/f", b"content").await;
+    for label in ["v1", "v2"] {
+        bucket.rig.client.create_snapshot("/team/data", label).await.unwrap();
+    }
+    assert_eq!(counts(bucket.export("/team/data@v1", "team/data@v1", deleting()).await), (1, 0, 0));
+    assert_eq!(counts(bucket.export("/team", "team", deleting()).await), (1, 0, 0));
+    assert!(bucket.objects_below("team").await.keys().eq(["data/d/f", "data@v1/d/f"]));
+}
+
 /// MinIO refuses to store most of these keys. An HTTP client would remove `.` and `..`, so `KeyTree` tests those.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier"]
