@@ -101,6 +101,9 @@ pub(super) fn of_meta_message(message: &MetaMessage, node: impl Fn(NodeId) -> Op
         MetaMessage::Base(request) => of_meta_request(request, node),
         MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => of_ops(&op.0, node),
         MetaMessage::New(ExtendedRpcRequest::Query(query)) => vec![of_extended_query(query)],
+        MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => {
+            vec![Permission::ReadCluster]
+        }
     }
 }
 

@@ -265,8 +265,7 @@ where
             Ok((stream, greeted)) => {
                 state.failure = None;
                 self.progress.note();
-                let introduction = self.endpoint.introduction().filter(|_| greeted.knows_peers);
-                let introduction = introduction.and_then(|introduction| Req::introduction(introduction.info()));
+                let introduction = self.endpoint.introduction().and_then(|own| Req::introduction(own, greeted));
                 Ok(EstablishedConnection::new(stream, greeted, security, introduction, self.progress.clone()))
             }
             Err(error) => {

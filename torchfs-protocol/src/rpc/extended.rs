@@ -3,8 +3,10 @@
 //! The service shares the connection of [`MetaRpc`](super::MetaRpc): its messages are one further method there. A client
 //! sends them only if the handshake has offered the service.
 
-use super::peers::{Introducing, PeerInfo};
+use super::handshake::Greeted;
+use super::peers::{Introducing, Introduction, PeerInfo, PeerReport};
 use super::{LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse};
+use crate::error::Error;
 use crate::ids::RequestId;
 use crate::meta::{Appended, Command, DetailedError, ExtendedAnswer, ExtendedQuery, ExtendedRequest, ExtendedResponse};
 use serde::{Deserialize, Serialize};
@@ -23,12 +25,18 @@ pub(super) enum ExtendedRpcRequest {
     Apply { request: RequestId, answered_below: u64, op: ExtendedRequest },
     /// Answers have the hashes of shards.
     Query(ExtendedQuery),
+    /// The introduction of release 0.2, and the user who runs the process.
+    Introduce { info: PeerInfo, user: String },
+    /// The peers of this node, with their tokens and users.
+    Peers,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ExtendedRpcResponse {
     Apply(Result<ExtendedResponse, ExtendedFault>),
     Query(Result<ExtendedAnswer, ExtendedFault>),
+    Introduce(Result<(), Error>),
+    Peers(PeerReport),
 }
 
 /// A [`MetaFault`] whose error keeps its detail.
@@ -68,12 +76,18 @@ impl RequestName for MetaMessage {
             MetaMessage::Base(request) => request.name(),
             MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => "ExtendedRpc.apply",
             MetaMessage::New(ExtendedRpcRequest::Query(_)) => "ExtendedRpc.query",
+            MetaMessage::New(ExtendedRpcRequest::Introduce { .. }) => "ExtendedRpc.introduce",
+            MetaMessage::New(ExtendedRpcRequest::Peers) => "ExtendedRpc.peers",
         }
     }
 }
 
 impl Introducing for MetaMessage {
-    fn introduction(info: PeerInfo) -> Option<Self> {
-        MetaRpcRequest::introduction(info).map(MetaMessage::Base)
+    fn introduction(introduction: &Introduction, node: Greeted) -> Option<Self> {
+        if !node.is_extended {
+            return MetaRpcRequest::introduction(introduction, node).map(MetaMessage::Base);
+        }
+        let (info, user) = (introduction.info(), introduction.user().to_owned());
+        Some(MetaMessage::New(ExtendedRpcRequest::Introduce { info, user }))
     }
 }

@@ -104,6 +104,12 @@ fn found() -> ExtendedAnswer {
     ExtendedAnswer::Names(QueryReply::Bytes(b"found".to_vec()))
 }
 
+fn introduce() -> ExtendedRpcRequest {
+    let (host, version, kind) = ("h".to_owned(), "v".to_owned(), PeerKind::Program("p".to_owned()));
+    let info = PeerInfo { host, version, kind, age_seconds: 3, unfinished_writes: 4 };
+    ExtendedRpcRequest::Introduce { info, user: "u".to_owned() }
+}
+
 async fn start_node() -> (Arc<TypedNode>, Running) {
     let node = Arc::new(TypedNode::default());
     (node.clone(), Running::start(|server| server.meta(node)).await)
@@ -178,6 +184,36 @@ async fn a_query_that_release_0_2_cannot_take_fails_at_once() {
 }
 
 #[tokio::test]
+async fn users_are_named_only_to_nodes_that_can_decode_them() {
+    let (_, server) = start_node().await;
+    let introduced = async |addr: &str, program: &str| {
+        let introduction = Introduction::new(PeerInfo::new(PeerKind::Program(program.to_owned())));
+        let endpoint = Endpoint::default().introducing(introduction);
+        let client = MetaClient::connect(vec![addr.to_owned()], endpoint).await.expect("connects");
+        client.note_unfinished_writes(1).await;
+        client
+    };
+    let (old_addr, _relay) = as_release_0_2(&server).await;
+    let _clients = [introduced(&old_addr, "old").await, introduced(&server.addr, "new").await];
+    let report_of = async |addr: &str| peer_report_of(addr, &Endpoint::default()).await.expect("answers");
+    let both_listed = async {
+        loop {
+            match report_of(&server.addr).await {
+                Some(report) if report.list.client_count == 2 => return report,
+                _ => tokio::time::sleep(Duration::from_millis(10)).await,
+            }
+        }
+    };
+    let report = tokio::time::timeout(Duration::from_secs(60), both_listed).await.expect("both are listed");
+    for (client, account) in report.list.clients.iter().zip(&report.accounts) {
+        assert_eq!(account.user.is_some(), client.info.kind == PeerKind::Program("new".to_owned()), "{report:?}");
+    }
+    let (old_addr, _relay) = as_release_0_2(&server).await;
+    let report = report_of(&old_addr).await.expect("release 0.2 lists its peers");
+    assert_eq!(report.accounts, vec![ClientAccount::default(); 2]);
+}
+
+#[tokio::test]
 async fn a_client_of_release_0_2_gets_the_old_encodings() {
     let (_, server) = start_node().await;
     let client = Connection::<_, MetaRpcResponse>::new(server.addr.clone(), Service::Meta, Endpoint::default());
@@ -226,6 +262,8 @@ fn the_layout_is_fixed() {
     let id = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x40, 1];
     assert_eq!(encode(&MetaMessage::New(reserve().into())), [&[64, 0, 5, 2, 1, 0, 1, 0, 4], &id[..]].concat());
     assert_eq!(encode(&MetaMessage::New(ExtendedRpcRequest::Query(lookup()))), [64, 1, 6, 5, 0, 1, 1, b'a']);
+    assert_eq!(encode(&MetaMessage::New(introduce())), [64, 2, 1, b'h', 1, b'v', 1, 1, b'p', 3, 4, 1, b'u']);
+    assert_eq!(encode(&MetaMessage::New(ExtendedRpcRequest::Peers)), [64, 3]);
     let reserved = ExtendedRpcResponse::Apply(Ok(ExtendedResponse::ReservedInodes(RESERVED)));
     assert_eq!(encode(&MetaReply::New(reserved)), [64, 0, 0, 1, 0x80, 0x20]);
     let busy = ExtendedRpcResponse::Query(Err(MetaFault::Failed(Error::busy("x")).into()));

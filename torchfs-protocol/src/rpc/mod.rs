@@ -30,6 +30,7 @@ mod network;
 #[cfg(test)]
 mod overload_test;
 pub(crate) mod payload;
+mod peer_report;
 mod peers;
 mod plain_peers;
 mod pool;
@@ -64,7 +65,11 @@ pub use joining::{are_outdated, authority_at, join, renew};
 pub use meta::{MetaClient, MetaService};
 pub use network::{Dialer, Listener, Socket, set_dialer};
 pub use payload::Payload;
+#[doc(hidden)]
+pub use peer_report::peer_report_of;
 pub use peers::{CLIENTS_LISTED_MAX, ConnectedClient, Introduction, PeerInfo, PeerKind, PeerList, VERSION};
+#[doc(hidden)]
+pub use peers::{ClientAccount, PeerReport};
 pub use plain_peers::PlainPeers;
 pub use pool::StorePool;
 pub use raft::{RaftClient, RaftService};

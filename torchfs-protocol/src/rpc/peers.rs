@@ -3,9 +3,11 @@
 //! A client introduces itself when it has connected. Its entry is removed when the connection ends, so there are at most
 //! as many entries as connections. Peers of earlier releases do not introduce themselves and are not listed.
 
+use super::handshake::Greeted;
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeUuid;
+use crate::security::TokenId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -60,12 +62,12 @@ impl PeerInfo {
     ///
     /// # Errors
     /// `TooLarge`.
-    fn check(&self) -> Result<()> {
+    fn check(&self, user: Option<&str>) -> Result<()> {
         let named = match &self.kind {
             PeerKind::Mount(text) | PeerKind::Program(text) => text.len(),
             PeerKind::Store(_) => 0,
         };
-        if self.host.len().max(self.version.len()).max(named) > TEXT_BYTES_MAX {
+        if self.host.len().max(self.version.len()).max(named).max(user.map_or(0, str::len)) > TEXT_BYTES_MAX {
             let message = format!("a peer introduces itself with more than {TEXT_BYTES_MAX} bytes");
             return Err(Error::new(ErrorKind::TooLarge, message));
         }
@@ -77,6 +79,7 @@ impl PeerInfo {
 #[derive(Clone, Debug)]
 pub struct Introduction {
     info: Arc<Mutex<PeerInfo>>,
+    user: String,
     began: Instant,
 }
 
@@ -89,7 +92,9 @@ impl Introduction {
             let start = (excess..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(0);
             text.drain(..start);
         }
-        Introduction { info: Arc::new(Mutex::new(info)), began: Instant::now() }
+        let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+        let user = user_name(rustix::process::geteuid().as_raw(), &accounts, std::env::var("USER").ok().as_deref());
+        Introduction { info: Arc::new(Mutex::new(info)), user, began: Instant::now() }
     }
 
     /// Changes the number of unfinished writes. Returns whether it is another one.
@@ -101,6 +106,20 @@ impl Introduction {
     pub(super) fn info(&self) -> PeerInfo {
         PeerInfo { age_seconds: self.began.elapsed().as_secs(), ..self.info.lock().clone() }
     }
+
+    /// The name of the user who runs this process, or else the number.
+    pub(super) fn user(&self) -> &str {
+        &self.user
+    }
+}
+
+/// The name of a user in the text of /etc/passwd, or else the name of the login, or else the number. A name service such
+/// as LDAP is not asked, because it may hang.
+fn user_name(uid: u32, accounts: &str, login: Option<&str>) -> String {
+    let number = uid.to_string();
+    let account = accounts.lines().find(|line| line.split(':').nth(2) == Some(number.as_str()));
+    let name = account.and_then(|line| line.split(':').next()).or(login);
+    name.filter(|name| (1..=TEXT_BYTES_MAX).contains(&name.len())).map_or(number, str::to_owned)
 }
 
 /// A client that is connected to a metadata node.
@@ -127,6 +146,25 @@ pub struct PeerList {
     pub unfinished_writes: u64,
 }
 
+/// For whom a [`ConnectedClient`] acts.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientAccount {
+    /// The token in its certificate.
+    pub token: Option<TokenId>,
+    /// The user that it names. Releases up to 0.2 name none.
+    pub user: Option<String>,
+}
+
+/// A [`PeerList`] with what that type has no room for.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerReport {
+    pub list: PeerList,
+    /// One for each of the listed clients, in their order.
+    pub accounts: Vec<ClientAccount>,
+}
+
 /// The peers that have introduced themselves. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectedPeers(Arc<Mutex<PeerTable>>);
@@ -134,7 +172,7 @@ pub struct ConnectedPeers(Arc<Mutex<PeerTable>>);
 #[derive(Debug, Default)]
 struct PeerTable {
     next: u64,
-    peers: BTreeMap<u64, (IpAddr, PeerInfo, Instant)>,
+    peers: BTreeMap<u64, (ConnectedClient, ClientAccount, Instant)>,
 }
 
 /// The entry of one connection. Dropping it removes the entry.
@@ -143,36 +181,40 @@ pub(super) struct PeerEntry {
     peers: ConnectedPeers,
     number: u64,
     addr: Option<IpAddr>,
+    token: Option<TokenId>,
 }
 
 impl ConnectedPeers {
-    /// The entry of a new connection, which is not listed yet.
-    pub(super) fn entry(&self, addr: Option<IpAddr>) -> PeerEntry {
+    /// The entry of a new connection, which is not listed yet. `token` is the one in the peer's certificate.
+    pub(super) fn entry(&self, addr: Option<IpAddr>, token: Option<TokenId>) -> PeerEntry {
         let mut table = self.0.lock();
         table.next += 1;
-        PeerEntry { peers: self.clone(), number: table.next, addr }
+        PeerEntry { peers: self.clone(), number: table.next, addr, token }
     }
 
-    /// The peers that are connected now.
-    #[must_use]
-    pub fn list(&self) -> PeerList {
-        let mut list = PeerList { version: VERSION.to_owned(), ..PeerList::default() };
-        for (addr, info, at) in self.0.lock().peers.values() {
+    /// The peers that are connected now. With `only`, the clients of other tokens are neither listed nor counted.
+    fn report(&self, only: Option<TokenId>) -> PeerReport {
+        let (mut list, mut clients) = (PeerList { version: VERSION.to_owned(), ..PeerList::default() }, Vec::new());
+        for (ConnectedClient { addr, info }, account, at) in self.0.lock().peers.values() {
             if let PeerKind::Store(uuid) = info.kind {
                 list.stores.push((uuid, info.version.clone()));
                 continue;
             }
-            let info = PeerInfo { age_seconds: info.age_seconds + at.elapsed().as_secs(), ..info.clone() };
-            list.unfinished_writes += info.unfinished_writes;
-            list.clients.push(ConnectedClient { addr: *addr, info });
+            if only.is_some() && account.token != only {
+                continue;
+            }
+            // A client can name any numbers.
+            let info = PeerInfo { age_seconds: info.age_seconds.saturating_add(at.elapsed().as_secs()), ..info.clone() };
+            list.unfinished_writes = list.unfinished_writes.saturating_add(info.unfinished_writes);
+            clients.push((ConnectedClient { addr: *addr, info }, account.clone()));
         }
-        list.client_count = list.clients.len() as u64;
-        let order = |client: &ConnectedClient| {
+        list.client_count = clients.len() as u64;
+        let order = |(client, _): &(ConnectedClient, ClientAccount)| {
             (client.info.unfinished_writes == 0, client.info.host.clone(), std::cmp::Reverse(client.info.age_seconds))
         };
-        list.clients.sort_by_cached_key(order);
-        list.clients.truncate(CLIENTS_LISTED_MAX);
-        list
+        clients.sort_by_cached_key(order);
+        let (clients, accounts) = clients.into_iter().take(CLIENTS_LISTED_MAX).unzip();
+        PeerReport { list: PeerList { clients, ..list }, accounts }
     }
 }
 
@@ -181,10 +223,11 @@ impl PeerEntry {
     ///
     /// # Errors
     /// `TooLarge` for long texts.
-    pub(super) fn introduce(&self, info: PeerInfo) -> Result<()> {
-        info.check()?;
+    pub(super) fn introduce(&self, info: PeerInfo, user: Option<String>) -> Result<()> {
+        info.check(user.as_deref())?;
         if let Some(addr) = self.addr {
-            self.peers.0.lock().peers.insert(self.number, (addr, info, Instant::now()));
+            let (client, account) = (ConnectedClient { addr, info }, ClientAccount { token: self.token, user });
+            self.peers.0.lock().peers.insert(self.number, (client, account, Instant::now()));
         }
         Ok(())
     }
@@ -192,12 +235,12 @@ impl PeerEntry {
     /// What the peer has said about itself.
     pub(super) fn client(&self) -> Option<ConnectedClient> {
         let table = self.peers.0.lock();
-        table.peers.get(&self.number).map(|(addr, info, _)| ConnectedClient { addr: *addr, info: info.clone() })
+        table.peers.get(&self.number).map(|(client, ..)| client.clone())
     }
 
-    /// All connected peers.
-    pub(super) fn list(&self) -> PeerList {
-        self.peers.list()
+    /// The storage nodes, and all clients or `only` those of one token.
+    pub(super) fn report(&self, only: Option<TokenId>) -> PeerReport {
+        self.peers.report(only)
     }
 }
 
@@ -209,8 +252,8 @@ impl Drop for PeerEntry {
 
 /// A request of a service. Only metadata nodes accept introductions.
 pub(super) trait Introducing: Sized {
-    /// The request that introduces this process.
-    fn introduction(_info: PeerInfo) -> Option<Self> {
+    /// The request that introduces this process to a node. `None` if the node accepts none.
+    fn introduction(_introduction: &Introduction, _node: Greeted) -> Option<Self> {
         None
     }
 }
@@ -220,8 +263,8 @@ impl Introducing for StoreRpcRequest {}
 impl Introducing for RaftRpcRequest {}
 
 impl Introducing for MetaRpcRequest {
-    fn introduction(info: PeerInfo) -> Option<Self> {
-        Some(MetaRpcRequest::Introduce { info })
+    fn introduction(introduction: &Introduction, node: Greeted) -> Option<Self> {
+        node.knows_peers.then(|| MetaRpcRequest::Introduce { info: introduction.info() })
     }
 }
 
@@ -237,31 +280,65 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn peers_are_listed_while_they_are_connected() {
         let (peers, addr) = (ConnectedPeers::default(), IpAddr::from([10, 0, 0, 1]));
-        let [first, second, store, silent] = std::array::from_fn(|_| peers.entry(Some(addr)));
+        let [first, second, store, silent] = std::array::from_fn(|_| peers.entry(Some(addr), None));
         let mount = |host| info(host, PeerKind::Mount("/mnt".to_owned()), 0);
-        first.introduce(mount("a")).expect("listed");
-        second.introduce(mount("b")).expect("listed");
-        store.introduce(info("c", PeerKind::Store(NodeUuid(7)), 0)).expect("listed");
+        first.introduce(mount("a"), None).expect("listed");
+        second.introduce(mount("b"), None).expect("listed");
+        store.introduce(info("c", PeerKind::Store(NodeUuid(7)), 0), None).expect("listed");
         tokio::time::advance(Duration::from_secs(90)).await;
-        second.introduce(PeerInfo { age_seconds: 90, unfinished_writes: 3, ..mount("b") }).expect("replaced");
-        let list = peers.list();
+        second.introduce(PeerInfo { age_seconds: 90, unfinished_writes: 3, ..mount("b") }, None).expect("replaced");
+        let list = peers.report(None).list;
         let hosts: Vec<_> =
             list.clients.iter().map(|client| (client.info.host.as_str(), client.info.age_seconds)).collect();
         assert_eq!(hosts, [("b", 90), ("a", 90)], "unfinished writes come first");
         assert_eq!((list.client_count, list.unfinished_writes), (2, 3));
         assert_eq!(list.stores, [(NodeUuid(7), VERSION.to_owned())]);
         drop((first, second, store, silent));
-        assert_eq!(peers.list(), PeerList { version: VERSION.to_owned(), ..PeerList::default() });
+        assert_eq!(peers.report(None).list, PeerList { version: VERSION.to_owned(), ..PeerList::default() });
+    }
+
+    #[test]
+    fn accounts_stay_with_their_clients_and_other_tokens_are_left_out() {
+        let peers = ConnectedPeers::default();
+        let connect = |host: &str, kind: PeerKind, token: u32, writes: u64| {
+            let entry = peers.entry(Some(IpAddr::from([10, 0, 0, 1])), Some(TokenId(token)));
+            entry.introduce(info(host, kind, writes), Some(format!("user of {host}"))).expect("listed");
+            entry
+        };
+        let program = || PeerKind::Program("train".to_owned());
+        let _entries = [
+            connect("a", program(), 1, 0),
+            connect("b", program(), 2, 5),
+            connect("c", PeerKind::Store(NodeUuid(7)), 3, 0),
+        ];
+        let account = |token, user: &str| ClientAccount { token: Some(TokenId(token)), user: Some(user.to_owned()) };
+        let all = peers.report(None);
+        assert_eq!(all.list.clients[0].info.host, "b");
+        assert_eq!(all.accounts, [account(2, "user of b"), account(1, "user of a")]);
+        let PeerReport { list, accounts } = peers.report(Some(TokenId(1)));
+        assert_eq!(accounts, [account(1, "user of a")]);
+        assert_eq!((list.clients.len(), list.client_count, list.unfinished_writes, list.stores.len()), (1, 1, 0, 1));
+    }
+
+    #[test]
+    fn a_user_has_a_name_or_else_a_number() {
+        let accounts = "root:x:0:0::/root:/bin/sh\nada:x:1000:7::/home/ada:/bin/sh\n";
+        assert_eq!(user_name(1000, accounts, Some("root")), "ada");
+        assert_eq!(user_name(7, accounts, Some("grace")), "grace");
+        for login in [None, Some(""), Some("x".repeat(257).as_str())] {
+            assert_eq!(user_name(7, accounts, login), "7");
+        }
     }
 
     #[test]
     fn long_texts_are_shortened_and_refused() {
         let long = PeerKind::Mount("é".repeat(200));
         let peers = ConnectedPeers::default();
-        let entry = peers.entry(Some(IpAddr::from([10, 0, 0, 1])));
-        assert_eq!(entry.introduce(PeerInfo::new(long.clone())).expect_err("long").kind(), ErrorKind::TooLarge);
+        let entry = peers.entry(Some(IpAddr::from([10, 0, 0, 1])), None);
+        assert_eq!(entry.introduce(PeerInfo::new(long.clone()), None).expect_err("long").kind(), ErrorKind::TooLarge);
         let shortened = Introduction::new(PeerInfo::new(long)).info();
         assert_eq!(shortened.kind, PeerKind::Mount("é".repeat(128)));
-        entry.introduce(shortened).expect("listed");
+        entry.introduce(shortened.clone(), Some("x".repeat(257))).expect_err("a long user");
+        entry.introduce(shortened, None).expect("listed");
     }
 }

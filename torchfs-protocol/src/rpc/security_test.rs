@@ -2,7 +2,7 @@
 
 use super::authorization::Peer;
 use super::connection::Connection;
-use super::extended::{ExtendedRpcRequest, MetaMessage, MetaReply};
+use super::extended::{ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use super::peers::Introducing;
 use super::store_test::{Running, content, shard, whole};
 use super::*;
@@ -12,12 +12,12 @@ use crate::layout::Profile;
 use crate::meta::{
     AddedOp, AttrChange, ContentChange, DelegationId, ExtendedOp, ExtendedQuery, FileLock, IfExists, InternalOp,
     LeaseRequest, LockAction, LockMode, LockOwner, MetaOp, NewInode, NewKind, NodeLoad, OriginId, OriginRecord, Quota,
-    RenameMode, XattrMode,
+    RenameMode, SnapshotOp, SnapshotQuery, XattrMode,
 };
 use crate::placement::FailureDomain;
 use crate::security::{
-    CertificateAuthority, ClientAccess, Encryption, Keyring, KnownCluster, PendingKey, Permission, Role, SecurityOp,
-    Subject, TlsConfig, TlsCredentials, TokenId,
+    CertificateAuthority, ClientAccess, Encryption, Keyring, KnownCluster, NewToken, PendingKey, Permission, Role,
+    SecurityOp, Subject, TlsConfig, TlsCredentials, TokenDescription, TokenGrant, TokenId,
 };
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::memory::MemoryStore;
@@ -117,6 +117,60 @@ impl MetaService for DeafService {
     }
     fn format_level(&self) -> u32 {
         0
+    }
+    fn scoped(self: Arc<Self>, _: TokenId) -> Option<Arc<dyn MetaService>> {
+        Some(Arc::new(ScopedService))
+    }
+    fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
+        (node == NodeId(1)).then_some(OWN)
+    }
+}
+
+/// Stands for the service that checks a scope. All its answers show that they are its own.
+#[derive(Debug)]
+struct ScopedService;
+
+const SCOPED_ANSWER: &str = "the scope was checked";
+const SCOPED_LEVEL: u32 = 77;
+
+fn scoped_answer<T>() -> Result<T, MetaFault> {
+    Err(Error::new(ErrorKind::Unsupported, SCOPED_ANSWER).into())
+}
+
+#[async_trait]
+impl MetaService for ScopedService {
+    async fn apply(&self, _: Command) -> Result<MetaResponse, MetaFault> {
+        scoped_answer()
+    }
+    async fn query(&self, _: MetaQuery) -> Result<QueryReply, MetaFault> {
+        scoped_answer()
+    }
+    async fn query_extended(&self, _: ExtendedQuery) -> Result<crate::meta::ExtendedAnswer, MetaFault> {
+        scoped_answer()
+    }
+    async fn allocate(&self, _: Allocate) -> Result<Vec<Allocation>, MetaFault> {
+        scoped_answer()
+    }
+    async fn heartbeat(&self, _: Heartbeat) -> Result<HeartbeatReply, MetaFault> {
+        scoped_answer()
+    }
+    async fn watch(&self, _: Watch) -> Result<WatchAnswer, MetaFault> {
+        scoped_answer()
+    }
+    async fn report_open_files(&self, _: OpenFilesReport) -> Result<Vec<String>, MetaFault> {
+        scoped_answer()
+    }
+    async fn join(&self, _: JoinRequest, _: Peer) -> Result<JoinReply, MetaFault> {
+        scoped_answer()
+    }
+    async fn change_members(&self, _: MembersRequest, _: Peer) -> Result<MembersReply, MetaFault> {
+        scoped_answer()
+    }
+    async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
+        scoped_answer()
+    }
+    fn format_level(&self) -> u32 {
+        SCOPED_LEVEL
     }
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
         (node == NodeId(1)).then_some(OWN)
@@ -321,13 +375,26 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
         ExtendedQuery::TreeTotals(Vec::new()),
         ExtendedQuery::QuotaRoom(InodeId::ROOT),
         ExtendedQuery::Quotas { after: None },
+        ExtendedQuery::Snapshots(SnapshotQuery::Totals),
     ] {
         requests.push((MetaMessage::New(ExtendedRpcRequest::Query(query)), READERS));
     }
+    let (info, user) = (PeerInfo::new(PeerKind::Program("p".to_owned())), "ada".to_owned());
+    let descriptions = ExtendedRpcRequest::Query(ExtendedQuery::TokenDescriptions);
+    for request in [ExtendedRpcRequest::Introduce { info, user }, ExtendedRpcRequest::Peers, descriptions] {
+        requests.push((MetaMessage::New(request), ALL));
+    }
     let set_quota = ExtendedOp::SetQuota { ino: InodeId(2), quota: Quota::default(), path: String::new() };
-    for op in [set_quota, ExtendedOp::CountEntries(1)] {
+    let (token, _) = NewToken::generate(TokenGrant::Admin, DAY);
+    for (op, roles) in [
+        (set_quota, ADMIN),
+        (ExtendedOp::CountEntries(1), ADMIN),
+        (ExtendedOp::CreateToken(token, TokenDescription::default()), ADMIN),
+        (ExtendedOp::Snapshot(SnapshotOp::Remove { parent: InodeId::ROOT, name: name("a@1") }), WRITERS),
+        (ExtendedOp::Snapshot(SnapshotOp::Clean), ADMIN),
+    ] {
         let (request, op) = (RequestId { client: ClientId(1), sequence: 1 }, MetaOp::from(op).into());
-        requests.push((MetaMessage::New(Command { request, answered_below: 1, op }.into()), ADMIN));
+        requests.push((MetaMessage::New(Command { request, answered_below: 1, op }.into()), roles));
     }
     requests
 }
@@ -378,6 +445,51 @@ async fn each_role_sends_each_request() {
     }
     metadata.stop().await;
     storage.stop().await;
+}
+
+/// The tests of whole clusters check what the service of a scope answers. They cannot send the encodings of release 0.2.
+#[tokio::test]
+async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
+    let (authority, role) = (authority(), Role::Client(ClientAccess::ReadWrite));
+    let server = serve(&authority, META[0]).await;
+    let connect = |tls: TlsConfig| {
+        let endpoint = Endpoint::of_cluster(CLUSTER).secured(tls);
+        Connection::<MetaMessage, MetaReply>::new(server.addr.clone(), Service::Meta, endpoint)
+    };
+    let (key, token) = (PendingKey::generate().expect("a key"), TokenId(6));
+    let certificate = authority.issue_scoped(&Subject { cluster: CLUSTER, role, token }, &key.public_key());
+    let credentials = key.certified(certificate.expect("issued").to_vec(), authority.certificate()).expect("ours");
+    let scoped = connect(TlsConfig::new(credentials, Encryption::Remote).expect("valid"));
+    let (other, info) = (connect(tls(&authority, role)), PeerInfo::new(PeerKind::Program("other".to_owned())));
+    let introduce = || MetaMessage::Base(MetaRpcRequest::Introduce { info: info.clone() });
+    other.call(introduce, SHARD_DEADLINE).await.expect("answers");
+
+    let base = meta_requests().into_iter().map(|(request, roles)| (MetaMessage::Base(request), roles));
+    for (message, permitted) in base.chain(extended_requests()) {
+        let (shown, message) = (format!("{message:?}"), parking_lot::Mutex::new(Some(message)));
+        let answer = scoped.call(|| message.lock().take().expect("sent once"), SHARD_DEADLINE).await;
+        assert_eq!(answer.is_ok(), permitted.contains(&role), "{shown}: {answer:?}");
+        match answer {
+            Err(error) => assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{shown}"),
+            Ok(MetaReply::Base(MetaRpcResponse::FormatLevel(level))) => assert_eq!(level, SCOPED_LEVEL),
+            Ok(
+                MetaReply::Base(MetaRpcResponse::Introduce(listed))
+                | MetaReply::New(ExtendedRpcResponse::Introduce(listed)),
+            ) => listed.expect("listed"),
+            Ok(MetaReply::Base(MetaRpcResponse::Peers(list))) => assert_eq!(list.client_count, 1, "{list:?}"),
+            Ok(MetaReply::New(ExtendedRpcResponse::Peers(report))) => {
+                assert_eq!(report.accounts, [ClientAccount { token: Some(token), user: Some("ada".to_owned()) }]);
+            }
+            Ok(reply) => assert!(format!("{reply:?}").contains(SCOPED_ANSWER), "{shown}: {reply:?}"),
+        }
+    }
+
+    // A client of release 0.2 is listed with the token of its certificate.
+    let answer = other.call(|| MetaMessage::New(ExtendedRpcRequest::Peers), SHARD_DEADLINE).await;
+    let Ok(MetaReply::New(ExtendedRpcResponse::Peers(report))) = answer else { panic!("{answer:?}") };
+    assert_eq!(report.accounts.len(), 2);
+    assert!(report.accounts.contains(&ClientAccount { token: Some(TokenId(5)), user: None }), "{report:?}");
+    server.stop().await;
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use super::{Endpoint, Listener, MetaService, RaftService, Service, Socket, meta,
 use crate::ids::NodeId;
 use crate::metrics::SERVER_REFUSED_CONNECTIONS;
 use crate::observe::{ANSWERED_REQUESTS, Observed};
-use crate::security::Role;
+use crate::security::{Role, TokenId};
 use crate::shard::{ScrubControl, ShardStore};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -228,7 +228,8 @@ impl Server {
                     connection.serve(self.store.map(handler)).await;
                 }
                 Some(Service::Meta) => {
-                    let entry = Arc::new(self.connected_peers.entry(client.map(|client| client.ip().to_canonical())));
+                    let addr = client.map(|client| client.ip().to_canonical());
+                    let entry = Arc::new(self.connected_peers.entry(addr, token_of(peer)));
                     let service = match peer.scoped_token() {
                         Some(token) => self.meta.and_then(|whole| whole.scoped(token)),
                         None => self.meta,
@@ -261,6 +262,14 @@ fn is_node(peer: Peer, service: Option<Service>) -> bool {
         Peer::Certified(subject, _) => matches!(subject.role, Role::Meta(_) | Role::Store(_)),
         Peer::Plain => service == Some(Service::Raft),
         Peer::Unknown => false,
+    }
+}
+
+/// The token in the certificate of a peer.
+fn token_of(peer: Peer) -> Option<TokenId> {
+    match peer {
+        Peer::Certified(subject, _) if subject.token != TokenId::NONE => Some(subject.token),
+        Peer::Certified(..) | Peer::Plain | Peer::Unknown => None,
     }
 }
 

@@ -12,7 +12,7 @@ use crate::meta::{
 use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::rpc::authorization::{self, Authorizer, Peer};
 use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
-use crate::rpc::peers::{ConnectedClient, PeerEntry};
+use crate::rpc::peers::{ConnectedClient, PeerEntry, PeerReport};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
 use crate::security::{JoinReply, JoinRequest, Subject, TokenId};
@@ -150,8 +150,12 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
 }
 
 /// Whether a node that does not lead may act on the request, or tell something about the cluster.
-fn is_served_by_followers(request: &MetaRpcRequest) -> bool {
-    matches!(request, MetaRpcRequest::Join { .. } | MetaRpcRequest::Peers {} | MetaRpcRequest::ReportOpenFiles { .. })
+fn is_served_by_followers(message: &MetaMessage) -> bool {
+    use MetaRpcRequest::{Join, Peers, ReportOpenFiles};
+    matches!(
+        message,
+        MetaMessage::Base(Join { .. } | Peers {} | ReportOpenFiles { .. }) | MetaMessage::New(ExtendedRpcRequest::Peers)
+    )
 }
 
 #[async_trait]
@@ -163,7 +167,7 @@ impl RequestHandler for MetaHandler {
         if let Peer::Certified(subject, _) = &self.peer
             && self.meta.is_unlisted(subject)
             // A follower may not know a new token yet. It names the leader.
-            && (self.meta.leads() || matches!(message, MetaMessage::Base(request) if is_served_by_followers(request)))
+            && (self.meta.leads() || is_served_by_followers(message))
         {
             let message = format!(
                 "the metadata was restored from a backup that is older than token {}: get a new token from an \
@@ -180,6 +184,7 @@ impl RequestHandler for MetaHandler {
         let request = match message {
             MetaMessage::Base(request) => request,
             MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => return is_urgent_change(&op.0),
+            MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => return true,
             MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
         };
         match request {
@@ -205,6 +210,7 @@ impl RequestHandler for MetaHandler {
             MetaMessage::Base(request) => request,
             MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => return true,
             MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
+            MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => return false,
         };
         !matches!(
             request,
@@ -226,6 +232,7 @@ impl RequestHandler for MetaHandler {
             }
             MetaMessage::New(ExtendedRpcRequest::Query(query)) => extended_answer_bytes(query),
             MetaMessage::Base(_) | MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => 0,
+            MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => 0,
         }
     }
 
@@ -242,11 +249,20 @@ impl RequestHandler for MetaHandler {
                     requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await;
                 MetaReply::New(ExtendedRpcResponse::Query(answer.map_err(ExtendedFault::from)))
             }
+            MetaMessage::New(ExtendedRpcRequest::Introduce { info, user }) => {
+                MetaReply::New(ExtendedRpcResponse::Introduce(self.entry.introduce(info, Some(user))))
+            }
+            MetaMessage::New(ExtendedRpcRequest::Peers) => MetaReply::New(ExtendedRpcResponse::Peers(self.peers())),
         }
     }
 }
 
 impl MetaHandler {
+    /// The connected peers. A client with a scope learns nothing about the clients of other tokens.
+    fn peers(&self) -> PeerReport {
+        self.entry.report(self.peer.scoped_token())
+    }
+
     async fn apply(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
         let (client, requests) = (command.request.client, &*ANSWERED_REQUESTS);
         let answer = requests.watch(&requests.metadata_writes, self.meta.apply_extended(command), is_failure).await;
@@ -281,8 +297,8 @@ impl MetaHandler {
                 MetaRpcResponse::ChangeMembers(meta.change_members(request, self.peer).await)
             }
             MetaRpcRequest::Join { request } => MetaRpcResponse::Join(meta.join(request, self.peer).await),
-            MetaRpcRequest::Introduce { info } => MetaRpcResponse::Introduce(self.entry.introduce(info)),
-            MetaRpcRequest::Peers {} => MetaRpcResponse::Peers(self.entry.list()),
+            MetaRpcRequest::Introduce { info } => MetaRpcResponse::Introduce(self.entry.introduce(info, None)),
+            MetaRpcRequest::Peers {} => MetaRpcResponse::Peers(self.peers().list),
             MetaRpcRequest::SuspectStripes {} => MetaRpcResponse::SuspectStripes(meta.suspect_stripes().await),
         }
     }

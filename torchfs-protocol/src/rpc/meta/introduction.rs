@@ -1,6 +1,8 @@
 //! Keeps the introduction of a client current while it is connected.
 
-use super::{MetaClient, MetaMessage, MetaRpcRequest, PROBE_DEADLINE};
+use super::{MetaClient, MetaMessage, PROBE_DEADLINE};
+use crate::error::{Error, ErrorKind};
+use crate::rpc::peers::Introducing;
 
 impl MetaClient {
     /// Tells the metadata node that it uses how many files have written data that is not committed yet.
@@ -9,8 +11,9 @@ impl MetaClient {
         let node = self.target();
         if introduction.set_unfinished_writes(files) && matches!(node.knows_peers().await, Ok(true)) {
             // After a failure, the next connection begins with the number.
-            let introduce = || MetaMessage::Base(MetaRpcRequest::Introduce { info: introduction.info() });
-            drop(node.call(introduce, PROBE_DEADLINE).await);
+            let unlisted = || Error::new(ErrorKind::Unsupported, "the metadata node lists no clients");
+            let introduce = |greeted| MetaMessage::introduction(introduction, greeted).ok_or_else(unlisted);
+            drop(node.call_as_greeted(introduce, PROBE_DEADLINE).await);
         }
     }
 }
