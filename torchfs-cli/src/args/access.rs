@@ -2,8 +2,10 @@
 
 use super::{address, units};
 use clap::{Args, Subcommand};
+use std::ffi::OsString;
 use std::str::FromStr;
-use torchfs_core::security::{JoinToken, TokenId};
+use torchfs_core::admin::{TOKEN_NAME_CHARS_MAX, token_id_in};
+use torchfs_core::security::JoinToken;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -13,9 +15,15 @@ Examples:
   torchfs token create client --days 7    for any number of machines:
                                           torchfs connect TOKEN
   torchfs token create client --read-only
+  torchfs token create client --name vision --write /vision --read /datasets
+                                          for these two directories only
   torchfs token revoke 1a2b3c4d
+  torchfs token revoke vision
 
-A token is a secret: it gives access to the cluster.")]
+A token is a secret: it gives access to the cluster.
+
+With --write or --read, a token has a scope: its clients can use only these directories, with everything below them. The \
+nearest one above a file counts. docs/security.md has all rules.")]
 pub struct TokenArgs {
     #[command(subcommand)]
     pub action: TokenAction,
@@ -25,7 +33,8 @@ pub struct TokenArgs {
 pub enum TokenAction {
     /// Print a new token, with which another machine joins the cluster
     Create(TokenCreateArgs),
-    /// List tokens, and how often they were used. Storage nodes that joined without one have a token of their own
+    /// List tokens with their names and scopes, and how often they were used. Storage nodes that joined without one have a
+    /// token of their own
     Ls {
         /// Print JSON
         #[arg(long)]
@@ -33,16 +42,16 @@ pub enum TokenAction {
     },
     /// End the access of all machines that used a token. They lose it within a minute
     Revoke {
-        /// The first part of the token, as `torchfs token ls` shows it; or the whole token
-        #[arg(value_name = "ID", value_parser = token_id)]
-        id: TokenId,
+        /// The first part of the token, as `torchfs token ls` shows it; the whole token; or a name that one token has
+        #[arg(value_name = "ID|NAME", value_parser = id_or_name)]
+        token: String,
     },
 }
 
-/// Parses the id of a token. The error does not repeat the text, which may be a secret.
-fn token_id(text: &str) -> Result<TokenId, &'static str> {
-    let id = text.trim_matches(|c: char| !c.is_alphanumeric()).split('-').next();
-    id.and_then(|id| id.parse().ok()).ok_or("this is not a token id, like 1a2b3c4d")
+/// Accepts the id or the name of a token. The error does not repeat the text, which may be a secret.
+fn id_or_name(text: &str) -> Result<String, &'static str> {
+    let is_possible = token_id_in(text).is_some() || (1..=TOKEN_NAME_CHARS_MAX).contains(&text.chars().count());
+    is_possible.then(|| text.to_owned()).ok_or("this is neither a token id, like 1a2b3c4d, nor a name")
 }
 
 #[derive(Debug, Args)]
@@ -50,9 +59,18 @@ pub struct TokenCreateArgs {
     /// What the other machine will be
     #[arg(value_enum, value_name = "ROLE")]
     pub role: TokenRole,
+    /// A name that `torchfs status` and `torchfs token ls` show, with up to 64 characters
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
     /// Let clients read files only
     #[arg(long)]
     pub read_only: bool,
+    /// Limit clients to some directories, and let them read and change this one. Can be repeated
+    #[arg(long, value_name = "PATH", conflicts_with = "read_only")]
+    pub write: Vec<OsString>,
+    /// Limit clients to some directories, and let them read this one. Can be repeated
+    #[arg(long, value_name = "PATH")]
+    pub read: Vec<OsString>,
     /// Days until the token can no longer be used. Machines that used it keep their access
     #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = units::token_days)]
     pub days: u32,

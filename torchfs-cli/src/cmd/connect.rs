@@ -8,7 +8,7 @@ use crate::output::{self, json, table};
 use futures::future::join_all;
 use std::io::Write;
 use torchfs_core::security::{ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role};
-use torchfs_core::{config, rpc};
+use torchfs_core::{Client, admin, config, rpc};
 
 pub async fn run(global: &GlobalArgs, args: ConnectArgs) -> CommandResult {
     let keyring = Keyring::of_user()?;
@@ -31,7 +31,24 @@ async fn join(global: &GlobalArgs, keyring: &Keyring, token: Box<JoinToken>) -> 
     let path = keyring.save(&known)?;
     let subject = known.credentials.subject();
     remark!(global, "connected to cluster {} as {}; credentials in {}", subject.cluster, subject.role, path.display());
+    if known.credentials.is_scoped() && !global.quiet {
+        // The credentials are saved, so the command has succeeded.
+        match Box::pin(find_scope(global, keyring, &known)).await {
+            Ok(scope) => note!("this user can use only the directories of the token: {scope}"),
+            Err(error) => note!("this user can use only some directories, which `torchfs token ls` shows: {error}"),
+        }
+    }
     Ok(())
+}
+
+/// Asks the cluster for the scope of the credentials.
+async fn find_scope(global: &GlobalArgs, keyring: &Keyring, known: &KnownCluster) -> torchfs_core::Result<String> {
+    let client = Client::builder().metadata_addrs(&known.metadata_addrs).keyring(keyring.clone());
+    let client = client.encryption(global.encryption).unlisted().connect().await?;
+    let tokens = admin::tokens(&client).await?;
+    let description = tokens.description(known.credentials.subject().token);
+    let scope: Vec<String> = description.iter().flat_map(|found| &found.scope).map(ToString::to_string).collect();
+    Ok(if scope.is_empty() { "none".to_owned() } else { scope.join(", ") })
 }
 
 /// Makes the cluster at these addresses the default, with the addresses as given.

@@ -10,9 +10,9 @@ use futures::TryStreamExt;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
-use torchfs_core::admin::{self, HealthReport, StorageNode};
+use torchfs_core::admin::{self, HealthReport, ListedClient, StorageNode};
 use torchfs_core::meta::{self, DelegationHolder, NodeState, RetainedTotals, Timestamp};
-use torchfs_core::rpc::{ConnectedClient, PeerKind, PeerList};
+use torchfs_core::rpc::{PeerKind, PeerList};
 use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
 use torchfs_core::{Client, Error};
 
@@ -131,7 +131,7 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
     output::write_table(out, &stores)?;
     writeln!(out)?;
     if let Some(list) = findings.clients() {
-        write_clients(out, list)?;
+        write_clients(out, list, &findings.listed_clients())?;
         writeln!(out)?;
     }
     if let Some(holders) = findings.holders.as_ref().filter(|holders| !holders.is_empty()) {
@@ -180,12 +180,13 @@ fn store_row(node: &StorageNode) -> Vec<String> {
 }
 
 /// Writes the clients as a table, the first ones and a count.
-fn write_clients(out: &mut impl Write, list: &PeerList) -> io::Result<()> {
+fn write_clients(out: &mut impl Write, list: &PeerList, clients: &[ListedClient]) -> io::Result<()> {
     if list.client_count == 0 {
         return writeln!(out, "no clients");
     }
-    let mut rows = table(&["client", "mountpoint or program", "since", "version", "unfinished writes"], "<<<<>");
-    for client in list.clients.iter().take(CLIENTS_SHOWN_MAX) {
+    let header = ["client", "token", "user", "mountpoint or program", "since", "version", "unfinished writes"];
+    let mut rows = table(&header, "<<<<<<>");
+    for client in clients.iter().take(CLIENTS_SHOWN_MAX) {
         rows.add_row(client_row(client));
     }
     output::write_table(out, &rows)?;
@@ -213,8 +214,10 @@ fn write_holders(out: &mut impl Write, holders: &[DelegationHolder]) -> io::Resu
     }
 }
 
-fn client_row(client: &ConnectedClient) -> Vec<String> {
-    let info = &client.info;
+fn client_row(listed: &ListedClient) -> Vec<String> {
+    let (client, info) = (&listed.client, &listed.client.info);
+    let token = listed.token_name.clone().or_else(|| listed.token.map(|id| id.to_string()));
+    let [token, user] = [token, listed.user.clone()].map(|text| printable(text.unwrap_or_default().as_bytes()));
     let what = match &info.kind {
         PeerKind::Mount(text) | PeerKind::Program(text) => printable(text.as_bytes()),
         PeerKind::Store(uuid) => uuid.to_string(),
@@ -222,7 +225,7 @@ fn client_row(client: &ConnectedClient) -> Vec<String> {
     let since = Timestamp::from(SystemTime::now()).minus(Duration::from_secs(info.age_seconds));
     let unfinished = if info.unfinished_writes > 0 { info.unfinished_writes.to_string() } else { String::new() };
     let host = if info.host.is_empty() { client.addr.to_string() } else { printable(info.host.as_bytes()) };
-    vec![host, what, short_time_text(since), printable(info.version.as_bytes()), unfinished]
+    vec![host, token, user, what, short_time_text(since), printable(info.version.as_bytes()), unfinished]
 }
 
 fn write_totals(out: &mut impl Write, status: &meta::Status, retained: RetainedTotals) -> io::Result<()> {

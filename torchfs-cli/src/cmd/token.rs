@@ -1,12 +1,14 @@
 //! `torchfs token`: creates, lists and revokes tokens.
 
-use super::connect;
+use super::paths::{PatternScope, RemotePaths, no_directory};
+use super::{connect, stat_if_exists};
 use crate::args::{GlobalArgs, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
 use crate::exit::{CommandError, CommandResult};
-use crate::output::{self, json, short_time_text, table};
+use crate::output::{self, json, printable, short_time_text, table};
 use std::io::Write;
 use std::time::Duration;
-use torchfs_core::admin;
+use torchfs_core::Client;
+use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::rpc::is_loopback;
 use torchfs_core::security::{ClientAccess, TokenGrant};
 
@@ -19,7 +21,7 @@ pub async fn run(global: &GlobalArgs, args: TokenArgs) -> CommandResult {
     match args.action {
         TokenAction::Create(args) => create(global, args).await,
         TokenAction::Ls { json } => list(global, json).await,
-        TokenAction::Revoke { id } => Ok(admin::revoke_token(&connect(global).await?, id).await?),
+        TokenAction::Revoke { token } => revoke(global, &token).await,
     }
 }
 
@@ -28,11 +30,19 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
     let grant = match args.role {
         TokenRole::Client => TokenGrant::Client(access),
         _ if args.read_only => return Err(CommandError::usage("--read-only is for clients only")),
+        _ if has_scope(&args) => return Err(CommandError::usage("--write and --read are for clients only")),
         TokenRole::Store => TokenGrant::Store,
         TokenRole::Meta => TokenGrant::Meta,
         TokenRole::Admin => TokenGrant::Admin,
     };
-    let token = admin::create_token(&connect(global).await?, grant, DAY * args.days).await?;
+    let (client, mut options) = match has_scope(&args) {
+        true => Box::pin(find_scope(global, &args)).await?,
+        false => (connect(global).await?, TokenOptions::default()),
+    };
+    if let Some(name) = args.name {
+        options = options.name(name);
+    }
+    let token = admin::create_token_with(&client, grant, DAY * args.days, &options).await?;
     print_result!("{token}")?;
     if !global.quiet {
         note!("{}", next_step(args.role));
@@ -47,6 +57,27 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
     Ok(())
 }
 
+fn has_scope(args: &TokenCreateArgs) -> bool {
+    !args.write.is_empty() || !args.read.is_empty()
+}
+
+/// Finds the directories that `--write` and `--read` mean, and their cluster.
+async fn find_scope(global: &GlobalArgs, args: &TokenCreateArgs) -> CommandResult<(Client, TokenOptions)> {
+    let given: Vec<_> = args.write.iter().chain(&args.read).collect();
+    let RemotePaths { client, paths, .. } = RemotePaths::find(global, &given).await?;
+    let mut options = TokenOptions::default();
+    for (at, pattern) in paths.iter().enumerate() {
+        let matches = client.expand_pattern(pattern, PatternScope::Existing).await;
+        for path in matches.map_err(|error| CommandError::from(error).context(pattern))? {
+            if stat_if_exists(&client, &path).await?.is_none() {
+                return Err(no_directory(&path));
+            }
+            options = if at < args.write.len() { options.write(path) } else { options.read(path) };
+        }
+    }
+    Ok((client, options))
+}
+
 fn next_step(role: TokenRole) -> &'static str {
     match role {
         TokenRole::Store => "on the new machine: torchfs store --join TOKEN --listen 0.0.0.0:7200 --data DIR",
@@ -55,19 +86,29 @@ fn next_step(role: TokenRole) -> &'static str {
     }
 }
 
+async fn revoke(global: &GlobalArgs, id_or_name: &str) -> CommandResult {
+    let client = connect(global).await?;
+    let id = match admin::token_id_in(id_or_name) {
+        Some(id) => id,
+        None => admin::tokens(&client).await?.named(id_or_name)?,
+    };
+    Ok(admin::revoke_token(&client, id).await?)
+}
+
 async fn list(global: &GlobalArgs, as_json: bool) -> CommandResult {
     let list = admin::tokens(&connect(global).await?).await?;
     if as_json {
         return Ok(json::print(&json::tokens(&list))?);
     }
     let mut out = output::stdout();
-    let mut rows = table(&["token", "for", "created", "expires", "used", "last used"], "<<<<><");
+    let mut rows = table(&["token", "for", "created", "expires", "used", "last used", "name", "scope"], "<<<<><<<");
     for token in &list.tokens {
         let (holder, expires) = match list.node_of(token.id) {
             // No other machine can use it.
             Some(node) => (format!("storage node {node}"), String::new()),
             None => (token.grant.to_string(), short_time_text(token.expires)),
         };
+        let description = list.description(token.id).cloned().unwrap_or_default();
         rows.add_row([
             token.id.to_string(),
             holder,
@@ -75,6 +116,8 @@ async fn list(global: &GlobalArgs, as_json: bool) -> CommandResult {
             expires,
             token.uses.to_string(),
             token.last_used.map(short_time_text).unwrap_or_default(),
+            printable(description.name.as_deref().unwrap_or_default().as_bytes()),
+            description.scope.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
         ]);
     }
     output::write_table(&mut out, &rows)?;

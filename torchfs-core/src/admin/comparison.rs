@@ -1,7 +1,7 @@
 //! [`StorageComparison`]: compares the shards that metadata names with those that storage nodes have. It changes
 //! nothing.
 
-use super::faults::{FaultyShard, ShardFault, condition_by_blocks, read_shards};
+use super::faults::{FaultyShard, ShardFault, ShardPart, condition_by_blocks, present_records, read_shards};
 use crate::layout::Stripe;
 use crate::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
 use crate::progress::Progress;
@@ -20,7 +20,8 @@ const LENGTH_TOLERANCE: u32 = 2048;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CheckDepth {
-    /// Asks storage nodes which shards they have, and how long they are.
+    /// Asks storage nodes which shards they have, and how long they are. A client with a scope may not, and reads the last
+    /// block of each shard instead.
     Lists,
     /// Reads and verifies all shards.
     Data,
@@ -81,8 +82,7 @@ impl StorageComparison {
                 continue;
             }
             // Shards may have moved, and files may have been deleted, since the records were read.
-            let records = self.client.meta().stripe_records(suspects.into_keys().collect()).await?;
-            let records: Vec<Stripe> = records.into_iter().flatten().collect();
+            let records = present_records(&self.client, suspects.into_keys().collect(), some).await?;
             findings.extend(self.compare(&records).await?);
             for record in &records {
                 let found = findings.get_mut(&record.id).map(|finding| &mut finding.redundancy.condition);
@@ -96,7 +96,10 @@ impl StorageComparison {
 
     async fn compare(&mut self, stripes: &[Stripe]) -> Result<BTreeMap<StripeId, StripeFinding>> {
         let mut faulty = match self.depth {
-            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes).await,
+            CheckDepth::Data => read_shards(&self.client, &self.progress, stripes, ShardPart::Whole).await,
+            CheckDepth::Lists if self.client.is_scoped() => {
+                read_shards(&self.client, &self.progress, stripes, ShardPart::LastBlock).await
+            }
             CheckDepth::Lists => self.compare_lists(stripes).await,
         };
         let found: BTreeSet<ShardId> = faulty.iter().map(|found| found.shard).collect();

@@ -60,16 +60,32 @@ pub(super) struct FaultyShard {
     pub fault: ShardFault,
 }
 
+/// How much of a shard is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ShardPart {
+    Whole,
+    /// It shows that the shard exists and is not too short.
+    LastBlock,
+}
+
 /// Reads all shards of some stripes. Returns the faulty ones.
-pub(super) async fn read_shards(client: &Client, progress: &Progress, stripes: &[Stripe]) -> Vec<FaultyShard> {
+pub(super) async fn read_shards(
+    client: &Client,
+    progress: &Progress,
+    stripes: &[Stripe],
+    part: ShardPart,
+) -> Vec<FaultyShard> {
     let mut reads = Vec::new();
     for stripe in stripes {
         for index in stripe.shape.stored_shards() {
             let Some(node) = stripe.nodes[index] else { continue };
-            let bytes = stripe.shape.shard_len(index) as u64;
+            let bytes = if part == ShardPart::Whole { stripe.shape.shard_len(index) as u64 } else { 0 };
             progress.bytes_total.fetch_add(bytes, Relaxed);
             reads.push(async move {
-                let read = client.stripes().verify_shard(stripe, index as u8).await;
+                let read = match part {
+                    ShardPart::Whole => client.stripes().verify_shard(stripe, index as u8).await,
+                    ShardPart::LastBlock => client.stripes().check_shard(stripe, index as u8, u32::MAX).await,
+                };
                 progress.bytes.fetch_add(bytes, Relaxed);
                 Some(FaultyShard { shard: stripe.shard(index), node, fault: ShardFault::of(&read.err()?) })
             });
@@ -108,9 +124,22 @@ pub(super) async fn condition_by_blocks(client: &Client, stripe: &Stripe) -> Str
     condition
 }
 
+/// The present records of the stripes that files still use. A client with a scope gets them without hashes, and cannot
+/// read without those. They are taken from `listed`: the records that came with files.
+pub(super) async fn present_records(client: &Client, ids: Vec<StripeId>, listed: &[Stripe]) -> Result<Vec<Stripe>> {
+    let mut records: Vec<Stripe> = client.meta().stripe_records(ids).await?.into_iter().flatten().collect();
+    for record in records.iter_mut().filter(|record| record.hashes.is_empty()) {
+        if let Some(known) = listed.iter().find(|known| known.id == record.id) {
+            record.hashes.clone_from(&known.hashes);
+        }
+    }
+    Ok(records)
+}
+
 /// Replaces the verdict `Lost` of metadata, which knows bad shards but not their blocks, by [`condition_by_blocks`].
-pub(super) async fn confirm_loss(client: &Client, stripe: StripeId) -> Result<StripeCondition> {
-    Ok(match client.meta().stripe_records(vec![stripe]).await?.pop().flatten() {
+/// `listed` is as for [`present_records`].
+pub(super) async fn confirm_loss(client: &Client, stripe: StripeId, listed: &[Stripe]) -> Result<StripeCondition> {
+    Ok(match present_records(client, vec![stripe], listed).await?.pop() {
         Some(record) => condition_by_blocks(client, &record).await,
         None => StripeCondition::Deleted,
     })

@@ -120,7 +120,7 @@ async fn affected_in(
         if condition == StripeCondition::Lost {
             condition = match confirmed.get(&stripe) {
                 Some(known) => *known,
-                None => confirm_loss(client, stripe).await?,
+                None => confirm_loss(client, stripe, &page.stripes).await?,
             };
             confirmed.insert(stripe, condition);
         }

@@ -1,7 +1,7 @@
 //! [`HealthFindings`]: the state of a cluster as its nodes report it.
 
 use super::loss::LossCheck;
-use super::peers::PeerVersions;
+use super::peers::{ListedClient, PeerVersions};
 use super::repair_status::{self, StorageNode};
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
@@ -73,6 +73,13 @@ impl HealthFindings {
     #[must_use]
     pub fn clients(&self) -> Option<&PeerList> {
         self.peers.clients()
+    }
+
+    /// The [clients](HealthFindings::clients) in the same order, with their tokens and users. A client with a scope gets
+    /// only those of its own token.
+    #[must_use]
+    pub fn listed_clients(&self) -> Vec<ListedClient> {
+        self.peers.listed_clients()
     }
 
     /// The release of a metadata node, if it answered.

@@ -39,7 +39,7 @@ pub async fn fsck(
         comparison: StorageComparison::connect(client, progress.clone(), depth).await?,
         repair: repair_status::find(client).await.unwrap_or_default(),
         pages: StoredFiles::below(client, path.as_ref()).await?,
-        is_root: RemotePath::new(path.as_ref()).bytes() == b"/",
+        has_all_files: RemotePath::new(path.as_ref()).bytes() == b"/" && !client.is_scoped(),
         origins: (depth == CheckDepth::Data).then(|| client.clone()),
         progress,
         found: VecDeque::new(),
@@ -53,7 +53,7 @@ pub struct FileSystemCheck {
     comparison: StorageComparison,
     repair: RepairStatus,
     pages: StoredFiles,
-    is_root: bool,
+    has_all_files: bool,
     /// The client that asks origins, if they are checked.
     origins: Option<Client>,
     progress: Arc<Progress>,
@@ -163,7 +163,7 @@ impl FileSystemCheck {
     /// If metadata does not answer, or a storage node stops answering while its shards are listed.
     pub async fn finish(mut self) -> Result<FsckReport> {
         while self.next_finding().await?.is_some() {}
-        let unneeded_shards = if self.is_root { Some(self.comparison.unneeded_shards().await?) } else { None };
+        let unneeded_shards = if self.has_all_files { Some(self.comparison.unneeded_shards().await?) } else { None };
         Ok(FsckReport { unneeded_shards, silent_nodes: self.comparison.silent_nodes(), ..self.report })
     }
 }

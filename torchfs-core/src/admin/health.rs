@@ -6,7 +6,7 @@ use super::peers::PeerVersions;
 use super::repair_status::{self, PATIENCE, if_known};
 use super::{loss, members};
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::meta::{Health, NodeState, RetainedTotals, Status, StoreStatus};
 use crate::rpc::{Endpoint, StoreClient};
@@ -31,7 +31,10 @@ const REASON_DEADLINE: Duration = Duration::from_secs(1);
 /// `Unavailable` if metadata does not answer.
 pub async fn health(client: &Client) -> Result<HealthReport> {
     let endpoint = client.endpoint()?;
-    let (status, health, peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
+    let (status, health, mut peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
+    if peers.has_tokens() {
+        peers.set_descriptions(if_known(client.meta().token_descriptions()).await.unwrap_or_default());
+    }
     let leader = status.metas.iter().find(|meta| meta.id == status.leader);
     let findings = HealthFindings {
         profile: match &health {
@@ -47,7 +50,8 @@ pub async fn health(client: &Client) -> Result<HealthReport> {
         repair: repair_status::find(client).await,
         restored: if_known(members::find(client)).await.and_then(|(_, restored)| restored),
         loss: match (&health, leader) {
-            (Some(health), Some(leader)) if health.storage.lost_stripes > 0 => {
+            // A client with a scope cannot read the stripes of others, so the verdict of metadata stands.
+            (Some(health), Some(leader)) if health.storage.lost_stripes > 0 && !client.is_scoped() => {
                 Box::pin(loss::check(client, &endpoint, &leader.addr)).await?
             }
             _ => None,
@@ -117,6 +121,8 @@ async fn reason_down(endpoint: &Endpoint, store: &StoreStatus) -> Option<(NodeId
     // A node with a failed disk rejects this request with the reason.
     let reason = match client.list(None, 1).await {
         Ok(_) => "it runs, but does not reach the metadata leader".to_owned(),
+        // A client with a scope may not ask.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
         Err(error) => printable(error.to_string().as_bytes()),
     };
     Some((store.record.id, reason))

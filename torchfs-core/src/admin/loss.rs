@@ -37,7 +37,7 @@ pub(super) async fn check(client: &Client, endpoint: &Endpoint, leader: &str) ->
     let Some(suspects) = suspect_stripes(leader, endpoint).await? else { return Ok(None) };
     let (mut found, is_repaired) = (LossCheck::default(), suspects.is_empty());
     let checks = stream::iter(suspects)
-        .map(|stripe| async move { confirm_loss(client, stripe).await.map(|found| (stripe, found)) });
+        .map(|stripe| async move { confirm_loss(client, stripe, &[]).await.map(|found| (stripe, found)) });
     let mut checks = pin!(checks.buffer_unordered(STRIPES_AT_ONCE).take_until(sleep(READING_TIME)));
     while let Some((stripe, condition)) = checks.try_next().await? {
         found.checked += 1;

@@ -52,10 +52,13 @@ pub use nodes::{
     cancel_drain, drain_node, profile_warning, remove_node, scrub, set_rebalancing, storage_nodes, wait_until_balanced,
     wait_until_drained,
 };
+pub use peers::ListedClient;
 pub use repair::{FileRepair, RepairReport, repair};
 pub use repair_status::StorageNode;
 pub use tls::{TlsStatus, allow_plain, finish_rotation, require_tls, rotate_authority, tls_status};
-pub use tokens::{TokenList, create_token, revoke_token, tokens};
+#[doc(hidden)]
+pub use tokens::{TOKEN_NAME_CHARS_MAX, token_id_in};
+pub use tokens::{TokenList, TokenOptions, create_token, create_token_with, revoke_token, tokens};
 
 #[cfg(test)]
 mod tests {
@@ -79,6 +82,8 @@ mod tests {
             scrub(&client, None, ScrubRequest::Status).await?;
             wait_until_drained(&client, node, &progress).await?;
             remove_node(&client, node, |_| ()).await?;
+            let options = TokenOptions::default().name("vision").write("/vision");
+            create_token_with(&client, TokenGrant::Admin, Duration::ZERO, &options).await?;
             client.glob("/*").await?;
             client.usage("/").await?;
             finish_rotation(&[], &keyring).await

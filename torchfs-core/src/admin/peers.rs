@@ -2,15 +2,31 @@
 
 use crate::ids::{MetaId, NodeUuid};
 use crate::meta::Status;
-use crate::rpc::{Endpoint, PeerList, VERSION, peers_of};
+use crate::rpc::{ClientAccount, ConnectedClient, Endpoint, PeerList, PeerReport, VERSION, peer_report_of};
+use crate::security::{TokenDescription, TokenId};
 use crate::text::printable;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 
+/// A client that is connected to the metadata leader, and for whom it acts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedClient {
+    /// Its address, and what it says about itself.
+    pub client: ConnectedClient,
+    /// The token in its certificate. `None` if it has neither, or if the leader runs an earlier release.
+    pub token: Option<TokenId>,
+    /// The name of that token, if it has one.
+    pub token_name: Option<String>,
+    /// The name or number of its user, as the client tells it. Earlier releases do not.
+    pub user: Option<String>,
+}
+
 /// What the metadata nodes say about themselves and their peers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerVersions {
-    leader: Option<PeerList>,
+    leader: Option<PeerReport>,
+    descriptions: BTreeMap<TokenId, TokenDescription>,
     /// The releases of the metadata nodes that can tell.
     metas: BTreeMap<MetaId, String>,
     stores: BTreeMap<NodeUuid, String>,
@@ -20,14 +36,15 @@ impl PeerVersions {
     /// Asks all metadata nodes.
     pub async fn find(status: &Status, endpoint: &Endpoint) -> Self {
         let asked = status.metas.iter().filter(|meta| meta.state != "down");
-        let asked = asked.map(|meta| async move { (meta.id, peers_of(&meta.addr, endpoint).await.ok().flatten()) });
+        let asked =
+            asked.map(|meta| async move { (meta.id, peer_report_of(&meta.addr, endpoint).await.ok().flatten()) });
         let mut found = Self::default();
-        for (id, list) in join_all(asked).await {
-            let Some(list) = list else { continue };
-            found.metas.insert(id, list.version.clone());
+        for (id, report) in join_all(asked).await {
+            let Some(report) = report else { continue };
+            found.metas.insert(id, report.list.version.clone());
             if id == status.leader {
-                found.stores = list.stores.iter().cloned().collect();
-                found.leader = Some(list);
+                found.stores = report.list.stores.iter().cloned().collect();
+                found.leader = Some(report);
             }
         }
         found
@@ -35,7 +52,28 @@ impl PeerVersions {
 
     /// The peers of the leader.
     pub fn clients(&self) -> Option<&PeerList> {
-        self.leader.as_ref()
+        self.leader.as_ref().map(|report| &report.list)
+    }
+
+    /// Whether a client has a token, which may have a name.
+    pub fn has_tokens(&self) -> bool {
+        self.leader.iter().flat_map(|report| &report.accounts).any(|account| account.token.is_some())
+    }
+
+    /// Sets the names of tokens.
+    pub fn set_descriptions(&mut self, descriptions: BTreeMap<TokenId, TokenDescription>) {
+        self.descriptions = descriptions;
+    }
+
+    /// The clients of the leader with their tokens and users.
+    pub fn listed_clients(&self) -> Vec<ListedClient> {
+        let listed = |(client, account): (&ConnectedClient, &ClientAccount)| ListedClient {
+            client: client.clone(),
+            token: account.token,
+            token_name: account.token.and_then(|token| self.descriptions.get(&token)?.name.clone()),
+            user: account.user.clone(),
+        };
+        self.leader.iter().flat_map(|report| report.list.clients.iter().zip(&report.accounts)).map(listed).collect()
     }
 
     /// The release of a metadata node.
@@ -50,7 +88,7 @@ impl PeerVersions {
 
     /// A warning if nodes or clients run different releases.
     pub fn warning(&self) -> Option<String> {
-        let clients = self.leader.iter().flat_map(|list| &list.clients).map(|client| &client.info.version);
+        let clients = self.clients().into_iter().flat_map(|list| &list.clients).map(|client| &client.info.version);
         let all = self.metas.values().chain(self.stores.values()).chain(clients);
         let mut counts = BTreeMap::<&str, u64>::from([(VERSION, 0)]);
         all.for_each(|version| *counts.entry(version).or_default() += 1);

@@ -1,6 +1,6 @@
 //! [`FileRepair`]: reads the shards of files, reports bad ones so that the leader restores them, and waits for that.
 
-use super::faults::{FaultyShard, ShardFault, confirm_loss, read_shards};
+use super::faults::{FaultyShard, ShardFault, ShardPart, confirm_loss, read_shards};
 use super::files::{StoredFiles, is_affected};
 use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
 use crate::client::Client;
@@ -61,8 +61,12 @@ impl FileRepair {
     /// `progress` counts the files and bytes that are checked.
     ///
     /// # Errors
-    /// `Unsupported` if the metadata nodes run a release without repair.
+    /// `Unsupported` if the metadata nodes run a release without repair; `PermissionDenied` for a client with a scope.
     pub async fn new(client: &Client, progress: Arc<Progress>) -> Result<Self> {
+        if client.is_scoped() {
+            let error = Error::new(ErrorKind::PermissionDenied, "a client with a scope cannot report shards for repair");
+            return Err(hinted(error, "`torchfs fsck` checks the files; ask an administrator to repair them"));
+        }
         if repair_status::find(client).await.is_none() {
             let message = "the metadata nodes run an earlier release, which repairs nothing";
             return Err(hinted(
@@ -123,7 +127,7 @@ impl FileRepair {
                 if condition == StripeCondition::Lost {
                     // Storage nodes restore it block by block if they can.
                     condition = if restorable.insert(*id) {
-                        confirm_loss(&self.client, *id).await?
+                        confirm_loss(&self.client, *id, &[]).await?
                     } else {
                         StripeCondition::Degraded
                     };
@@ -153,7 +157,7 @@ impl FileRepair {
         for some in stripes.chunks(STRIPES_AT_ONCE) {
             let records = self.client.meta().stripe_records(some.to_vec()).await?;
             let records: Vec<Stripe> = records.into_iter().flatten().collect();
-            let faulty = read_shards(&self.client, &self.progress, &records).await;
+            let faulty = read_shards(&self.client, &self.progress, &records, ShardPart::Whole).await;
             self.report_faults(faulty).await?;
             conditions.extend(self.client.meta().stripe_conditions(some).await?);
         }
