@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use torchfs_core::meta::Attr;
-use torchfs_core::namespace::refuse_frozen;
-use torchfs_core::{Client, Context, ErrorKind, ExistingFile, IfFound, Result, UploadOptions};
+use torchfs_core::{ErrorKind, ExistingFile, Result, UploadOptions};
 
 /// Memory that a request for copies may need: the extents of a batch, or a stripe that its source has released.
 pub const COPY_BYTES: usize = 16 << 20;
@@ -34,28 +33,12 @@ pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let options = options(&request)?;
     let path = required_path(request.path, "path")?;
     let upload = peer.client.upload(&path, options).await?;
-    refuse_snapshot(&peer.client, &path).await.context(|| String::from_utf8_lossy(&path).into_owned())?;
     let size =
         if request.append { format!(r#","size":{}"#, size_with_appends(peer, &path).await?) } else { String::new() };
     let _writing = peer.agent.writing.clone().read_owned().await;
     let open = OpenUpload { upload, is_sealed: false, memory: None, _writing };
     let handle = AgentHandle::Upload(Arc::new(Some(open).into()));
     Ok(format!(r#"{{"handle":{}{size}}}"#, peer.agent.handles.insert(peer.connection, handle)?))
-}
-
-/// Fails for a path in a snapshot, which the commit would refuse only after all bytes were sent.
-async fn refuse_snapshot(client: &Client, path: &[u8]) -> Result<()> {
-    let mut nearest = path;
-    loop {
-        if let Some(resolved) = client.namespace().resolve(nearest).await.if_found()? {
-            return match resolved.attr {
-                Some(attr) => refuse_frozen(&attr),
-                None => refuse_frozen(&client.namespace().attr(resolved.parent).await?),
-            };
-        }
-        let Some(slash) = nearest.iter().rposition(|&byte| byte == b'/') else { return Ok(()) };
-        nearest = &nearest[..slash];
-    }
 }
 
 /// Where the next append to a file begins. Unlike `stat`, this commits no gathered appends.

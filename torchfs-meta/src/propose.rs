@@ -64,18 +64,18 @@ impl Proposer {
     }
 
     /// Proposes a client's command and waits until it is applied. Returns the outcome and the position in the log.
+    /// If a token is given, the command is limited to its scope.
     ///
     /// # Errors
     /// - `NotLeader`: nothing was done.
     /// - `NotPermitted`, `InvalidInput`: clients may not propose this.
     /// - `Timeout`, `Unavailable`: the outcome is unknown.
     /// - Otherwise the error of the operation itself.
-    pub async fn propose(&self, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
-        self.propose_in_scope(None, command).await
-    }
-
-    /// [`Proposer::propose`] for a client with the scope of a token, if one is given.
-    pub(crate) async fn propose_in_scope(&self, token: Option<TokenId>, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
+    pub async fn propose(
+        &self,
+        token: Option<TokenId>,
+        command: Command,
+    ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         check(&command.op)?;
         self.consensus.check_space(&command).await.map_err(|refused| self.fault(refused))?;
         self.propose_unchecked(token, command).await
@@ -107,7 +107,11 @@ impl Proposer {
         Ok(response.into_base().into_single()?)
     }
 
-    async fn propose_unchecked(&self, token: Option<TokenId>, command: Command) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
+    async fn propose_unchecked(
+        &self,
+        token: Option<TokenId>,
+        command: Command,
+    ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
         check_format_level(command.op.format_level(), self.state.format_level())?;

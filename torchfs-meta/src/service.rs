@@ -35,7 +35,8 @@ use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_REPAIR,
     Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch, WatchAnswer, taken_over,
+    MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch,
+    WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
@@ -340,7 +341,7 @@ impl MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
-        let (reply, position) = self.proposer.propose_in_scope(token, command).await?;
+        let (reply, position) = self.proposer.propose(token, command).await?;
         if delegates {
             self.recalls.lock().holders.add(client);
         } else if commits_queue {
@@ -365,7 +366,11 @@ impl MetadataServer {
         })
     }
 
-    async fn query_extended_in_scope(&self, token: Option<TokenId>, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+    async fn query_extended_in_scope(
+        &self,
+        token: Option<TokenId>,
+        query: ExtendedQuery,
+    ) -> Result<ExtendedAnswer, MetaFault> {
         let term = self.read_barrier().await?;
         match query {
             ExtendedQuery::Names { holder, query } => {
@@ -388,7 +393,9 @@ impl MetadataServer {
             | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::TokenDescriptions
-            | ExtendedQuery::IsDelegated(_) => Ok(self.read(move |view| state::query_extended(view, token, &query)).await?),
+            | ExtendedQuery::IsDelegated(_) => {
+                Ok(self.read(move |view| state::query_extended(view, token, &query)).await?)
+            }
         }
     }
 

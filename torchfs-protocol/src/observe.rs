@@ -18,7 +18,7 @@ use crate::metrics::{
     LabeledMetric, SERVER_READ_BYTES, SERVER_REQUEST_FAILURES, SERVER_REQUEST_SECONDS, SERVER_WRITTEN_BYTES,
 };
 use crate::rpc::Payload;
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
+use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -208,6 +208,7 @@ impl MetaStore for Observed<dyn MetaStore> {
 }
 
 #[async_trait]
+#[warn(clippy::missing_trait_methods)]
 impl ShardStores for Observed<dyn ShardStores> {
     fn received_bytes(&self) -> u64 {
         self.inner.received_bytes()
@@ -221,13 +222,25 @@ impl ShardStores for Observed<dyn ShardStores> {
     fn last_progress(&self, node: NodeId) -> Option<tokio::time::Instant> {
         self.inner.last_progress(node)
     }
+
+    fn is_scoped(&self) -> bool {
+        self.inner.is_scoped()
+    }
 }
 
 #[async_trait]
+#[warn(clippy::missing_trait_methods)]
 impl ShardStore for Observed<dyn ShardStore> {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         let bytes = data.len() as u64;
         self.requests.watch(&self.requests.storage_writes, self.inner.put(shard, data, checksums), |_| true).await?;
+        self.requests.written_bytes.increment(bytes);
+        Ok(())
+    }
+
+    async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
+        let (bytes, put) = (data.len() as u64, self.inner.put_without_replacing(shard, data, checksums));
+        self.requests.watch(&self.requests.storage_writes, put, |_| true).await?;
         self.requests.written_bytes.increment(bytes);
         Ok(())
     }
@@ -240,6 +253,13 @@ impl ShardStore for Observed<dyn ShardStore> {
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
         let answers = self.requests.watch(&self.requests.storage_reads, self.inner.get_many(reads), |_| true).await?;
+        self.requests.read_bytes.increment(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
+        Ok(answers)
+    }
+
+    async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        let get = self.inner.get_with_keys(reads);
+        let answers = self.requests.watch(&self.requests.storage_reads, get, |_| true).await?;
         self.requests.read_bytes.increment(answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum());
         Ok(answers)
     }

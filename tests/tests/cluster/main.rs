@@ -48,6 +48,8 @@ mod restore;
 mod revocation;
 mod round_trip;
 mod schedule;
+mod scopes;
+mod snapshots;
 mod stalled_holder;
 mod stats;
 mod status;

@@ -40,7 +40,8 @@ fn commands_make_compare_restore_and_remove_snapshots() {
     ok(&["ln", "-s", "team", "/link"]);
     assert_eq!(ok(&["snapshot", "/team/data", "v1"]), "/team/data@v1\n");
     cluster.torchfs(["snapshot", "create", "/team/data", "v1"]).failed_with(exit::EXISTS);
-    for refused in [&["snapshot", "/team/data"][..], &["snapshot", "/team/data", "a/b"], &["snapshot", "diff", "/team"]] {
+    for refused in [&["snapshot", "/team/data"][..], &["snapshot", "/team/data", "a/b"], &["snapshot", "diff", "/team"]]
+    {
         cluster.torchfs(refused).failed_with(exit::USAGE);
     }
     assert_eq!(ok(&["snapshot", "diff", "/link/data@v1"]), "");
@@ -212,7 +213,8 @@ fn a_warm_mount_asks_metadata_nothing_while_a_large_snapshot_is_built() {
     let (point, cache) = (fixture.path("mnt"), fixture.path("cache"));
     fs::create_dir(&point).expect("a mountpoint");
     run(fixture.command(["mount", "--background", "--subdir", "/data@v3", "--cache-dir"]).arg(cache).arg(&point)).ok();
-    let stats = || serde_json::from_slice::<Value>(&fs::read(point.join(".torchfs/stats")).expect("reads")).expect("JSON");
+    let stats =
+        || serde_json::from_slice::<Value>(&fs::read(point.join(".torchfs/stats")).expect("reads")).expect("JSON");
     let requests = || stats()["requests"]["metadata_reads"]["requests"].as_u64().expect("a number");
     let mut number = 0;
     wait_until("the mount answers from memory", || {

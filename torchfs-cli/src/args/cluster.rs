@@ -44,6 +44,8 @@ Columns for storage nodes:
 
 Columns for clients that are connected now, at most 20 of them:
   client                 name of the machine
+  token                  name or id of the token with which it has connected
+  user                   name or number of its user, as the client tells it
   mountpoint or program  directory of a mount, or name of another program
   since                  when it was started, in UTC
   version                release of its program

@@ -96,7 +96,8 @@ fn source_and_label(path: &RemotePath) -> CommandResult<(RemotePath, String)> {
 }
 
 fn needs_label() -> CommandError {
-    let hint = format!("`{0} snapshot /data v3` makes /data@v3; `{0} snapshot --help` lists the subcommands", program());
+    let hint =
+        format!("`{0} snapshot /data v3` makes /data@v3; `{0} snapshot --help` lists the subcommands", program());
     CommandError::usage("a label is needed").hint(hint)
 }
 

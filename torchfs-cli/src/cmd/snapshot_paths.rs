@@ -103,7 +103,9 @@ mod tests {
 
     #[test]
     fn a_label_follows_the_last_at_sign_of_the_last_name() {
-        for (snapshot, source, label) in [("/data@v3", "/data", "v3"), ("/a@b/c@d@3", "/a@b/c@d", "3"), ("/@x", "/", "x")] {
+        for (snapshot, source, label) in
+            [("/data@v3", "/data", "v3"), ("/a@b/c@d@3", "/a@b/c@d", "3"), ("/@x", "/", "x")]
+        {
             let (found, found_label) = split_label(snapshot.as_bytes()).expect(snapshot);
             assert_eq!((found.bytes(), found_label), (source.as_bytes(), label.as_bytes()));
         }

@@ -151,7 +151,8 @@ async fn sync(
         }
     }
     drop(bar);
-    if let SyncPaths::Down { source, .. } | SyncPaths::Within { source, .. } | SyncPaths::ToObjects { source, .. } = paths
+    if let SyncPaths::Down { source, .. } | SyncPaths::Within { source, .. } | SyncPaths::ToObjects { source, .. } =
+        paths
         && !global.quiet
         && !args.json
     {

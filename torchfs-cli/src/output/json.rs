@@ -29,7 +29,7 @@ use torchfs_core::latency::LatencyStats;
 use torchfs_core::layout::{Extent, Profile, Stripe};
 use torchfs_core::meta::{Attr, FileKind, FileVersion, FsStat, QuotaRoom, QuotaUsage, SnapshotInfo, StripeCondition};
 use torchfs_core::namespace::TreeUsage;
-use torchfs_core::security::{ClusterContext, Token};
+use torchfs_core::security::{ClusterContext, ScopeDirectory, Token};
 use torchfs_core::text::controls_terminal;
 use torchfs_trace::simulation::{AnnouncementPolicy, EpochReport, SimulationReport, SimulationSettings};
 use torchfs_trace::{OpenedFile, TraceSummary};
@@ -469,7 +469,11 @@ pub struct ReplayedJson {
 
 /// `token ls --json`.
 pub fn tokens(list: &TokenList) -> impl Serialize {
+    let directory = |directory: &ScopeDirectory| {
+        object! { path: directory.path.clone(), writable: directory.is_writable, removed: directory.is_removed }
+    };
     let token = |token: &Token| {
+        let description = list.description(token.id).cloned().unwrap_or_default();
         object! {
             id: token.id.to_string(),
             /// The arguments of `token create`.
@@ -480,6 +484,9 @@ pub fn tokens(list: &TokenList) -> impl Serialize {
             expires: time_text(token.expires),
             uses: token.uses,
             last_used: token.last_used.map(time_text),
+            name: description.name,
+            /// Empty if the token is not limited to some directories.
+            scope: description.scope.iter().map(directory).collect::<Vec<_>>(),
         }
     };
     object! {

@@ -64,7 +64,8 @@ impl FileRepair {
     /// `Unsupported` if the metadata nodes run a release without repair; `PermissionDenied` for a client with a scope.
     pub async fn new(client: &Client, progress: Arc<Progress>) -> Result<Self> {
         if client.is_scoped() {
-            let error = Error::new(ErrorKind::PermissionDenied, "a client with a scope cannot report shards for repair");
+            let error =
+                Error::new(ErrorKind::PermissionDenied, "a client with a scope cannot report shards for repair");
             return Err(hinted(error, "`torchfs fsck` checks the files; ask an administrator to repair them"));
         }
         if repair_status::find(client).await.is_none() {

@@ -178,7 +178,8 @@ pub async fn create_token_with(
     };
     // A new cluster cannot store tokens in its first second.
     while let Err(error) = client.meta().apply_for_done(create.clone()).await {
-        if !matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) || begin.elapsed() > FOUNDING_DEADLINE {
+        if !matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) || begin.elapsed() > FOUNDING_DEADLINE
+        {
             return Err(error);
         }
         sleep(Duration::from_millis(100)).await;

@@ -72,7 +72,12 @@ impl MetadataServer {
     }
 
     /// Answers a query for names, after the delegations that it meets have ended. Those of `holder` do not count.
-    pub(super) async fn read_names(&self, token: Option<TokenId>, holder: Option<ClientId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+    pub(super) async fn read_names(
+        &self,
+        token: Option<TokenId>,
+        holder: Option<ClientId>,
+        query: MetaQuery,
+    ) -> Result<QueryReply, MetaFault> {
         let blocking = match self.try_read_names(token, holder, &query).await? {
             Ok(reply) => return Ok(reply),
             Err(blocking) => blocking,

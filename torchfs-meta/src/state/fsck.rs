@@ -257,7 +257,9 @@ impl RecordChecker {
         }
         self.expect(of_objects.is_empty(), || format!("objects are named and not there: {of_objects:?}"));
         let files = keys::TreeTable::ObjectFiles;
-        for id in tx.scan(&files.start(), &files.end(), usize::MAX)?.iter().filter_map(|(key, _)| keys::last_number(key)) {
+        for id in
+            tx.scan(&files.start(), &files.end(), usize::MAX)?.iter().filter_map(|(key, _)| keys::last_number(key))
+        {
             let exists = tx.get::<ObjectRecord>(&keys::object(OriginObjectId(id)))?.is_some();
             self.expect(exists, || format!("object {id} has a file and is not there"));
         }

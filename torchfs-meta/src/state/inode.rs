@@ -68,11 +68,11 @@ pub(super) fn directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<InodeRecord> {
     if !inode.is_directory() {
         return fail(ErrorKind::NotDirectory, format!("inode {ino} is not a folder"));
     }
-    if inode.nlink == 0 {
-        return fail(ErrorKind::NotFound, format!("folder {ino} was removed"));
-    }
     if frozen::is_incomplete(tx, ino, &inode)? {
         return fail(ErrorKind::NotFound, format!("the snapshot of directory {ino} was removed"));
+    }
+    if inode.nlink == 0 {
+        return fail(ErrorKind::NotFound, format!("folder {ino} was removed"));
     }
     Ok(inode)
 }

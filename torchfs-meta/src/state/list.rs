@@ -67,7 +67,12 @@ pub(super) fn list(
 }
 
 /// At most `limit` entries of a directory.
-pub(super) fn entries(tx: &Tx<'_>, ino: InodeId, after: Option<&Name>, limit: usize) -> TxResult<Vec<(Name, EntryRecord)>> {
+pub(super) fn entries(
+    tx: &Tx<'_>,
+    ino: InodeId,
+    after: Option<&Name>,
+    limit: usize,
+) -> TxResult<Vec<(Name, EntryRecord)>> {
     let prefix = keys::entries(ino);
     let from = after.map_or_else(|| prefix.clone(), |after| successor(&keys::entry(ino, after)));
     let entry = |key: &[u8], bytes: &[u8]| Ok((xattr::name_in::<Name>(key, &prefix)?, decode(key, bytes)?));
@@ -75,7 +80,12 @@ pub(super) fn entries(tx: &Tx<'_>, ino: InodeId, after: Option<&Name>, limit: us
 }
 
 /// The entries of a directory above the sender's scope that lead into it: at least `limit`, or all.
-fn entries_into_scope(tx: &Tx<'_>, ino: InodeId, after: Option<&Name>, limit: usize) -> TxResult<Vec<(Name, EntryRecord)>> {
+fn entries_into_scope(
+    tx: &Tx<'_>,
+    ino: InodeId,
+    after: Option<&Name>,
+    limit: usize,
+) -> TxResult<Vec<(Name, EntryRecord)>> {
     let (mut found, mut after) = (Vec::new(), after.cloned());
     while found.len() < limit {
         let page = entries(tx, ino, after.as_ref(), LIST_ENTRIES_MAX)?;

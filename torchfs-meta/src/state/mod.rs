@@ -92,8 +92,8 @@ pub use query::query_extended;
 pub(crate) use query::{check_scope, query_in_scope, query_names};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub(crate) use scope_rules::changes_in_scope;
-pub(crate) use security::{has_scope, is_unlisted};
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
+pub(crate) use security::{has_scope, is_unlisted};
 pub(crate) use snapshot::{SnapshotHost, run_snapshot_work};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{

@@ -3,17 +3,19 @@
 use super::directory_setting::RETENTION;
 use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
+use super::scope_cache::Right;
 use super::tx::{BlockingDelegation, Tx, TxResult, fail};
 use super::{
-    ancestry, delegation, dir, extent, health, list, lock, moved, origin, quota, resolve, scope, scope_rules, security, snapshot, stripe, totals,
-    undelete, version, xattr,
+    ancestry, delegation, dir, extent, health, list, lock, moved, origin, quota, resolve, scope, scope_rules, security,
+    snapshot, stripe, totals, undelete, version, xattr,
 };
 use crate::kv::KvRead;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{
-    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply, TOTALS_MAX,
+    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply,
+    TOTALS_MAX, VersionListing,
 };
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
@@ -120,7 +122,13 @@ pub(crate) fn query_names(
 fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
     match query {
         MetaQuery::Lookup { parent, name } => lookup(tx, *parent, name),
-        MetaQuery::Attr(ino) => Ok(QueryReply::Attr(inode::get(tx, *ino)?.attr(*ino))),
+        MetaQuery::Attr(ino) => match inode::get(tx, *ino)? {
+            // It fails after the removal of its snapshot.
+            found if found.is_frozen() && found.is_directory() => {
+                Ok(QueryReply::Attr(inode::directory(tx, *ino)?.attr(*ino)))
+            }
+            found => Ok(QueryReply::Attr(found.attr(*ino))),
+        },
         MetaQuery::Open(ino) => open(tx, *ino),
         MetaQuery::List { ino, after, limit, extents } => {
             let detail = if *extents { list::ListDetail::Content } else { list::ListDetail::Attributes };
@@ -142,6 +150,9 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         }
         MetaQuery::Profile(ino) => profile(tx, *ino),
         MetaQuery::Lock { ino, lock } => lock::conflict(tx, *ino, lock).map(QueryReply::Lock),
+        MetaQuery::Versions { ino, .. } if !scope::permits(tx, *ino, Right::Read)? => {
+            inode::get(tx, *ino).map(|_| QueryReply::Versions(VersionListing::default()))
+        }
         MetaQuery::Versions { ino, name, after } => {
             undelete::versions(tx, *ino, name.as_ref(), after.as_ref()).map(QueryReply::Versions)
         }

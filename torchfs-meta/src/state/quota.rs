@@ -77,7 +77,11 @@ pub(super) fn exact_totals(
         above_queues.extend(upwards(tx, directory, &above_queues)?);
     }
     let totals = |&ino: &InodeId| {
-        if !tree_totals::is_complete(tx)? || above_queues.contains(&ino) || !inode::is_named_directory(tx, ino)? || !scope::permits(tx, ino, Right::Read)? {
+        if !tree_totals::is_complete(tx)?
+            || above_queues.contains(&ino)
+            || !inode::is_named_directory(tx, ino)?
+            || !scope::permits(tx, ino, Right::Read)?
+        {
             return Ok(None);
         }
         Ok(Some(tree_totals::record(tx, ino)?.totals).filter(|totals| totals.shared_names == 0))

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::layout::{Profile, Stripe};
-use torchfs_protocol::meta::{Attr, FROZEN_VERSION, FileKind, Name, NewKind, OriginObject, SnapshotTotals, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{
+    Attr, FROZEN_VERSION, FileKind, Name, NewKind, OriginObject, SnapshotTotals, Timestamp, VersionEnd,
+};
 use torchfs_protocol::{InodeId, MapVersion, NodeId, StripeId, Version};
 
 /// The next free numbers, and running totals of the tables.

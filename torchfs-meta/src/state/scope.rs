@@ -41,7 +41,11 @@ pub(super) fn refuse<T>(tx: &Tx<'_>, action: &str) -> TxResult<T> {
     mark_removed(tx, &mut description)?;
     let token = description.name.map_or_else(|| scope.token.to_string(), |name| format!("'{name}'"));
     let rights: Vec<String> = description.scope.iter().map(ToString::to_string).collect();
-    let rights = if rights.is_empty() { "the cluster does not know it".to_owned() } else { format!("it may {}", rights.join(", ")) };
+    let rights = if rights.is_empty() {
+        "the cluster does not know it".to_owned()
+    } else {
+        format!("it may {}", rights.join(", "))
+    };
     fail(ErrorKind::PermissionDenied, format!("token {token} does not permit to {action}: {rights}"))
 }
 
@@ -63,7 +67,8 @@ pub(super) fn require_name(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<
 
 /// Whether a name in a directory above the scope exists, and leads into the scope.
 pub(super) fn is_passed_name(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<bool> {
-    Ok(permits(tx, location.0, Right::Pass)? && inode::entry(tx, location)?.map_or(Ok(false), |it| leads_inside(tx, it))?)
+    Ok(permits(tx, location.0, Right::Pass)?
+        && inode::entry(tx, location)?.map_or(Ok(false), |it| leads_inside(tx, it))?)
 }
 
 pub(super) fn leads_inside(tx: &Tx<'_>, entry: EntryRecord) -> TxResult<bool> {
@@ -87,7 +92,12 @@ pub(super) fn permits(tx: &Tx<'_>, ino: InodeId, needed: Right) -> TxResult<bool
 }
 
 /// [`permits`] for an inode that is no directory.
-fn permits_file(tx: &Tx<'_>, scope: &ScopeCache, (ino, inode): (InodeId, &InodeRecord), needed: Right) -> TxResult<bool> {
+fn permits_file(
+    tx: &Tx<'_>,
+    scope: &ScopeCache,
+    (ino, inode): (InodeId, &InodeRecord),
+    needed: Right,
+) -> TxResult<bool> {
     let is_permitted = |directory| Ok(inherited(tx, scope, directory)? >= needed);
     if let Some(until) = inode.orphan_since {
         return match (version::owner(tx, ino, until)?, &inode.body) {

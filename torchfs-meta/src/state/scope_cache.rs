@@ -30,7 +30,14 @@ pub(super) struct ScopeCache {
 
 impl ScopeCache {
     pub(super) fn new(token: TokenId, description: TokenDescription) -> Self {
-        let roots = description.scope.iter().map(|root| (root.ino, if root.is_writable { Right::Write } else { Right::Read }));
-        ScopeCache { token, roots: roots.collect(), description, inherited: RefCell::default(), passages: OnceCell::new() }
+        let roots =
+            description.scope.iter().map(|root| (root.ino, if root.is_writable { Right::Write } else { Right::Read }));
+        ScopeCache {
+            token,
+            roots: roots.collect(),
+            description,
+            inherited: RefCell::default(),
+            passages: OnceCell::new(),
+        }
     }
 }

@@ -12,8 +12,9 @@ use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{
-    AddedOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind, IfExists, LockAction,
-    MetaOp, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, RequestChanges, SnapshotOp, VERSIONS_DROPPED_MAX,
+    AddedOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind, IfExists,
+    LockAction, MetaOp, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, RequestChanges, SnapshotOp,
+    VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{InodeId, Result, StripeId};
@@ -56,7 +57,9 @@ pub(super) fn check_op(tx: &Tx<'_>, op: &MetaOp) -> TxResult<()> {
             if !matches!(action, LockAction::Try | LockAction::Queue)
                 && tx.get::<()>(&keys::client_lock(lock.owner.client, *ino))?.is_some() => {}
         MetaOp::SetLock { ino, .. } => require(tx, *ino, Read)?,
-        MetaOp::DropVersions(all) => all.iter().take(VERSIONS_DROPPED_MAX).try_for_each(|ino| require(tx, *ino, Write))?,
+        MetaOp::DropVersions(all) => {
+            all.iter().take(VERSIONS_DROPPED_MAX).try_for_each(|ino| require(tx, *ino, Write))?
+        }
         MetaOp::NestedBatch(_) => {}
         MetaOp::ReportShards(_) => refuse(tx, "report shards")?,
         MetaOp::Register { .. }
@@ -82,11 +85,14 @@ fn require_entry(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<()> {
 /// Checks that the sender knows the hashes of all stripes that a change names. Otherwise it could add a foreign stripe to
 /// its own file, and learn the hashes that storage nodes ask for.
 fn check_stripes(tx: &Tx<'_>, change: &ContentChange) -> TxResult<()> {
-    let has_hashes = |stripe: &&Stripe| stripe.shape.checked().is_ok_and(|shape| shape.stored_shards().all(|at| stripe.hash(at).is_some()));
+    let has_hashes = |stripe: &&Stripe| {
+        stripe.shape.checked().is_ok_and(|shape| shape.stored_shards().all(|at| stripe.hash(at).is_some()))
+    };
     let given: BTreeMap<StripeId, &Stripe> = change.stripes.iter().filter(has_hashes).map(|it| (it.id, it)).collect();
     for id in change.extents.iter().map(|extent| extent.stripe).collect::<BTreeSet<_>>() {
         let known = stripe::find(tx, id)?.map(|record| record.stripe);
-        let is_proof = |given: &&Stripe| known.as_ref().is_none_or(|known| has_hashes(&known) && known.has_content_of(given));
+        let is_proof =
+            |given: &&Stripe| known.as_ref().is_none_or(|known| has_hashes(&known) && known.has_content_of(given));
         if !given.get(&id).is_some_and(is_proof) {
             return refuse(tx, &format!("use stripe {id} without the hashes of its shards"));
         }
@@ -100,14 +106,18 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
     }
     match op {
         ExtendedOp::Added(AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. })
-        | ExtendedOp::Snapshot(SnapshotOp::SetDigest { root: ino, .. } | SnapshotOp::Begin { parent: ino, source: None, .. }) => {
-            require(tx, *ino, Write)
-        }
+        | ExtendedOp::Snapshot(
+            SnapshotOp::SetDigest { root: ino, .. } | SnapshotOp::Begin { parent: ino, source: None, .. },
+        ) => require(tx, *ino, Write),
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
-        ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. }) => Ok(()),
+        ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. }) => {
+            Ok(())
+        }
         // Other clients would fetch the object with their credentials, and store it where the sender can read it.
         ExtendedOp::Added(AddedOp::CreateLazy { .. }) => refuse(tx, "import lazily"),
-        ExtendedOp::Snapshot(SnapshotOp::Begin { parent, source: Some(name), .. } | SnapshotOp::Remove { parent, name }) => {
+        ExtendedOp::Snapshot(
+            SnapshotOp::Begin { parent, source: Some(name), .. } | SnapshotOp::Remove { parent, name },
+        ) => {
             scope::require_name(tx, (*parent, name))?;
             inode::entry(tx, (*parent, name))?.map_or(Ok(()), |entry| require(tx, entry.ino, Write))
         }
@@ -138,6 +148,8 @@ pub(super) fn check_query(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<()> {
             require(tx, *ino, Pass)?;
             require(tx, inode::parent_of(*ino, &inode::directory(tx, *ino)?)?, Pass)
         }
+        // The answer is empty. Clients ask for each name of a path.
+        MetaQuery::Versions { ino, name: Some(name), .. } if scope::is_passed_name(tx, (*ino, name))? => Ok(()),
         MetaQuery::Open(ino)
         | MetaQuery::ReadLink(ino)
         | MetaQuery::Xattr { ino, .. }
@@ -168,7 +180,9 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         return Ok(());
     }
     match query {
-        ExtendedQuery::OriginObjects(ids) => ids.iter().take(ORIGIN_OBJECTS_MAX).try_for_each(|id| check_object(tx, *id)),
+        ExtendedQuery::OriginObjects(ids) => {
+            ids.iter().take(ORIGIN_OBJECTS_MAX).try_for_each(|id| check_object(tx, *id))
+        }
         ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
         // Only those who know an origin or a delegation know its id.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
@@ -196,7 +210,11 @@ fn check_object(tx: &Tx<'_>, id: OriginObjectId) -> TxResult<()> {
 ///
 /// That is so if a request has changed names outside of the scope and something inside. It may have moved a directory
 /// across the border, whose changes were left out while it was outside.
-pub(crate) fn changes_in_scope(view: &dyn KvRead, token: TokenId, all: Vec<RequestChanges>) -> Result<Option<Vec<RequestChanges>>> {
+pub(crate) fn changes_in_scope(
+    view: &dyn KvRead,
+    token: TokenId,
+    all: Vec<RequestChanges>,
+) -> Result<Option<Vec<RequestChanges>>> {
     let mut tx = Tx::new(view);
     scope::enter(&mut tx, Some(token))?;
     let (mut told, next_inode) = (Vec::new(), inode::counters(&tx)?.next_inode);

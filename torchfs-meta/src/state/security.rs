@@ -2,15 +2,15 @@
 
 use super::EntryTimes;
 use super::quota::DirectoryNames;
-use super::{inode, keys, scope, tree_totals};
 use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
+use super::{inode, keys, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::BTreeSet;
 use torchfs_protocol::meta::Timestamp;
 use torchfs_protocol::security::{
-    AuthorityPem, ClientAccess, NewToken, TokenDescription, TokenGrant, PublicKey, Role, SecurityOp, SecurityState, Subject, TokenId, TokenRecord, TokenSecret,
-    unknown_token,
+    AuthorityPem, ClientAccess, NewToken, PublicKey, Role, SecurityOp, SecurityState, Subject, TokenDescription,
+    TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
 };
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{ErrorKind, Result};
@@ -139,10 +139,17 @@ fn create_token(tx: &mut Tx<'_>, now: Timestamp, token: &NewToken) -> TxResult<(
 }
 
 /// See [`ExtendedOp::CreateToken`](torchfs_protocol::meta::ExtendedOp::CreateToken).
-pub(super) fn create_described(tx: &mut Tx<'_>, now: Timestamp, token: &NewToken, description: &TokenDescription) -> TxResult<()> {
-    let is_name = |name: &String| (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && printable(name.as_bytes()) == *name;
+pub(super) fn create_described(
+    tx: &mut Tx<'_>,
+    now: Timestamp,
+    token: &NewToken,
+    description: &TokenDescription,
+) -> TxResult<()> {
+    let is_name =
+        |name: &String| (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && printable(name.as_bytes()) == *name;
     if !description.name.as_ref().is_none_or(is_name) {
-        let message = format!("the name of a token must have 1 to {NAME_CHARS_MAX} characters, and no control characters");
+        let message =
+            format!("the name of a token must have 1 to {NAME_CHARS_MAX} characters, and no control characters");
         return fail(ErrorKind::InvalidInput, message);
     }
     let directories = &description.scope;

@@ -25,8 +25,7 @@ use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, delegation, dir, inode};
 use jobs::{FailedSnapshot, SnapshotJobs};
 use torchfs_protocol::meta::{
-    BuildStep, ContentHash, ExtendedResponse, FileKind, Name, OpReply, SnapshotOp, TreeTotals,
-    snapshot_name,
+    BuildStep, ContentHash, ExtendedResponse, FileKind, Name, OpReply, SnapshotOp, TreeTotals, snapshot_name,
 };
 use torchfs_protocol::{Error, ErrorKind, InodeId, StripeId};
 
@@ -42,7 +41,8 @@ const ATTEMPTS_MAX: u32 = 8;
 pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResult<ExtendedResponse> {
     match op {
         SnapshotOp::Begin { parent, source, label, parent_path } => {
-            return begin(tx, times, (*parent, parent_path), source.as_ref(), label).map(ExtendedResponse::SnapshotBegun);
+            return begin(tx, times, (*parent, parent_path), source.as_ref(), label)
+                .map(ExtendedResponse::SnapshotBegun);
         }
         SnapshotOp::Remove { parent, name } => remove(tx, times, (*parent, name))?,
         SnapshotOp::SetHashes(hashes) => set_hashes(tx, hashes)?,
@@ -81,7 +81,10 @@ fn begin(
         return fail(ErrorKind::TooLarge, format!("{BUILDS_MAX} snapshots wait for their build; try again later"));
     }
     if frozen::summary(tx)?.totals.snapshots >= SNAPSHOTS_MAX {
-        return fail(ErrorKind::TooLarge, format!("the cluster has {SNAPSHOTS_MAX} snapshots, and more are not possible"));
+        return fail(
+            ErrorKind::TooLarge,
+            format!("the cluster has {SNAPSHOTS_MAX} snapshots, and more are not possible"),
+        );
     }
     // Inode numbers are not used again, even after a restore.
     let number = inode::new_id(tx)?.0;
@@ -139,8 +142,10 @@ fn build(tx: &mut Tx<'_>, times: EntryTimes, number: u64, attempt: u32, step: &B
         }
         BuildStep::Abort(error) => {
             record.attempt += 1;
-            let message = format!("the build was interrupted {ATTEMPTS_MAX} times, because metadata had no steady leader");
-            let error = error.clone().or((record.attempt >= ATTEMPTS_MAX).then(|| Error::new(ErrorKind::Conflict, message)));
+            let message =
+                format!("the build was interrupted {ATTEMPTS_MAX} times, because metadata had no steady leader");
+            let error = error.clone().map(|(kind, text)| Error::new(kind, text));
+            let error = error.or((record.attempt >= ATTEMPTS_MAX).then(|| Error::new(ErrorKind::Conflict, message)));
             let trail = record.root.map(|root| (root, None)).into_iter().collect();
             record.phase = SnapshotPhase::Clearing { trail, is_repeated: error.is_none() };
             frozen::edit_summary(tx, |summary| summary.hold = releasing)?;
@@ -176,7 +181,9 @@ fn of_root(tx: &Tx<'_>, root: InodeId) -> TxResult<(u64, SnapshotRecord)> {
     inode::directory(tx, root)?;
     match frozen::snapshot_of(tx, root)? {
         Some((number, record)) if record.root == Some(root) => Ok((number, record)),
-        Some((_, record)) => fail(ErrorKind::InvalidInput, format!("this is only a part of snapshot '{}'", record.name)),
+        Some((_, record)) => {
+            fail(ErrorKind::InvalidInput, format!("this is only a part of snapshot '{}'", record.name))
+        }
         None => fail(ErrorKind::InvalidInput, "this directory is no snapshot"),
     }
 }

@@ -3,8 +3,9 @@
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
 
 use super::{
-    BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, run_snapshot_work, apply_extended, are_entries_counted, are_stripes_counted, changes, delegations, fs_stat,
-    garbage_shards, health, horizon, map, nodes, query, query_extended, totals,
+    BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_extended, are_entries_counted, are_stripes_counted,
+    changes, delegations, fs_stat, garbage_shards, health, horizon, map, nodes, query, query_extended,
+    run_snapshot_work, totals,
 };
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, Kv, KvRead};
@@ -15,9 +16,9 @@ use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
     AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, ExtendedAnswer, ExtendedOp,
-    ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery,
-    MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits, RequestChanges, SnapshotQuery, Status,
-    Timestamp, Watch, WatchAnswer, taken_over,
+    ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp,
+    MetaQuery, MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits,
+    RequestChanges, SnapshotQuery, Status, Timestamp, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::settings::{GARBAGE_GRACE, LEASE, WATCH_GATHER};

@@ -5,9 +5,9 @@
 //! Therefore a node may delete its shards without asking again.
 
 use super::inode::{counters, edit_counters};
+use super::keys::TreeTable;
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::keys::TreeTable;
 use super::{frozen, keys, origin, parity};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;

@@ -47,7 +47,10 @@ pub(super) fn require_complete(tx: &Tx<'_>) -> TxResult<()> {
     if is_complete(tx)? {
         return Ok(());
     }
-    fail(ErrorKind::Conflict, "the cluster is still counting the files from before its upgrade; try again in a few minutes")
+    fail(
+        ErrorKind::Conflict,
+        "the cluster is still counting the files from before its upgrade; try again in a few minutes",
+    )
 }
 
 /// The record of a directory before the present operation.

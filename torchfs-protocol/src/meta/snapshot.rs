@@ -156,13 +156,12 @@ pub enum BuildStep {
         parent: InodeId,
     },
     /// Gives the tree up. Without an error, the next attempt follows.
-    Abort(Option<Error>),
+    Abort(Option<(ErrorKind, String)>),
 }
 
 /// A part of the tree of a snapshot. It names the inodes of the source, each of which stands for its latest frozen copy.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "most parts are the large one")]
 pub enum FrozenPart {
     /// A new copy with its first extents and its first name. The root has no name.
     Inode {

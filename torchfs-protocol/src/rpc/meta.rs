@@ -157,7 +157,8 @@ impl MetaClient {
         {
             self.hash_support.note_level(level);
         }
-        self.hash_support.is_known()
+        // Scopes came after hashes. A client with a scope can neither read nor commit without them.
+        self.hash_support.is_known() || self.endpoint.is_scoped()
     }
 
     /// Asks one node once.

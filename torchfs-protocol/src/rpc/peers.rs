@@ -204,7 +204,8 @@ impl ConnectedPeers {
                 continue;
             }
             // A client can name any numbers.
-            let info = PeerInfo { age_seconds: info.age_seconds.saturating_add(at.elapsed().as_secs()), ..info.clone() };
+            let info =
+                PeerInfo { age_seconds: info.age_seconds.saturating_add(at.elapsed().as_secs()), ..info.clone() };
             list.unfinished_writes = list.unfinished_writes.saturating_add(info.unfinished_writes);
             clients.push((ConnectedClient { addr: *addr, info }, account.clone()));
         }

@@ -7,8 +7,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 use torchfs_tests::{
-    CREDENTIALS, Cluster, CommandOutput, Mount, Noise, exit, fuse_or_skip, run, wait_until,
-    write_file, write_small_files,
+    CREDENTIALS, Cluster, CommandOutput, Mount, Noise, exit, fuse_or_skip, run, wait_until, write_file,
+    write_small_files,
 };
 
 /// The exit code for "permission denied".
@@ -74,7 +74,8 @@ fn an_administrator_creates_lists_and_revokes_tokens() {
 
     let id_of = |flags: &str| create(flags).ok()[..8].to_owned();
     let scoped = id_of("client --name vision --write torchfs:///teams/vision --read /data/*");
-    let (reader, store, plain) = (id_of("client --name twice --read /data"), id_of("store --name twice"), id_of("client"));
+    let (reader, store, plain) =
+        (id_of("client --name twice --read /data"), id_of("store --name twice"), id_of("client"));
     let directory = |path: &str, writable: bool| json!({"path": path, "writable": writable, "removed": false});
     let scope = json!([directory("/teams/vision", true), directory("/data/a", false), directory("/data/b", false)]);
     let described = |id: &str| {
@@ -89,7 +90,10 @@ fn an_administrator_creates_lists_and_revokes_tokens() {
     admin(&cluster, "rm -r /data/b").ok();
     let text = admin(&cluster, "token ls").ok();
     let row = text.lines().find(|line| line.starts_with(&scoped)).expect("is listed");
-    assert!(row.contains(" vision ") && row.ends_with("write /teams/sight, read /data/a, read /data/b (removed)"), "{row}");
+    assert!(
+        row.contains(" vision ") && row.ends_with("write /teams/sight, read /data/a, read /data/b (removed)"),
+        "{row}"
+    );
 
     let text = admin(&cluster, "token revoke twice").failed_with(exit::USAGE);
     assert!(text.contains(&reader) && text.contains(&store), "{text}");
@@ -116,7 +120,9 @@ async fn a_user_works_within_the_scope() {
         user(&cluster, &format!("get -r {source} {target}")).ok();
         assert_same_content(&tree, &cluster.dir().join(target));
     }
-    for line in ["rm /teams/vision/tree/large", "undelete /teams/vision/tree/large", "df", "df /teams/vision", "du -s /"] {
+    for line in
+        ["rm /teams/vision/tree/large", "undelete /teams/vision/tree/large", "df", "df /teams/vision", "du -s /"]
+    {
         user(&cluster, line).ok();
     }
     for (line, files) in [("fsck /datasets", 21), ("fsck --read-data /teams/vision", 42), ("fsck", 63)] {
@@ -188,7 +194,10 @@ async fn a_mount_shows_the_scope_and_status_shows_its_token() {
     let all = clients(&admin(&cluster, "status --json"));
     let listed = all.iter().find(|client| !client["mountpoint"].is_null()).expect("the mount is listed");
     assert!(listed["token"] == id.as_str() && listed["token_name"] == "vision", "{listed}");
-    assert!(all.iter().any(|client| client["program"] == "secret program" && client["token_name"].is_null()), "{all:?}");
+    assert!(
+        all.iter().any(|client| client["program"] == "secret program" && client["token_name"].is_null()),
+        "{all:?}"
+    );
     let own = clients(&user(&cluster, "status --json"));
     assert!(!own.is_empty() && own.iter().all(|client| client["token"] == id.as_str()), "{own:?}");
     let text = String::from_utf8_lossy(&admin(&cluster, "status").stdout).into_owned();

@@ -321,8 +321,12 @@ fn operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
     use MetaOp::Security;
     let (parent, file, version, own) = (at.directory, at.file.ino, at.file.version, context.own);
     let (node, shard, nothing) = (context.node, at.stripe.shard(0), ContentChange::nothing);
-    let create = |text: &str, kind, if_exists| {
-        MetaOp::Create { parent, name: name(text), inode: new_inode(kind), if_exists, content: None }
+    let create = |text: &str, kind, if_exists| MetaOp::Create {
+        parent,
+        name: name(text),
+        inode: new_inode(kind),
+        if_exists,
+        content: None,
     };
     let rename = |parent, from: &str, new_parent, to: &str, mode| MetaOp::Rename {
         parent,

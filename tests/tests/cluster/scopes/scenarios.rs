@@ -105,7 +105,8 @@ async fn paths_and_symbolic_links(team: &Team) {
     // The nearest directory of the scope counts.
     assert_denied(client.write_file("/teams/vision/fixed/file", "changed").await);
 
-    for (target, link) in [("/teams/secret/file", "absolute"), ("../secret/file", "relative"), ("../secret/new", "new")] {
+    for (target, link) in [("/teams/secret/file", "absolute"), ("../secret/file", "relative"), ("../secret/new", "new")]
+    {
         let link = format!("/teams/vision/{link}");
         client.symlink(target, &link).await.expect("a link is only text");
         assert_denied(client.read_file(&link).await);

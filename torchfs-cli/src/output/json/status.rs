@@ -2,7 +2,7 @@
 
 use super::affected_file;
 use serde::Serialize;
-use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, StorageNode, Verdict};
+use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StorageNode, Verdict};
 use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
@@ -52,7 +52,7 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         repair: repair.as_ref().map(|repair| repair_progress(repair, findings.repair_seconds_left())),
         /// The connected clients, those with unfinished writes first; at most 1,000. Null if the leader runs an earlier
         /// release, like the next two fields.
-        clients: clients.map(|list| list.clients.iter().map(client).collect::<Vec<_>>()),
+        clients: clients.map(|_| findings.listed_clients().into_iter().map(client).collect::<Vec<_>>()),
         client_count: clients.map(|list| list.client_count),
         /// Files with written data that is not committed yet.
         unfinished_writes: clients.map(|list| list.unfinished_writes),
@@ -127,21 +127,27 @@ pub fn storage_node(node: StorageNode) -> impl Serialize {
 }
 
 /// A mount or program that is connected to the leader.
-fn client(ConnectedClient { info, addr, .. }: &ConnectedClient) -> impl Serialize {
-    let (mountpoint, program) = match &info.kind {
+fn client(listed: ListedClient) -> impl Serialize {
+    let ConnectedClient { info, addr } = listed.client;
+    let (mountpoint, program) = match info.kind {
         PeerKind::Mount(point) => (Some(point), None),
         PeerKind::Program(name) => (None, Some(name)),
         PeerKind::Store(_) => (None, None),
     };
     object! {
-        host: &info.host,
+        host: info.host,
         addr: addr.to_string(),
         /// Null for other programs than mounts.
         mountpoint: mountpoint,
         /// Null for mounts.
         program: program,
-        version: &info.version,
+        version: info.version,
         age_seconds: info.age_seconds,
         unfinished_writes: info.unfinished_writes,
+        /// The id of the token in its certificate. Null if it has none, or if the leader runs an earlier release.
+        token: listed.token.map(|id| id.to_string()),
+        token_name: listed.token_name,
+        /// Null if the client or the leader runs an earlier release.
+        user: listed.user,
     }
 }

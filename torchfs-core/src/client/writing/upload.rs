@@ -103,6 +103,11 @@ impl Client {
             nearest = &nearest[..slash];
         }
         let resolved = resolved?;
+        let nearest_attr = match &resolved.attr {
+            Some(attr) => attr.clone(),
+            None => self.namespace().attr(resolved.parent).await?,
+        };
+        crate::namespace::refuse_frozen(&nearest_attr)?;
         let existing = resolved.attr.filter(|_| is_path);
         match existing.as_ref().map(|attr| attr.kind) {
             Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),

@@ -14,7 +14,8 @@ use torchfs_protocol::meta::{FileKind, TreeTotals};
 
 /// `inodes` are all inodes by their numbers.
 pub(in crate::state) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResult<Vec<String>> {
-    let mut check = SnapshotChecker { tx, inodes, names: BTreeMap::new(), reached: BTreeSet::new(), faults: Vec::new() };
+    let mut check =
+        SnapshotChecker { tx, inodes, names: BTreeMap::new(), reached: BTreeSet::new(), faults: Vec::new() };
     check.snapshots()?;
     check.frozen_inodes()?;
     check.stripes()?;
@@ -46,7 +47,9 @@ impl SnapshotChecker<'_> {
     fn snapshots(&mut self) -> TxResult<()> {
         let (all, jobs) = (self.table::<SnapshotRecord>(TreeTable::Snapshots)?, SnapshotJobs::read(self.tx)?);
         let summary = frozen::summary(self.tx)?;
-        self.expect(summary.totals.snapshots == all.len() as u64, || format!("{summary:?}, with {} snapshots", all.len()));
+        self.expect(summary.totals.snapshots == all.len() as u64, || {
+            format!("{summary:?}, with {} snapshots", all.len())
+        });
         let unready = all.iter().filter(|(_, record)| record.phase != SnapshotPhase::Ready).map(|(number, _)| number);
         let has_jobs = unready.eq(jobs.builds.iter().chain(&jobs.removals).collect::<BTreeSet<_>>());
         self.expect(has_jobs, || "the jobs are not those of the snapshots that are not ready".to_owned());
@@ -75,7 +78,9 @@ impl SnapshotChecker<'_> {
                 entered.insert((key, ino));
             }
         }
-        self.expect(entered == named_roots, || "the frozen inodes in live directories are not the snapshots".to_owned());
+        self.expect(entered == named_roots, || {
+            "the frozen inodes in live directories are not the snapshots".to_owned()
+        });
         Ok(())
     }
 
@@ -119,7 +124,9 @@ impl SnapshotChecker<'_> {
         let (names, mut counts) = (std::mem::take(&mut self.names), BTreeMap::<u64, u64>::new());
         for (&(ino, directory), &count) in &names {
             let stored = self.tx.get(&keys::frozen_names_in(ino, directory))?;
-            self.expect(stored == Some(count), || format!("inode {ino} counts {stored:?} of {count} names in {directory}"));
+            self.expect(stored == Some(count), || {
+                format!("inode {ino} counts {stored:?} of {count} names in {directory}")
+            });
             *counts.entry(ino.0).or_default() += u64::from(count);
         }
         let stored = self.tx.scan(&TreeTable::Frozen.start(), &TreeTable::Frozen.end(), usize::MAX)?.len();
@@ -138,15 +145,22 @@ impl SnapshotChecker<'_> {
     fn stripes(&mut self) -> TxResult<()> {
         let (summary, mut expected, mut kept_bytes) = (frozen::summary(self.tx)?, BTreeMap::new(), 0);
         for (&ino, _) in self.inodes.iter().filter(|(_, inode)| inode.is_frozen()) {
-            extent::live(self.tx, InodeId(ino))?.into_iter().for_each(|(id, bytes)| *expected.entry(id).or_default() += bytes);
+            extent::live(self.tx, InodeId(ino))?
+                .into_iter()
+                .for_each(|(id, bytes)| *expected.entry(id).or_default() += bytes);
         }
         for (&id, &bytes) in &expected {
             let kept = stripe::find(self.tx, id)?.filter(|record| record.live_bytes == bytes);
             kept_bytes += kept.map_or(0, |record| frozen::disk_bytes(record.stripe.shape));
         }
-        let are_counted = self.table::<u64>(TreeTable::FrozenBytes)?.into_iter().eq(expected.iter().map(|(id, bytes)| (id.0, *bytes)));
+        let are_counted = self
+            .table::<u64>(TreeTable::FrozenBytes)?
+            .into_iter()
+            .eq(expected.iter().map(|(id, bytes)| (id.0, *bytes)));
         self.expect(are_counted, || "the frozen bytes of stripes are not what the extents say".to_owned());
-        self.expect(summary.totals.kept_bytes == kept_bytes, || format!("{summary:?}, and snapshots keep {kept_bytes} bytes"));
+        self.expect(summary.totals.kept_bytes == kept_bytes, || {
+            format!("{summary:?}, and snapshots keep {kept_bytes} bytes")
+        });
         let first_held = self.table::<()>(TreeTable::HeldStripes)?.into_keys().next();
         let will_be_released = first_held.is_none_or(|first| match summary.hold {
             StripeHold::Off => false,

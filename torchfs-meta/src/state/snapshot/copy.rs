@@ -64,7 +64,8 @@ impl CopyStep<'_> {
         match part {
             FrozenPart::Inode { location, attr, target, extents } => {
                 let ino = inode::new_id(tx)?;
-                let parent = location.as_ref().map_or(Ok(ino), |(source, _)| self.directory(tx, *source).map(|it| it.copy))?;
+                let parent =
+                    location.as_ref().map_or(Ok(ino), |(source, _)| self.directory(tx, *source).map(|it| it.copy))?;
                 let mut inode = frozen_inode(attr, target, parent)?;
                 self.add_extents(tx, ino, &mut inode, extents)?;
                 inode::put_any(tx, ino, &inode)?;
@@ -105,11 +106,21 @@ impl CopyStep<'_> {
 
     fn directory(&mut self, tx: &Tx<'_>, source: InodeId) -> TxResult<&mut DirectoryGrowth> {
         let copy = self.directories.get(&source).map_or_else(|| latest_copy(tx, source), |known| Ok(known.copy))?;
-        Ok(self.directories.entry(source).or_insert(DirectoryGrowth { copy, entries: 0, totals: TreeTotals::default() }))
+        Ok(self.directories.entry(source).or_insert(DirectoryGrowth {
+            copy,
+            entries: 0,
+            totals: TreeTotals::default(),
+        }))
     }
 
     /// Adds a name of a frozen inode, which has `others` in the same directory.
-    fn add_entry(&mut self, tx: &mut Tx<'_>, (source, name): (InodeId, &Name), attr: &Attr, others: u32) -> TxResult<()> {
+    fn add_entry(
+        &mut self,
+        tx: &mut Tx<'_>,
+        (source, name): (InodeId, &Name),
+        attr: &Attr,
+        others: u32,
+    ) -> TxResult<()> {
         let directory = self.directory(tx, source)?;
         directory.entries += 1;
         directory.totals += weight(attr);
@@ -120,7 +131,13 @@ impl CopyStep<'_> {
     }
 
     /// Appends extents, and returns their size. The inode is changed but not written.
-    fn add_extents(&mut self, tx: &mut Tx<'_>, ino: InodeId, inode: &mut InodeRecord, extents: &[Extent]) -> TxResult<u64> {
+    fn add_extents(
+        &mut self,
+        tx: &mut Tx<'_>,
+        ino: InodeId,
+        inode: &mut InodeRecord,
+        extents: &[Extent],
+    ) -> TxResult<u64> {
         extent::put(tx, ino, extents.chunks(CHUNK_EXTENTS))?;
         extents.iter().for_each(|extent| *self.live.entry(extent.stripe).or_default() += i64::from(extent.len));
         let bytes: u64 = extents.iter().map(|extent| u64::from(extent.len)).sum();

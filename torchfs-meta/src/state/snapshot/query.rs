@@ -7,7 +7,9 @@ use crate::state::quota::{DirectoryNames, PAGE_PATH_BYTES};
 use crate::state::scope_cache::Right;
 use crate::state::tx::{Tx, TxResult, decode, fail, successor};
 use crate::state::{inode, scope, totals, tree_totals};
-use torchfs_protocol::meta::{FROZEN_HASHES_MAX, SnapshotAnswer, SnapshotInfo, SnapshotQuery, SnapshotState, TreeTotals};
+use torchfs_protocol::meta::{
+    FROZEN_HASHES_MAX, SnapshotAnswer, SnapshotInfo, SnapshotQuery, SnapshotState, TreeTotals,
+};
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Maximum number of snapshots in one answer.
@@ -21,7 +23,8 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
         SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) => {
             scope::require(tx, *ino, Right::Read)?;
             inode::directory(tx, *ino)?;
-            let is_wanted = |record: &SnapshotRecord| record.root == Some(*ino) || *query == SnapshotQuery::OfDirectory(*ino);
+            let is_wanted =
+                |record: &SnapshotRecord| record.root == Some(*ino) || *query == SnapshotQuery::OfDirectory(*ino);
             let found = frozen::snapshot_of(tx, *ino)?.filter(|(_, record)| is_wanted(record));
             let found = found.map(|(number, record)| describe(tx, number, &record, names)).transpose()?;
             SnapshotAnswer::Snapshots(found.into_iter().collect())
@@ -40,7 +43,10 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
 
 pub(super) fn check_count(files: usize) -> TxResult<()> {
     if files > FROZEN_HASHES_MAX {
-        return fail(ErrorKind::InvalidInput, format!("{files} hashes in one request; at most {FROZEN_HASHES_MAX} are possible"));
+        return fail(
+            ErrorKind::InvalidInput,
+            format!("{files} hashes in one request; at most {FROZEN_HASHES_MAX} are possible"),
+        );
     }
     Ok(())
 }
@@ -69,7 +75,9 @@ fn progress(tx: &Tx<'_>, number: u64, names: &mut DirectoryNames) -> TxResult<Sn
     let failure = SnapshotJobs::read(tx)?.failures.into_iter().find(|failure| failure.number == number);
     match (failure, frozen::snapshot(tx, number)?) {
         (Some(failure), _) if scope::shows_snapshot(tx, failure.source, failure.parent)? => Err(failure.error.into()),
-        (_, Some(record)) if scope::shows_snapshot(tx, record.source, record.parent)? => describe(tx, number, &record, names),
+        (_, Some(record)) if scope::shows_snapshot(tx, record.source, record.parent)? => {
+            describe(tx, number, &record, names)
+        }
         _ => fail(ErrorKind::NotFound, "the snapshot was removed"),
     }
 }
@@ -89,7 +97,8 @@ fn describe(tx: &Tx<'_>, number: u64, record: &SnapshotRecord, names: &mut Direc
     let mut info = SnapshotInfo::new(totals::cluster_id(tx)?, number, path, state, record.created);
     let below = record.root.map(|root| tree_totals::record(tx, root)).transpose()?.unwrap_or_default().totals;
     (info.files, info.bytes) = (TreeTotals::clamped(below.files + below.others), TreeTotals::clamped(below.allocated));
-    info.expected_files = if state == SnapshotState::Ready { info.files } else { record.expected_files.max(info.files) };
+    info.expected_files =
+        if state == SnapshotState::Ready { info.files } else { record.expected_files.max(info.files) };
     (info.added_bytes, info.digest) = (record.added_bytes, record.digest);
     Ok(info)
 }

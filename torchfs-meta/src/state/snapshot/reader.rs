@@ -91,7 +91,13 @@ impl SourceReader {
         Ok(step)
     }
 
-    fn read_entry(&mut self, (then, now): (&Tx<'_>, &Tx<'_>), directory: InodeId, name: Name, source: InodeId) -> TxResult<()> {
+    fn read_entry(
+        &mut self,
+        (then, now): (&Tx<'_>, &Tx<'_>),
+        directory: InodeId,
+        name: Name,
+        source: InodeId,
+    ) -> TxResult<()> {
         let inode = inode::get_named(then, source)?;
         if inode.is_frozen() {
             // Another snapshot.
@@ -104,7 +110,13 @@ impl SourceReader {
         self.copy(then, Some((directory, name)), source, &inode)
     }
 
-    fn copy(&mut self, then: &Tx<'_>, location: Option<(InodeId, Name)>, source: InodeId, inode: &InodeRecord) -> TxResult<()> {
+    fn copy(
+        &mut self,
+        then: &Tx<'_>,
+        location: Option<(InodeId, Name)>,
+        source: InodeId,
+        inode: &InodeRecord,
+    ) -> TxResult<()> {
         if inode.is_directory() {
             self.directories.push((source, None));
         } else if inode.nlink > 1 {
@@ -113,7 +125,8 @@ impl SourceReader {
         let all = if inode.allocated > 0 { extent::all(then, source)? } else { Vec::new() };
         let mut chunks = all.chunks(CHUNK_EXTENTS).map(<[Extent]>::to_vec);
         let directory = location.as_ref().map_or(source, |(directory, _)| *directory);
-        let (attr, target, extents) = (inode.attr(source), target_of(inode).to_vec(), chunks.next().unwrap_or_default());
+        let (attr, target, extents) =
+            (inode.attr(source), target_of(inode).to_vec(), chunks.next().unwrap_or_default());
         self.parts.push_back(FrozenPart::Inode { location, attr, target, extents });
         self.parts.extend(chunks.map(|extents| FrozenPart::Extents { directory, source, extents }));
         if inode.xattr_bytes > 0 {

@@ -46,7 +46,15 @@ impl Leader {
         let mut machine = Machine::founded();
         machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
         let (requests, lost_steps, at_start, told) = Default::default();
-        Leader(Mutex::new(LeaderState { machine, requests, requests_per_step: 0, lost_steps, steps: 0, at_start, told }))
+        Leader(Mutex::new(LeaderState {
+            machine,
+            requests,
+            requests_per_step: 0,
+            lost_steps,
+            steps: 0,
+            at_start,
+            told,
+        }))
     }
 
     fn machine(&mut self) -> &mut Machine {
@@ -87,7 +95,9 @@ impl Leader {
     }
 
     fn progress(&mut self, number: u64) -> Result<SnapshotInfo> {
-        let SnapshotAnswer::Snapshots(mut found) = self.ask(SnapshotQuery::Progress(number))? else { panic!("no list") };
+        let SnapshotAnswer::Snapshots(mut found) = self.ask(SnapshotQuery::Progress(number))? else {
+            panic!("no list")
+        };
         Ok(found.remove(0))
     }
 
@@ -256,7 +266,8 @@ fn with_data() -> (Leader, InodeId) {
         assert!(machine.batch(ops.collect()).iter().all(Result::is_ok));
     }
     let extents = (0..3000).map(|at| Extent { offset: at * 2, len: 1, stripe: StripeId(700), stripe_offset: 0 });
-    let content = ContentChange { extents: extents.collect(), stripes: vec![stripe(700, 1)], ..ContentChange::nothing() };
+    let content =
+        ContentChange { extents: extents.collect(), stripes: vec![stripe(700, 1)], ..ContentChange::nothing() };
     let ino = machine.made(create(data, "long", Some(content)));
     machine.made(MetaOp::Link { ino, parent: data, name: name("long2") });
     let (name, value) = (XattrName::new("user.a").expect("a name"), vec![7; 60_000]);
@@ -265,9 +276,12 @@ fn with_data() -> (Leader, InodeId) {
 }
 
 fn unlink_all(machine: &Machine, data: InodeId) -> Vec<MetaRequest> {
-    let directory = |path: &[Name]| if let [part, _] = path { machine.find(&format!("/data/{part}")).ino } else { data };
+    let directory =
+        |path: &[Name]| if let [part, _] = path { machine.find(&format!("/data/{part}")).ino } else { data };
     let files = machine.tree(data).into_iter().filter(|(_, (entry, _))| entry.attr.kind == FileKind::File);
-    vec![MetaRequest::Batch(files.map(|(path, (entry, _))| MetaOp::Unlink { parent: directory(&path), name: entry.name }).collect())]
+    vec![MetaRequest::Batch(
+        files.map(|(path, (entry, _))| MetaOp::Unlink { parent: directory(&path), name: entry.name }).collect(),
+    )]
 }
 
 #[test]
@@ -320,7 +334,9 @@ fn a_later_snapshot_shares_unchanged_files() {
     let machine = leader.machine();
     let [rewritten, chmodded] = ["/data/a/1", "/data/a/2"].map(|path| machine.find(path).ino);
     machine.run(MetaOp::Commit { ino: rewritten, change: one_stripe(800, 0, 100) }).expect("commits");
-    machine.run(MetaOp::SetAttr { ino: chmodded, change: AttrChange { mode: Some(0o600), ..Default::default() } }).expect("sets");
+    machine
+        .run(MetaOp::SetAttr { ino: chmodded, change: AttrChange { mode: Some(0o600), ..Default::default() } })
+        .expect("sets");
     assert_eq!(leader.take(Some("data"), "v2").expect("builds").0.added_bytes, 200);
     let machine = leader.machine();
     let is_shared = |path| machine.find(&format!("/data@v1/{path}")) == machine.find(&format!("/data@v2/{path}"));
@@ -340,7 +356,8 @@ fn no_operation_changes_a_snapshot_and_it_counts_in_no_quota() {
     let machine = leader.machine();
     assert_eq!((machine.below(ROOT), machine.below(root)), (before, machine.below(data)));
     machine.limit(ROOT, None, None).expect("sets");
-    let (ino, tree, xattr) = (machine.find("/data@v1/f").ino, machine.tree(root), XattrName::new("user.a").expect("a name"));
+    let (ino, tree, xattr) =
+        (machine.find("/data@v1/f").ino, machine.tree(root), XattrName::new("user.a").expect("a name"));
     let inode = NewInode { kind: NewKind::File, mode: 0, uid: 0, gid: 0, mtime: None };
     for op in [
         create(root, "new", None),
@@ -380,7 +397,9 @@ fn requests_that_cannot_work_name_the_cause() {
     assert_eq!(kind(leader.begin(Some("data"), "v1")), ErrorKind::Exists);
     assert_eq!(kind(leader.begin(Some("data@v1"), "v2")), ErrorKind::InvalidInput);
     assert_eq!(kind(leader.begin(Some("none"), "v2")), ErrorKind::NotFound);
-    ["", "a/b", "a@b", "\n"].map(|label| assert_eq!(kind(leader.begin(Some("data"), label)), ErrorKind::InvalidInput));
+    for label in ["", "a/b", "a@b", "\n"] {
+        assert_eq!(kind(leader.begin(Some("data"), label)), ErrorKind::InvalidInput);
+    }
 
     // The name is taken, and a lazy file arrives, after the request.
     let taken = leader.begin(Some("data"), "v2").expect("queues");
@@ -392,7 +411,8 @@ fn requests_that_cannot_work_name_the_cause() {
     let origin = OriginRecord::new("s3://bucket", "");
     let (object, inode) = (OriginObject::new(origin.id(), "a", 1), crate::state::state_test::file());
     leader.machine().run(AddedOp::CreateOrigin(origin).into()).expect("creates");
-    let create = AddedOp::CreateLazy { parent: data, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
+    let create =
+        AddedOp::CreateLazy { parent: data, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
     leader.machine().made(create.into());
     leader.work();
     assert!(leader.progress(lazy).expect_err("fails").to_string().contains("import --fill"));

@@ -3,11 +3,11 @@
 use super::jobs::{self, SnapshotJobs};
 use super::reader::SourceReader;
 use crate::kv::KvRead;
+use crate::state::delegation::{blocking_delegation, delegations};
 use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::TreeTable;
 use crate::state::record::StripeHold;
 use crate::state::tx::{BlockingDelegation, Tx};
-use crate::state::delegation::{blocking_delegation, delegations};
 use async_trait::async_trait;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -59,7 +59,7 @@ pub(crate) async fn run_snapshot_work(host: &dyn SnapshotHost) -> Result<()> {
                 match job.run().await {
                     Ok(()) => continue,
                     Err(error) if is_interruption(&error) => return Err(error),
-                    Err(error) => job.op(BuildStep::Abort(Some(error))),
+                    Err(error) => job.op(BuildStep::Abort(Some((error.kind(), error.to_string())))),
                 }
             }
             (StripeHold::On, Some((number, record))) => BuildJob { host, number, record }.op(BuildStep::Abort(None)),
@@ -124,7 +124,10 @@ impl BuildJob<'_> {
 
     fn check_room(&self, state: &dyn KvRead) -> Result<()> {
         if self.host.is_metadata_full() {
-            return Err(Error::new(ErrorKind::NoSpace, "the disks of the metadata nodes are too full for the snapshot"));
+            return Err(Error::new(
+                ErrorKind::NoSpace,
+                "the disks of the metadata nodes are too full for the snapshot",
+            ));
         }
         let held = TreeTable::HeldStripes;
         if self.host.is_storage_full()? && !state.scan(&held.start(), &held.end(), 1)?.is_empty() {

@@ -154,7 +154,8 @@ fn is_served_by_followers(message: &MetaMessage) -> bool {
     use MetaRpcRequest::{Join, Peers, ReportOpenFiles};
     matches!(
         message,
-        MetaMessage::Base(Join { .. } | Peers {} | ReportOpenFiles { .. }) | MetaMessage::New(ExtendedRpcRequest::Peers)
+        MetaMessage::Base(Join { .. } | Peers {} | ReportOpenFiles { .. })
+            | MetaMessage::New(ExtendedRpcRequest::Peers)
     )
 }
 
