@@ -331,7 +331,7 @@ impl MetadataServer {
     async fn apply_in_scope(&self, token: Option<TokenId>, command: Command) -> Result<ExtendedResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
-        self.check_delegations(&command).await?;
+        self.check_delegations(token, &command).await?;
         let delegates = recalls::delegated_directory(&command.op).is_some();
         let (client, changes_namespace) = (command.request.client, !command.op.touches().is_empty());
         let is_lock = command.op.ops().iter().any(|op| matches!(op, MetaOp::SetLock { .. }));

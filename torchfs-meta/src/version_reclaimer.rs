@@ -148,11 +148,15 @@ impl MetadataServer {
 
     /// Storage nodes delete the garbage from before this time: all of it while writes find no space.
     pub(crate) fn garbage_before(&self) -> Timestamp {
-        let last_refusal = self.reclaim.lock().shortage.map(|(_, last)| last);
-        match is_within(last_refusal, SHORTAGE_PAUSE) {
+        match self.are_writes_refused() {
             true => self.proposer.cluster_time().plus(BACKUP_HOLD),
             false => self.grace_start(),
         }
+    }
+
+    /// Whether a write has found no space a moment ago.
+    pub(crate) fn are_writes_refused(&self) -> bool {
+        is_within(self.reclaim.lock().shortage.map(|(_, last)| last), SHORTAGE_PAUSE)
     }
 
     fn grace_start(&self) -> Timestamp {

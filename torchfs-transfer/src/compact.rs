@@ -81,6 +81,8 @@ pub async fn compact_tree(
         check_moves_allowed(client, &root).await?;
     }
     let mut compactor = Compactor::new(client, options, progress);
+    let tokens = client.meta().token_descriptions().await?.into_values();
+    compactor.scopes = tokens.flat_map(|token| token.scope).map(|directory| directory.ino).collect();
     compactor.collect(root.ino, path).await;
     compactor.finish().await;
     Ok(compactor.report)
@@ -100,7 +102,12 @@ struct Compactor<'a> {
     client: &'a Client,
     options: CompactOptions,
     progress: &'a Progress,
-    packers: HashMap<Profile, StripePacker<SourceFile>>,
+    /// By profile and by the nearest border above the files. A reader of one file can read its whole stripe.
+    packers: HashMap<(Profile, Option<InodeId>), StripePacker<SourceFile>>,
+    /// The directories of the scopes of all tokens.
+    scopes: HashSet<InodeId>,
+    /// The directories found so far that other tokens may read than their parent.
+    borders: HashMap<RemotePath, InodeId>,
     /// The wasteful files found so far that may have further names. Successive snapshots name the same files.
     linked: HashSet<InodeId>,
     report: CompactReport,
@@ -108,8 +115,8 @@ struct Compactor<'a> {
 
 impl<'a> Compactor<'a> {
     fn new(client: &'a Client, options: CompactOptions, progress: &'a Progress) -> Self {
-        let (packers, linked, report) = Default::default();
-        Compactor { client, options, progress, packers, linked, report }
+        let (packers, scopes, borders, linked, report) = Default::default();
+        Compactor { client, options, progress, packers, scopes, borders, linked, report }
     }
 
     /// Collects the files below a directory, and moves those that fill a stripe.
@@ -131,8 +138,18 @@ impl<'a> Compactor<'a> {
 
     async fn add_page(&mut self, directory: &RemotePath, Listing { entries, stripes, .. }: Listing) -> Result<()> {
         let (stripes, listed) = (self.source_stripes(&stripes).await?, ListedStripes::new(stripes));
-        for entry in entries.into_iter().filter(|entry| entry.attr.kind == FileKind::File) {
-            self.add(directory, entry, &listed, &stripes).await;
+        let above = std::iter::successors(Some(directory.clone()), |path| Some(path.parent()));
+        let border = above
+            .take(directory.bytes().split(|&byte| byte == b'/').count())
+            .find_map(|path| self.borders.get(&path).copied());
+        for entry in entries {
+            // A snapshot of a scope directory is in the scope, and has its name outside.
+            let is_snapshot = entry.attr.is_frozen() && entry.name.as_bytes().contains(&b'@');
+            if entry.attr.kind == FileKind::File {
+                self.add((directory, border), entry, &listed, &stripes).await;
+            } else if self.scopes.contains(&entry.attr.ino) || is_snapshot && !self.scopes.is_empty() {
+                self.borders.insert(directory.join(entry.name.as_bytes()), entry.attr.ino);
+            }
         }
         Ok(())
     }
@@ -163,7 +180,7 @@ impl<'a> Compactor<'a> {
 
     async fn add(
         &mut self,
-        directory: &RemotePath,
+        (directory, border): (&RemotePath, Option<InodeId>),
         entry: DirEntry,
         listed: &ListedStripes,
         stripes: &BTreeMap<StripeId, SourceStripe>,
@@ -181,7 +198,7 @@ impl<'a> Compactor<'a> {
         }
         let len = file.data_bytes();
         if len <= PACK_BYTES_MAX {
-            let packer = self.packers.entry(profile).or_insert_with(|| StripePacker::new(profile));
+            let packer = self.packers.entry((profile, border)).or_insert_with(|| StripePacker::new(profile));
             if let Some(packed) = packer.push(file, len as u32) {
                 self.move_files(packed).await;
             }
@@ -287,7 +304,8 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
     use torchfs_core::OpenOptions;
-    use torchfs_core::meta::{AttrChange, SetTime};
+    use torchfs_core::meta::{AttrChange, ExtendedOp, SetTime};
+    use torchfs_core::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
     use torchfs_core::shard::ShardStores;
     use torchfs_core::shard::memory::MemoryStores;
     use torchfs_meta::state::StandaloneMetaStore;
@@ -332,6 +350,31 @@ mod tests {
             compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await.expect("compacts");
         assert_eq!(again.moved, 0, "there is nothing left to do");
         tokio::time::timeout(Duration::from_secs(5), open.close()).await.expect("in time").expect("closes");
+    }
+
+    #[tokio::test]
+    async fn files_of_different_scopes_share_no_stripe() {
+        let (client, directories) = (client().await, ["/a", "/a/below", "/b", "/c"]);
+        for directory in directories {
+            client.mkdir(directory).await.expect("creates");
+            for number in 0..10 {
+                client.write_file(&format!("{directory}/{number}"), vec![number; 100_000]).await.expect("writes");
+            }
+        }
+        for path in ["/a", "/b"] {
+            let scope = vec![ScopeDirectory::readable(client.stat(path).await.expect("is there").ino, path.to_owned())];
+            let (token, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadOnly), Duration::ZERO);
+            let create = ExtendedOp::CreateToken(token, TokenDescription::new(None, scope));
+            client.meta().apply_for_done(create.into()).await.expect("creates");
+        }
+        let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await;
+        assert_eq!(report.expect("compacts").moved, 40);
+        let mut stripes = Vec::new();
+        for directory in directories {
+            let ino = client.stat(&format!("{directory}/9")).await.expect("is there").ino;
+            stripes.push(client.meta().open(ino).await.expect("opens").1.extents[0].stripe);
+        }
+        assert_eq!((stripes[0], HashSet::<&StripeId>::from_iter(&stripes).len()), (stripes[1], 3));
     }
 
     /// Regression: each name got a copy, so the new stripe was sparse and was compacted again by each run.

@@ -50,9 +50,9 @@ pub(super) fn commits_queue(request: &MetaRequest) -> bool {
 impl MetadataServer {
     /// Waits for the delegations that a command needs, and refuses new ones that would do harm. The state machine checks
     /// the former again.
-    pub(super) async fn check_delegations(&self, command: &Command) -> Result<(), MetaFault> {
+    pub(super) async fn check_delegations(&self, token: Option<TokenId>, command: &Command) -> Result<(), MetaFault> {
         let Some(term) = self.consensus.leading() else { return Ok(()) };
-        let blocking = state::blocking_delegation(&*self.state.view()?, command.request.client, &command.op)?;
+        let blocking = state::blocking_delegation(&*self.state.view()?, token, command.request.client, &command.op)?;
         let Some(directory) = delegated_directory(&command.op) else {
             return if let Some(blocking) = blocking { self.recall(blocking).await } else { Ok(()) };
         };

@@ -102,7 +102,7 @@ pub(super) fn keep_replaced(
     }
     let version = inode::new_id(tx)?;
     extent::move_all(tx, ino, version)?;
-    let mut earlier = InodeRecord { nlink: 0, xattr_bytes: 0, ..inode.clone() };
+    let mut earlier = without_name(tx, ino, inode)?;
     let origin_bytes = origin::bytes_of(tx, ino, inode)?;
     origin::transfer(tx, (ino, inode), (version, &earlier), origin_bytes)?;
     let owner = VersionOwner { ino, name: None };
@@ -111,6 +111,15 @@ pub(super) fn keep_replaced(
     inode::put(tx, version, &earlier)?;
     inode.allocated = 0;
     Ok(())
+}
+
+/// The record of a new inode that takes content of a file. It is in the scopes of a directory that names the file now.
+fn without_name(tx: &Tx<'_>, ino: InodeId, file: &InodeRecord) -> TxResult<InodeRecord> {
+    let mut record = InodeRecord { nlink: 0, xattr_bytes: 0, ..file.clone() };
+    if let Some(names) = charges::names(tx, ino, file)? {
+        inode::note_directory(tx, &mut record, names.charged)?;
+    }
+    Ok(record)
 }
 
 /// Checks everything that depends only on the change itself.
@@ -165,7 +174,7 @@ pub(super) fn change(
     let ctime = inode.ctime.after_commit(inode.mtime, change.mtime, times.wall);
     inode.ctime = if tx.format_level()? < 2 { times.wall } else { ctime };
     inode.mtime = inode::resolve_time(change.mtime, times.wall);
-    if inode.nlink > 0 && inode.size != old_size {
+    if inode.nlink > 0 && !inode.is_frozen() && inode.size != old_size {
         let new_size = inode.size;
         edit_counters(tx, |counters| counters.bytes = counters.bytes + u128::from(new_size) - u128::from(old_size))?;
     }
@@ -211,7 +220,7 @@ fn detach(
     extent::put(tx, ino, chunks.iter().map(Vec::as_slice))?;
     let allocated = chunks.iter().flatten().map(|extent| u64::from(extent.len)).sum();
     let orphan_since = Some(times.cluster);
-    let orphan = InodeRecord { nlink: 0, allocated, xattr_bytes: 0, orphan_since, ..file.clone() };
+    let orphan = InodeRecord { allocated, orphan_since, ..without_name(tx, from, file)? };
     inode::put_any(tx, ino, &orphan)?;
     let at_origin = chunks.iter().flatten().filter(|extent| OriginObjectId::of(extent.stripe).is_some());
     origin::transfer(tx, (from, file), (ino, &orphan), at_origin.map(|extent| u64::from(extent.len)).sum())?;

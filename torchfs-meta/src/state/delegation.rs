@@ -17,6 +17,7 @@ use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, MetaOp, MetaRequest,
     RESERVED_INODES, Timestamp, WriteBackSetting,
 };
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
 
 /// Maximum number of holders. Their reservations stay below the rate of numbers that a new leader skips.
@@ -91,7 +92,10 @@ pub(super) fn blocking(tx: &Tx<'_>, request: &MetaRequest) -> TxResult<Option<Bl
             ChangedObject::Inode(ino) => Some(ino),
             ChangedObject::Name(parent, name) => inode::entry(tx, (parent, &name))?.map(|entry| entry.ino),
         };
-        if let Some(blocking) = ino.and_then(|ino| holder_of(&others, ino)) {
+        // A request for an inode outside of its scope is refused, and must not learn who holds it.
+        if let Some(blocking) = ino.and_then(|ino| holder_of(&others, ino))
+            && scope::permits(tx, blocking.ino, Right::Pass)?
+        {
             return Ok(Some(blocking));
         }
     }
@@ -101,11 +105,13 @@ pub(super) fn blocking(tx: &Tx<'_>, request: &MetaRequest) -> TxResult<Option<Bl
 /// The delegation that a request of `client` must wait for.
 pub(crate) fn blocking_delegation(
     view: &dyn KvRead,
+    token: Option<TokenId>,
     client: ClientId,
     request: &MetaRequest,
 ) -> Result<Option<BlockingDelegation>> {
     let mut tx = Tx::new(view);
     tx.client = Some(client);
+    scope::enter(&mut tx, token)?;
     Ok(blocking(&tx, request)?)
 }
 

@@ -6,6 +6,7 @@ use super::tx::{Tx, TxResult, broken, fail};
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::layout::StripeShape;
 use torchfs_protocol::meta::{ContentHash, Name, Timestamp};
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ErrorKind, InodeId, Version};
 
 /// A snapshot, from its request until its last entry is removed.
@@ -52,7 +53,24 @@ pub(super) struct FrozenRecord {
     pub snapshot: u64,
     /// Its names in frozen directories. Only a root has none. `nlink` stays that of the source, so caches stay valid.
     pub names: u64,
-    pub hash: Option<ContentHash>,
+    pub hash: Option<FrozenHash>,
+}
+
+/// The hash of the bytes of a frozen file, as a client has computed it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FrozenHash {
+    pub hash: ContentHash,
+    /// The client's token, if that has a scope. No other token gets the hash then: snapshots outside may share the file.
+    pub only_for: Option<TokenId>,
+}
+
+impl FrozenRecord {
+    /// The hash that the sender of a request can trust.
+    pub(super) fn trusted_hash(&self, tx: &Tx<'_>) -> Option<ContentHash> {
+        self.hash
+            .filter(|stored| stored.only_for.is_none() || stored.only_for == tx.scoped_token())
+            .map(|stored| stored.hash)
+    }
 }
 
 pub(super) fn find(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<FrozenRecord>> {

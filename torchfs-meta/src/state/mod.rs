@@ -53,6 +53,8 @@ mod retention;
 mod scope;
 mod scope_cache;
 mod scope_rules;
+#[cfg(test)]
+mod scope_test;
 mod security;
 mod sequence;
 mod snapshot;

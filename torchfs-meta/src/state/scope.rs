@@ -51,10 +51,22 @@ pub(super) fn refuse<T>(tx: &Tx<'_>, action: &str) -> TxResult<T> {
 
 /// Checks a right on an inode. One that does not exist passes, so that the request fails as usual.
 pub(super) fn require(tx: &Tx<'_>, ino: InodeId, needed: Right) -> TxResult<()> {
-    if permits(tx, ino, needed)? || inode::find(tx, ino)?.is_none() {
+    if permits(tx, ino, needed)? {
         return Ok(());
     }
-    refuse(tx, if needed == Right::Write { "change this" } else { "read this" })
+    match inode::find(tx, ino)? {
+        None => Ok(()),
+        Some(inode) if is_of_removed_snapshot(tx, ino, &inode)? => {
+            fail(ErrorKind::NotFound, "the snapshot was removed")
+        }
+        Some(_) => refuse(tx, if needed == Right::Write { "change this" } else { "read this" }),
+    }
+}
+
+/// Whether an inode was in a snapshot. Nothing tells in which scopes that was.
+pub(super) fn is_of_removed_snapshot(tx: &Tx<'_>, ino: InodeId, inode: &InodeRecord) -> TxResult<bool> {
+    Ok(inode.is_frozen() && inode.orphan_since.is_some()
+        || inode.is_directory() && frozen::is_incomplete(tx, ino, inode)?)
 }
 
 /// Checks that the sender may learn whether a name exists.

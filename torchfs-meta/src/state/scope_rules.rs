@@ -7,7 +7,7 @@ use super::keys::{self, TreeTable};
 use super::scope::{self, permits, refuse, require};
 use super::scope_cache::Right::{Pass, Read, Write};
 use super::tx::{Tx, TxResult};
-use super::{inode, stripe};
+use super::{inode, stripe, version};
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Stripe;
@@ -57,9 +57,7 @@ pub(super) fn check_op(tx: &Tx<'_>, op: &MetaOp) -> TxResult<()> {
             if !matches!(action, LockAction::Try | LockAction::Queue)
                 && tx.get::<()>(&keys::client_lock(lock.owner.client, *ino))?.is_some() => {}
         MetaOp::SetLock { ino, .. } => require(tx, *ino, Read)?,
-        MetaOp::DropVersions(all) => {
-            all.iter().take(VERSIONS_DROPPED_MAX).try_for_each(|ino| require(tx, *ino, Write))?
-        }
+        MetaOp::DropVersions(all) => all.iter().take(VERSIONS_DROPPED_MAX).try_for_each(|ino| check_drop(tx, *ino))?,
         MetaOp::NestedBatch(_) => {}
         MetaOp::ReportShards(_) => refuse(tx, "report shards")?,
         MetaOp::Register { .. }
@@ -80,6 +78,14 @@ fn require_entry(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<()> {
     require(tx, location.0, Write)?;
     let directory = inode::entry(tx, location)?.filter(|entry| entry.kind == FileKind::Directory);
     directory.map_or(Ok(()), |entry| require(tx, entry.ino, Write))
+}
+
+/// A drop ignores inodes with a name. A link or special file that is no version has no directory, and nothing to lose.
+fn check_drop(tx: &Tx<'_>, ino: InodeId) -> TxResult<()> {
+    let Some(inode) = inode::find(tx, ino)? else { return Ok(()) };
+    let Some(until) = inode.orphan_since else { return Ok(()) };
+    let has_data = matches!(inode.kind(), FileKind::File | FileKind::Directory);
+    if has_data || version::owner(tx, ino, until)?.is_some() { require(tx, ino, Write) } else { Ok(()) }
 }
 
 /// Checks that the sender knows the hashes of all stripes that a change names. Otherwise it could add a foreign stripe to
@@ -246,7 +252,7 @@ fn is_shown(tx: &Tx<'_>, object: &ChangedObject) -> TxResult<bool> {
         // Nothing tells where a collected inode or a removed snapshot was. Notices of recalls have no inode either.
         ChangedObject::Inode(ino) => {
             permits(tx, *ino, Pass)?
-                || inode::find(tx, *ino)?.is_none_or(|inode| inode.is_frozen() && inode.orphan_since.is_some())
+                || inode::find(tx, *ino)?.map_or(Ok(true), |inode| scope::is_of_removed_snapshot(tx, *ino, &inode))?
         }
     })
 }

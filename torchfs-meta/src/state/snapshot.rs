@@ -17,7 +17,7 @@ pub(super) use check::faults;
 pub(super) use query::answer;
 pub(crate) use work::{SnapshotHost, run_snapshot_work};
 
-use super::frozen::{self, SnapshotPhase, SnapshotRecord};
+use super::frozen::{self, FrozenHash, SnapshotPhase, SnapshotRecord};
 use super::keys::{self, TreeTable};
 use super::quota::LABEL_CHARS_MAX;
 use super::record::{EntryRecord, InodeBody, StripeHold};
@@ -206,8 +206,12 @@ fn set_hashes(tx: &mut Tx<'_>, hashes: &[(InodeId, ContentHash)]) -> TxResult<()
     query::check_count(hashes.len())?;
     for &(ino, hash) in hashes {
         let Some(mut record) = frozen::find(tx, ino)? else { continue };
-        set_once(&mut record.hash, hash)?;
-        tx.put(keys::frozen(ino), &record)?;
+        if let Some(stored) = record.trusted_hash(tx) {
+            set_once(&mut Some(stored), hash)?;
+        } else {
+            record.hash = Some(FrozenHash { hash, only_for: tx.scoped_token() });
+            tx.put(keys::frozen(ino), &record)?;
+        }
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use torchfs_protocol::holder_waits::{UNKNOWN_HOLDER, blocked_error};
 use torchfs_protocol::meta::DelegationId;
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result};
 
 /// The first byte of every record: its format version.
@@ -147,6 +148,11 @@ impl<'a> Tx<'a> {
             given_inode: None,
             blocking: Cell::new(None),
         }
+    }
+
+    /// The sender's token, if it has a scope.
+    pub(super) fn scoped_token(&self) -> Option<TokenId> {
+        self.scope.as_ref().map(|scope| scope.token)
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, key: &[u8]) -> TxResult<Option<T>> {

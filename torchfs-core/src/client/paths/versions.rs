@@ -296,18 +296,30 @@ impl Client {
     /// # Errors
     /// Errors of metadata.
     pub async fn drop_versions(&self, versions: Vec<FileVersion>) -> Result<u64> {
-        let (mut dropped, mut pages) = (0, vec![versions]);
+        let (mut dropped, mut pages, mut directories) = (0, vec![versions], Vec::new());
         while let Some(versions) = pages.pop() {
-            for directory in versions.iter().filter(|version| version.attr.kind == FileKind::Directory) {
-                pages.extend(self.versions_in(directory.attr.ino).await.if_found()?);
+            let mut files = Vec::new();
+            for FileVersion { attr, .. } in &versions {
+                if attr.kind == FileKind::Directory {
+                    pages.extend(self.versions_in(attr.ino).await.if_found()?);
+                    directories.push(attr.ino);
+                } else {
+                    files.push(attr.ino);
+                }
             }
-            let inodes: Vec<InodeId> = versions.iter().map(|version| version.attr.ino).collect();
-            for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
-                self.namespace().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
-            }
-            dropped += inodes.len() as u64;
+            self.drop_inodes(&files).await?;
+            dropped += versions.len() as u64;
         }
-        Ok(dropped)
+        // A directory goes after all that was in it, because it is their way into the scope of a token.
+        directories.reverse();
+        self.drop_inodes(&directories).await.map(|()| dropped)
+    }
+
+    async fn drop_inodes(&self, inodes: &[InodeId]) -> Result<()> {
+        for inodes in inodes.chunks(VERSIONS_DROPPED_MAX) {
+            self.namespace().apply_for_done(MetaOp::DropVersions(inodes.to_vec())).await?;
+        }
+        Ok(())
     }
 
     /// Resolves `PATH@VERSION` to the version. Returns `None` if there is no such version, or if a file has exactly this

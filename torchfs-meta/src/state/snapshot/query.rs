@@ -34,7 +34,7 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
             check_count(files.len())?;
             let hash = |&ino: &InodeId| {
                 scope::require(tx, ino, Right::Read)?;
-                Ok(frozen::find(tx, ino)?.and_then(|record| record.hash))
+                Ok(frozen::find(tx, ino)?.and_then(|record| record.trusted_hash(tx)))
             };
             SnapshotAnswer::Hashes(files.iter().map(hash).collect::<TxResult<_>>()?)
         }

@@ -9,7 +9,7 @@ use crate::state::{frozen, inode, list, tree_totals, xattr};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::{FrozenPart, Name, TreeTotals};
+use torchfs_protocol::meta::{FrozenPart, Name, OriginObjectId, TreeTotals};
 use torchfs_protocol::{ErrorKind, InodeId, Result};
 
 /// A step ends after this much work. An extent counts as one.
@@ -31,15 +31,13 @@ pub(super) fn check_source(tx: &Tx<'_>, source: InodeId) -> TxResult<TreeTotals>
     }
     tree_totals::require_complete(tx)?;
     let totals = tree_totals::record(tx, source)?.totals;
-    if totals.origin_files > 0 {
-        let message = format!(
-            "{} of its files are only at the origin of a lazy import, which may change: store them first with 'torchfs \
-             import --fill'",
-            totals.origin_files
-        );
-        return fail(ErrorKind::InvalidInput, message);
-    }
-    Ok(totals)
+    if totals.origin_files > 0 { refuse_lazy_files() } else { Ok(totals) }
+}
+
+fn refuse_lazy_files<T>() -> TxResult<T> {
+    let message =
+        "it has files of a lazy import, whose origin may change: store them first with 'torchfs import --fill'";
+    fail(ErrorKind::InvalidInput, message)
 }
 
 #[derive(Debug)]
@@ -123,6 +121,10 @@ impl SourceReader {
             self.copied.insert(source);
         }
         let all = if inode.allocated > 0 { extent::all(then, source)? } else { Vec::new() };
+        // A file with several names may count in the totals of another directory.
+        if all.iter().any(|extent| OriginObjectId::of(extent.stripe).is_some()) {
+            return refuse_lazy_files();
+        }
         let mut chunks = all.chunks(CHUNK_EXTENTS).map(<[Extent]>::to_vec);
         let directory = location.as_ref().map_or(source, |(directory, _)| *directory);
         let (attr, target, extents) =

@@ -383,6 +383,10 @@ fn no_operation_changes_a_snapshot_and_it_counts_in_no_quota() {
         assert_eq!(machine.run(op.clone()).map_err(|error| error.kind()), Err(ErrorKind::ReadOnly), "{op:?}");
     }
     assert_eq!(machine.tree(root), tree);
+    // No live file has bytes that this could subtract from.
+    machine.made(MetaOp::Unlink { parent: data, name: name("f") });
+    let change = ContentChange { keep_bytes: Some(0), ..ContentChange::nothing() };
+    machine.run(MetaOp::MoveExtents { ino, version: FROZEN_VERSION, change }).expect_err("changes the size");
     machine.run(MetaOp::MoveExtents { ino, version: FROZEN_VERSION, change: one_stripe(2, 0, 100) }).expect("compacts");
     machine.sound();
     assert_eq!(leader.totals().kept_bytes, 300);
@@ -417,6 +421,20 @@ fn requests_that_cannot_work_name_the_cause() {
     leader.work();
     assert!(leader.progress(lazy).expect_err("fails").to_string().contains("import --fill"));
     assert_eq!(leader.totals().snapshots, 1);
+}
+
+#[test]
+fn a_lazy_file_is_found_also_if_another_directory_is_charged_for_it() {
+    let mut leader = Leader::new();
+    let machine = leader.machine();
+    let (data, origin) = (machine.directory(ROOT, "data"), OriginRecord::new("s3://bucket", ""));
+    let (object, inode) = (OriginObject::new(origin.id(), "a", 1), crate::state::state_test::file());
+    machine.run(AddedOp::CreateOrigin(origin).into()).expect("creates");
+    let create =
+        AddedOp::CreateLazy { parent: ROOT, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
+    let ino = machine.made(create.into());
+    machine.made(MetaOp::Link { ino, parent: data, name: name("a") });
+    assert!(leader.take(Some("data"), "v1").expect_err("fails").to_string().contains("import --fill"));
 }
 
 #[test]

@@ -118,8 +118,19 @@ impl BuildJob<'_> {
             if waiting.is_empty() {
                 return Ok(());
             }
-            pause(began).await?;
+            self.pause(began).await?;
         }
+    }
+
+    /// Waits a moment for holders, unless that has taken too long.
+    async fn pause(&self, began: Instant) -> Result<()> {
+        if began.elapsed() >= HOLDER_DEADLINE {
+            let message = "a machine with write-back does not store its queued changes: 'torchfs status' names it";
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+        self.check_room(&*self.host.present_view()?)?;
+        sleep(HOLDER_CHECK_INTERVAL).await;
+        Ok(())
     }
 
     fn check_room(&self, state: &dyn KvRead) -> Result<()> {
@@ -140,7 +151,7 @@ impl BuildJob<'_> {
     async fn finish(&self) -> Result<()> {
         let (began, op) = (Instant::now(), self.op(BuildStep::Finish { parent: self.record.parent }));
         loop {
-            let holder = blocking_delegation(&*self.host.present_view()?, ClientId(0), &op.clone().into())?;
+            let holder = blocking_delegation(&*self.host.present_view()?, None, ClientId(0), &op.clone().into())?;
             match holder {
                 Some(holder) => self.host.ask_to_return(holder).await?,
                 None => match self.host.propose(op.clone()).await {
@@ -149,17 +160,7 @@ impl BuildJob<'_> {
                     outcome => return outcome,
                 },
             }
-            pause(began).await?;
+            self.pause(began).await?;
         }
     }
-}
-
-/// Waits a moment for holders, unless that has taken too long.
-async fn pause(began: Instant) -> Result<()> {
-    if began.elapsed() >= HOLDER_DEADLINE {
-        let message = "a machine with write-back does not store its queued changes: 'torchfs status' names it";
-        return Err(Error::new(ErrorKind::Conflict, message));
-    }
-    sleep(HOLDER_CHECK_INTERVAL).await;
-    Ok(())
 }

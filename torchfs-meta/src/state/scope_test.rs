@@ -1,0 +1,79 @@
+//! Scopes in cases that need control over collection. `tests/tests/cluster/scopes/` has the table of all requests.
+
+use super::state_test::{Machine, create, file, name, one_stripe, time};
+use super::*;
+use crate::kv::{Durability, Kv};
+use std::time::Duration;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::{ContentChange, IfExists, MetaQuery, NewInode, NewKind};
+use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
+
+/// A cluster with `/team`, `/secret`, and a token that may write the former.
+struct Team {
+    machine: Machine,
+    token: TokenId,
+    team: InodeId,
+    secret: InodeId,
+}
+
+impl Team {
+    fn new() -> Self {
+        let mut machine = Machine::founded();
+        machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+        let [team, secret] = ["team", "secret"].map(|text| machine.directory(InodeId::ROOT, text));
+        let (new, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), Duration::ZERO);
+        let (token, scope) = (new.id, vec![ScopeDirectory::writable(team, "/team".to_owned())]);
+        machine.run(ExtendedOp::CreateToken(new, TokenDescription::new(None, scope)).into()).expect("creates");
+        Team { machine, token, team, secret }
+    }
+
+    fn batch(&mut self, ops: Vec<MetaOp>) -> Vec<Result<(), ErrorKind>> {
+        let command = Command { op: MetaRequest::Batch(ops), ..self.machine.command(MetaOp::ReportShards(Vec::new())) };
+        let (batch, answer) =
+            apply_extended(&self.machine.kv, time(100).into(), Some(self.token), &command).expect("is sound");
+        self.machine.kv.write(batch, Durability::Process).expect("writes");
+        answer.expect("a batch").outcomes().map(|outcome| outcome.map(drop).map_err(Error::kind)).collect()
+    }
+}
+
+#[test]
+fn a_batch_shows_the_hashes_of_a_stripe_once_even_if_that_operation_fails() {
+    let mut team = Team::new();
+    team.machine.made(create(team.team, "taken", None));
+    let (mut hashed, bare) = (one_stripe(1, 0, 100), one_stripe(1, 0, 100));
+    for index in hashed.stripes[0].shape.stored_shards().collect::<Vec<_>>() {
+        hashed.stripes[0].set_hash(index, ShardHash::of(b"shard"));
+    }
+    let ops = vec![create(team.team, "taken", Some(hashed)), create(team.team, "a", Some(bare.clone()))];
+    assert_eq!(team.batch(ops), [Err(ErrorKind::Exists), Ok(())]);
+    assert_eq!(team.batch(vec![create(team.team, "b", Some(bare))]), [Err(ErrorKind::PermissionDenied)]);
+}
+
+#[test]
+fn replaced_content_of_a_file_that_was_linked_into_the_scope_stays_outside() {
+    let mut team = Team::new();
+    team.machine.keep_versions(1000);
+    let ino = team.machine.made(create(team.secret, "f", Some(one_stripe(1, 0, 100))));
+    team.machine.made(MetaOp::Link { ino, parent: team.team, name: name("f") });
+    team.machine.made(MetaOp::Unlink { parent: team.team, name: name("f") });
+    team.machine
+        .made(MetaOp::Commit { ino, change: ContentChange { keep_bytes: Some(0), ..ContentChange::nothing() } });
+    let version = InodeId(ino.0 + 1);
+    team.machine.run(MetaOp::DropVersions(vec![version])).expect("drops");
+    let opened = query_in_scope(&team.machine.kv, Some(team.token), &MetaQuery::Open(version));
+    assert_eq!(opened.expect_err("is foreign").kind(), ErrorKind::PermissionDenied);
+}
+
+#[test]
+fn a_drop_passes_over_links_and_files_that_have_a_name_outside() {
+    let mut team = Team::new();
+    let inode = NewInode { kind: NewKind::Symlink(b"x".to_vec()), ..file() };
+    let create_link =
+        MetaOp::Create { parent: team.team, name: name("l"), inode, if_exists: IfExists::Fail, content: None };
+    let (link, ino) = (team.machine.made(create_link), team.machine.made(create(team.secret, "f", None)));
+    team.machine.made(MetaOp::Link { ino, parent: team.team, name: name("f") });
+    let unlinks = ["l", "f"].map(|text| MetaOp::Unlink { parent: team.team, name: name(text) });
+    assert_eq!(team.batch([&unlinks[..], &[MetaOp::DropVersions(vec![link, ino])]].concat()), [Ok(()); 3]);
+    team.machine.made(MetaOp::Unlink { parent: team.secret, name: name("f") });
+    assert_eq!(team.batch(vec![MetaOp::DropVersions(vec![ino])]), [Err(ErrorKind::PermissionDenied)]);
+}
