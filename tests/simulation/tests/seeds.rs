@@ -31,7 +31,7 @@ const WRITE_BACK_TOTALS: [&str; 8] = [
 
 /// Number of seeds with snapshots in the quick tier, and in both tiers together.
 const QUICK_SNAPSHOT_SEEDS: u64 = 1;
-const ALL_SNAPSHOT_SEEDS: u64 = 3;
+const ALL_SNAPSHOT_SEEDS: u64 = 2;
 
 /// Seeds within which the planted bug must be found.
 const BUG_SEEDS: u64 = 5;

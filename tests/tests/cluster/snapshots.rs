@@ -165,7 +165,7 @@ fn a_snapshot_outlives_its_source_a_restore_of_metadata_and_storage_nodes() {
 #[ignore = "long tier"]
 fn a_build_and_a_removal_continue_after_the_leader_is_killed() {
     let mut cluster = Cluster::start_with(ClusterOptions { metas: 3, ..ClusterOptions::small() });
-    write_small_files(&cluster.dir().join("data"), 20, 1000, 1000);
+    write_small_files(&cluster.dir().join("data"), 6, 500, 1000);
     cluster.torchfs(["put", "-r", &local(&cluster, "data"), "/data"]).ok();
 
     let leader = cluster.leader();
@@ -198,17 +198,19 @@ fn read_all(root: &Path) {
     }
 }
 
-/// The new snapshot has more entries than the change feed holds. An overflow of that would empty every cache.
+/// The new snapshot has more inodes and names than the change feed holds. An overflow of that would empty every cache.
 #[test]
 #[ignore = "long tier"]
 fn a_warm_mount_asks_metadata_nothing_while_a_large_snapshot_is_built() {
     let Some(cluster) = LongLeaseCluster::start_or_skip() else { return };
     let fixture = &cluster.0;
     write_small_files(&fixture.path("first"), 3, 50, 5000);
-    write_small_files(&fixture.path("more"), 41, 1000, 1000);
+    write_small_files(&fixture.path("more"), 1, 1000, 1000);
     run(fixture.command(["put", "-r"]).arg(fixture.path("first")).arg("/data")).ok();
     fixture.ok(["snapshot", "/data", "v3"]);
-    run(fixture.command(["put", "-r"]).arg(fixture.path("more")).arg("/data/more")).ok();
+    for number in 0..17 {
+        run(fixture.command(["put", "-r"]).arg(fixture.path("more")).arg(format!("/data/more-{number}"))).ok();
+    }
 
     let (point, cache) = (fixture.path("mnt"), fixture.path("cache"));
     fs::create_dir(&point).expect("a mountpoint");

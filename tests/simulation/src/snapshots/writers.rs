@@ -60,7 +60,8 @@ fn choose_change(
     let path = format!("{directory}/f{}", rng.random_range(0..FILE_NAMES));
     let files = sequence.latest().iter().filter(|(_, content)| content.is_some());
     let file = files.map(|(path, _)| path.clone()).choose(&mut *rng);
-    let content = Bytes::from(format!("{own}:{} ", sequence.begun()).repeat(rng.random_range(1..200)));
+    // Compaction saves space only for files that fill more than one block together.
+    let content = Bytes::from(format!("{own}:{} ", sequence.begun()).repeat(rng.random_range(1..10_000)));
     match (rng.random_range(0..100), file) {
         (0..8, _) => {
             let new = format!("{}/d{}", sequence_directory(directories.len() % PARTS, own), directories.len());

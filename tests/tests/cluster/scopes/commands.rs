@@ -181,8 +181,10 @@ async fn a_mount_shows_the_scope_and_status_shows_its_token() {
         admin(&cluster, &format!("get -r /{directory}/tree copy-{number}")).ok();
         assert_same_content(&cluster.dir().join("tree"), &cluster.dir().join(format!("copy-{number}")));
     }
+    // The mount may know from its listing that the name does not lead into the scope.
+    let hidden = fs::read(mount.join("teams/secret/large")).expect_err("is outside the scope").kind();
+    assert!(matches!(hidden, ErrorKind::PermissionDenied | ErrorKind::NotFound), "{hidden}");
     for refused in [
-        fs::read(mount.join("teams/secret/large")).map(drop),
         fs::write(mount.join("datasets/new"), "new"),
         fs::remove_file(mount.join("datasets/tree/large")),
         fs::create_dir(mount.join("teams/new")),

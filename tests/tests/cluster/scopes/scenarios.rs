@@ -249,7 +249,9 @@ async fn renames_with_a_warm_cache(team: &Team) {
     admin.rename("/teams/vision", "/archive/vision").await.expect("moves");
     admin.rename(FOREIGN, "/teams/vision").await.expect("moves");
     assert_eq!(names_in(client, "/").await, ["archive", "datasets"]);
-    assert_denied(client.read_file("/teams/vision/file").await);
+    // The client may know from its listing that the name does not lead into the scope.
+    let hidden = client.read_file("/teams/vision/file").await.expect_err("is outside the scope");
+    assert!(matches!(hidden.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound), "{hidden}");
     client.write_file("/archive/vision/file", "changed").await.expect("writes");
 }
 

@@ -175,8 +175,8 @@ impl Client {
             let error = Error::new(ErrorKind::InvalidInput, "this is not a snapshot");
             return Err(hinted(error, "`torchfs snapshot ls` lists the snapshots"));
         };
-        let ino = resolved.attr.as_ref().ok_or_else(no_such_file)?.ino;
-        if self.snapshot_of_root(ino).await?.is_none() {
+        let attr = resolved.attr.as_ref().ok_or_else(no_such_file)?;
+        if attr.kind != FileKind::Directory || self.snapshot_of_root(attr.ino).await?.is_none() {
             let whole = printable(&snapshot.path);
             let message = format!("this is a part of the snapshot {whole}, which can only be removed as a whole");
             return Err(Error::new(ErrorKind::InvalidInput, message));

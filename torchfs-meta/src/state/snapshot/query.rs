@@ -8,7 +8,7 @@ use crate::state::scope_cache::Right;
 use crate::state::tx::{Tx, TxResult, decode, fail, successor};
 use crate::state::{inode, scope, totals, tree_totals};
 use torchfs_protocol::meta::{
-    FROZEN_HASHES_MAX, SnapshotAnswer, SnapshotInfo, SnapshotQuery, SnapshotState, TreeTotals,
+    FROZEN_HASHES_MAX, SnapshotAnswer, SnapshotInfo, SnapshotQuery, SnapshotState, SnapshotTotals, TreeTotals,
 };
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -29,7 +29,11 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
             let found = found.map(|(number, record)| describe(tx, number, &record, names)).transpose()?;
             SnapshotAnswer::Snapshots(found.into_iter().collect())
         }
-        SnapshotQuery::Totals => SnapshotAnswer::Totals(frozen::summary(tx)?.totals),
+        SnapshotQuery::Totals => {
+            // The files of a removed snapshot count until they are collected.
+            let totals = frozen::summary(tx)?.totals;
+            SnapshotAnswer::Totals(if totals.snapshots == 0 { SnapshotTotals::default() } else { totals })
+        }
         SnapshotQuery::Hashes(files) => {
             check_count(files.len())?;
             let hash = |&ino: &InodeId| {
