@@ -120,6 +120,7 @@ pub struct AgentRequest {
     pub until: Option<OrderLifetime>,
     pub label: Option<String>,
     pub exist_ok: bool,
+    pub force: bool,
     pub id: Option<String>,
     pub to_id: Option<String>,
 }

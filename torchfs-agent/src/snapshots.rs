@@ -218,7 +218,11 @@ async fn diff(peer: &AgentPeer, request: AgentRequest, mut answer: AnswerList<'_
 
 async fn restore(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let _turn = peer.agent.tree_turns.acquire().await;
+    let may_replace = request.force || request.to.is_none();
     let (snapshot, target) = trees(peer, request).await?;
+    if !may_replace {
+        check_is_free(&peer.client, &target, source_of(&snapshot)).await?;
+    }
     let _writing = peer.agent.writing.read().await;
     let report = Box::pin(restore_snapshot(&peer.client, snapshot, target, RestoreOptions::default())).await?;
     Box::pin(peer.client.sync()).await?;
@@ -231,6 +235,25 @@ async fn restore(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     }
 }
 
+/// Refuses a target whose entries a restoration would delete, unless it is the source of the snapshot.
+async fn check_is_free(client: &Client, target: &[u8], source: &[u8]) -> RequestResult<()> {
+    // The size of a directory is the number of its entries.
+    if let Some(there) = client.stat(target).await.if_found()?.filter(|there| there.size > 0)
+        && client.stat(source).await.if_found()?.is_none_or(|source| source.ino != there.ino)
+    {
+        let target = String::from_utf8_lossy(target);
+        let message =
+            format!("{target}: is not empty, and is not the source of the snapshot; `force` replaces its entries");
+        return Err(RequestError::new(Errno::NOTEMPTY, message));
+    }
+    Ok(())
+}
+
+/// The path of a snapshot without its label.
+fn source_of(root: &[u8]) -> &[u8] {
+    &root[..root.iter().rposition(|&byte| byte == b'@').unwrap_or(root.len())]
+}
+
 /// The paths of the two trees of a request. By default, the second is the source of the snapshot.
 async fn trees(peer: &AgentPeer, request: AgentRequest) -> RequestResult<(Vec<u8>, Vec<u8>)> {
     let path = required_path(request.path, "path")?;
@@ -239,8 +262,7 @@ async fn trees(peer: &AgentPeer, request: AgentRequest) -> RequestResult<(Vec<u8
         let (path, root) = (String::from_utf8_lossy(&path), String::from_utf8_lossy(&root));
         return Err(RequestError::invalid(format!("{path}: this is only a part of the snapshot {root}")));
     }
-    let source = || root[..root.iter().rposition(|&byte| byte == b'@').unwrap_or(root.len())].to_vec();
-    let other = request.to.map_or_else(source, |to| to.0);
+    let other = request.to.map_or_else(|| source_of(&root).to_vec(), |to| to.0);
     if request.to_id.is_some() {
         identified(&peer.client, &other, request.to_id.as_deref()).await?;
     }

@@ -84,7 +84,11 @@ def test_diff_restore_and_digest(fs, source):
     fs.rm(f"{source}/1/01.bin")
     second = torchfs.snapshot(source, "v2")
     assert first.diff() == first.diff(second) == [("added", "new"), ("content", "0/00.bin"), ("removed", "1/01.bin")]
-    first.restore(to=f"{source}-clone")
+    fs.pipe_file(f"{source}-clone/other", b"other")
+    with pytest.raises(OSError, match="is not empty"):
+        first.restore(to=f"{source}-clone")
+    assert fs.cat_file(f"{source}-clone/other") == b"other"
+    first.restore(to=f"{source}-clone", force=True)
     first.restore()
     assert first.diff() == first.diff(f"{source}-clone") == []
     assert torchfs.snapshot(f"{source}-clone", "v1").digest == first.digest != second.digest

@@ -58,7 +58,7 @@ Some columns:
         path: Option<OsString>,
     },
     /// Remove snapshots for good. Their space is freed in the background
-    #[command(alias = "remove")]
+    #[command(aliases = ["remove", "delete"])]
     Rm {
         #[arg(value_name = "SNAPSHOT", required = true)]
         paths: Vec<OsString>,

@@ -71,10 +71,18 @@ pub(super) fn is_of_removed_snapshot(tx: &Tx<'_>, ino: InodeId, inode: &InodeRec
 
 /// Checks that the sender may learn whether a name exists.
 pub(super) fn require_name(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<()> {
-    if permits(tx, location.0, Right::Read)? || is_passed_name(tx, location)? {
+    if permits(tx, location.0, Right::Read)? || is_passed_name(tx, location)? || is_free_label(tx, location)? {
         return Ok(());
     }
     require(tx, location.0, Right::Read)
+}
+
+/// Whether a name does not exist, and a snapshot of a scope directory could have it.
+fn is_free_label(tx: &Tx<'_>, (directory, name): (InodeId, &Name)) -> TxResult<bool> {
+    let label_at = name.as_bytes().iter().rposition(|&byte| byte == b'@');
+    let Some(source) = label_at.and_then(|at| Name::new(&name.as_bytes()[..at]).ok()) else { return Ok(false) };
+    let is_root = |entry: EntryRecord| tx.scope.as_ref().is_some_and(|scope| scope.roots.contains_key(&entry.ino));
+    Ok(inode::entry(tx, (directory, &source))?.is_some_and(is_root) && inode::entry(tx, (directory, name))?.is_none())
 }
 
 /// Whether a name in a directory above the scope exists, and leads into the scope.

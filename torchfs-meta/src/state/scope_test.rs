@@ -65,6 +65,15 @@ fn replaced_content_of_a_file_that_was_linked_into_the_scope_stays_outside() {
 }
 
 #[test]
+fn a_missing_snapshot_of_a_scope_directory_is_not_found() {
+    let Team { machine, token, .. } = Team::new();
+    let lookup =
+        |text| query_in_scope(&machine.kv, Some(token), &MetaQuery::Lookup { parent: InodeId::ROOT, name: name(text) });
+    let kinds = ["team@v1", "secret@v1", "other"].map(|text| lookup(text).expect_err("is missing").kind());
+    assert_eq!(kinds, [ErrorKind::NotFound, ErrorKind::PermissionDenied, ErrorKind::PermissionDenied]);
+}
+
+#[test]
 fn a_drop_passes_over_links_and_files_that_have_a_name_outside() {
     let mut team = Team::new();
     let inode = NewInode { kind: NewKind::Symlink(b"x".to_vec()), ..file() };

@@ -220,6 +220,10 @@ impl Client {
             }
             match self.namespace().rmdir(parent, name.clone()).await {
                 Ok(()) => return Ok(removed + 1),
+                // The client may write the directory, and not the one above it.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied && removed > 0 => {
+                    return Err(error.context(format!("{removed} entries are removed, and the directory itself stays")));
+                }
                 Err(error) if error.kind() != ErrorKind::NotEmpty => return Err(error),
                 Err(error) if passes > REPEATED_PASSES_MAX => return Err(failure.unwrap_or(error)),
                 Err(_) => {}

@@ -74,12 +74,15 @@ class Snapshot:
             header["to"] = self._path_in_cluster(other)
         return [Difference(*each[:2]) for answer in self._request(header) for each in answer.get("differences", ())]
 
-    def restore(self, to: PathLike | None = None) -> None:
+    def restore(self, to: PathLike | None = None, *, force: bool = False) -> None:
         """Makes its source equal to it, and deletes what was added there. With `to`, makes a writable clone.
 
         No data is copied. It is not atomic: after an error, call it again.
+
+        force: `to` may have entries, which are deleted or replaced. By default, that raises OSError with ENOTEMPTY.
         """
-        self._request({"op": "restore_snapshot", **({} if to is None else {"to": self._path_in_cluster(to)})})
+        target = {} if to is None else {"to": self._path_in_cluster(to)}
+        self._request({"op": "restore_snapshot", "force": force, **target})
 
     def remove(self) -> None:
         """Removes it for good. Programs that read it get errors."""
