@@ -165,7 +165,7 @@ pub(super) fn change(
     };
     let detached_bytes = detach(tx, times, ino, inode, &detached)?;
     adjust(tx, times.cluster, ino, inode, &live)?;
-    let old_size = inode.size;
+    let (old_size, is_counted) = (inode.size, inode.nlink > 0 && !inode.is_frozen());
     let cut = change.keep_bytes.map_or(old_size, |keep| keep.min(old_size));
     let reach = change.extents.last().map_or(0, Extent::end);
     inode.size = cut.max(reach).max(change.size_min);
@@ -174,7 +174,7 @@ pub(super) fn change(
     let ctime = inode.ctime.after_commit(inode.mtime, change.mtime, times.wall);
     inode.ctime = if tx.format_level()? < 2 { times.wall } else { ctime };
     inode.mtime = inode::resolve_time(change.mtime, times.wall);
-    if inode.nlink > 0 && !inode.is_frozen() && inode.size != old_size {
+    if is_counted && inode.size != old_size {
         let new_size = inode.size;
         edit_counters(tx, |counters| counters.bytes = counters.bytes + u128::from(new_size) - u128::from(old_size))?;
     }
