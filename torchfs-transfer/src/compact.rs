@@ -106,7 +106,7 @@ struct Compactor<'a> {
     packers: HashMap<(Profile, Option<InodeId>), StripePacker<SourceFile>>,
     /// The directories of the scopes of all tokens.
     scopes: HashSet<InodeId>,
-    /// The directories found so far that other tokens may read than their parent.
+    /// The scope directories and snapshots found so far. Their readers may differ from those of their parents.
     borders: HashMap<RemotePath, InodeId>,
     /// The wasteful files found so far that may have further names. Successive snapshots name the same files.
     linked: HashSet<InodeId>,

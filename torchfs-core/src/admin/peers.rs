@@ -8,7 +8,7 @@ use crate::text::printable;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 
-/// A client that is connected to the metadata leader, and for whom it acts.
+/// A client that is connected to the metadata leader, with its token and user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ListedClient {

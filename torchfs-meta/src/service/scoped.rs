@@ -33,7 +33,7 @@ impl MetaService for ScopedService {
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
         let mut reply = self.server.query_in_scope(Some(self.token), query).await?;
         match &mut reply {
-            // Storage nodes give a shard to whoever knows its hash.
+            // The hash of a shard is its key on storage nodes.
             QueryReply::StripeRecords(stripes) => stripes.iter_mut().flatten().for_each(|stripe| stripe.hashes.clear()),
             QueryReply::Security(state) => {
                 state.tokens.retain(|token| token.id == self.token);

@@ -92,7 +92,7 @@ pub(super) fn blocking(tx: &Tx<'_>, request: &MetaRequest) -> TxResult<Option<Bl
             ChangedObject::Inode(ino) => Some(ino),
             ChangedObject::Name(parent, name) => inode::entry(tx, (parent, &name))?.map(|entry| entry.ino),
         };
-        // A request for an inode outside of its scope is refused, and must not learn who holds it.
+        // A request outside of its scope is refused anyway. The error of a wait would name the holder.
         if let Some(blocking) = ino.and_then(|ino| holder_of(&others, ino))
             && scope::permits(tx, blocking.ino, Right::Pass)?
         {

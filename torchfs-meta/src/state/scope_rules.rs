@@ -190,7 +190,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             ids.iter().take(ORIGIN_OBJECTS_MAX).try_for_each(|id| check_object(tx, *id))
         }
         ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
-        // Only those who know an origin or a delegation know its id.
+        // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
         // Their answers leave out what is not in the scope.
         ExtendedQuery::Names { .. }
