@@ -29,6 +29,9 @@ pub mod error;
 pub mod gather;
 #[cfg(feature = "network")]
 #[doc(hidden)]
+pub mod group;
+#[cfg(feature = "network")]
+#[doc(hidden)]
 pub mod holder_waits;
 pub mod ids;
 pub mod integrity;
