@@ -34,6 +34,8 @@
 //! ```
 
 pub mod eviction;
+#[doc(hidden)]
+pub mod group;
 mod order_name;
 mod orders;
 mod pin_set;
