@@ -1,11 +1,16 @@
 //! The arguments of `torchfs sim`.
 
 use super::{ByteSize, CacheSize, values};
+use clap::builder::ArgPredicate;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
 use torchfs_trace::simulation::AnnouncementPolicy;
+use torchfs_trace::simulation::machines::MACHINES_MAX;
+
+/// The arguments that apply only to the simulation of one machine.
+const ONE_MACHINE_ARGS: [&str; 6] = ["trace", "jobs", "ranks", "workers", "batch", "plot"];
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -17,6 +22,8 @@ Examples:
   torchfs sim --jobs 2 --ranks 4            eight orders on one mount
   torchfs sim --policy fifo,lru,schedule --prefetch none --plot hits.svg
   torchfs sim train.trace --cache 10%,50%   replays a recorded order
+  torchfs sim --machines 8 --cache 40%      the effect of a cache group
+  torchfs sim --machines 64 --same-data --files 4 --size 5G --epochs 1
 
 Columns of the result:
   hits        files that were completely cached when opened
@@ -29,6 +36,10 @@ Rates do not include the first epoch, which starts with an empty cache.
 
 Orders are announced for --prefetch schedule, and for --policy schedule with --prefetch none. Other policies get no \
 hints.
+
+With --machines, the result has the bytes from the local caches, the group and storage, without and with a cache group. \
+The files are stored as by `torchfs put -r` with the default profile. All machines start together and read at the same \
+pace. The default of --cache is then twice a --group-size in bytes, or else 10GiB.
 
 TRACE is a recording of `torchfs trace record` or a text file with one path per line. A tab and the size in bytes may \
 follow the path; --size is the default. An empty line ends an epoch. Directory order is the order of the paths.")]
@@ -47,6 +58,7 @@ pub struct SimArgs {
     pub epochs: u32,
     /// Order in which files are read
     #[arg(long, value_enum, default_value_t = ReadOrder::Shuffled)]
+    #[arg(default_value_if("same_data", "true", "sequential"))]
     pub order: ReadOrder,
     /// Random seed
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -57,6 +69,17 @@ pub struct SimArgs {
     /// Number of ranks of each training; each reads and announces its share of an epoch
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub ranks: u32,
+    /// Number of machines, at most 1000, each with a cache; they divide each epoch like the ranks of one job
+    #[arg(long, value_name = "N", value_parser = machine_count, conflicts_with_all = ONE_MACHINE_ARGS)]
+    pub machines: Option<usize>,
+    /// The part of each machine's cache that holds data for the group, like 100G or 90% of the cache [default: 50%]
+    #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_cache)]
+    #[arg(requires = "machines", conflicts_with_all = ONE_MACHINE_ARGS)]
+    pub group_size: Option<CacheSize>,
+    /// Each machine reads all files, like the weights of a model. The defaults become --order sequential and
+    /// --prefetch auto
+    #[arg(long, requires = "machines", conflicts_with_all = ONE_MACHINE_ARGS)]
+    pub same_data: bool,
     /// Number of data loader workers of each rank, which read whole batches in turn
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub workers: u32,
@@ -65,13 +88,14 @@ pub struct SimArgs {
     pub batch: u32,
     /// Cache sizes, in bytes or as a part of all files
     #[arg(long, value_name = "SIZE,...", value_delimiter = ',', default_value = "5%,25%,50%,75%")]
-    #[arg(value_parser = CacheSize::of_files)]
+    #[arg(value_parser = CacheSize::of_files, default_value_if("machines", ArgPredicate::IsPresent, None))]
     pub cache: Vec<CacheSize>,
     /// Eviction policies: fifo, filo, lru, lfu, schedule (see `torchfs mount --help`)
     #[arg(long, value_name = "POLICY,...", value_delimiter = ',', default_value = "schedule")]
     pub policy: Vec<EvictionKind>,
     /// Prefetch policies: none, sequential, history, auto, schedule (see `torchfs mount --help`)
     #[arg(long, value_name = "POLICY,...", value_delimiter = ',', default_value = "schedule")]
+    #[arg(default_value_if("same_data", "true", "auto"))]
     pub prefetch: Vec<Prefetch>,
     /// When orders are announced
     #[arg(long, value_enum, default_value_t = AnnounceTime::Start)]
@@ -88,6 +112,11 @@ pub struct SimArgs {
     /// Also draw the hit rates as an SVG file
     #[arg(long, value_name = "FILE.svg", value_parser = values::svg_file())]
     pub plot: Option<PathBuf>,
+}
+
+fn machine_count(text: &str) -> Result<usize, String> {
+    let count = text.parse::<usize>().ok().filter(|count| (1..=MACHINES_MAX).contains(count));
+    count.ok_or_else(|| format!("1 to {MACHINES_MAX} machines can be simulated"))
 }
 
 /// The order in which files are read.

@@ -1,5 +1,6 @@
 //! `torchfs sim`: simulates caches of several sizes and policies for an order of opens, without a cluster.
 
+mod machines;
 mod trace;
 
 use super::blocking;
@@ -21,6 +22,9 @@ use torchfs_trace::{MAGIC, TracedOpens};
 use torchfs_transfer::Progress;
 
 pub async fn run(global: &GlobalArgs, args: SimArgs) -> CommandResult {
+    if let Some(count) = args.machines {
+        return machines::run(global, args, count).await;
+    }
     let progress = Arc::<Progress>::default();
     let bar = ProgressDisplay::of("epochs", "sim", progress.clone(), global);
     let args = Arc::new(args);
@@ -120,11 +124,24 @@ fn order_text(args: &SimArgs) -> String {
 
 fn simulated(args: &SimArgs, workload: &Workload, progress: &Progress) -> CommandResult<SimulatedJson> {
     let bytes = workload.dataset().bytes();
-    let runs = args.policy.len() * args.prefetch.len() * args.cache.len();
-    progress.files_total.store((runs * workload.epochs().len()) as u64, Relaxed);
+    let all_settings = run_settings(args, &args.cache, bytes);
+    progress.files_total.store((all_settings.len() * workload.epochs().len()) as u64, Relaxed);
+    let mut runs = Vec::new();
+    for (cache, settings) in all_settings {
+        let report = simulate_watched(workload, &settings, |_| {
+            progress.files.fetch_add(1, Relaxed);
+        })?;
+        runs.push(SimulatedRunJson::new(cache_text(cache), &settings, &report));
+    }
+    let files = workload.dataset().files().len() as u64;
+    Ok(SimulatedJson { order: order_text(args), files, bytes, epochs: workload.epochs().len() as u64, runs })
+}
+
+/// Each combination of policies and cache, for a dataset of `bytes`.
+fn run_settings(args: &SimArgs, caches: &[CacheSize], bytes: u64) -> Vec<(CacheSize, SimulationSettings)> {
     let mut runs = Vec::new();
     for (&policy, &prefetch) in args.policy.iter().flat_map(|policy| args.prefetch.iter().map(move |p| (policy, p))) {
-        for &cache in &args.cache {
+        for &cache in caches {
             let announce = announced(args, policy, prefetch);
             let settings = SimulationSettings {
                 cache_bytes: cache.of(bytes),
@@ -134,14 +151,10 @@ fn simulated(args: &SimArgs, workload: &Workload, progress: &Progress) -> Comman
                 fetch_ticks: args.fetch_opens,
                 fetches_max: args.fetches as usize,
             };
-            let report = simulate_watched(workload, &settings, |_| {
-                progress.files.fetch_add(1, Relaxed);
-            })?;
-            runs.push(SimulatedRunJson::new(cache_text(cache), &settings, &report));
+            runs.push((cache, settings));
         }
     }
-    let files = workload.dataset().files().len() as u64;
-    Ok(SimulatedJson { order: order_text(args), files, bytes, epochs: workload.epochs().len() as u64, runs })
+    runs
 }
 
 fn cache_text(cache: CacheSize) -> String {
@@ -159,11 +172,14 @@ fn announced(args: &SimArgs, policy: EvictionKind, prefetch: Prefetch) -> Announ
     }
 }
 
+fn head_text(files: u64, bytes: u64, epochs: u64, order: &str) -> String {
+    let (files, bytes) = (counted(files, "file", "files"), size_text(bytes));
+    let times = if epochs == 1 { "once".to_owned() } else { format!("{epochs} times") };
+    format!("{files}, {bytes}, {times}, {order}")
+}
+
 fn write_head(out: &mut impl Write, simulated: &SimulatedJson) -> io::Result<()> {
-    let SimulatedJson { files, bytes, epochs, order, .. } = simulated;
-    let (files, bytes) = (counted(*files, "file", "files"), size_text(*bytes));
-    let times = if *epochs == 1 { "once".to_owned() } else { format!("{epochs} times") };
-    writeln!(out, "{files}, {bytes}, {times}, {order}")?;
+    writeln!(out, "{}", head_text(simulated.files, simulated.bytes, simulated.epochs, &simulated.order))?;
     writeln!(out)
 }
 

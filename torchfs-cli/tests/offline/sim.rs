@@ -81,10 +81,34 @@ fn a_trace_is_replayed_epoch_by_epoch() {
 }
 
 #[test]
+fn many_machines_are_simulated_without_and_with_a_group() {
+    let words = ["--machines", "8", "--files", "800", "--size", "1MiB", "--epochs", "2", "--group-size", "400MiB"];
+    let json: Value = serde_json::from_str(&ok(&[&words[..], &["--json"]].concat(), b"")).expect("JSON");
+    assert_eq!(json["runs"].as_array().map(Vec::len), Some(1), "{json}");
+    let run = &json["runs"][0];
+    assert_eq!((run["cache_bytes"].as_u64(), run["group_size_bytes"].as_u64()), (Some(800 << 20), Some(400 << 20)));
+    let storage = |epoch: usize, kind: &str| run["per_epoch"][epoch][kind]["storage_bytes"].as_u64().expect("bytes");
+    assert_eq!((storage(0, "with_group"), storage(1, "with_group")), (800 << 20, 0));
+    assert!(storage(1, "without_group") > 600 << 20, "{run}");
+
+    let table = ok(&["--machines", "1000", "--same-data", "--files", "2", "--size", "50MiB", "--epochs", "1"], b"");
+    assert!(table.contains("read in the order of their listing\n1,000 machines, each reading all files\n"), "{table}");
+    assert!(table.contains("cache 10.0 GiB, group size 5.00 GiB, policy schedule, prefetch auto"), "{table}");
+    let rows: Vec<String> = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    assert!(rows.iter().any(|row| row == "1 97.7 GiB 0 B 97.7 GiB 0 B 97.7 GiB 100 MiB"), "{table}");
+}
+
+#[test]
 fn invalid_arguments_are_explained() {
     for (words, stdin, code, said) in [
         (&["-"][..], &b""[..], 2, "opens no file"),
         (&["-"], b"/a\tx\n", 2, "line 1: 'x' after the tab is not a size"),
+        (&["--machines", "1001"], b"", 2, "1 to 1000 machines can be simulated"),
+        (&["--machines", "11", "--files", "10"], b"", 2, "11 machines cannot divide 10 files"),
+        (&["--machines", "2", "--cache", "1GiB", "--group-size", "2GiB"], b"", 2, "taken from a cache of 1.00 GiB"),
+        (&["--machines", "2", "--size", "1TiB"], b"", 2, "at most 64.0 TiB can be simulated"),
+        (&["--machines", "2", "--ranks", "2"], b"", 2, "--ranks"),
+        (&["--same-data"], b"", 2, "--machines"),
         (&["/no/such/trace"], b"", 3, "/no/such/trace"),
         (&["--files", "10", "--epochs", "1", "--plot", "/no/such/folder/p.svg"], b"", 3, "/no/such/folder/p.svg"),
     ] {

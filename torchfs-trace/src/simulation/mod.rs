@@ -18,7 +18,10 @@
 //! # }
 //! ```
 
+#[doc(hidden)]
+pub mod machines;
 mod optimum;
+mod shard_layout;
 mod workload;
 
 pub use workload::{Workload, WorkloadEpoch};
@@ -169,6 +172,8 @@ struct Simulation<'a> {
     /// Prefetched files that have not arrived, by their time of arrival.
     fetches: VecDeque<(u64, FileKey)>,
     reports: Vec<EpochReport>,
+    /// The files that were fetched, if they are recorded.
+    fetched: Option<Vec<FileKey>>,
 }
 
 impl<'a> Simulation<'a> {
@@ -176,7 +181,7 @@ impl<'a> Simulation<'a> {
         let eviction = settings.eviction.policy();
         let mut cache = ResidencyEngine::new(settings.cache_bytes, eviction, settings.prefetch, PinSet::default());
         cache.listed(0, workload.dataset().files());
-        Simulation { workload, settings, cache, clock: 0, fetches: VecDeque::new(), reports: Vec::new() }
+        Simulation { workload, settings, cache, clock: 0, fetches: VecDeque::new(), reports: Vec::new(), fetched: None }
     }
 
     fn run_epoch(&mut self, epoch: usize) -> Result<()> {
@@ -234,7 +239,7 @@ impl<'a> Simulation<'a> {
     /// Fetches a file while its reader waits, and keeps it if it fits.
     fn miss(&mut self, file: DataFile) {
         self.report().misses += 1;
-        self.count_fetched(file.bytes);
+        self.count_fetched(file);
         let arrives = self.clock + self.settings.fetch_ticks;
         if (1..=self.settings.cache_bytes).contains(&file.bytes) {
             self.cache.insert(file, InsertCause::Read, arrives);
@@ -251,9 +256,12 @@ impl<'a> Simulation<'a> {
         self.report().wasted += evicted.iter().filter(|resident| resident.is_unread()).count() as u64;
     }
 
-    fn count_fetched(&mut self, bytes: u64) {
+    fn count_fetched(&mut self, file: DataFile) {
         let report = self.report();
-        report.storage_bytes = report.storage_bytes.saturating_add(bytes);
+        report.storage_bytes = report.storage_bytes.saturating_add(file.bytes);
+        if let Some(fetched) = &mut self.fetched {
+            fetched.push(file.key);
+        }
     }
 
     fn stall_until(&mut self, time: u64) {
@@ -280,7 +288,7 @@ impl<'a> Simulation<'a> {
             let fetch = self.cache.next_fetch(self.settings.cache_bytes / AHEAD_PART, |_| arrives);
             let Some(fetch) = fetch else { return };
             self.count_wasted(fetch.evicted);
-            self.count_fetched(fetch.file.bytes);
+            self.count_fetched(fetch.file);
             if arrives > self.clock {
                 self.cache.hold(fetch.file.key);
                 self.fetches.push_back((arrives, fetch.file.key));

@@ -96,11 +96,31 @@ impl Workload {
     /// # Errors
     /// `InvalidInput` if an epoch has no file for this rank.
     pub fn of_rank(&self, rank: usize, ranks: usize) -> Result<Workload> {
-        let share = |order: &[u32]| order.iter().skip(rank).step_by(ranks.max(1)).copied().collect();
+        let share = |order: &[u32]| rank_share(order, rank, ranks).collect();
         let epochs = self.epochs.iter();
         let epochs =
             epochs.map(|epoch| WorkloadEpoch { announced: share(&epoch.announced), opened: share(&epoch.opened) });
         Workload::new(self.dataset.clone(), epochs.collect())
+    }
+
+    /// The files that a rank announces or opens in any epoch, sorted.
+    pub(super) fn files_of_rank(&self, rank: usize, ranks: usize) -> Vec<u32> {
+        let orders = self.epochs.iter().flat_map(|epoch| [&epoch.announced, &epoch.opened]);
+        let mut files: Vec<u32> = orders.flat_map(|order| rank_share(order, rank, ranks)).collect();
+        files.sort_unstable();
+        files.dedup();
+        files
+    }
+
+    /// As [`Workload::of_rank`], with a dataset of only these files. They are sorted, and include those of the rank.
+    pub(super) fn of_rank_among(&self, files: &[u32], rank: usize, ranks: usize) -> Result<Workload> {
+        let sizes: Vec<u64> = files.iter().map(|&file| self.dataset.files()[file as usize].bytes).collect();
+        let index = |file: u32| files.partition_point(|&other| other < file) as u32;
+        let share = |order: &[u32]| rank_share(order, rank, ranks).map(index).collect();
+        let epochs = self.epochs.iter();
+        let epochs =
+            epochs.map(|epoch| WorkloadEpoch { announced: share(&epoch.announced), opened: share(&epoch.opened) });
+        Workload::new(dataset(&sizes)?, epochs.collect())
     }
 
     /// Several readers of one cache, such as ranks or jobs. Each announces its own order under a name. They begin and
@@ -142,6 +162,10 @@ impl Workload {
     pub fn epochs(&self) -> &[WorkloadEpoch] {
         &self.epochs
     }
+}
+
+fn rank_share(order: &[u32], rank: usize, ranks: usize) -> impl Iterator<Item = u32> {
+    order.iter().skip(rank).step_by(ranks.max(1)).copied()
 }
 
 /// Merges orders that begin and end at the same time.
