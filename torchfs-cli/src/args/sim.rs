@@ -22,7 +22,7 @@ Examples:
   torchfs sim --jobs 2 --ranks 4            eight orders on one mount
   torchfs sim --policy fifo,lru,schedule --prefetch none --plot hits.svg
   torchfs sim train.trace --cache 10%,50%   replays a recorded order
-  torchfs sim --machines 8 --cache 40%      the effect of a cache group
+  torchfs sim --machines 8 --group-size 20%       the effect of a cache group
   torchfs sim --machines 64 --same-data --files 4 --size 5G --epochs 1
 
 Columns of the result:
@@ -39,7 +39,7 @@ hints.
 
 With --machines, the result has the bytes from the local caches, the group and storage, without and with a cache group. \
 The files are stored as by `torchfs put -r` with the default profile. All machines start together and read at the same \
-pace. The default of --cache is then twice a --group-size in bytes, or else 10GiB.
+pace. The default of --cache is then twice --group-size, or else 10GiB.
 
 TRACE is a recording of `torchfs trace record` or a text file with one path per line. A tab and the size in bytes may \
 follow the path; --size is the default. An empty line ends an epoch. Directory order is the order of the paths.")]
@@ -72,8 +72,9 @@ pub struct SimArgs {
     /// Number of machines, at most 1000, each with a cache; they divide each epoch like the ranks of one job
     #[arg(long, value_name = "N", value_parser = machine_count, conflicts_with_all = ONE_MACHINE_ARGS)]
     pub machines: Option<usize>,
-    /// The part of each machine's cache that holds data for the group, like 100G or 90% of the cache [default: 50%]
-    #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_cache)]
+    /// Room that each machine takes from its cache for the group, in bytes or as a part of all files [default: half of
+    /// the cache]
+    #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_files)]
     #[arg(requires = "machines", conflicts_with_all = ONE_MACHINE_ARGS)]
     pub group_size: Option<CacheSize>,
     /// Each machine reads all files, like the weights of a model. The defaults become --order sequential and

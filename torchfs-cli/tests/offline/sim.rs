@@ -82,7 +82,7 @@ fn a_trace_is_replayed_epoch_by_epoch() {
 
 #[test]
 fn many_machines_are_simulated_without_and_with_a_group() {
-    let words = ["--machines", "8", "--files", "800", "--size", "1MiB", "--epochs", "2", "--group-size", "400MiB"];
+    let words = ["--machines", "8", "--files", "800", "--size", "1MiB", "--epochs", "2", "--group-size", "50%"];
     let json: Value = serde_json::from_str(&ok(&[&words[..], &["--json"]].concat(), b"")).expect("JSON");
     assert_eq!(json["runs"].as_array().map(Vec::len), Some(1), "{json}");
     let run = &json["runs"][0];

@@ -52,16 +52,14 @@ pub async fn run(global: &GlobalArgs, args: SimArgs, machines: usize) -> Command
 fn simulated(args: &SimArgs, machines: usize, progress: &Progress) -> CommandResult<MachinesJson> {
     let workload = job_workload(args, args.seed)?;
     let bytes = workload.dataset().bytes();
-    let default_cache = [CacheSize::Bytes(match args.group_size {
-        Some(CacheSize::Bytes(group_bytes)) => group_bytes.saturating_mul(2),
-        Some(CacheSize::Percent(_)) | None => CACHE_BYTES_DEFAULT,
-    })];
+    let group_bytes = args.group_size.map(|size| size.of(bytes));
+    let default_cache = [CacheSize::Bytes(group_bytes.map_or(CACHE_BYTES_DEFAULT, |group| group.saturating_mul(2)))];
     let caches = if args.cache.is_empty() { &default_cache[..] } else { &args.cache[..] };
     let all_settings = run_settings(args, caches, bytes);
     progress.files_total.store((all_settings.len() * machines) as u64, Relaxed);
     let mut runs = Vec::new();
     for (_, settings) in all_settings {
-        let group_bytes = args.group_size.map_or(settings.cache_bytes / 2, |size| size.of(settings.cache_bytes));
+        let group_bytes = group_bytes.unwrap_or(settings.cache_bytes / 2);
         let group = MachineSettings { machines, reads_same_data: args.same_data, group_bytes };
         let per_epoch = simulate_machines(&workload, &settings, &group, |done| {
             progress.files.fetch_add(done, Relaxed);
