@@ -3,6 +3,7 @@
 //! Each test runs its nodes and clients on one thread with tokio's paused clock, which advances only when no task has
 //! work. The network is in memory. Disks, fjall, TLS and the wall clock are real.
 
+mod cache_groups;
 mod cluster;
 mod copied;
 mod damaged;

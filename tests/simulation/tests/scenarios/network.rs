@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader, DuplexStream, ReadBuf, duplex};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use torchfs_protocol::rpc::{Dialer, Listener, Socket};
 
 const LATENCY: Duration = Duration::from_millis(1);
@@ -24,6 +25,44 @@ const BACKLOG: usize = 128;
 
 /// The listeners of all tests in this process.
 static LISTENERS: Mutex<BTreeMap<SocketAddr, mpsc::Sender<MemorySocket>>> = Mutex::new(BTreeMap::new());
+
+/// The addresses that were used, in all tests of this process.
+static PORTS: Mutex<BTreeMap<SocketAddr, MemoryPort>> = Mutex::new(BTreeMap::new());
+
+/// What the connections to one address share.
+#[derive(Clone, Debug, Default)]
+struct MemoryPort {
+    sent_bytes: Arc<AtomicU64>,
+    cut_off_until: Arc<Mutex<Option<Instant>>>,
+}
+
+impl MemoryPort {
+    fn at(addr: SocketAddr) -> MemoryPort {
+        PORTS.lock().entry(addr).or_default().clone()
+    }
+
+    /// When a message arrives that is sent now.
+    fn arrival(&self) -> Instant {
+        let usual = Instant::now() + LATENCY;
+        self.cut_off_until.lock().map_or(usual, |until| until.max(usual))
+    }
+}
+
+/// Delays all messages of the connections to an address, also of new ones, until `duration` has passed.
+pub fn cut_off(addr: SocketAddr, duration: Duration) {
+    let port = MemoryPort::at(addr);
+    *port.cut_off_until.lock() = Some(Instant::now() + duration);
+}
+
+/// The bytes that the listener at an address has sent on all its connections.
+pub fn sent_bytes(addr: SocketAddr) -> u64 {
+    MemoryPort::at(addr).sent_bytes.load(Ordering::Relaxed)
+}
+
+/// Whether an address has a listener.
+pub fn is_listening(addr: SocketAddr) -> bool {
+    LISTENERS.lock().get(&addr).is_some_and(|listener| !listener.is_closed())
+}
 
 /// Returns an address that no other node of this process has or had.
 pub fn new_addr() -> SocketAddr {
@@ -38,13 +77,19 @@ pub struct MemoryDialer;
 #[async_trait]
 impl Dialer for MemoryDialer {
     async fn connect(&self, addr: SocketAddr) -> io::Result<Box<dyn Socket>> {
-        sleep(LATENCY).await;
+        let port = MemoryPort::at(addr);
+        sleep_until(port.arrival()).await;
         let (near, far) = duplex(BUFFER_BYTES);
-        let far = MemorySocket::new(far, (Ipv4Addr::LOCALHOST, 0).into());
+        let far = MemorySocket::new(far, (Ipv4Addr::LOCALHOST, 0).into(), port.clone());
+        let uncounted = MemoryPort { sent_bytes: Arc::default(), ..port };
         match LISTENERS.lock().get(&addr).map(|listener| listener.try_send(far)) {
-            Some(Ok(())) => Ok(Box::new(MemorySocket::new(near, addr))),
+            Some(Ok(())) => Ok(Box::new(MemorySocket::new(near, addr, uncounted))),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         }
+    }
+
+    async fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Ok(Box::new(MemoryListener::bind(if addr.port() == 0 { new_addr() } else { addr })))
     }
 }
 
@@ -81,11 +126,13 @@ struct MemorySocket {
     /// Ends when the bytes in the buffer of `stream` have arrived.
     arrival: Pin<Box<Sleep>>,
     peer: SocketAddr,
+    port: MemoryPort,
 }
 
 impl MemorySocket {
-    fn new(stream: DuplexStream, peer: SocketAddr) -> MemorySocket {
-        MemorySocket { stream: BufReader::with_capacity(BUFFER_BYTES, stream), arrival: Box::pin(sleep(LATENCY)), peer }
+    fn new(stream: DuplexStream, peer: SocketAddr, port: MemoryPort) -> MemorySocket {
+        let stream = BufReader::with_capacity(BUFFER_BYTES, stream);
+        MemorySocket { stream, arrival: Box::pin(sleep(LATENCY)), peer, port }
     }
 }
 
@@ -99,7 +146,8 @@ impl Socket for MemorySocket {
             if ready!(Pin::new(&mut self.stream).poll_fill_buf(cx))?.is_empty() {
                 return Poll::Ready(Ok(0));
             }
-            self.arrival.as_mut().reset(Instant::now() + LATENCY);
+            let arrival = self.port.arrival();
+            self.arrival.as_mut().reset(arrival);
         }
         ready!(self.arrival.as_mut().poll(cx));
         let len = self.stream.buffer().len().min(buffer.remaining());
@@ -118,7 +166,9 @@ impl AsyncRead for MemorySocket {
 
 impl AsyncWrite for MemorySocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        self.port.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
