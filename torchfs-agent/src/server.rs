@@ -45,7 +45,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct AgentSettings {
-    /// The agent ends after this time without a connection. Default: five minutes.
+    /// The agent ends after this time without a connection, and without a request of its cache group. Default: five
+    /// minutes.
     pub idle: Duration,
     /// The metadata nodes of the client, by which commands find the agent while the cluster does not answer.
     pub metadata_addrs: Vec<String>,
@@ -154,6 +155,7 @@ async fn accept_while_used(
             () = sleep(RECEIPT_INTERVAL), if agent.receipt.is_pending() => {}
             _ = checks.tick() => {
                 let may_end = connections.is_empty();
+                used = used.max(agent.client.last_served().unwrap_or(used));
                 // A directory that was removed after its job must stay removed.
                 if may_end && !socket.files.socket().parent().is_some_and(Path::exists) {
                     return "its directory was removed";

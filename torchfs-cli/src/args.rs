@@ -5,6 +5,7 @@ mod agent;
 mod bucket;
 mod cluster;
 mod files;
+mod group;
 mod import;
 mod meta;
 mod mount_options;
@@ -27,6 +28,7 @@ pub use files::{
     CatArgs, CpArgs, DfArgs, DuArgs, GetArgs, LnArgs, LsArgs, MkdirArgs, MvArgs, PutArgs, RmArgs, StatArgs,
     UndeleteArgs, VersionsArgs,
 };
+pub use group::{GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, GroupArgs, group_of_job};
 pub use import::ImportArgs;
 pub use meta::{MetaAction, MetaArgs, MetaNodeArgs};
 pub use mount_options::{MountOption, translate_mount_helper};
@@ -111,6 +113,9 @@ pub struct GlobalArgs {
     /// The credentials for the origins of lazy files
     #[arg(skip = BucketArgs::default().access())]
     pub origin_access: Access,
+    /// The cache group from which the command reads, without serving it
+    #[arg(skip)]
+    pub read_group: Option<String>,
     /// The latest connection of the command, which stores what it has read from origins before the process ends
     #[arg(skip)]
     pub connected: Arc<Mutex<Option<Client>>>,
@@ -352,6 +357,9 @@ Examples:
   torchfs mount --subdir /images /mnt/images  mounts only this directory
   torchfs mount -o remount,ro /mnt/torchfs    changes an existing mount
   torchfs mount -o soft,timeo=30 /mnt/torchfs
+  torchfs mount --cache-group job7 /mnt/torchfs
+                                              on many machines: storage sends
+                                              each file once for all of them
 
 Eviction policies, by the file that leaves a full cache first:
   fifo        the oldest in the cache
@@ -374,7 +382,8 @@ Mount options for -o, as in fstab(5):
   allow_other              other users may use the mount (default for root)
   noallow_other            only the user who mounts may use it
   cache_dir=DIR, cache_size=SIZE, eviction=POLICY, prefetch=POLICY,
-  memory=SIZE, metrics=ADDR
+  memory=SIZE, metrics=ADDR, cache_group=NAME, group_size=SIZE,
+  group_listen=ADDR
                            like the flags of these names
   read_buffers=SIZE        memory for the readahead of all files
                            (default: a share of --memory, at most 256M)
@@ -415,6 +424,8 @@ pub struct MountArgs {
     /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
     #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
     pub memory: Option<MemorySize>,
+    #[command(flatten)]
+    pub group: GroupArgs,
     /// Which files leave a full cache first; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = EvictionKind::Schedule)]
     pub eviction: EvictionKind,
@@ -533,7 +544,8 @@ Some columns of --epochs:
   epoch       number of the announced order (docs/schedule.md); in brackets: no
               order was announced, and files were opened again
   late        files that were still being fetched when opened
-  wasted      files that were prefetched, but evicted before being opened")]
+  wasted      files that were prefetched, but evicted before being opened
+  from group  bytes from a cache group (docs/cache-groups.md)")]
 pub struct StatsArgs {
     /// A mountpoint or a path below it, or torchfs:// for the agent [default: the only mount, else the agent]
     #[arg(value_name = "PATH")]

@@ -253,7 +253,7 @@ fn status_json_has_its_shape() {
         "files": 3, "bytes": 100, "stored_bytes": 150, "stripes": 1, "degraded_stripes": 1, "bad_shards": 0,
           "map_version": 5, "deleted_bytes": 70, "retained_versions": 2, "retained_bytes": 30, "repair": null,
           "clients": null, "client_count": null, "unfinished_writes": null, "origin_files": null, "origin_bytes": null,
-          "holders": null
+          "holders": null, "cache_groups": []
     });
     assert_eq!(to_value(status_json(&assessment, None)).expect("json"), expected);
 

@@ -44,6 +44,18 @@ def test_jobs_share_an_agent_only_if_they_have_the_same_keys(own):
     assert "very-secret" not in started + Path(json.loads(started)["log"]).read_text()
 
 
+def test_a_job_uses_only_an_agent_of_its_cache_group(own):
+    alone = pid_of(own)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TORCHFS_CACHE_GROUP", "job7")
+        assert agent_for().stats()["cache_group"]["name"] == "job7" and pid_of(agent_for()) != alone
+        patch.setenv("TORCHFS_GROUP_SIZE", "25%")
+        with pytest.warns(RuntimeWarning, match="TORCHFS_GROUP_SIZE=25% does not apply"):
+            pid_of(agent_for())
+        patch.setenv("TORCHFS_CACHE_GROUP", "")
+        assert pid_of(agent_for()) == alone and not agent_for().stats().get("cache_group")
+
+
 def test_the_next_job_works_at_once_after_the_token_of_the_last_was_revoked(own, tmp_path):
     def tokens():
         # The tokens of the storage nodes appear when those renew their first certificates.

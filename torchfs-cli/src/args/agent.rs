@@ -1,5 +1,6 @@
 //! The arguments of `torchfs agent`.
 
+use super::group::GroupArgs;
 use super::units::{CacheSize, MemorySize, TimeSpan};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -14,9 +15,11 @@ Examples:
   torchfs agent start --memory 1G        leaves more memory to the training
   torchfs stats torchfs:// --epochs      what its cache has done
   torchfs agent stop
+  TORCHFS_CACHE_GROUP=job7 torchrun ...  the agents of all machines share their
+                                         caches (docs/cache-groups.md)
 
 The agent is a mount without FUSE: one process has the cache for all programs of a user on this machine that use \
-torchfs:// URLs with the same credentials. Python starts it when it is needed, and it ends when it is idle.
+torchfs:// URLs with the same credentials and cache group. Python starts it when it is needed, and it ends when it is idle.
 
 Sockets and logs are in a private directory below TORCHFS_AGENT_DIR, by default /tmp. See docs/agent.md.")]
 pub struct AgentArgs {
@@ -71,7 +74,9 @@ pub struct AgentOptions {
     /// index of the cache come on top (docs/limits.md) [default: a quarter of the cgroup's limit or the machine's memory]
     #[arg(long, value_name = "SIZE", env = "TORCHFS_MEMORY")]
     pub memory: Option<MemorySize>,
-    /// End after this time without a connection
+    #[command(flatten)]
+    pub group: GroupArgs,
+    /// End after this time without a connection, and without a request of its cache group
     #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_IDLE", default_value = "5m")]
     pub idle: TimeSpan,
     /// How long a request waits for a cluster that does not answer
@@ -82,7 +87,8 @@ pub struct AgentOptions {
 impl Default for AgentOptions {
     fn default() -> Self {
         let (idle, timeout) = (TimeSpan(Duration::from_secs(300)), TimeSpan(Duration::from_secs(60)));
-        AgentOptions { cache_dir: None, cache_size: CacheSize::Bytes(10 << 30), memory: None, idle, timeout }
+        let (cache_size, group) = (CacheSize::Bytes(10 << 30), GroupArgs::default());
+        AgentOptions { cache_dir: None, cache_size, memory: None, group, idle, timeout }
     }
 }
 

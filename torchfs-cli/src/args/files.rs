@@ -1,6 +1,7 @@
 //! Arguments of the commands for files and directories.
 
 use super::BucketArgs;
+use super::group::{GROUP_VARIABLE, group_name};
 use clap::{Arg, ArgAction, Args};
 use std::ffi::OsString;
 
@@ -38,6 +39,7 @@ Examples:
   torchfs get /model.ckpt@1207 old.ckpt     an earlier version
   torchfs get -rp --devices /root /mnt/new  with setuid programs and devices
   torchfs get /model.ckpt s3://models/v2/   into a bucket
+  torchfs get --cache-group job7 /weights . from the caches of other machines
 
 Permissions of new files follow the umask, as with cp. Copies made by root keep their owners.")]
 pub struct GetArgs {
@@ -50,6 +52,10 @@ pub struct GetArgs {
     /// Copy device nodes; requires root
     #[arg(long)]
     pub devices: bool,
+    /// Read through the mounts and agents of this cache group, which fetch from storage once for all readers. Opens no
+    /// port (docs/cache-groups.md)
+    #[arg(long, value_name = "NAME", env = GROUP_VARIABLE, value_parser = group_name)]
+    pub cache_group: Option<String>,
     /// Paths in TorchFS, then the local path or URL. An existing directory, or a URL that ends with /, receives the copies
     #[arg(required = true, num_args = 2.., value_names = ["SRC", "DST"])]
     pub paths: Vec<OsString>,

@@ -1,5 +1,6 @@
 //! Mount options in the syntax of fstab(5) and `mount -o`, and the translation of the command line of mount(8) helpers.
 
+use super::group::{GroupArgs, group_name, listen_address};
 use super::{ByteSize, CacheSize, MemorySize, MountArgs, address, units};
 use std::ffi::{OsStr, OsString};
 use std::ops::{Deref, RangeInclusive};
@@ -29,6 +30,12 @@ pub enum MountOption {
     CacheDir(PathBuf),
     /// `cache_size=SIZE`
     CacheSize(CacheSize),
+    /// `cache_group=NAME`
+    CacheGroup(String),
+    /// `group_size=SIZE`
+    GroupSize(CacheSize),
+    /// `group_listen=ADDR`
+    GroupListen(String),
     /// `memory=SIZE`
     Memory(MemorySize),
     /// `read_buffers=SIZE`
@@ -129,6 +136,9 @@ impl FromStr for MountOption {
             }
             ("cache_dir", Some(dir)) if !dir.is_empty() => Ok(MountOption::CacheDir(dir.into())),
             ("cache_size", Some(size)) => size.parse().map(MountOption::CacheSize),
+            ("cache_group", Some(name)) => group_name(name).map(MountOption::CacheGroup),
+            ("group_size", Some(size)) => CacheSize::of_cache(size).map(MountOption::GroupSize),
+            ("group_listen", Some(addr)) => listen_address(addr).map(MountOption::GroupListen),
             ("memory", Some(size)) => size.parse().map(MountOption::Memory),
             ("read_buffers", Some(size)) => match size.parse()? {
                 ByteSize(1..READ_BUFFER_BYTES_MIN) => {
@@ -150,7 +160,7 @@ impl FromStr for MountOption {
                 let known = "ro, rw, allow_other, noallow_other, cache_dir=DIR, cache_size=SIZE, eviction=POLICY";
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
                             hard, soft, timeo=SECONDS, umount_timeo=SECONDS, memory=SIZE, read_buffers=SIZE, \
-                            instance_credentials";
+                            instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -179,6 +189,15 @@ impl MountArgs {
     /// The size of the cache.
     pub fn cache_size(&self) -> CacheSize {
         last!(self, CacheSize).copied().unwrap_or(self.cache_size)
+    }
+
+    /// The settings of the cache group.
+    pub fn group(&self) -> GroupArgs {
+        GroupArgs {
+            cache_group: last!(self, CacheGroup).or(self.group.cache_group.as_ref()).cloned(),
+            group_size: last!(self, GroupSize).copied().or(self.group.group_size),
+            group_listen: last!(self, GroupListen).or(self.group.group_listen.as_ref()).cloned(),
+        }
     }
 
     /// The memory budget, if given.
@@ -347,6 +366,21 @@ mod tests {
         for bad in sizes.into_iter().chain(words).chain(others) {
             let error = mount(&["torchfs", "mount", "-o", bad, "/m"]).expect_err(bad).to_string();
             assert!(error.contains(bad), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_cache_group_is_a_flag_or_an_option_and_an_empty_name_is_none() {
+        let group = |words: &[&str]| mount(&[&["torchfs", "mount", "/m"][..], words].concat()).expect("parses").1.group();
+        let given = group(&["--cache-group", "a", "--group-size=75%", "-o", "cache_group=b,group_listen=h:7300"]);
+        assert_eq!(given.flags(), ["--cache-group=b", "--group-size=75%", "--group-listen=h:7300"]);
+        let options = given.options(400).expect("a group");
+        assert_eq!((options.size_bytes, options.listen.as_deref(), options.serves), (Some(300), Some("h:7300"), true));
+        let off = group(&["--cache-group", "a", "-o", "group_size=1G,cache_group="]);
+        assert!(off.check().is_ok() && off.options(400).is_none());
+        assert!(group(&["--group-size", "1G"]).check().is_err());
+        for bad in ["cache_group", "cache_group=a\nb", "group_size=100", "group_size=101%", "group_listen=7300"] {
+            bad.parse::<MountOption>().expect_err(bad);
         }
     }
 

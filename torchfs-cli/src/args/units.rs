@@ -110,6 +110,16 @@ impl CacheSize {
         CacheSize::parse(text, "all files")
     }
 
+    /// Parses a size whose percentage refers to a cache.
+    pub fn of_cache(text: &str) -> Result<Self, String> {
+        match CacheSize::parse(text, "the cache")? {
+            CacheSize::Bytes(bytes @ 1..BLOCK_BYTES) => Err(format!(
+                "{bytes} bytes are less than a disk block: write {bytes}GiB, {bytes}MiB or a part of the cache like 50%"
+            )),
+            size => Ok(size),
+        }
+    }
+
     fn parse(text: &str, whole: &str) -> Result<Self, String> {
         if !trimmed(text).ends_with('%') {
             return text.parse().map(|ByteSize(bytes)| CacheSize::Bytes(bytes));

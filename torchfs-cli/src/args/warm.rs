@@ -18,7 +18,10 @@ If the cache is too small, the first files of the order are fetched, and the exi
 --cache-size` sets the limit. Warming never evicts files that an announced order still needs.
 
 Warmed files stay cached until other files need the space (see `torchfs mount --eviction`). `torchfs pin` keeps them \
-longer.")]
+longer.
+
+A mount or agent in a cache group fetches through the group, and so fills it for the other machines \
+(docs/cache-groups.md).")]
 pub struct WarmArgs {
     /// Files and directories in a mount on this machine, or torchfs:// URLs for the agent. If there is only one mount or
     /// agent, also paths in TorchFS

@@ -6,9 +6,12 @@ mod status;
 
 use super::unsaved::check_unsaved_writes;
 use super::{cannot_connect, disk_bytes, make_files_private, metas};
-use crate::args::{AgentAction, AgentArgs, AgentOptions, GlobalArgs};
+use crate::args::{
+    AgentAction, AgentArgs, AgentOptions, GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, GlobalArgs,
+    group_of_job,
+};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{self, json};
+use crate::output::{self, json, shell_quoted};
 use crate::signal::{StopSignals, ignore_warning_signals};
 use futures::future::join_all;
 use serde::Serialize;
@@ -28,6 +31,9 @@ const END_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The name of an agent's cache directory is this and the id of its cluster.
 const CACHE_DIR_PREFIX: &str = "agent-";
+
+/// Shown for a setting that was not chosen.
+const DEFAULT: &str = "the default";
 
 /// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
 const NETWORK_FILE_SYSTEMS: [u32; 11] = [
@@ -62,14 +68,16 @@ pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -
 }
 
 /// Asks the cluster for its id, which names the agent however the addresses were written.
-async fn locate(global: &GlobalArgs) -> CommandResult<(ClusterId, AgentFiles)> {
+async fn locate(global: &GlobalArgs, group: Option<&str>) -> CommandResult<(ClusterId, AgentFiles)> {
     let metas = metas(global)?;
     let credentials = ClientCredentials::new(metas.clone(), Keyring::of_user()?, global.encryption);
     let connected = credentials.connect(None).await.context(|| format!("connect to {}", metas.join(", ")));
     let meta = connected.map_err(|error| cannot_connect(global, error))?;
     // A job must not use an agent with other credentials, or with less encryption. The id of the cluster salts the hash.
     let role = meta.endpoint().role().map(|role| role.to_string()).unwrap_or_default();
-    let identity = format!("{} {role} {:?} {}", meta.cluster(), global.encryption, identity::of_job()?);
+    // Nor one of another cache group: a job without a group wants no open port, and one with a group counts on it.
+    let group = group.map(|name| format!("{GROUP_VARIABLE}={name}")).unwrap_or_default();
+    let identity = format!("{} {role} {:?} {}{group}", meta.cluster(), global.encryption, identity::of_job()?);
     Ok((meta.cluster(), AgentDirectory::of_user()?.files(&identity)?))
 }
 
@@ -107,11 +115,12 @@ impl RunningAgent {
         Ok(agents)
     }
 
-    /// The agents of the command's cluster. The one with the command's credentials is the last.
+    /// The agents of the command's cluster. The one with the command's credentials and cache group is the last.
     pub async fn of_cluster(global: &GlobalArgs) -> CommandResult<Vec<RunningAgent>> {
         let mut agents = RunningAgent::with_any_credentials(global).await?;
+        let group = group_of_job();
         if agents.len() > 1
-            && let Ok((_, own)) = Box::pin(locate(global)).await
+            && let Ok((_, own)) = Box::pin(locate(global, group.as_deref())).await
         {
             agents.sort_by_key(|agent| agent.files == own);
         }
@@ -129,7 +138,7 @@ impl RunningAgent {
         if agents.iter().any(is_named) {
             return Ok(agents.into_iter().filter(is_named).collect());
         }
-        let cluster = Box::pin(locate(global)).await?.0.to_string();
+        let cluster = Box::pin(locate(global, None)).await?.0.to_string();
         Ok(agents.into_iter().filter(|agent| agent.info().cluster == cluster).collect())
     }
 
@@ -141,7 +150,8 @@ impl RunningAgent {
 
     /// The agent that Python would use, started with the settings of the environment if necessary.
     pub async fn ensure(global: &GlobalArgs) -> CommandResult<RunningAgent> {
-        launch::ensure_running(global, &locate(global).await?.1, None).await
+        let group = group_of_job();
+        launch::ensure_running(global, &locate(global, group.as_deref()).await?.1, None).await
     }
 
     fn info(&self) -> &AgentInfo {
@@ -157,7 +167,9 @@ impl RunningAgent {
 }
 
 async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> CommandResult {
-    let agent = launch::ensure_running(global, &locate(global).await?.1, Some(options)).await?;
+    options.group.check()?;
+    let group = options.group.name();
+    let agent = launch::ensure_running(global, &locate(global, group).await?.1, Some(options)).await?;
     let mut out = output::stdout();
     let warnings = unapplied_settings(options, &agent);
     if as_json {
@@ -165,6 +177,10 @@ async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> Co
         writeln!(out, "{}", serde_json::json!(started))?;
     } else {
         warnings.iter().for_each(|warning| note!("torchfs: warning: {warning}"));
+        if group != group_of_job().as_deref() {
+            let name = shell_quoted(group.unwrap_or_default().as_bytes());
+            remark!(global, "programs and commands use this agent only with {GROUP_VARIABLE}={name}");
+        }
         writeln!(out, "{}", agent.files.socket().display())?;
     }
     Ok(out.flush()?)
@@ -172,25 +188,32 @@ async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> Co
 
 /// The settings that count only when an agent starts, by the names of their variables.
 fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
-    let AgentOptions { cache_dir, cache_size, memory, idle, timeout } = options;
+    let AgentOptions { cache_dir, cache_size, memory, group, idle, timeout } = options;
     let cache_dir = cache_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
     let cache_dir = cache_dir.map(|dir| dir.components().collect::<PathBuf>().display().to_string());
     let settings = [
-        ("TORCHFS_CACHE_DIR", cache_dir.unwrap_or_else(|| "the default".to_owned())),
+        ("TORCHFS_CACHE_DIR", cache_dir.unwrap_or_else(|| DEFAULT.to_owned())),
         ("TORCHFS_CACHE_SIZE", cache_size.to_string()),
-        ("TORCHFS_MEMORY", memory.map_or_else(|| "the default".to_owned(), |size| size.to_string())),
+        ("TORCHFS_MEMORY", memory.map_or_else(|| DEFAULT.to_owned(), |size| size.to_string())),
         ("TORCHFS_AGENT_IDLE", format!("{}s", idle.0.as_secs())),
         ("TORCHFS_AGENT_TIMEOUT", format!("{}s", timeout.0.as_secs())),
     ];
-    settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    let of_group = group.name().map(|name| {
+        [
+            (GROUP_VARIABLE, name.to_owned()),
+            (GROUP_SIZE_VARIABLE, group.group_size.map_or_else(|| DEFAULT.to_owned(), |size| size.to_string())),
+            (GROUP_LISTEN_VARIABLE, group.group_listen.clone().unwrap_or_else(|| DEFAULT.to_owned())),
+        ]
+    });
+    settings.into_iter().chain(of_group.into_iter().flatten()).map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 /// A warning for each setting that the caller has chosen, and that the agent does not have.
 fn unapplied_settings(options: &AgentOptions, agent: &RunningAgent) -> Vec<String> {
     let defaults = shown_settings(&AgentOptions::default());
     let warning = |(name, wanted): (String, String)| {
-        let is_chosen =
-            std::env::var_os(&name).is_some_and(|value| !value.is_empty()) || defaults.get(&name) != Some(&wanted);
+        let is_default = wanted == defaults.get(&name).map_or(DEFAULT, String::as_str);
+        let is_chosen = std::env::var_os(&name).is_some_and(|value| !value.is_empty()) || !is_default;
         let used = agent.info().settings.get(&name).filter(|used| is_chosen && **used != wanted)?;
         Some(format!(
             "{name}={wanted} does not apply: the agent in process {} already runs with {used}. Give this job a \
@@ -232,16 +255,21 @@ async fn stop_agent(global: &GlobalArgs, RunningAgent { files, connection }: Run
 }
 
 async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSignals) -> CommandResult {
+    options.group.check()?;
     let connect = async {
-        let (cluster, files) = locate(global).await?;
+        let (cluster, files) = locate(global, options.group.name()).await?;
         if let Some(other) = RunningAgent::at(&files).await? {
             let message = format!("the agent of this cluster already runs, as process {}", other.info().pid);
             return Err(CommandError::new(Exit::Exists, message).hint("`torchfs agent stop` ends it"));
         }
         let running = files.lock_running(END_DEADLINE).await?;
         let dir = cache_dir(options, cluster)?;
-        let cache = Cache::builder(&dir).max_bytes(options.cache_size.of(disk_bytes(&dir)?));
-        let client = Client::builder().metadata_addrs(metas(global)?).encryption(global.encryption).cache(cache);
+        let cache_bytes = options.cache_size.of(disk_bytes(&dir)?);
+        let cache = Cache::builder(&dir).max_bytes(cache_bytes);
+        let mut client = Client::builder().metadata_addrs(metas(global)?).encryption(global.encryption).cache(cache);
+        if let Some(group) = options.group.options(cache_bytes) {
+            client = client.cache_group(group);
+        }
         let client = client.origin_access(global.origin_access.clone()).memory(options.memory_budget());
         let client = client.patience(options.timeout.0).listed_as(PeerKind::Program("torchfs agent".to_owned()));
         Ok((client.connect().await.map_err(|error| cannot_connect(global, error))?, files, running))

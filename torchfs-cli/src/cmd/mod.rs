@@ -72,7 +72,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::{Endpoint, PeerKind};
 use torchfs_core::security::Keyring;
-use torchfs_core::{Client, Error, ErrorKind, IoContext};
+use torchfs_core::{CacheGroupOptions, Client, Error, ErrorKind, IoContext};
 use tracing_subscriber::EnvFilter;
 
 /// Deadline for deleting uncommitted data at the end, so that Ctrl-C stays quick.
@@ -135,10 +135,14 @@ async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
         CliCommand::Agent(args) => agent::run(global, args, stop).await,
         CliCommand::Demo(args) => demo::run(global, args, stop).await,
         CliCommand::Put(args) => put::run(global, args, stop).await,
-        CliCommand::Get(args) => match get::target_url(&args)? {
-            Some(url) => get_objects::run(global, &args, &url, stop).await,
-            None => get::run(global, args, stop).await,
-        },
+        CliCommand::Get(args) => {
+            let read_group = args.cache_group.clone().filter(|name| !name.is_empty());
+            let global = &GlobalArgs { read_group, ..global.clone() };
+            match get::target_url(&args)? {
+                Some(url) => get_objects::run(global, &args, &url, stop).await,
+                None => get::run(global, args, stop).await,
+            }
+        }
         CliCommand::Cp(args) => cp::run(global, args, stop).await,
         CliCommand::Sync(args) => sync::run(global, args, stop).await,
         CliCommand::Unpack(args) => unpack::run(global, args, stop).await,
@@ -249,10 +253,15 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> CommandResult<T> + S
 async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
     let metas = metas(global)?;
     let client = Client::builder().metadata_addrs(metas).umask(umask()).encryption(global.encryption);
-    let client = match global.command.as_str() {
+    let mut client = match global.command.as_str() {
         "status" => client.unlisted(),
         command => client.listed_as(PeerKind::Program(format!("torchfs {command}"))),
     };
+    if let Some(name) = &global.read_group {
+        let mut options = CacheGroupOptions::new(name.as_str());
+        options.serves = false;
+        client = client.cache_group(options);
+    }
     let client = client.origin_access(global.origin_access.clone()).connect().await;
     let client = client.map_err(|error| cannot_connect(global, error))?;
     *global.connected.lock() = Some(client.clone());

@@ -30,6 +30,7 @@ const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
 const WAITING: &str = "the cluster does not answer yet: programs that use the mount wait for it";
 
 pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignals) -> CommandResult {
+    args.group().check()?;
     if args.fake {
         return Ok(());
     }
@@ -125,6 +126,9 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
     let listed_as = PeerKind::Mount(mountpoint.display().to_string());
     let mut client = Client::builder().metadata_addrs(metas).cache(cache).listed_as(listed_as);
     client = client.memory(MemorySize::budget(args.memory()));
+    if let Some(group) = args.group().options(cache_bytes) {
+        client = client.cache_group(group);
+    }
     if let Some(bytes) = args.read_buffer_bytes() {
         client = client.read_buffer_bytes(bytes);
     }

@@ -18,7 +18,7 @@ use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
 use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
-use torchfs_core::{Error, ErrorKind, MemoryStats, WriteBackStats};
+use torchfs_core::{CacheGroupStats, Error, ErrorKind, MemoryStats, WriteBackStats};
 use torchfs_fuse::control::{MountReport, MountStats};
 
 /// Lines between repeated table headers.
@@ -96,7 +96,8 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
     if as_json {
         json::write(out, report)?;
     } else {
-        write_text(out, owner, &report.stats, report.traffic, report.awaited_holder.as_ref())?;
+        let (group, holder) = (report.cache_group.as_ref(), report.awaited_holder.as_ref());
+        write_text(out, owner, &report.stats, report.traffic, group, holder)?;
         report.memory.iter().try_for_each(|memory| write_memory(out, memory))?;
         write_origin(out, report.origin.unwrap_or_default())?;
         write_queue(out, &report.write_back.clone().unwrap_or_default())?;
@@ -122,6 +123,7 @@ fn write_text(
     owner: &CacheOwner,
     stats: &MountStats,
     traffic: Option<TrafficStats>,
+    group: Option<&CacheGroupStats>,
     awaited_holder: Option<&OutageStats>,
 ) -> io::Result<()> {
     let state = match owner {
@@ -145,8 +147,11 @@ fn write_text(
         writeln!(out, "WAITING for {holder} to store its changes (write-back), for {seconds} s")?;
     }
     match &stats.cache {
-        Some(cache) => write_cache(out, owner, stats, cache)?,
+        Some(cache) => write_cache(out, owner, stats, cache, &sources_text(cache, traffic, group))?,
         None => writeln!(out, "no cache: every read goes to the cluster")?,
+    }
+    if let Some(group) = group {
+        write_group(out, group)?;
     }
     if let Some(traffic) = traffic {
         write_traffic(out, &traffic)?;
@@ -161,6 +166,42 @@ fn write_text(
     ];
     output::write_latencies(out, "requests", &latencies)?;
     write_advice(out, owner, &stats.small_files_written)
+}
+
+/// Where the bytes came from. In a group, those from storage are all that this machine has received, also as a home.
+fn sources_text(cache: &CacheStats, traffic: Option<TrafficStats>, group: Option<&CacheGroupStats>) -> String {
+    let cached = size_text(cache.cache_bytes);
+    match group.zip(traffic) {
+        Some((group, traffic)) => {
+            let (shared, stored) = (size_text(group.read_bytes), size_text(traffic.received_bytes));
+            format!("{cached} from the cache, {shared} from the group, {stored} from storage")
+        }
+        None => format!("{cached} from the cache, {} from storage", size_text(cache.storage_bytes)),
+    }
+}
+
+fn write_group(out: &mut impl Write, group: &CacheGroupStats) -> io::Result<()> {
+    writeln!(
+        out,
+        "cache group {}: {}; this one holds {} of {}",
+        printable(group.name.as_bytes()),
+        counted(group.nodes, "node", "nodes"),
+        size_text(group.held_bytes),
+        size_text(group.size_bytes),
+    )?;
+    writeln!(
+        out,
+        "  {} received from other nodes; as a home, {} fetched from storage and {} served",
+        size_text(group.received_bytes),
+        size_text(group.fetched_bytes),
+        size_text(group.served_bytes),
+    )?;
+    if group.failures > 0 || group.avoided_nodes > 0 {
+        let avoided = counted(group.avoided_nodes, "node is", "nodes are");
+        let failures = counted(group.failures, "failure", "failures");
+        writeln!(out, "  {failures}; {avoided} avoided now: see docs/cache-groups.md")?;
+    }
+    Ok(())
 }
 
 fn write_traffic(out: &mut impl Write, traffic: &TrafficStats) -> io::Result<()> {
@@ -257,7 +298,13 @@ fn write_advice(out: &mut impl Write, owner: &CacheOwner, small: &LatencyStats) 
     )
 }
 
-fn write_cache(out: &mut impl Write, owner: &CacheOwner, stats: &MountStats, cache: &CacheStats) -> io::Result<()> {
+fn write_cache(
+    out: &mut impl Write,
+    owner: &CacheOwner,
+    stats: &MountStats,
+    cache: &CacheStats,
+    sources: &str,
+) -> io::Result<()> {
     writeln!(
         out,
         "cache: {} of {} in {}; {} evicted (eviction {})",
@@ -292,12 +339,10 @@ fn write_cache(out: &mut impl Write, owner: &CacheOwner, stats: &MountStats, cac
     };
     writeln!(
         out,
-        "reads that came to the {noun}: {}, {} ({}); {} from the cache, {} from storage",
+        "reads that came to the {noun}: {}, {} ({}); {sources}",
         counted(cache.hits, "hit", "hits"),
         counted(cache.misses, "miss", "misses"),
         rate_text(cache.hits, cache.misses),
-        size_text(cache.cache_bytes),
-        size_text(cache.storage_bytes),
     )?;
     writeln!(out, "  ({uncounted}; --epochs has the hit rates)")?;
     if cache.sibling_bytes > 0 {
@@ -394,7 +439,7 @@ mod tests {
 
     fn shown(stats: &MountStats) -> String {
         let mut out = Vec::new();
-        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, None, None).expect("writes to memory");
+        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, None, None, None).expect("writes to memory");
         String::from_utf8(out).expect("text")
     }
 

@@ -11,12 +11,13 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 use torchfs_core::admin::{self, HealthReport, ListedClient, StorageNode};
+use torchfs_core::group::CacheGroupInfo;
 use torchfs_core::meta::{self, DelegationHolder, NodeState, RetainedTotals, Timestamp};
 use torchfs_core::rpc::{PeerKind, PeerList};
 use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
 use torchfs_core::{Client, Error};
 
-/// Number of clients in the table.
+/// Number of clients, or of cache groups, in a table.
 const CLIENTS_SHOWN_MAX: usize = 20;
 
 /// Moves to the first line of a terminal and clears everything below.
@@ -138,6 +139,10 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
         write_holders(out, holders)?;
         writeln!(out)?;
     }
+    if !findings.cache_groups().is_empty() {
+        write_cache_groups(out, findings.cache_groups())?;
+        writeln!(out)?;
+    }
     write_totals(out, status, findings.retained.unwrap_or_default())?;
     let origins = findings.origins.unwrap_or_default();
     let at_origins = output::origin_text(origins.files, origins.bytes.try_into().unwrap_or(u64::MAX));
@@ -211,6 +216,22 @@ fn write_holders(out: &mut impl Write, holders: &[DelegationHolder]) -> io::Resu
     match holders.len().saturating_sub(CLIENTS_SHOWN_MAX) {
         0 => Ok(()),
         others => writeln!(out, "and {}", counted(others as u64, "more client", "more clients")),
+    }
+}
+
+/// Writes the cache groups as a table, the first ones and a count.
+fn write_cache_groups(out: &mut impl Write, groups: &[CacheGroupInfo]) -> io::Result<()> {
+    let columns = if groups.iter().any(|group| group.token.is_some()) { 4 } else { 3 };
+    let mut rows = table(&["cache group", "nodes", "size", "only for token"][..columns], &"<>><"[..columns]);
+    for group in groups.iter().take(CLIENTS_SHOWN_MAX) {
+        let token = group.token.map(|id| id.to_string()).unwrap_or_default();
+        let (nodes, size) = (count_text(group.nodes.len() as u64), size_text(json::group_size_bytes(group)));
+        rows.add_row(&[printable(group.name.as_bytes()), nodes, size, token][..columns]);
+    }
+    output::write_table(out, &rows)?;
+    match groups.len().saturating_sub(CLIENTS_SHOWN_MAX) {
+        0 => Ok(()),
+        others => writeln!(out, "and {}", counted(others as u64, "more group", "more groups")),
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) use object;
 
 mod status;
 
-pub use status::{status, storage_node};
+pub use status::{group_size_bytes, status, storage_node};
 
 use super::{condition_word, time_text};
 use serde::Serialize;

@@ -1,6 +1,7 @@
 //! `torchfs agent status`: all agents of this user on this machine, and the queues that wait for `torchfs recover`.
 
 use super::{CACHE_DIR_PREFIX, RunningAgent, unusual_cache_dirs};
+use crate::args::GROUP_VARIABLE;
 use crate::exit::{BatchResult, CommandResult};
 use crate::output::{self, counted, json, printable, size_text};
 use serde_json::Value;
@@ -46,6 +47,11 @@ fn write_agent(out: &mut impl Write, agent: &RunningAgent, stats: &Value) -> Com
     writeln!(out, "  cluster  {} at {}", info.cluster, info.metadata_addrs.join(","))?;
     let (used, limit) = (size_text(number("cache", "used_bytes")), size_text(number("cache", "limit_bytes")));
     writeln!(out, "  cache    {used} of {limit} in {}", info.cache_dir.as_deref().unwrap_or_default())?;
+    if let Some(name) = info.settings.get(GROUP_VARIABLE) {
+        let nodes = counted(number("cache_group", "nodes"), "node", "nodes");
+        let [held, size] = ["held_bytes", "size_bytes"].map(|field| size_text(number("cache_group", field)));
+        writeln!(out, "  group    {} with {nodes}; this one holds {held} of {size}", printable(name.as_bytes()))?;
+    }
     writeln!(out, "  socket   {socket}\n  log      {}", log.display())?;
     if let Some(refusal) = stats["write_back"]["refusal"].as_str() {
         writeln!(out, "  refuses  changes and sync: {}", printable(refusal.as_bytes()))?;

@@ -84,6 +84,7 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
         command.arg(format!("-ocommit={}", interval.as_secs()));
     }
     command.args(args.memory().map(|size| format!("--memory={size}")));
+    command.args(args.group().flags());
     command.args(args.read_buffer_bytes().map(|bytes| format!("-oread_buffers={bytes}")));
     let (patience, unmount_patience) = (args.patience(), args.unmount_patience().as_secs());
     if patience < Duration::MAX {

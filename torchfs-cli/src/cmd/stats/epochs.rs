@@ -23,6 +23,9 @@ const NEGLIGIBLE_PART: u64 = 20;
 /// A read-only mount may open this many files ahead of a reader that then finds them all in memory.
 const OPENED_AHEAD_MAX: u64 = 128;
 
+/// This column is shown only if a cache group has sent something.
+const GROUP_COLUMN: &str = "from group";
+
 const ANNOUNCE_HINT: &str = "Announce the order, so that files are fetched before they are opened. In PyTorch that takes \
                              one line (torchfs-py/README.md); docs/schedule.md shows it for other programs.";
 
@@ -56,18 +59,18 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     Ok(())
 }
 
-/// The printable name of an order, if it has one, its epochs, and the traffic of each.
-type OrderEpochs = (Option<String>, Vec<EpochStats>, Vec<Option<TrafficStats>>);
+/// The printable name of an order, if it has one, its epochs, and the row of each.
+type OrderEpochs<'a> = (Option<String>, Vec<EpochStats>, Vec<&'a EpochRow>);
 
 /// Groups the epochs by name. The order that began an epoch last is the last.
-fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs> {
+fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs<'_>> {
     let mut orders: Vec<OrderEpochs> = Vec::new();
     for row in rows {
         let name = row.name.as_ref().map(|name| printable(name.as_str().as_bytes()));
         let known = orders.iter().position(|(other, ..)| *other == name);
         let mut order = known.map_or((name, Vec::new(), Vec::new()), |at| orders.remove(at));
         order.1.push(row.stats);
-        order.2.push(row.traffic);
+        order.2.push(row);
         orders.push(order);
     }
     orders
@@ -107,6 +110,7 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
         "late",
         "missed",
         "wasted",
+        GROUP_COLUMN,
         "from storage",
         "received",
         "used",
@@ -118,11 +122,14 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
         "took",
     ];
     let first = usize::from(orders.iter().all(|(name, ..)| name.is_none()));
-    let mut rows = table(&head[first..], &"<>>>>>>>>>>>>>>>"[first..]);
-    let all =
-        orders.iter().flat_map(|(name, epochs, traffic)| epochs.iter().zip(traffic).map(move |each| (name, each)));
-    for (name, (epoch, traffic)) in all {
-        let of_traffic = |text: fn(TrafficStats) -> String| traffic.map_or("-".to_owned(), text);
+    let all: Vec<_> = orders.iter().flat_map(|(name, _, rows)| rows.iter().map(move |row| (name, *row))).collect();
+    let has_group = all.iter().any(|(_, row)| row.group_bytes > 0);
+    let columns: Vec<usize> = (first..head.len()).filter(|&at| has_group || head[at] != GROUP_COLUMN).collect();
+    let titles: Vec<&str> = columns.iter().map(|&at| head[at]).collect();
+    let mut rows = table(&titles, &"<>>>>>>>>>>>>>>>>"[first..]);
+    for (name, row) in all {
+        let epoch = &row.stats;
+        let of_traffic = |text: fn(TrafficStats) -> String| row.traffic.map_or("-".to_owned(), text);
         let cells = [
             name.clone().unwrap_or_else(|| "-".to_owned()),
             number_text(epoch),
@@ -131,6 +138,7 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
             count_text(epoch.late),
             count_text(epoch.misses),
             count_text(epoch.wasted),
+            size_text(row.group_bytes),
             size_text(epoch.storage_bytes),
             of_traffic(|traffic| size_text(traffic.received_bytes)),
             of_traffic(|traffic| size_text(traffic.used_bytes)),
@@ -141,7 +149,7 @@ fn write_rows(out: &mut impl Write, orders: &[OrderEpochs]) -> io::Result<()> {
             micros_text(epoch.reader_time.compute_us),
             micros_text(epoch.duration_ms * 1000),
         ];
-        rows.add_row(&cells[first..]);
+        rows.add_row(columns.iter().map(|&at| &cells[at]));
     }
     output::write_table(out, &rows)
 }
@@ -277,6 +285,15 @@ mod tests {
         let names: Vec<&str> = text.lines().take(4).filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(names, ["order", "valid", "train\\u{1b}", "train\\u{1b}"], "{text}");
         assert!(text.contains("\nvalid: in epoch 3, ") && text.contains("}: in epoch 4, "), "{text}");
+    }
+
+    #[test]
+    fn a_cache_group_adds_a_column() {
+        let mut shared = row(None, EPOCH);
+        shared.group_bytes = 48 << 20;
+        let text = shown_rows(&[shared]);
+        assert!(text.contains(GROUP_COLUMN) && text.contains("48.0 MiB") && text.contains("96.0 MiB"), "{text}");
+        assert!(!shown(&[EPOCH]).contains(GROUP_COLUMN));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::affected_file;
 use serde::Serialize;
 use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StorageNode, Verdict};
+use torchfs_core::group::{CacheGroupInfo, CacheNode};
 use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
@@ -58,10 +59,32 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         unfinished_writes: clients.map(|list| list.unfinished_writes),
         /// The clients that hold directories for write-back. Null if the leader runs an earlier release.
         holders: findings.holders.as_ref().map(|holders| holders.iter().map(holder).collect::<Vec<_>>()),
+        /// The cache groups that the caller may see.
+        cache_groups: findings.cache_groups().iter().map(cache_group).collect::<Vec<_>>(),
         /// With `--files` only.
         #[serde(flatten)]
         affected: affected.map(|files| object! { affected_files: files.collect::<Vec<_>>() }),
     }
+}
+
+fn cache_group(group: &CacheGroupInfo) -> impl Serialize {
+    object! {
+        name: &group.name,
+        /// The id of the token of its nodes. Null unless that has a scope.
+        token: group.token.map(|id| id.to_string()),
+        size_bytes: group_size_bytes(group),
+        /// In the order of joining.
+        nodes: group.nodes.iter().map(cache_node).collect::<Vec<_>>(),
+    }
+}
+
+fn cache_node(node: &CacheNode) -> impl Serialize {
+    object! { id: node.id.to_string(), addr: &node.addr, size_bytes: node.size_bytes }
+}
+
+/// The room of all nodes of a group. Each node states its own, so the sum may overflow.
+pub fn group_size_bytes(group: &CacheGroupInfo) -> u64 {
+    group.nodes.iter().map(|node| node.size_bytes).fold(0, u64::saturating_add)
 }
 
 fn holder(holder: &DelegationHolder) -> impl Serialize {

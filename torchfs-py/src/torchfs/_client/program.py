@@ -23,7 +23,7 @@ _INSTALL = "install the wheel torchfs-bin with pip, or set TORCHFS_BIN to the pa
 # The variables that choose an agent or its settings. The program has the same list in `identity.rs`.
 _AGENT_VARIABLE = re.compile(
     r"(?!AWS_BATCH_|AWS_OFI_)(AWS_|AZURE_|CLOUDSDK_|GOOGLE_|HF_ENDPOINT|HF_HOME|HF_TOKEN|HUGGING_FACE_HUB_TOKEN"
-    r"|STORAGE_EMULATOR_HOST|TORCHFS_(AGENT_|CACHE_|MEMORY|CREDENTIALS|INSTANCE_CREDENTIALS)"
+    r"|STORAGE_EMULATOR_HOST|TORCHFS_(AGENT_|CACHE_|GROUP_|MEMORY|CREDENTIALS|INSTANCE_CREDENTIALS)"
     r"|(?i:HOME|XDG_(CACHE|CONFIG)_HOME|(ALL|HTTPS?|NO)_PROXY|SSL_CERT_(DIR|FILE))$)"
 )
 _latest_variables: tuple[Any, tuple[tuple[str, str], ...]] = None, ()
@@ -84,6 +84,8 @@ def start_agent(meta: str | None) -> str:
         else:
             for warning in started.get("warnings", ()):
                 warn(warning)
+            if environment.get("TORCHFS_CACHE_GROUP") and "TORCHFS_CACHE_GROUP" not in started.get("settings", ()):
+                warn(f"TORCHFS_CACHE_GROUP does not apply, because {program} is too old: {_INSTALL}")
             return socket
     if "unrecognized subcommand" in reason:
         reason = f"{program} is too old: {_INSTALL}"
