@@ -75,7 +75,8 @@ pub fn binary() -> &'static Path {
 /// Returns a `torchfs` command that knows no cluster, and uses credentials of the tests instead of the developer's own.
 pub fn command() -> Command {
     let mut command = Command::new(binary());
-    command.env_remove("TORCHFS_META").env(CREDENTIALS, binary().with_file_name("test-credentials"));
+    command.env_remove("TORCHFS_META").env_remove("TORCHFS_CACHE_GROUP");
+    command.env(CREDENTIALS, binary().with_file_name("test-credentials"));
     command
 }
 
@@ -192,6 +193,8 @@ pub struct ClusterOptions {
     pub meta_args: Vec<String>,
     /// Arguments for every `torchfs store`.
     pub store_args: Vec<String>,
+    /// Whether storage nodes serve metrics, at [`Cluster::store_metrics_addr`].
+    pub has_store_metrics: bool,
     /// Directory for the data of storage nodes. Default: the cluster's temporary directory.
     pub store_root: Option<PathBuf>,
     /// Directory for the data of the first metadata nodes, with their number. Default: the cluster's temporary
@@ -211,6 +214,7 @@ impl Default for ClusterOptions {
             ec: "4+2",
             meta_args: Vec::new(),
             store_args: Vec::new(),
+            has_store_metrics: false,
             store_root: None,
             meta_root: None,
             fixture: None,
@@ -342,6 +346,11 @@ impl Cluster {
         format!("{}:{}", self.host(ClusterNode::Store(number)), 7200 + number)
     }
 
+    /// Where a storage node serves metrics, with [`ClusterOptions::has_store_metrics`].
+    pub fn store_metrics_addr(&self, number: usize) -> String {
+        format!("{}:{}", self.host(ClusterNode::Store(number)), 9200 + number)
+    }
+
     fn host(&self, node: ClusterNode) -> String {
         self.options.network.as_ref().map_or_else(|| self.address.clone(), |network| network.host(node))
     }
@@ -388,7 +397,8 @@ impl Cluster {
         let (listen, metas) = (self.store_addr(number), self.meta_addrs());
         let data = self.store_dir(number).display().to_string();
         let args = ["store", "--listen", &listen, "--meta", &metas, "--data", &data];
-        args.map(str::to_owned).into_iter().chain(self.options.store_args.clone()).collect()
+        let metrics = self.options.has_store_metrics.then(|| format!("--metrics={}", self.store_metrics_addr(number)));
+        args.map(str::to_owned).into_iter().chain(metrics).chain(self.options.store_args.clone()).collect()
     }
 
     /// Starts a metadata node.

@@ -3,6 +3,7 @@
 mod agent;
 mod bad_input;
 mod cache_disk;
+mod cache_groups;
 mod chaos;
 mod client_crash;
 mod coherence;
