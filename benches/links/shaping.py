@@ -51,6 +51,7 @@ class Links:
     rate: float
     is_shared: bool
     round_trip_seconds: float = 0.0
+    device: str = "lo"
 
     @property
     def capacity(self) -> float:
@@ -59,7 +60,7 @@ class Links:
     @property
     def devices(self) -> dict[str, str]:
         """The device that packets pass, by the side that has the port. Only those to a port are delayed."""
-        return {"sport": "lo", "dport": DELAY_DEVICE if self.round_trip_seconds else "lo"}
+        return {"sport": self.device, "dport": DELAY_DEVICE if self.round_trip_seconds else self.device}
 
     @contextlib.contextmanager
     def applied(self) -> Iterator[None]:

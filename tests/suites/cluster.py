@@ -90,12 +90,12 @@ class Mount:
 class Cluster:
     """Three metadata nodes and several storage nodes, 4+2, in a temporary directory."""
 
-    def __init__(self, binary, stores=STORES, meta_options=(), meta_count=METAS):
+    def __init__(self, binary, stores=STORES, meta_options=(), meta_count=METAS, address=None):
         self.binary, self.mounts, self.background, self.at_end, self.why = binary, [], [], [], None
         self.directory = Path(tempfile.mkdtemp(prefix="suite-"))
         os.chmod(self.directory, 0o755)
         pid = os.getpid()
-        self.address = f"127.{1 + pid % 250}.{pid // 250 % 250}.1"
+        self.address = address or f"127.{1 + pid % 250}.{pid // 250 % 250}.1"
         metas = [f"{self.address}:{7100 + number}" for number in range(1, meta_count + 1)]
         peers = ",".join(f"{number}={meta}" for number, meta in enumerate(metas, 1))
         self.environment = {**os.environ, "TORCHFS_META": ",".join(metas)}
