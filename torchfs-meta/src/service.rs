@@ -576,6 +576,10 @@ impl MetaService for MetadataServer {
         self.consensus.leading().is_some()
     }
 
+    async fn confirm_leadership(&self) -> Result<(), MetaFault> {
+        self.read_barrier().await.map(drop)
+    }
+
     fn format_level(&self) -> u32 {
         self.state.format_level()
     }

@@ -112,6 +112,15 @@ impl Dialer for SimulatedDialer {
     async fn connect(&self, addr: SocketAddr) -> io::Result<Box<dyn Socket>> {
         self.0.socket(TcpStream::connect(addr).await?)
     }
+
+    async fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Ok(Box::new(SimulatedListener::bind(addr.port(), self.0.clone()).await?))
+    }
+
+    /// turmoil binds only to all addresses of a machine.
+    fn local_ip(&self, _remote: SocketAddr) -> io::Result<IpAddr> {
+        Ok(IpAddr::from([0u8; 4]))
+    }
 }
 
 #[async_trait]

@@ -101,6 +101,10 @@ impl MetaService for ScopedService {
         self.server.leads()
     }
 
+    async fn confirm_leadership(&self) -> Result<(), MetaFault> {
+        self.server.confirm_leadership().await
+    }
+
     fn format_level(&self) -> u32 {
         self.server.format_level()
     }

@@ -3,6 +3,7 @@
 //! A server checks every request here before its handler sees it. A new request does not compile before it has a line.
 
 use super::extended::{ExtendedRpcRequest, MetaMessage};
+use super::group_message::GroupsRequest;
 use super::security_settings::Security;
 use super::store_message::{ExtendedStoreRequest, StoreMessage};
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
@@ -104,6 +105,10 @@ pub(super) fn of_meta_message(message: &MetaMessage, node: impl Fn(NodeId) -> Op
         MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => {
             vec![Permission::ReadCluster]
         }
+        MetaMessage::New(ExtendedRpcRequest::Groups(request)) => vec![match request {
+            GroupsRequest::Poll(_) | GroupsRequest::Leave { .. } => Permission::ReadFiles,
+            GroupsRequest::List => Permission::ReadCluster,
+        }],
     }
 }
 
@@ -222,6 +227,23 @@ impl Authorizer {
         if !has_ended {
             std::future::pending().await
         }
+    }
+
+    /// Checks that the peer may share a cache group with this process: both have the same token with a scope, or neither
+    /// has a scope.
+    ///
+    /// # Errors
+    /// `PermissionDenied`.
+    pub(super) fn require_same_scope(&self) -> Result<()> {
+        let security = self.security.borrow();
+        let message = match (self.peer, &security.tls) {
+            (Peer::Plain, None) => return Ok(()),
+            (Peer::Certified(..), Some(own)) if self.peer.scoped_token() == own.scoped_token() => return Ok(()),
+            (Peer::Certified(..), Some(_)) => "tokens with a scope share no cache with other tokens",
+            (Peer::Certified(..), None) => "the cache node has lost its own access",
+            (Peer::Plain | Peer::Unknown, _) => "the cache node accepts only clients with a certificate",
+        };
+        Err(Error::new(ErrorKind::PermissionDenied, message))
     }
 
     /// Checks that the peer has a permission now.

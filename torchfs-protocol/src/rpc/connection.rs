@@ -8,7 +8,7 @@ use super::peers::Introducing;
 use super::secure_stream::SecureStream;
 use super::security_settings::Security;
 use super::transport::{ConnectionProgress, DEADLINE_MAX, Incoming, Outgoing, Transport};
-use super::{Endpoint, Service};
+use super::{Endpoint, WireService};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
@@ -48,7 +48,7 @@ static CONNECTIONS_MADE: AtomicU64 = AtomicU64::new(0);
 /// One service at one address.
 pub(super) struct Connection<Req, Resp> {
     addr: String,
-    service: Service,
+    service: WireService,
     endpoint: Endpoint,
     node: Option<(NodeId, NodeUuid)>,
     progress: ConnectionProgress,
@@ -127,7 +127,8 @@ where
     Response<Resp>: Incoming,
 {
     /// Creates the connection without opening it.
-    pub(super) fn new(addr: String, service: Service, endpoint: Endpoint) -> Self {
+    pub(super) fn new(addr: String, service: impl Into<WireService>, endpoint: Endpoint) -> Self {
+        let service = service.into();
         let state = Mutex::new(ConnectionState { live: Arc::default(), failure: None });
         Connection { addr, service, endpoint, node: None, progress: ConnectionProgress::default(), state }
     }
@@ -242,7 +243,7 @@ where
     async fn ready(&self) -> Result<(Arc<EstablishedConnection<Req, Resp>>, bool)> {
         let cell = {
             let mut state = self.state.lock();
-            if state.live.get().is_some_and(|live| live.dispatch.is_finished()) {
+            if state.live.get().is_some_and(|live| live.dispatch.is_finished() || self.is_outdated(live)) {
                 state.live = Arc::default();
             }
             Arc::clone(&state.live)
@@ -250,6 +251,11 @@ where
         let is_new = !cell.initialized();
         let live = cell.get_or_try_init(|| async { self.dial().await.map(Arc::new) }).await?;
         Ok((live.clone(), is_new))
+    }
+
+    /// Whether a cache node was checked against credentials that are replaced by now. The new ones may have another scope.
+    fn is_outdated(&self, live: &EstablishedConnection<Req, Resp>) -> bool {
+        self.service == WireService::Cache && !Arc::ptr_eq(&live.security, &self.endpoint.security().borrow())
     }
 
     async fn dial(&self) -> Result<EstablishedConnection<Req, Resp>> {

@@ -7,10 +7,10 @@ use super::peers::Introduction;
 use super::secure_stream::{SecureStream, after_handshake};
 use super::security_settings::Security;
 use super::transport::ConnectionProgress;
-use super::{Service, Socket, socket};
+use super::{Socket, WireService, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
-use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TransportMode};
+use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TokenId, TransportMode};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,6 +131,11 @@ impl Endpoint {
         self.security.borrow().tls.as_ref().and_then(|tls| tls.credentials()).is_some_and(TlsCredentials::is_scoped)
     }
 
+    /// The token of its present certificate, if that has a scope.
+    pub(super) fn scoped_token(&self) -> Option<TokenId> {
+        self.security.borrow().tls.as_ref()?.scoped_token()
+    }
+
     /// The authority of its certificate, if it has one.
     #[must_use]
     pub fn authority(&self) -> Option<AuthorityFingerprint> {
@@ -155,7 +160,7 @@ impl Endpoint {
     pub(super) async fn connect(
         &self,
         addr: &str,
-        service: Service,
+        service: WireService,
         node: Option<(NodeId, NodeUuid)>,
         progress: &ConnectionProgress,
     ) -> Result<(SecureStream, Greeted)> {
@@ -164,6 +169,7 @@ impl Endpoint {
         if let Some(tls) = &security.tls {
             let stream = socket::connect(addr, service.connect_deadline()).await?;
             match connect_tls(stream, addr, service, tls, expected, node.map(|(_, uuid)| uuid), progress).await {
+                connected if service == WireService::Cache => return connected,
                 // Releases without TLS close the connection.
                 Err(error) if security.allows_plain && error.kind() == ErrorKind::Unavailable => {}
                 connected => return connected,
@@ -179,7 +185,7 @@ impl Endpoint {
     pub(super) async fn accept(
         &self,
         mut stream: Box<dyn Socket>,
-        offered: &[Service],
+        offered: &[WireService],
         node: Option<NodeId>,
     ) -> Option<Accepted> {
         let own = PeerIdentity { cluster: self.cluster(), node };
@@ -204,14 +210,15 @@ impl Endpoint {
 async fn connect_tls(
     stream: Box<dyn Socket>,
     addr: &str,
-    service: Service,
+    service: WireService,
     tls: &TlsConfig,
     expected: PeerIdentity,
     uuid: Option<NodeUuid>,
     progress: &ConnectionProgress,
 ) -> Result<(SecureStream, Greeted)> {
     let late = |_| Error::new(ErrorKind::Unavailable, format!("{addr} did not finish the TLS handshake in time"));
-    let connecting = tls.connector().connect(server_name(tls, service)?, BufferedSocket::new(stream));
+    let connector = if service == WireService::Cache { tls.cache_connector()? } else { tls.connector() };
+    let connecting = connector.connect(server_name(tls, service)?, BufferedSocket::new(stream));
     let connected = timeout(service.connect_deadline(), connecting).await.map_err(late)?;
     let mut stream = connected.map_err(|error| match security::explain(error, addr) {
         error if error.kind() == ErrorKind::Protocol => handshake::another_kind(addr, service),
@@ -229,22 +236,38 @@ async fn connect_tls(
         let message = format!("{addr} belongs to {} now, not to storage node {uuid}", peer.role);
         return Err(Error::new(ErrorKind::Unavailable, message));
     }
+    if service == WireService::Cache {
+        check_cache_node(peer.map_or(Peer::Unknown, |(subject, id)| Peer::Certified(subject, id)), addr, tls)?;
+    }
     let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
     Ok((after_handshake(stream.into(), mode), greeted))
 }
 
+/// Checks that a server may read all that this client may read, because requests tell it the hashes of shards.
+fn check_cache_node(node: Peer, addr: &str, own: &TlsConfig) -> Result<()> {
+    if !matches!(node, Peer::Certified(subject, _) if matches!(subject.role, Role::Client(_) | Role::Admin)) {
+        return Err(Error::new(ErrorKind::Protocol, format!("{addr} is no cache node: it presents {node}")));
+    }
+    if node.scoped_token() != own.scoped_token() {
+        let message = format!("{addr} has another token, and tokens with a scope share no cache with others");
+        return Err(Error::new(ErrorKind::PermissionDenied, message));
+    }
+    Ok(())
+}
+
 /// The name that the certificate of a server must have.
-fn server_name(tls: &TlsConfig, service: Service) -> Result<ServerName<'static>> {
+fn server_name(tls: &TlsConfig, service: WireService) -> Result<ServerName<'static>> {
     match service {
-        Service::Store => tls.store_name(),
-        Service::Meta | Service::Raft => tls.meta_name(),
+        WireService::Store => tls.store_name(),
+        WireService::Meta | WireService::Raft => tls.meta_name(),
+        WireService::Cache => tls.cache_name(),
     }
 }
 
 async fn accept_tls(
     stream: Box<dyn Socket>,
     tls: &TlsConfig,
-    offered: &[Service],
+    offered: &[WireService],
     own: PeerIdentity,
 ) -> Option<Accepted> {
     let is_local = stream.peer_addr().is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
@@ -272,7 +295,7 @@ async fn accept_tls(
 async fn accept_plain(
     mut stream: Box<dyn Socket>,
     security: &Security,
-    offered: &[Service],
+    offered: &[WireService],
     own: PeerIdentity,
 ) -> Option<Accepted> {
     let welcomed = match &security.tls {

@@ -3,6 +3,7 @@
 //! The service shares the connection of [`MetaRpc`](super::MetaRpc): its messages are one further method there. A client
 //! sends them only if the handshake has offered the service.
 
+use super::group_message::{GroupsReply, GroupsRequest};
 use super::handshake::Greeted;
 use super::peers::{Introducing, Introduction, PeerInfo, PeerReport};
 use super::{LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse};
@@ -29,6 +30,8 @@ pub(super) enum ExtendedRpcRequest {
     Introduce { info: PeerInfo, user: String },
     /// The peers of this node, with their tokens and users.
     Peers,
+    /// Only for nodes that [know groups](Greeted::knows_groups).
+    Groups(GroupsRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,6 +40,7 @@ pub(super) enum ExtendedRpcResponse {
     Query(Result<ExtendedAnswer, ExtendedFault>),
     Introduce(Result<(), Error>),
     Peers(PeerReport),
+    Groups(Result<GroupsReply, ExtendedFault>),
 }
 
 /// A [`MetaFault`] whose error keeps its detail.
@@ -78,6 +82,7 @@ impl RequestName for MetaMessage {
             MetaMessage::New(ExtendedRpcRequest::Query(_)) => "ExtendedRpc.query",
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. }) => "ExtendedRpc.introduce",
             MetaMessage::New(ExtendedRpcRequest::Peers) => "ExtendedRpc.peers",
+            MetaMessage::New(ExtendedRpcRequest::Groups(_)) => "ExtendedRpc.groups",
         }
     }
 }

@@ -121,7 +121,7 @@ async fn connect(addr: &str) -> MetaClient {
 
 /// Returns an address at which a node looks like one of release 0.2. It accepts one connection, which it ends after a
 /// request that this release cannot decode.
-async fn as_release_0_2(node: &Running) -> (String, AbortOnDropHandle<()>) {
+pub(super) async fn as_release_0_2(node: &Running) -> (String, AbortOnDropHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let addr = listener.local_addr().expect("bound").to_string();
     let mut server = TcpStream::connect(&node.addr).await.expect("connects");
@@ -132,7 +132,7 @@ async fn as_release_0_2(node: &Running) -> (String, AbortOnDropHandle<()>) {
         client.read_exact(&mut greeting).await?;
         server.write_all(&greeting).await?;
         server.read_exact(&mut greeting).await?;
-        assert_eq!(greeting[10], 0b1001_0100, "services 2 and 4, and the bit for peers");
+        assert_eq!(greeting[10], 0b1101_0100, "services 2 and 4, and the bits for groups and peers");
         greeting[10] = 0b1000_0100;
         client.write_all(&greeting).await?;
         let ((mut requests, mut to_client), (mut replies, mut to_server)) = (client.into_split(), server.into_split());

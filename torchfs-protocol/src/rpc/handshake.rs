@@ -1,9 +1,9 @@
 //! The handshake at the start of every connection: protocol version, service and cluster.
 //!
 //! Its layout never changes, so any two versions recognise each other. No request is sent before it ends, and both
-//! sides give up after [`Service::connect_deadline`].
+//! sides give up after [`WireService::connect_deadline`].
 
-use super::{PROTOCOL_VERSION, Service};
+use super::{PROTOCOL_VERSION, WireService};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId};
 use crate::security::explain;
@@ -21,7 +21,10 @@ const TLS_VERSION: u16 = 2;
 /// The bit among the offered services of a metadata node that accepts introductions. Earlier releases ignore it.
 const KNOWS_PEERS: u8 = 1 << 7;
 
-/// The number of the [extended service](super::extended). Metadata nodes offer it on the connections of [`Service::Meta`],
+/// The bit among the offered services of a metadata node that lists cache groups.
+const KNOWS_GROUPS: u8 = 1 << 6;
+
+/// The number of the [extended service](super::extended). Metadata nodes offer it on the connections of [`WireService::Meta`],
 /// so no client asks for it.
 const EXTENDED_SERVICE: u8 = 4;
 
@@ -52,6 +55,8 @@ pub(super) struct Greeted {
     pub(super) knows_peers: bool,
     /// Whether the server is a metadata node with the extended service.
     pub(super) is_extended: bool,
+    /// Whether the server is a metadata node that lists cache groups.
+    pub(super) knows_groups: bool,
 }
 
 /// The client's message.
@@ -130,7 +135,7 @@ fn bit(service: u8) -> u8 {
 /// Returns the cluster that a client expects at a metadata node without one. The node may be about to found another
 /// cluster, in which the client would see an empty file system.
 fn missed(service: u8, wanted: Option<ClusterId>, found: Option<ClusterId>) -> Option<ClusterId> {
-    wanted.filter(|_| service == Service::Meta as u8 && found.is_none())
+    wanted.filter(|_| service == WireService::Meta as u8 && found.is_none())
 }
 
 fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<(T, T)> {
@@ -148,7 +153,7 @@ fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<(T, T)> {
 pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     addr: &str,
-    service: Service,
+    service: WireService,
     wanted: PeerIdentity,
 ) -> Result<Greeted> {
     let hello = Hello { version: PROTOCOL_VERSION, service: service as u8, cluster: wanted.cluster };
@@ -192,7 +197,7 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     }
     let offers = |bit| welcome.offered & bit != 0;
     let (knows_peers, is_extended) = (offers(KNOWS_PEERS), offers(bit(EXTENDED_SERVICE)));
-    Ok(Greeted { cluster: welcome.peer.cluster, knows_peers, is_extended })
+    Ok(Greeted { cluster: welcome.peer.cluster, knows_peers, is_extended, knows_groups: offers(KNOWS_GROUPS) })
 }
 
 async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, addr: &str, hello: Hello) -> Result<Welcome> {
@@ -211,22 +216,24 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, addr: &str,
     Ok(Welcome::parse(rest))
 }
 
-fn node_for(service: Service) -> &'static str {
+fn node_for(service: WireService) -> &'static str {
     match service {
-        Service::Store => "a storage node",
-        Service::Meta | Service::Raft => "a metadata node",
+        WireService::Store => "a storage node",
+        WireService::Meta | WireService::Raft => "a metadata node",
+        WireService::Cache => "a cache node",
     }
 }
 
 /// The error for a server whose certificate is for the other kind of node.
-pub(super) fn another_kind(addr: &str, needed: Service) -> Error {
-    let found = if needed == Service::Store { Service::Meta } else { Service::Store };
+pub(super) fn another_kind(addr: &str, needed: WireService) -> Error {
+    let found = if needed == WireService::Store { WireService::Meta } else { WireService::Store };
     let message = format!("{addr} is {}, {} is needed", node_for(found), node_for(needed));
     Error::new(ErrorKind::Protocol, message)
 }
 
 fn node_offering(offered: u8) -> &'static str {
-    let service = [Service::Store, Service::Meta, Service::Raft].into_iter().find(|&one| offered & bit(one as u8) != 0);
+    let services = [WireService::Store, WireService::Meta, WireService::Raft, WireService::Cache];
+    let service = services.into_iter().find(|&one| offered & bit(one as u8) != 0);
     service.map_or("a TorchFS node without services", node_for)
 }
 
@@ -234,20 +241,20 @@ fn node_offering(offered: u8) -> &'static str {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Welcomed {
     /// The service to start; `None` if the connection is to be closed.
-    pub(super) service: Option<Service>,
+    pub(super) service: Option<WireService>,
     /// The cluster that the client expects, if this is a metadata node without one.
     pub(super) missed: Option<ClusterId>,
 }
 
 /// How long a server waits for each step of a client.
-pub(super) fn accept_deadline(offered: &[Service]) -> Duration {
+pub(super) fn accept_deadline(offered: &[WireService]) -> Duration {
     offered.iter().map(|service| service.connect_deadline()).fold(CONNECT_DEADLINE, Duration::max)
 }
 
 /// The server's side.
 pub(super) async fn welcome<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    offered: &[Service],
+    offered: &[WireService],
     own: PeerIdentity,
 ) -> Welcomed {
     welcome_plain(stream, offered, own, None).await
@@ -268,10 +275,10 @@ async fn read_hello<S: AsyncRead + Unpin>(stream: &mut S) -> std::io::Result<Opt
 async fn answer_hello<S: AsyncWrite + Unpin>(
     stream: &mut S,
     hello: Hello,
-    offered: &[Service],
+    offered: &[WireService],
     own: PeerIdentity,
 ) -> std::io::Result<Welcomed> {
-    let of_meta = if offered.contains(&Service::Meta) { KNOWS_PEERS | bit(EXTENDED_SERVICE) } else { 0 };
+    let of_meta = if offered.contains(&WireService::Meta) { KNOWS_PEERS | KNOWS_GROUPS | bit(EXTENDED_SERVICE) } else { 0 };
     let bits = offered.iter().fold(of_meta, |bits, &service| bits | bit(service as u8));
     stream.write_all(&Welcome { version: PROTOCOL_VERSION, offered: bits, peer: own }.to_bytes()).await?;
     let missed = missed(hello.service, hello.cluster, own.cluster);
@@ -292,7 +299,7 @@ pub(super) struct TlsNotice<'a> {
 /// The server's side for a client without TLS. A server with TLS has a `notice` for it.
 pub(super) async fn welcome_plain<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    offered: &[Service],
+    offered: &[WireService],
     own: PeerIdentity,
     notice: Option<TlsNotice<'_>>,
 ) -> Welcomed {
@@ -319,7 +326,7 @@ pub(super) async fn request_authority<S: AsyncRead + AsyncWrite + Unpin>(
     addr: &str,
 ) -> Result<Vec<u8>> {
     let asking = async {
-        let hello = Hello { version: TLS_VERSION, service: Service::Meta as u8, cluster: None };
+        let hello = Hello { version: TLS_VERSION, service: WireService::Meta as u8, cluster: None };
         let welcome = exchange(stream, addr, hello).await?;
         let mut length = [0; 2];
         if welcome.version == TLS_VERSION {
@@ -348,11 +355,11 @@ mod tests {
     }
 
     async fn meet(
-        service: Service,
+        service: WireService,
         cluster: Option<ClusterId>,
-        offered: &[Service],
+        offered: &[WireService],
         server_cluster: Option<ClusterId>,
-    ) -> (Result<Greeted>, Option<Service>) {
+    ) -> (Result<Greeted>, Option<WireService>) {
         let (mut near, mut far) = tokio::io::duplex(256);
         let server = welcome(&mut far, offered, of(server_cluster));
         let (greeted, welcomed) = tokio::join!(greet(&mut near, "node:1", service, of(cluster)), server);
@@ -361,17 +368,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_learns_the_cluster() {
-        let (greeted, welcomed) = meet(Service::Meta, None, &[Service::Meta, Service::Raft], Some(OURS)).await;
-        assert_eq!(greeted.expect("agrees"), Greeted { cluster: Some(OURS), knows_peers: true, is_extended: true });
-        assert_eq!(welcomed, Some(Service::Meta));
-        let (greeted, welcomed) = meet(Service::Raft, Some(OURS), &[Service::Raft], None).await;
+        let (greeted, welcomed) = meet(WireService::Meta, None, &[WireService::Meta, WireService::Raft], Some(OURS)).await;
+        let expected = Greeted { cluster: Some(OURS), knows_peers: true, is_extended: true, knows_groups: true };
+        assert_eq!(greeted.expect("agrees"), expected);
+        assert_eq!(welcomed, Some(WireService::Meta));
+        let (greeted, welcomed) = meet(WireService::Raft, Some(OURS), &[WireService::Raft], None).await;
         assert_eq!(greeted.expect("agrees"), Greeted::default());
-        assert_eq!(welcomed, Some(Service::Raft));
+        assert_eq!(welcomed, Some(WireService::Raft));
     }
 
     #[tokio::test]
     async fn a_running_mount_does_not_see_an_empty_file_system_when_no_metadata_disk_is_mounted() {
-        let (greeted, welcomed) = meet(Service::Meta, Some(OURS), &[Service::Meta, Service::Raft], None).await;
+        let (greeted, welcomed) = meet(WireService::Meta, Some(OURS), &[WireService::Meta, WireService::Raft], None).await;
         let error = greeted.expect_err("the node may found another cluster");
         assert_eq!((error.kind(), welcomed), (ErrorKind::Unavailable, None));
         assert!(error.to_string().contains(&OURS.to_string()), "{error}");
@@ -379,11 +387,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_wrong_node_is_named() {
-        let (greeted, welcomed) = meet(Service::Meta, None, &[Service::Store], Some(OURS)).await;
+        let (greeted, welcomed) = meet(WireService::Meta, None, &[WireService::Store], Some(OURS)).await;
         let error = greeted.expect_err("another service");
         assert_eq!(error.to_string(), "node:1 is a storage node, a metadata node is needed");
         assert_eq!((error.kind(), welcomed), (ErrorKind::Protocol, None));
-        let (greeted, welcomed) = meet(Service::Store, Some(OURS), &[Service::Store], Some(OTHER)).await;
+        let (greeted, welcomed) = meet(WireService::Store, Some(OURS), &[WireService::Store], Some(OTHER)).await;
         let error = greeted.expect_err("another cluster");
         assert_eq!((error.kind(), welcomed), (ErrorKind::WrongCluster, None));
         assert!(error.to_string().contains(&OURS.to_string()) && error.to_string().contains(&OTHER.to_string()));
@@ -394,8 +402,8 @@ mod tests {
         let meet = async |wanted: Option<u32>, found: Option<u32>| {
             let (mut near, mut far) = tokio::io::duplex(256);
             let peer = |node: Option<u32>| PeerIdentity { cluster: Some(OURS), node: node.map(NodeId) };
-            let server = welcome(&mut far, &[Service::Store], peer(found));
-            tokio::join!(greet(&mut near, "node:1", Service::Store, peer(wanted)), server).0
+            let server = welcome(&mut far, &[WireService::Store], peer(found));
+            tokio::join!(greet(&mut near, "node:1", WireService::Store, peer(wanted)), server).0
         };
         for (wanted, found) in [(Some(3), Some(3)), (Some(3), None), (None, Some(5))] {
             meet(wanted, found).await.expect("agrees");
@@ -411,14 +419,14 @@ mod tests {
         let server = Welcome { version: 77, offered: 0xff, peer: PeerIdentity::default() }.to_bytes();
         far.write_all(&server).await.expect("room");
         let error =
-            greet(&mut near, "node:1", Service::Store, PeerIdentity::default()).await.expect_err("another version");
+            greet(&mut near, "node:1", WireService::Store, PeerIdentity::default()).await.expect_err("another version");
         assert_eq!(error.kind(), ErrorKind::Protocol);
         assert!(error.to_string().contains("version 77"), "{error}");
 
         let (mut near, mut far) = tokio::io::duplex(256);
-        let hello = Hello { version: 77, service: Service::Store as u8, cluster: None }.to_bytes();
+        let hello = Hello { version: 77, service: WireService::Store as u8, cluster: None }.to_bytes();
         near.write_all(&hello).await.expect("room");
-        assert_eq!(welcome(&mut far, &[Service::Store], PeerIdentity::default()).await.service, None);
+        assert_eq!(welcome(&mut far, &[WireService::Store], PeerIdentity::default()).await.service, None);
         let mut reply = [0; WELCOME_BYTES];
         near.read_exact(&mut reply).await.expect("answered all the same");
     }
@@ -427,28 +435,28 @@ mod tests {
     async fn another_protocol_is_recognised_at_the_first_byte() {
         let (mut near, mut far) = tokio::io::duplex(256);
         far.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.expect("room");
-        let error = greet(&mut near, "node:1", Service::Store, PeerIdentity::default()).await.expect_err("HTTP");
+        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default()).await.expect_err("HTTP");
         assert_eq!(error.to_string(), "node:1 does not speak the TorchFS protocol; check the address");
 
         let (mut near, mut far) = tokio::io::duplex(256);
         near.write_all(b"GET / HTTP/1.1\r\n").await.expect("room");
-        assert_eq!(welcome(&mut far, &[Service::Store], PeerIdentity::default()).await.service, None);
+        assert_eq!(welcome(&mut far, &[WireService::Store], PeerIdentity::default()).await.service, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn silence_ends_at_the_deadline() {
         let (mut near, mut far) = tokio::io::duplex(256);
-        let error = greet(&mut near, "node:1", Service::Store, PeerIdentity::default()).await.expect_err("silent");
+        let error = greet(&mut near, "node:1", WireService::Store, PeerIdentity::default()).await.expect_err("silent");
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.to_string().contains("sent nothing"), "{error}");
         let (_open, mut silent) = tokio::io::duplex(256);
-        assert_eq!(welcome(&mut silent, &[Service::Store], PeerIdentity::default()).await.service, None);
+        assert_eq!(welcome(&mut silent, &[WireService::Store], PeerIdentity::default()).await.service, None);
         drop(far.shutdown().await);
     }
 
     #[test]
     fn the_layout_is_fixed() {
-        let hello = Hello { version: 1, service: Service::Meta as u8, cluster: Some(ClusterId(2)) };
+        let hello = Hello { version: 1, service: WireService::Meta as u8, cluster: Some(ClusterId(2)) };
         let bytes = hello.to_bytes();
         assert_eq!(&bytes[..], b"TORCHFS\0\x01\0\x02\x01\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\r\n\r\n");
         assert_eq!(Hello::parse(bytes[8..].try_into().expect("length")), hello);

@@ -49,6 +49,23 @@ pub(super) struct ServerLimits {
     pub(super) request_bytes: usize,
     pub(super) urgent_requests: usize,
     pub(super) response_bytes: usize,
+    /// The share of one connection in `response_bytes`.
+    pub(super) connection_response_bytes: usize,
+}
+
+impl ServerLimits {
+    /// The limits of a cache node. It shares memory and descriptors with the cache and the programs of its machine.
+    pub(super) fn of_cache_node() -> Self {
+        ServerLimits {
+            connections: CONNECTIONS_MAX.min(descriptors::limit() / 4),
+            arriving_bytes: 4 * MIB,
+            requests: 256,
+            request_bytes: 4 * MIB,
+            urgent_requests: 0,
+            response_bytes: 48 * MIB,
+            connection_response_bytes: 24 * MIB,
+        }
+    }
 }
 
 impl Default for ServerLimits {
@@ -61,6 +78,7 @@ impl Default for ServerLimits {
             request_bytes: REQUEST_BYTES_MAX,
             urgent_requests: URGENT_REQUESTS_MAX,
             response_bytes: RESPONSE_BYTES_MAX,
+            connection_response_bytes: FRAME_BYTES_MAX,
         }
     }
 }

@@ -5,6 +5,7 @@
 
 mod attempt_failures;
 mod cluster_search;
+mod groups;
 mod handler;
 mod introduction;
 mod member_addrs;

@@ -7,6 +7,7 @@ mod admission;
 mod authorization;
 mod buffer;
 mod buffered_socket;
+mod cache_node;
 mod client_credentials;
 mod coalesced_wakes;
 mod codec;
@@ -19,6 +20,11 @@ mod expected_cluster;
 mod extended;
 #[cfg(test)]
 mod extended_test;
+mod group_link;
+mod group_message;
+mod group_table;
+#[cfg(test)]
+mod group_test;
 mod handshake;
 mod hash_support;
 mod joining;
@@ -61,6 +67,8 @@ pub use buffer::limit_receive_buffers;
 pub use client_credentials::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials};
 pub use endpoint::Endpoint;
 pub use expected_cluster::{ClusterRequest, ExpectedCluster};
+#[doc(hidden)]
+pub use group_link::{cache_groups, connect_group};
 pub use joining::{are_outdated, authority_at, join, renew};
 pub use meta::{MetaClient, MetaService};
 pub use network::{Dialer, Listener, Socket, set_dialer};
@@ -107,10 +115,34 @@ pub enum Service {
     Raft = 3,
 }
 
-impl Service {
-    /// How long each step of connecting may take. On the link of a storage node, it waits behind the data of all clients.
+/// A [`Service`], or a later one. Programs match that enum, so it cannot grow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+enum WireService {
+    Store = 1,
+    Meta = 2,
+    Raft = 3,
+    /// The shards of a cache node. Number 4 is the extended service.
+    Cache = 5,
+}
+
+impl From<Service> for WireService {
+    fn from(service: Service) -> Self {
+        match service {
+            Service::Store => WireService::Store,
+            Service::Meta => WireService::Meta,
+            Service::Raft => WireService::Raft,
+        }
+    }
+}
+
+impl WireService {
+    /// How long each step of connecting may take. On a link that carries shards, it waits behind the data of all clients.
     fn connect_deadline(self) -> Duration {
-        if self == Service::Store { SHARD_DEADLINE } else { CONNECT_DEADLINE }
+        match self {
+            WireService::Store | WireService::Cache => SHARD_DEADLINE,
+            WireService::Meta | WireService::Raft => CONNECT_DEADLINE,
+        }
     }
 }
 

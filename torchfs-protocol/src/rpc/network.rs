@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use rustix::net::sockopt;
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -56,6 +56,36 @@ pub trait Listener: Send + Sync + 'static {
 pub trait Dialer: Debug + Send + Sync + 'static {
     /// Connects to an address.
     async fn connect(&self, addr: SocketAddr) -> io::Result<Box<dyn Socket>>;
+
+    /// Opens the port of a cache node. Other servers get their listener from their caller.
+    #[doc(hidden)]
+    async fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Ok(Box::new(TcpListener::bind(addr).await?))
+    }
+
+    /// The local address from which this machine reaches another. An unspecified one stands for all local addresses.
+    #[doc(hidden)]
+    fn local_ip(&self, remote: SocketAddr) -> io::Result<IpAddr> {
+        let any: IpAddr = if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        // Connecting a datagram socket looks up the route, and sends nothing.
+        let probe = UdpSocket::bind((any, 0))?;
+        probe.connect(remote)?;
+        Ok(probe.local_addr()?.ip())
+    }
+}
+
+/// The result of [`Dialer::listen`], for functions that take any listener.
+pub(super) struct BoxedListener(pub(super) Box<dyn Listener>);
+
+#[async_trait]
+impl Listener for BoxedListener {
+    async fn accept(&self) -> io::Result<Box<dyn Socket>> {
+        self.0.accept().await
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.0.local_addr()
+    }
 }
 
 /// Opens the connections of this process, if it is not TCP.

@@ -5,6 +5,7 @@ use crate::error::Result;
 use async_trait::async_trait;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::time::Duration;
 use tarpc::RequestName;
 
 /// Answers the requests of one service.
@@ -18,6 +19,9 @@ pub(super) trait RequestHandler: Clone + Send + Sync + 'static {
 
     /// Whether all requests of the service are urgent.
     const IS_URGENT: bool = false;
+
+    /// After this time without memory for its response, a request is refused as busy. `None` lets it wait.
+    const RESPONSE_WAIT_MAX: Option<Duration> = None;
 
     /// Whether the cluster needs the request to keep running: heartbeats, watches, Raft, repair, and released locks. Such
     /// requests are not refused because clients send too many others.

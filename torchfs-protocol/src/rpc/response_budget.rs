@@ -8,7 +8,6 @@
 use super::admission::busy;
 use super::limits::RESPONSES_WAITING_MAX;
 use crate::observe::InFlight;
-use crate::settings::FRAME_BYTES_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tarpc::ServerError;
@@ -17,13 +16,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Memory is counted in units of this size. Smaller responses are not counted.
 pub(super) const UNIT_BYTES: usize = 64 * 1024;
 
-/// Maximum for one connection. The largest response fits.
-const CONNECTION_UNITS_MAX: usize = FRAME_BYTES_MAX / UNIT_BYTES;
-
 /// Responses of one connection, within the budget of its server.
 #[derive(Clone, Debug)]
 pub(super) struct ResponseBudget {
     connection: Arc<Semaphore>,
+    /// Maximum for one connection. A larger response takes all of it.
+    connection_units: usize,
     server: Arc<Semaphore>,
     waiting: Arc<AtomicU64>,
     /// One permit for each request that may wait, for its own connection or for the server.
@@ -45,16 +43,18 @@ pub(super) struct Budgeted<T> {
 }
 
 impl ResponseBudget {
-    /// Creates the budget of a server. It holds at least one response of the largest size.
-    pub(super) fn new(server_bytes: usize) -> Self {
-        let server = Arc::new(Semaphore::new((server_bytes / UNIT_BYTES).max(CONNECTION_UNITS_MAX)));
+    /// Creates the budget of a server. It holds at least the share of one connection.
+    pub(super) fn new(server_bytes: usize, connection_bytes: usize) -> Self {
+        let connection_units = connection_bytes / UNIT_BYTES;
+        let connection = Arc::new(Semaphore::new(connection_units));
+        let server = Arc::new(Semaphore::new((server_bytes / UNIT_BYTES).max(connection_units)));
         let queue = Arc::new(Semaphore::new(RESPONSES_WAITING_MAX));
-        ResponseBudget { connection: connection_room(), server, waiting: Arc::default(), queue }
+        ResponseBudget { connection, connection_units, server, waiting: Arc::default(), queue }
     }
 
     /// Returns the budget of another connection to the same server.
     pub(super) fn for_connection(&self) -> Self {
-        ResponseBudget { connection: connection_room(), ..self.clone() }
+        ResponseBudget { connection: Arc::new(Semaphore::new(self.connection_units)), ..self.clone() }
     }
 
     /// Waits until there is memory for a response of at most `bytes`. Small responses need none.
@@ -62,7 +62,7 @@ impl ResponseBudget {
     /// # Errors
     /// If too many requests wait already.
     pub(super) async fn reserve(&self, bytes: usize) -> Result<Option<ResponseRoom>, ServerError> {
-        let units = (bytes / UNIT_BYTES).min(CONNECTION_UNITS_MAX) as u32;
+        let units = (bytes / UNIT_BYTES).min(self.connection_units) as u32;
         if units == 0 {
             return Ok(None);
         }
@@ -94,10 +94,6 @@ impl ResponseBudget {
     }
 }
 
-fn connection_room() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(CONNECTION_UNITS_MAX))
-}
-
 impl ResponseRoom {
     /// Releases what a response of this size does not need.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
@@ -109,11 +105,12 @@ impl ResponseRoom {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::FRAME_BYTES_MAX;
     use futures::FutureExt;
 
     #[test]
     fn a_connection_cannot_take_the_room_of_others() {
-        let server = ResponseBudget::new(2 * FRAME_BYTES_MAX);
+        let server = ResponseBudget::new(2 * FRAME_BYTES_MAX, FRAME_BYTES_MAX);
         let (greedy, other) = (server.for_connection(), server.for_connection());
         let held = greedy.reserve(FRAME_BYTES_MAX).now_or_never().expect("fits");
         assert!(greedy.reserve(UNIT_BYTES).now_or_never().is_none());

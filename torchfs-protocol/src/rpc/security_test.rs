@@ -3,10 +3,12 @@
 use super::authorization::Peer;
 use super::connection::Connection;
 use super::extended::{ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
+use super::group_message::{GroupPoll, GroupsRequest};
 use super::peers::Introducing;
 use super::store_test::{Running, content, shard, whole};
 use super::*;
 use crate::checksum::block_checksums;
+use crate::group::CacheNodeId;
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, StripeId};
 use crate::layout::Profile;
 use crate::meta::{
@@ -167,6 +169,9 @@ impl MetaService for ScopedService {
         scoped_answer()
     }
     async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {
+        scoped_answer()
+    }
+    async fn confirm_leadership(&self) -> Result<(), MetaFault> {
         scoped_answer()
     }
     fn format_level(&self) -> u32 {
@@ -384,6 +389,13 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
     for request in [ExtendedRpcRequest::Introduce { info, user }, ExtendedRpcRequest::Peers, descriptions] {
         requests.push((MetaMessage::New(request), ALL));
     }
+    for (request, roles) in [
+        (GroupsRequest::Poll(GroupPoll { name: "job".to_owned(), token: None, known: None, node: None }), READERS),
+        (GroupsRequest::Leave { name: "job".to_owned(), id: CacheNodeId(1) }, READERS),
+        (GroupsRequest::List, ALL),
+    ] {
+        requests.push((MetaMessage::New(ExtendedRpcRequest::Groups(request)), roles));
+    }
     let set_quota = ExtendedOp::SetQuota { ino: InodeId(2), quota: Quota::default(), path: String::new() };
     let (token, _) = NewToken::generate(TokenGrant::Admin, DAY);
     for (op, roles) in [
@@ -465,7 +477,10 @@ async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
     other.call(introduce, SHARD_DEADLINE).await.expect("answers");
 
     let base = meta_requests().into_iter().map(|(request, roles)| (MetaMessage::Base(request), roles));
-    for (message, permitted) in base.chain(extended_requests()) {
+    for (mut message, permitted) in base.chain(extended_requests()) {
+        if let MetaMessage::New(ExtendedRpcRequest::Groups(GroupsRequest::Poll(poll))) = &mut message {
+            poll.token = Some(token);
+        }
         let (shown, message) = (format!("{message:?}"), parking_lot::Mutex::new(Some(message)));
         let answer = scoped.call(|| message.lock().take().expect("sent once"), SHARD_DEADLINE).await;
         assert_eq!(answer.is_ok(), permitted.contains(&role), "{shown}: {answer:?}");

@@ -1,4 +1,4 @@
-//! [`Server`]: answers any of the three services on one listening socket.
+//! [`Server`]: answers any of the services on one listening socket.
 //!
 //! - [`ServerLimits`] bound connections, requests and memory. Requests beyond them are refused as busy. Requests that
 //!   keep the cluster running have limits of their own, so they pass under any load of clients.
@@ -8,9 +8,11 @@
 
 use super::admission::{Admission, Admitted, RequestLimiter, busy};
 use super::authorization::{Authorizer, Peer};
+use super::cache_node::CacheNodeHandler;
 use super::coalesced_wakes::CoalescedWakes;
 use super::connection_limiter::{ActivityReporter, ConnectionLimiter, ConnectionSlot};
 use super::expected_cluster::{ClusterRequest, ExpectedCluster};
+use super::group_table::CacheGroups;
 use super::limits::{CONNECTIONS_MAX, ServerLimits, URGENT_REQUEST_BYTES_MAX};
 use super::peers::ConnectedPeers;
 use super::plain_peers::PlainPeers;
@@ -20,7 +22,8 @@ use super::secure_stream::SecureStream;
 use super::shard_writers::ShardWriters;
 use super::stall_detector::{ConnectionSample, SAMPLE_INTERVAL, StallDetector};
 use super::transport::Transport;
-use super::{Endpoint, Listener, MetaService, RaftService, Service, Socket, meta, raft, store};
+use super::{Endpoint, Listener, MetaService, RaftService, Socket, WireService, meta, raft, store};
+use crate::group::CacheNodeService;
 use crate::ids::NodeId;
 use crate::metrics::SERVER_REFUSED_CONNECTIONS;
 use crate::observe::{ANSWERED_REQUESTS, Observed};
@@ -35,7 +38,7 @@ use std::time::Duration;
 use tarpc::server::{BaseChannel, Channel, Config, InFlightRequest};
 use tarpc::{ClientMessage, Response, ServerError};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -55,9 +58,11 @@ pub struct Server {
     scrub: ScrubControl,
     meta: Option<Arc<dyn MetaService>>,
     raft: Option<Arc<dyn RaftService>>,
+    cache: Option<Arc<dyn CacheNodeService>>,
     expected: ExpectedCluster,
     plain_peers: PlainPeers,
     connected_peers: ConnectedPeers,
+    groups: CacheGroups,
     limits: ServerLimits,
     writers: ShardWriters,
 }
@@ -139,6 +144,11 @@ impl Server {
         self
     }
 
+    /// Serves the shards of a cache node, within limits that suit the machine of a client.
+    pub(super) fn cache_node(self, cache: Arc<dyn CacheNodeService>) -> Self {
+        Server { cache: Some(cache), limits: ServerLimits::of_cache_node(), ..self }
+    }
+
     /// Serves until `stop` fires. Then none of its tasks is left and the port is free. Requests in progress are aborted
     /// as in a crash.
     pub async fn run(self, listener: impl Listener, stop: CancellationToken) {
@@ -154,7 +164,7 @@ impl Server {
             requests: RequestLimiter::new(self.limits.requests, self.limits.request_bytes),
             urgent: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
             urgent_of_nodes: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
-            responses: ResponseBudget::new(self.limits.response_bytes),
+            responses: ResponseBudget::new(self.limits.response_bytes, self.limits.connection_response_bytes),
         };
         // Also stops all tasks if this future is dropped.
         let _stop_on_drop = tasks.stop.clone().drop_guard();
@@ -222,21 +232,25 @@ impl Server {
         let connection = ServedConnection { stream, slot, authorizer, tasks };
         let served = async {
             match accepted.welcomed.service {
-                Some(Service::Store) => {
+                Some(WireService::Store) => {
                     let (writers, scrub) = (self.writers, self.scrub);
                     let handler = |store| store::StoreHandler { store, peer, writers, scrub };
                     connection.serve(self.store.map(handler)).await;
                 }
-                Some(Service::Meta) => {
+                Some(WireService::Meta) => {
                     let addr = client.map(|client| client.ip().to_canonical());
                     let entry = Arc::new(self.connected_peers.entry(addr, token_of(peer)));
+                    let groups = Arc::new(self.groups.of_connection(addr, peer));
                     let service = match peer.scoped_token() {
                         Some(token) => self.meta.and_then(|whole| whole.scoped(token)),
                         None => self.meta,
                     };
-                    connection.serve(service.map(|meta| meta::MetaHandler { meta, peer, entry })).await;
+                    connection.serve(service.map(|meta| meta::MetaHandler { meta, peer, entry, groups })).await;
                 }
-                Some(Service::Raft) => connection.serve(self.raft.map(raft::RaftHandler)).await,
+                Some(WireService::Raft) => connection.serve(self.raft.map(raft::RaftHandler)).await,
+                // It issues no certificates, so it reads nothing from machines without one.
+                Some(WireService::Cache) if peer == Peer::Unknown => {}
+                Some(WireService::Cache) => connection.serve(self.cache.map(CacheNodeHandler)).await,
                 None => {}
             }
         };
@@ -246,21 +260,22 @@ impl Server {
         }
     }
 
-    fn offered(&self) -> Vec<Service> {
+    fn offered(&self) -> Vec<WireService> {
         let services = [
-            (self.store.is_some(), Service::Store),
-            (self.meta.is_some(), Service::Meta),
-            (self.raft.is_some(), Service::Raft),
+            (self.store.is_some(), WireService::Store),
+            (self.meta.is_some(), WireService::Meta),
+            (self.raft.is_some(), WireService::Raft),
+            (self.cache.is_some(), WireService::Cache),
         ];
         services.into_iter().filter_map(|(is_offered, service)| is_offered.then_some(service)).collect()
     }
 }
 
 /// Whether the peer is another node of the cluster. Without certificates, only metadata nodes use Raft.
-fn is_node(peer: Peer, service: Option<Service>) -> bool {
+fn is_node(peer: Peer, service: Option<WireService>) -> bool {
     match peer {
         Peer::Certified(subject, _) => matches!(subject.role, Role::Meta(_) | Role::Store(_)),
-        Peer::Plain => service == Some(Service::Raft),
+        Peer::Plain => service == Some(WireService::Raft),
         Peer::Unknown => false,
     }
 }
@@ -351,7 +366,11 @@ async fn handle<H: RequestHandler>(
     if is_refused {
         return Err(busy("it has no memory for the request"));
     }
-    let response_room = tasks.responses.reserve(H::response_bytes(&message)).await?;
+    let reserving = tasks.responses.reserve(H::response_bytes(&message));
+    let response_room = match H::RESPONSE_WAIT_MAX {
+        Some(wait) => timeout(wait, reserving).await.map_err(|_| busy("it has no memory for the response"))??,
+        None => reserving.await?,
+    };
     let in_progress = tasks.limiter(H::is_urgent(&message)).begin()?;
     if !H::is_change(&message) {
         return Ok(Budgeted { response: handler.handle(message).await, room: response_room });

@@ -243,7 +243,7 @@ async fn a_client_that_ignores_the_bound_is_held_back() {
     let offered = Arc::clone(&store);
     let node = Running::start(|server| server.store(offered)).await;
     let mut stream = TcpStream::connect(&node.addr).await.expect("connects");
-    handshake::greet(&mut stream, &node.addr, Service::Store, Default::default()).await.expect("greeted");
+    handshake::greet(&mut stream, &node.addr, WireService::Store, Default::default()).await.expect("greeted");
     for id in 0..400 {
         let message = StoreRpcRequest::Get { read: whole(0, 1000) };
         let mut frame = bytes::BytesMut::new();
@@ -390,7 +390,7 @@ async fn invalid_connections_do_not_disturb_a_server() {
     }
     // A peer whose handshake is correct, and whose first frame announces 4 GiB.
     let mut liar = TcpStream::connect(&node.addr).await.expect("connects");
-    handshake::greet(&mut liar, &node.addr, Service::Store, Default::default()).await.expect("greeted");
+    handshake::greet(&mut liar, &node.addr, WireService::Store, Default::default()).await.expect("greeted");
     liar.write_all(b"TFm\x01\xff\xff\xff\xff\xff\xff\xff\xff").await.expect("sends");
     let mut end = Vec::new();
     let read = tokio::time::timeout(PATIENCE, liar.read_to_end(&mut end)).await.expect("is hung up on");
@@ -403,7 +403,7 @@ async fn invalid_connections_do_not_disturb_a_server() {
 /// A raw connection that sends a few bytes. After that, the paused clock advances.
 pub(super) async fn silent_after(node: &Running, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(&node.addr).await.expect("connects");
-    handshake::greet(&mut stream, &node.addr, Service::Store, Default::default()).await.expect("greeted");
+    handshake::greet(&mut stream, &node.addr, WireService::Store, Default::default()).await.expect("greeted");
     stream.write_all(bytes).await.expect("sends");
     stream
 }
@@ -455,7 +455,7 @@ async fn a_server_that_breaks_the_rules_is_a_protocol_error() {
         let (mut stream, _) = listener.accept().await.expect("accepts");
         handshake::welcome(
             &mut stream,
-            &[Service::Store],
+            &[WireService::Store],
             handshake::PeerIdentity { cluster: Some(CLUSTER), node: None },
         )
         .await

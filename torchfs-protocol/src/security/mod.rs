@@ -6,6 +6,7 @@
 
 mod authority;
 mod authority_certificates;
+mod cache_node_verifier;
 mod contexts;
 mod credentials;
 mod join;

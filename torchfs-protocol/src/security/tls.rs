@@ -5,8 +5,9 @@
 //! choice. No session tickets are sent: they would arrive among the plain bytes.
 
 use super::authority_certificates::AuthorityCertificates;
+use super::cache_node_verifier::CacheNodeVerifier;
 use super::credentials::TlsCredentials;
-use super::subject::{CertificateId, Subject, cluster_of_authority, meta_name, store_name};
+use super::subject::{CertificateId, Subject, TokenId, cluster_of_authority, meta_name, store_name};
 use super::verification::subject_of;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
@@ -75,6 +76,8 @@ pub struct TlsConfig {
     cluster: ClusterId,
     authority: AuthorityCertificates,
     credentials: Option<TlsCredentials>,
+    scoped_token: Option<TokenId>,
+    encryption: Encryption,
     client: Arc<ClientConfig>,
     server: Option<ServerConfigs>,
 }
@@ -100,13 +103,15 @@ impl TlsConfig {
     pub fn new(credentials: TlsCredentials, encryption: Encryption) -> Result<Self> {
         let builder = client_builder(credentials.authority())?;
         let client = builder.with_client_auth_cert(credentials.chain(), credentials.private_key()).map_err(invalid)?;
-        let Subject { cluster, role, .. } = *credentials.subject();
+        let Subject { cluster, role, token } = *credentials.subject();
         let server = if role.is_server() { Some(server_configs(&credentials, encryption)?) } else { None };
         let client = Arc::new(with_modes(client, encryption));
         Ok(TlsConfig {
             cluster,
             authority: credentials.authority().clone(),
+            scoped_token: credentials.is_scoped().then_some(token),
             credentials: Some(credentials),
+            encryption,
             client,
             server,
         })
@@ -122,8 +127,9 @@ impl TlsConfig {
         let cluster = names
             .and_then(|names| cluster_of_authority(names.valid_dns_names()))
             .ok_or_else(|| Error::new(ErrorKind::Protocol, "this is not the certificate of a TorchFS cluster"))?;
-        let client = Arc::new(with_modes(client_builder(&authority)?.with_no_client_auth(), Encryption::Always));
-        Ok(TlsConfig { cluster, authority, credentials: None, client, server: None })
+        let encryption = Encryption::Always;
+        let client = Arc::new(with_modes(client_builder(&authority)?.with_no_client_auth(), encryption));
+        Ok(TlsConfig { cluster, authority, credentials: None, scoped_token: None, encryption, client, server: None })
     }
 
     /// The certificates of the cluster's authority.
@@ -142,6 +148,31 @@ impl TlsConfig {
         Arc::clone(&self.client).into()
     }
 
+    /// The token of the credentials, if it has a scope.
+    pub(crate) fn scoped_token(&self) -> Option<TokenId> {
+        self.scoped_token
+    }
+
+    /// Connects to cache nodes, which present the certificate of a client. The caller checks its holder.
+    pub(crate) fn cache_connector(&self) -> Result<TlsConnector> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots(&self.authority)?, provider());
+        let verifier = Arc::new(CacheNodeVerifier(verifier.build().map_err(invalid)?));
+        let mut config = ClientConfig::clone(&self.client);
+        config.dangerous().set_certificate_verifier(verifier);
+        Ok(Arc::new(config).into())
+    }
+
+    /// The settings with which a client accepts connections as a cache node.
+    pub(crate) fn for_cache_node(&self) -> Result<Self> {
+        let server = self.credentials.as_ref().map(|own| server_configs(own, self.encryption)).transpose()?;
+        Ok(TlsConfig { server, ..self.clone() })
+    }
+
+    /// The name that clients ask cache nodes for. No certificate has it.
+    pub(crate) fn cache_name(&self) -> Result<ServerName<'static>> {
+        parse_name(format!("cache.{}.torchfs", self.cluster))
+    }
+
     /// The name in the certificate of every storage node.
     pub(crate) fn store_name(&self) -> Result<ServerName<'static>> {
         parse_name(store_name(self.cluster))
@@ -152,7 +183,7 @@ impl TlsConfig {
         parse_name(meta_name(self.cluster))
     }
 
-    /// `None` if the credentials are a client's.
+    /// `None` for a client that is no cache node.
     pub(crate) fn acceptor(&self, is_local: bool) -> Option<TlsAcceptor> {
         let configs = self.server.as_ref()?;
         Some(Arc::clone(if is_local { &configs.local } else { &configs.remote }).into())

@@ -18,12 +18,13 @@ use torchfs_core::meta::{
     SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
 };
 use torchfs_core::rpc::{
-    Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, peers_of, renew, suspect_stripes,
+    Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peers_of, renew, suspect_stripes,
 };
 use torchfs_core::security::{
     AuthorityPem, JoinRequest, NewToken, PendingKey, Role, SecurityOp, TokenDescription, TokenGrant, TokenId,
 };
 use torchfs_core::{Client, ClientId, ErrorKind, InodeId, MetaId, NodeId, RequestId, Result};
+use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest};
 use torchfs_tests::wait_until_ok;
 
 /// What a request can end with.
@@ -710,4 +711,40 @@ async fn every_request_stays_within_the_scope() {
     assert_eq!(Box::pin(protected_state(&admin, &targets)).await.expect("answers"), before);
     let security = holder.session.security().await.expect("answers");
     assert_eq!(security.tokens.iter().map(|token| token.id).collect::<Vec<_>>(), [holder.token]);
+}
+
+#[derive(Debug)]
+struct EmptyCache;
+
+#[async_trait]
+impl CacheNodeService for EmptyCache {
+    async fn read(&self, request: GroupRequest) -> Result<Vec<GroupAnswer>> {
+        Ok(vec![GroupAnswer::Absent; request.reads.len()])
+    }
+}
+
+/// The requests about cache groups name no files, so the table has no rows for them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_with_a_scope_sees_only_the_cache_nodes_of_its_token() {
+    let (cluster, admin) = Box::pin(start()).await;
+    admin.mkdir_all("/team").await.expect("creates");
+    let mut machines = Vec::new();
+    for (id, options) in [(1, TokenOptions::default().name("all")), (2, TokenOptions::default().read("/team"))] {
+        let holder = Box::pin(TokenHolder::join(&cluster, &admin, options)).await;
+        let meta = MetaClient::connect(vec![cluster.meta_addr(0)], holder.endpoint.clone()).await.expect("connects");
+        let meta = Arc::new(meta);
+        let link = connect_group(meta.clone(), "job").await.expect("a valid name");
+        link.serve(CacheNodeId(id), 1, None, Arc::new(EmptyCache)).await.expect("serves");
+        let is_alone = async || match link.nodes().iter().map(|node| node.id.0).collect::<Vec<_>>() {
+            ids if ids == [id] => Ok(()),
+            ids => Err(ids),
+        };
+        wait_until_ok("the node is the only one of its group", is_alone).await;
+        machines.push((holder.token, meta, link));
+    }
+    let team = Some(machines[1].0);
+    for ((_, meta, _), expected) in machines.iter().zip([vec![None, team], vec![team]]) {
+        let groups = cache_groups(meta).await.expect("answers");
+        assert_eq!(groups.iter().map(|group| group.token).collect::<Vec<_>>(), expected);
+    }
 }

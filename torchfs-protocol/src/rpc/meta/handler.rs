@@ -12,6 +12,8 @@ use crate::meta::{
 use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::rpc::authorization::{self, Authorizer, Peer};
 use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
+use crate::rpc::group_message::{GroupsReply, GroupsRequest};
+use crate::rpc::group_table::GroupConnection;
 use crate::rpc::peers::{ConnectedClient, PeerEntry, PeerReport};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
@@ -86,6 +88,11 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     fn leads(&self) -> bool {
         true
     }
+    /// Fails unless this node leads. Unlike [`MetaService::leads`], it may ask the other nodes.
+    #[doc(hidden)]
+    async fn confirm_leadership(&self) -> Result<(), MetaFault> {
+        if self.leads() { Ok(()) } else { Err(MetaFault::NotLeader(None)) }
+    }
     /// The format level of this node's state. Every metadata node supports it.
     fn format_level(&self) -> u32;
 }
@@ -97,6 +104,8 @@ pub(in crate::rpc) struct MetaHandler {
     pub(in crate::rpc) peer: Peer,
     /// The connection among the connected peers.
     pub(in crate::rpc) entry: Arc<PeerEntry>,
+    /// The cache groups, as this connection sees them.
+    pub(in crate::rpc) groups: Arc<GroupConnection>,
 }
 
 /// Whether the cluster needs the operation to stay whole, or others wait for what it releases.
@@ -177,6 +186,12 @@ impl RequestHandler for MetaHandler {
             );
             return Err(Error::new(ErrorKind::PermissionDenied, message));
         }
+        if let MetaMessage::New(ExtendedRpcRequest::Groups(GroupsRequest::Poll(poll))) = message
+            && poll.token != self.peer.scoped_token()
+        {
+            // The client then connects with its new credentials.
+            return Err(Error::new(ErrorKind::PermissionDenied, "the connection has the certificate of another token"));
+        }
         let needed = authorization::of_meta_message(message, |node| self.meta.node_uuid(node));
         needed.into_iter().try_for_each(|permission| authorizer.require(permission))
     }
@@ -186,6 +201,8 @@ impl RequestHandler for MetaHandler {
             MetaMessage::Base(request) => request,
             MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => return is_urgent_change(&op.0),
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => return true,
+            // Cache nodes would expire under load, when storage needs them most.
+            MetaMessage::New(ExtendedRpcRequest::Groups(_)) => return true,
             MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
         };
         match request {
@@ -210,7 +227,7 @@ impl RequestHandler for MetaHandler {
         let request = match message {
             MetaMessage::Base(request) => request,
             MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => return true,
-            MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
+            MetaMessage::New(ExtendedRpcRequest::Query(_) | ExtendedRpcRequest::Groups(_)) => return false,
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => return false,
         };
         !matches!(
@@ -234,6 +251,9 @@ impl RequestHandler for MetaHandler {
             MetaMessage::New(ExtendedRpcRequest::Query(query)) => extended_answer_bytes(query),
             MetaMessage::Base(_) | MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => 0,
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => 0,
+            MetaMessage::New(ExtendedRpcRequest::Groups(GroupsRequest::List)) => LIST_BYTES_MAX / 4,
+            // All answers share one list of nodes.
+            MetaMessage::New(ExtendedRpcRequest::Groups(_)) => 0,
         }
     }
 
@@ -254,6 +274,10 @@ impl RequestHandler for MetaHandler {
                 MetaReply::New(ExtendedRpcResponse::Introduce(self.entry.introduce(info, Some(user))))
             }
             MetaMessage::New(ExtendedRpcRequest::Peers) => MetaReply::New(ExtendedRpcResponse::Peers(self.peers())),
+            MetaMessage::New(ExtendedRpcRequest::Groups(request)) => {
+                let answer = self.answer_groups(request).await;
+                MetaReply::New(ExtendedRpcResponse::Groups(answer.map_err(ExtendedFault::from)))
+            }
         }
     }
 }
@@ -262,6 +286,11 @@ impl MetaHandler {
     /// The connected peers. A client with a scope learns nothing about the clients of other tokens.
     fn peers(&self) -> PeerReport {
         self.entry.report(self.peer.scoped_token())
+    }
+
+    async fn answer_groups(&self, request: GroupsRequest) -> Result<GroupsReply, MetaFault> {
+        self.meta.confirm_leadership().await?;
+        Ok(self.groups.answer(request)?)
     }
 
     async fn apply(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {

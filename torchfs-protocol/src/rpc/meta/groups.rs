@@ -1,0 +1,47 @@
+//! What the clients of cache groups ask the metadata leader. No request waits longer for a leader than [`META_DEADLINE`].
+
+use super::{MetaClient, RepeatableRequest, query_reply_in};
+use crate::error::{Error, ErrorKind, Result};
+use crate::meta::{MetaQuery, QueryReply};
+use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
+use crate::rpc::group_message::{GroupsReply, GroupsRequest};
+use crate::rpc::handshake::Greeted;
+use crate::rpc::{MetaFault, MetaRpcRequest};
+use crate::security::SecurityState;
+use crate::settings::META_DEADLINE;
+use std::sync::OnceLock;
+
+impl MetaClient {
+    /// Sends a request about cache groups. `None` if the leader runs a release without them.
+    pub(in crate::rpc) async fn ask_groups(
+        &self,
+        request: &(dyn Fn() -> GroupsRequest + Send + Sync),
+    ) -> Result<Option<GroupsReply>> {
+        let make = |node: Greeted| match node.knows_groups {
+            true => Ok(MetaMessage::New(ExtendedRpcRequest::Groups(request()))),
+            // Any query shows whether this node leads. Otherwise it names the leader, which may run a later release.
+            false => Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat })),
+        };
+        let unclear_since = &OnceLock::new();
+        let ask = RepeatableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, unclear_since };
+        Box::pin(self.ask(ask)).await
+    }
+
+    /// Asks which tokens are revoked.
+    pub(in crate::rpc) async fn security_state(&self) -> Result<SecurityState> {
+        let make = || MetaRpcRequest::Query { query: MetaQuery::Security };
+        match Box::pin(self.ask_once(&make, query_reply_in, META_DEADLINE)).await? {
+            QueryReply::Security(state) => Ok(state),
+            _ => Err(Error::new(ErrorKind::Protocol, "metadata sent no access rules")),
+        }
+    }
+}
+
+fn groups_reply_in(reply: MetaReply) -> Option<Result<Option<GroupsReply>, MetaFault>> {
+    match reply {
+        MetaReply::New(ExtendedRpcResponse::Groups(result)) => {
+            Some(result.map(Some).map_err(ExtendedFault::into_fault))
+        }
+        reply => Some(query_reply_in(reply)?.map(|_| None)),
+    }
+}
