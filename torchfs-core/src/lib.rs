@@ -129,6 +129,8 @@ pub mod admin;
 #[cfg(feature = "cache")]
 pub mod cache;
 #[cfg(feature = "client")]
+mod cache_group;
+#[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "client")]
 pub mod config;
@@ -157,6 +159,8 @@ pub mod stripe;
 pub mod traffic;
 
 #[cfg(feature = "client")]
+pub use cache_group::{CacheGroupOptions, CacheGroupStats};
+#[cfg(feature = "client")]
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
     File, FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
@@ -173,6 +177,9 @@ pub use progress::Progress;
 pub use remote_path::RemotePath;
 #[doc(hidden)]
 pub use torchfs_protocol::IfFound;
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub use torchfs_protocol::group;
 #[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::serial;

@@ -69,6 +69,13 @@ impl ShardHash {
         ShardHash(blake3::hash(shard).into())
     }
 
+    /// The bytes of the hash.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; HASH_BYTES] {
+        self.0
+    }
+
     /// Computes the hash of a shard from its [`block_hashes`]. `None` for a shard of one block, which has none.
     #[doc(hidden)]
     #[must_use]

@@ -72,7 +72,7 @@ table! {
     CACHE_HITS: Counter = "torchfs_cache_hits_total", "reads that did not wait for a fetch";
     CACHE_MISSES: Counter = "torchfs_cache_misses_total", "reads that waited for a fetch";
     CACHE_READ_BYTES: Counter = "torchfs_cache_read_bytes_total", "bytes that readers got from the cache's disk";
-    CACHE_FETCHED_BYTES: Counter = "torchfs_cache_fetched_bytes_total", "bytes of files fetched from storage nodes";
+    CACHE_FETCHED_BYTES: Counter = "torchfs_cache_fetched_bytes_total", "bytes of files fetched from storage nodes or a cache group";
     CACHE_COPIED_BYTES: Counter = "torchfs_cache_copied_bytes_total", "bytes copied from caches of other mounts";
     CACHE_UNCACHED_BYTES: Counter = "torchfs_cache_uncached_bytes_total", "bytes fetched but not cached";
     CACHE_EVICTIONS: Counter = "torchfs_cache_evictions_total", "files evicted, or replaced by a newer version";
@@ -80,6 +80,17 @@ table! {
     CACHE_PREFETCHES_LATE: Counter = "torchfs_cache_prefetches_late_total", "files opened while they were prefetched";
     CACHE_PREFETCHES_WASTED: Counter = "torchfs_cache_prefetches_wasted_total",
         "prefetched files that were evicted before they were opened";
+
+    // The cache group of a client.
+    GROUP_READ_BYTES: Counter = "torchfs_group_read_bytes_total",
+        "verified bytes that readers got from cache nodes, the client's own included";
+    GROUP_RECEIVED_BYTES: Counter = "torchfs_group_received_bytes_total", "all bytes received from other cache nodes";
+    GROUP_SERVED_BYTES: Counter = "torchfs_group_served_bytes_total", "bytes of shards and proofs given to other clients";
+    GROUP_FETCHED_BYTES: Counter = "torchfs_group_fetched_bytes_total", "bytes of shards fetched from storage for the group";
+    GROUP_FAILURES: Counter = "torchfs_group_failures_total",
+        "requests to cache nodes that failed, were late or brought wrong bytes";
+    GROUP_HELD_BYTES: Gauge = "torchfs_group_held_bytes", "space that the group's shards use on this client";
+    GROUP_NODES: Gauge = "torchfs_group_nodes", "cache nodes at the time of the last read";
 
     // Mounts.
     MOUNT_OPENS: Counter = "torchfs_mount_opens_total", "opened files";

@@ -34,7 +34,7 @@ impl ContentReader {
     pub async fn open(client: &Client, ino: InodeId) -> Result<Self> {
         let file = client.content().open(ino).await?;
         Ok(ContentReader {
-            reader: client.content().clone(),
+            reader: client.content().for_stream(),
             size: file.attr().size,
             ranges: file.stored_ranges()?.into(),
             fetches: VecDeque::new(),

@@ -506,7 +506,7 @@ async fn fetch(client: Client, group: WantedStripe, progress: Arc<Progress>) -> 
     let wanted_bytes = group.bytes;
     let place = |(file, piece): (Arc<LocalFile>, FileRange)| ((file, piece.offsets().start), piece);
     let (places, pieces): (Vec<_>, Vec<_>) = group.wants.into_iter().map(place).unzip();
-    let answers = client.content().read_many(pieces).await;
+    let answers = client.content().for_stream().read_many(pieces).await;
     let transient = |answer: &Result<_>| answer.as_ref().err().filter(|error| error.kind().is_transient()).cloned();
     let failure = answers.iter().find_map(transient);
     let fetched = places.into_iter().zip(answers).map(|((file, offset), data)| FetchedPiece { file, offset, data });

@@ -9,7 +9,7 @@ const BYTES_IN_FLIGHT_MIN: u64 = 96 << 20;
 
 /// Content that may be fetched and not written yet. It grows until all nodes are busy.
 pub fn bytes_in_flight(client: &Client) -> u64 {
-    client.stripes().read_window_bytes().max(BYTES_IN_FLIGHT_MIN)
+    client.content().stripe_window_bytes().max(BYTES_IN_FLIGHT_MIN)
 }
 
 /// Number of full stripes of a profile that may be read and not stored yet. It grows until all nodes are busy.

@@ -3,6 +3,7 @@
 use super::loss::LossCheck;
 use super::peers::{ListedClient, PeerVersions};
 use super::repair_status::{self, StorageNode};
+use crate::group::CacheGroupInfo;
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
 use crate::meta::{
@@ -38,6 +39,7 @@ pub struct HealthFindings {
     /// Which stripes with too many bad shards are lost. `None` if there are none, or if the leader cannot tell.
     pub(super) loss: Option<LossCheck>,
     pub(super) peers: PeerVersions,
+    pub(super) cache_groups: Vec<CacheGroupInfo>,
 }
 
 impl HealthFindings {
@@ -60,6 +62,7 @@ impl HealthFindings {
             restored,
             loss,
             peers,
+            cache_groups: Vec::new(),
         }
     }
 
@@ -80,6 +83,13 @@ impl HealthFindings {
     #[must_use]
     pub fn listed_clients(&self) -> Vec<ListedClient> {
         self.peers.listed_clients()
+    }
+
+    /// The cache groups that have nodes. A client with a scope gets only those of its own token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cache_groups(&self) -> &[CacheGroupInfo] {
+        &self.cache_groups
     }
 
     /// The release of a metadata node, if it answered.

@@ -59,6 +59,7 @@ pub async fn health(client: &Client) -> Result<HealthReport> {
         retained: retained_totals(client).await,
         origins: if_known(client.meta().origin_totals()).await,
         holders: if_known(client.meta().delegation_holders()).await,
+        cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
         status,
         health,
         peers,

@@ -79,6 +79,11 @@ impl PendingFetch {
         self.len
     }
 
+    /// Whether it is fetched for a [`Warming`](super::Warming), and not for an order.
+    pub(crate) fn is_warmed(&self) -> bool {
+        self.cause == FetchCause::Warming
+    }
+
     /// Whether the whole file is still to be delivered.
     #[must_use]
     pub fn is_untouched(&self) -> bool {

@@ -13,7 +13,7 @@ const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 #[derive(Debug)]
 pub struct CacheBuilder {
     pub(super) dir: PathBuf,
-    pub(super) max_bytes: u64,
+    pub(crate) max_bytes: u64,
     pub(super) eviction: Box<dyn EvictionPolicy>,
     pub(super) prefetch: Prefetch,
     pub(super) source_id: u128,

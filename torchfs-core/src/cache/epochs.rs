@@ -34,6 +34,9 @@ pub struct EpochRow {
     /// What the client received and used during the epoch. `None` for a cache without a client.
     #[serde(default)]
     pub traffic: Option<TrafficStats>,
+    /// Bytes of files fetched from a cache group. [`EpochStats::storage_bytes`] does not include them.
+    #[serde(default)]
+    pub group_bytes: u64,
 }
 
 /// The name of an epoch's order, and its number. Files outside of announced orders have neither.
@@ -93,6 +96,8 @@ pub(super) struct Epochs {
     all: VecDeque<EpochRecord>,
     /// Bytes fetched before any file was opened. They count for the first epoch.
     early_bytes: u64,
+    /// The part of them that came from a cache group.
+    early_group_bytes: u64,
     /// The part of the client's traffic that was counted for epochs.
     counted_traffic: TrafficStats,
     /// How many epochs have started.
@@ -110,7 +115,10 @@ struct EpochRecord {
     /// How many epochs started before it.
     sequence: u64,
     name: Option<OrderName>,
+    /// Its `storage_bytes` are all fetched bytes.
     stats: EpochStats,
+    /// The part of them that came from a cache group.
+    group_bytes: u64,
     traffic: Option<TrafficStats>,
     /// Its order was withdrawn. A new order with the same number is another epoch.
     is_forgotten: bool,
@@ -131,15 +139,18 @@ impl EpochRecord {
             stalls.merge(&later.stalls);
             add_traffic(&mut traffic, later.traffic);
         }
+        // Readahead that was cancelled halfway counts only for the group.
+        let group_bytes = (self.group_bytes + later.map_or(0, |later| later.group_bytes)).min(stats.storage_bytes);
         let stalls = stalls.stats();
         let stats = EpochStats {
+            storage_bytes: stats.storage_bytes - group_bytes,
             stalls: stalls.requests,
             stall_p50_us: stalls.p50_us,
             stall_p99_us: stalls.p99_us,
             bottleneck: stats.reader_time.bottleneck(),
             ..stats
         };
-        EpochRow { name: self.name.clone(), stats, traffic }
+        EpochRow { name: self.name.clone(), stats, traffic, group_bytes }
     }
 }
 
@@ -154,6 +165,11 @@ impl Cache {
     /// another epoch, and before the statistics are read.
     pub(crate) fn note_traffic(&self, total: TrafficStats) {
         self.shared.index().epochs.note_traffic(total);
+    }
+
+    /// Records that so many of the fetched bytes of the latest epoch come from a cache group.
+    pub(crate) fn note_group_bytes(&self, bytes: u64) {
+        self.shared.index().epochs.note_group_bytes(bytes);
     }
 }
 
@@ -227,6 +243,7 @@ impl Epochs {
         let earlier = &mut self.all[before];
         earlier.stats.add(&later.stats, later.began.duration_since(earlier.began));
         earlier.stalls.merge(&later.stalls);
+        earlier.group_bytes += later.group_bytes;
         add_traffic(&mut earlier.traffic, later.traffic);
     }
 
@@ -258,6 +275,13 @@ impl Epochs {
         match self.latest() {
             Some(epoch) => epoch.stats.storage_bytes += bytes,
             None => self.early_bytes += bytes,
+        }
+    }
+
+    fn note_group_bytes(&mut self, bytes: u64) {
+        match self.latest() {
+            Some(epoch) => epoch.group_bytes += bytes,
+            None => self.early_group_bytes += bytes,
         }
     }
 
@@ -326,11 +350,13 @@ impl Epochs {
         let unannounced = epoch.is_none().then_some(self.unannounced);
         self.unannounced += u64::from(epoch.is_none());
         let storage_bytes = std::mem::take(&mut self.early_bytes);
+        let group_bytes = std::mem::take(&mut self.early_group_bytes);
         self.begun += 1;
         self.all.push_back(EpochRecord {
             sequence: self.begun - 1,
             name: name.cloned(),
             stats: EpochStats { epoch, unannounced, entries, storage_bytes, ..EpochStats::default() },
+            group_bytes,
             traffic: None,
             is_forgotten: false,
             is_doubtful: false,

@@ -14,6 +14,9 @@ use std::path::{Path, PathBuf};
 /// Most processes that can use one directory at the same time.
 const INSTANCES_MAX: u32 = 16;
 
+/// The directory with the shards that a cache node keeps for its group.
+pub(crate) const GROUP_DIRECTORY: &str = "cache-group";
+
 /// Names that a cache directory can contain: those of the cache, and those of the client and the mount that use it.
 const KNOWN_ENTRIES: &[&str] = &[
     "lock",
@@ -27,6 +30,7 @@ const KNOWN_ENTRIES: &[&str] = &[
     "recover",
     "mount.log",
     "mount.log.old",
+    GROUP_DIRECTORY,
 ];
 
 /// Directories whose content may be deleted if the cache directory has an index.

@@ -85,9 +85,9 @@ pub use cached_file::CachedFile;
 pub(crate) use epochs::Availability;
 pub use epochs::{EpochRow, EpochStats};
 pub use instance_dir::check_entries;
-pub(crate) use instance_dir::instance_dirs;
 #[doc(hidden)]
 pub use instance_dir::root_of_instance;
+pub(crate) use instance_dir::{GROUP_DIRECTORY, instance_dirs};
 pub(crate) use passing::{FileWorth, PassingSource};
 pub(crate) use pins::PinnedPath;
 pub use prefetcher::{BatchSource, Prefetcher};
@@ -179,7 +179,7 @@ pub struct CacheStats {
     pub misses: u64,
     /// Bytes that readers received from the disk.
     pub cache_bytes: u64,
-    /// Bytes fetched.
+    /// Bytes fetched, also those that came from a cache group.
     pub storage_bytes: u64,
     /// Bytes copied from caches of other processes in the same directory.
     #[serde(default)]
@@ -417,6 +417,11 @@ impl Cache {
     /// The read buffers, which files without an entry share.
     pub(crate) fn read_buffers(&self) -> Arc<ReadBuffers> {
         self.shared.buffers.clone()
+    }
+
+    /// How many bytes may still be written to its disk. Blocks on the disk.
+    pub(crate) fn disk_free_bytes(&self) -> u64 {
+        self.shared.disk.free_bytes()
     }
 
     /// Statistics since the cache was opened.

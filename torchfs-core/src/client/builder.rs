@@ -11,15 +11,17 @@ use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner};
 use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers};
+use crate::cache_group::{CacheGroup, CacheGroupOptions, remove_group_shards};
 use crate::content::{FillPolicy, OriginParts, RangeReader};
-use crate::error::{Context, Result};
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::group::GroupLink;
 use crate::ids::{ClusterId, InodeId};
 use crate::memory::{MemoryBudget, MemoryUse};
 use crate::meta::{MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
 use crate::observe::{Observed, RequestCounters};
 use crate::patience::Patience;
-use crate::rpc::{ClientCredentials, PeerKind, StorePool, limit_receive_buffers};
+use crate::rpc::{ClientCredentials, PeerKind, StorePool, connect_group, limit_receive_buffers};
 use crate::security::{Encryption, Keyring};
 use crate::serial::SerialMutex;
 use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
@@ -39,6 +41,8 @@ pub struct ClientBuilder {
     metas: Vec<String>,
     directory: Option<Vec<u8>>,
     cache: Option<CacheBuilder>,
+    group: Option<CacheGroupOptions>,
+    group_link: Option<Arc<dyn GroupLink>>,
     memory: MemoryBudget,
     read_buffer_bytes: Option<u64>,
     owner: Option<(u32, u32)>,
@@ -78,6 +82,25 @@ impl ClientBuilder {
     #[must_use]
     pub fn cache(mut self, cache: CacheBuilder) -> Self {
         self.cache = Some(cache);
+        self
+    }
+
+    /// Reads from the caches of the other clients in a group before it reads from storage. With a
+    /// [cache](ClientBuilder::cache), this client gives a part of that to the group, and opens a port.
+    ///
+    /// Every byte is verified, and a group never makes a read fail. Clients whose token has a scope share only with clients
+    /// of the same token.
+    #[must_use]
+    pub fn cache_group(mut self, options: CacheGroupOptions) -> Self {
+        self.group = Some(options);
+        self
+    }
+
+    /// Sets the other clients of the [group](ClientBuilder::cache_group) for [`ClientBuilder::build_with`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn group_link(mut self, link: Arc<dyn GroupLink>) -> Self {
+        self.group_link = Some(link);
         self
     }
 
@@ -177,11 +200,13 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// - `PermissionDenied` without credentials for the cluster
-    /// - `InvalidInput` for missing or malformed addresses
+    /// - `InvalidInput` for missing or malformed addresses, or wrong options of a cache group
     /// - `Protocol` if the peer is not TorchFS
     /// - `Unavailable` if no node answers or no leader is found within the deadline
     /// - `NotFound` or `NotDirectory` for [`ClientBuilder::directory`]
     pub async fn connect(mut self) -> Result<Client> {
+        // Wrong options fail before the cluster is awaited.
+        self.home_bytes()?;
         let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
         let logged = Once::new();
         let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
@@ -202,6 +227,11 @@ impl ClientBuilder {
         let meta = Arc::new(meta.with_patience(self.patience.clone()));
         let connection = ClusterConnection::start(meta.clone(), credentials).await;
         let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
+        if let Some(group) = self.group.as_ref().filter(|_| self.group_link.is_none()) {
+            let link = Box::pin(connect_group(meta.clone(), &group.name)).await;
+            let link = link.context(|| format!("join the cache group {}", group.name))?;
+            self.group_link = Some(link);
+        }
         self.build(meta, stores, Some(connection)).await
     }
 
@@ -213,12 +243,19 @@ impl ClientBuilder {
         self.build(meta, stores, None).await
     }
 
+    /// The part of the cache that the group gets.
+    fn home_bytes(&self) -> Result<u64> {
+        let cache_bytes = self.cache.as_ref().map(|cache| cache.max_bytes);
+        self.group.as_ref().map_or(Ok(0), |group| group.home_bytes(cache_bytes))
+    }
+
     async fn build(
         self,
         meta: Arc<dyn MetaStore>,
         stores: Arc<dyn ShardStores>,
         connection: Option<ClusterConnection>,
     ) -> Result<Client> {
+        let home_bytes = self.home_bytes()?;
         let requests = Arc::new(RequestCounters::of_client());
         let (meta, root) = match &self.directory {
             Some(path) => {
@@ -231,7 +268,7 @@ impl ClientBuilder {
         let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
         let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
         let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
-        let memory = self.memory;
+        let memory = if home_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
         namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
         limit_receive_buffers(memory.share_bytes(MemoryUse::ReceiveBuffers) as usize);
         let chosen = self.read_buffer_bytes.or(self.cache.as_ref().and_then(|cache| cache.read_buffer_bytes));
@@ -241,16 +278,24 @@ impl ClientBuilder {
         let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
         let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy, memory);
         let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
-        let content = RangeReader::new(namespace.clone(), stripes.clone(), origins);
         let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (cache, recovery, pins) = match self.cache {
             Some(cache) => {
                 let cache = cache.read_buffer_bytes(read_buffer_bytes);
-                let (cache, recovery, pins) = open_cache(cache, namespace.cluster_id().await?).await?;
+                let (cache, recovery, pins) = open_cache(cache, home_bytes, namespace.cluster_id().await?).await?;
                 (Some(cache), Some(Arc::new(recovery)), pins)
             }
             None => (None, None, Vec::new()),
         };
+        let group = match (self.group, self.group_link) {
+            (Some(options), Some(link)) => {
+                Some(Box::pin(CacheGroup::join(options, link, home_bytes, cache.as_ref(), &stripes, memory)).await?)
+            }
+            (Some(_), None) => return Err(Error::new(ErrorKind::Unsupported, "a cache group requires a network")),
+            (None, _) => None,
+        };
+        let content =
+            RangeReader::new(namespace.clone(), stripes.clone(), origins, group.as_ref().map(CacheGroup::reader));
         let staging = Staging::open(cache.clone(), memory.share_bytes(MemoryUse::Staging)).await;
         let without_cache = || ReadBuffers::new(read_buffer_bytes);
         let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
@@ -279,6 +324,7 @@ impl ClientBuilder {
             open: SerialMutex::default(),
             filler,
             cache,
+            group,
             recovery,
             requests,
             patience: self.patience,
@@ -299,13 +345,22 @@ impl Client {
     }
 }
 
-/// Opens the cache, and what lies in its directory: writes saved for recovery, and pins.
-async fn open_cache(cache: CacheBuilder, cluster: ClusterId) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
+/// Opens the cache, and what lies in its directory: writes saved for recovery, and pins. It leaves `home_bytes` of its
+/// size to a cache group.
+async fn open_cache(
+    cache: CacheBuilder,
+    home_bytes: u64,
+    cluster: ClusterId,
+) -> Result<(Cache, RecoveryStore, Vec<PinnedPath>)> {
     let open = move || {
-        let cache = cache.source_id(cluster.0).open()?;
+        let limit_bytes = cache.max_bytes;
+        let cache = cache.max_bytes(limit_bytes - home_bytes).source_id(cluster.0).open()?;
+        if home_bytes == 0 {
+            remove_group_shards(cache.dir())?;
+        }
         // `CacheBuilder::open` chooses the directory that belongs to this process.
         staging::remove_leftovers(&cache.dir().join("staging"))?;
-        let recovery = RecoveryStore::open(cache.dir(), cache.stats().limit_bytes, cluster)?;
+        let recovery = RecoveryStore::open(cache.dir(), limit_bytes, cluster)?;
         let pins = cache.pins();
         Ok((cache, recovery, pins))
     };

@@ -6,9 +6,10 @@ use super::{Client, Inner};
 use crate::blocking::blocking;
 use crate::content::FillPolicy;
 use crate::error::{Error, ErrorKind, Result};
+use crate::group::CacheGroupInfo;
 use crate::ids::ClusterId;
 use crate::rpc::{
-    CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, Introduction, MetaClient, PeerInfo, PeerKind,
+    CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, Introduction, MetaClient, PeerInfo, PeerKind, cache_groups,
 };
 use crate::security::{ClientAccess, Role};
 use std::sync::{Arc, Weak};
@@ -80,6 +81,12 @@ impl Client {
     pub(crate) fn endpoint(&self) -> Result<Endpoint> {
         let endpoint = self.inner.connection.as_ref().map(|connection| connection.meta.endpoint().introducing(None));
         endpoint.ok_or_else(|| Error::new(ErrorKind::Unsupported, "this client has no network"))
+    }
+
+    /// The cache groups that this client may see.
+    pub(crate) async fn cache_groups(&self) -> Result<Vec<CacheGroupInfo>> {
+        let Some(connection) = &self.inner.connection else { return Ok(Vec::new()) };
+        cache_groups(&connection.meta).await
     }
 
     /// The name of the client whose write-back queue operations wait for, and for how long they have.

@@ -67,6 +67,7 @@ pub use writing::retention::StripeRetention;
 pub use writing::upload::{ExistingFile, Upload, UploadOptions};
 
 use crate::cache::{Cache, ReadBuffers};
+use crate::cache_group::CacheGroup;
 use crate::content::RangeReader;
 use crate::error::Result;
 use crate::ids::InodeId;
@@ -116,6 +117,7 @@ struct Inner {
     writing: Writing,
     open: SerialMutex<OpenFiles>,
     cache: Option<Cache>,
+    group: Option<CacheGroup>,
     memory: MemoryBudget,
     read_buffers: Arc<ReadBuffers>,
     orders: Orders,

@@ -2,6 +2,7 @@
 
 use super::Client;
 use crate::cache::{Cache, CacheStats, EpochRow, EpochStats};
+use crate::cache_group::{CacheGroup, CacheGroupStats};
 use crate::content::OriginStats;
 use crate::error::Result;
 use crate::memory::MemoryBudget;
@@ -9,12 +10,26 @@ use crate::meta::{FsStat, Health, Status};
 use crate::observe::RequestStats;
 use crate::policy::prefetch::Prefetch;
 use crate::traffic::TrafficStats;
+use tokio::time::Instant;
 
 impl Client {
     /// Counters of the cache; `None` without a cache.
     #[must_use]
     pub fn cache_stats(&self) -> Option<CacheStats> {
         self.inner.cache.as_ref().map(Cache::stats)
+    }
+
+    /// Counters of the [cache group](super::ClientBuilder::cache_group); `None` without one.
+    #[must_use]
+    pub fn cache_group_stats(&self) -> Option<CacheGroupStats> {
+        self.inner.group.as_ref().map(CacheGroup::stats)
+    }
+
+    /// When another client of its cache group last asked this one for a shard.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_served(&self) -> Option<Instant> {
+        self.inner.group.as_ref()?.last_served()
     }
 
     /// The [memory budget](super::ClientBuilder::memory).

@@ -4,13 +4,14 @@ use super::file_content::FileContent;
 use super::location::{FileRange, Location, OriginPart, stripe_range};
 use super::origin_parts::{OriginParts, PartContent};
 use crate::cache::ByteSource;
+use crate::cache_group::{GroupReader, ReadIntent};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::namespace::Namespace;
 use crate::stripe::{StripeIo, StripeRead};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use futures::future::{BoxFuture, ready};
+use futures::future::{BoxFuture, Either, ready};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use std::ops::Range;
@@ -20,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// Ranges that are read again at a time after their content has moved.
 const MOVED_RANGES_MAX: usize = 16;
 
-/// Reads ranges of committed files, past the cache. Cheap to clone.
+/// Reads ranges of committed files, past the cache. A client with a cache group reads through it. Cheap to clone.
 ///
 /// Reads follow content that compaction has moved. They fail with `Stale` if their version is deleted, and otherwise
 /// like [`StripeIo::read`]. Bytes that are only at an origin fail with `DataLoss` if their object has changed,
@@ -30,11 +31,45 @@ pub struct RangeReader {
     namespace: Namespace,
     stripes: StripeIo,
     origins: Arc<OriginParts>,
+    group: Option<Arc<GroupReader>>,
+    intent: ReadIntent,
 }
 
 impl RangeReader {
-    pub(crate) fn new(namespace: Namespace, stripes: StripeIo, origins: Arc<OriginParts>) -> Self {
-        RangeReader { namespace, stripes, origins }
+    pub(crate) fn new(
+        namespace: Namespace,
+        stripes: StripeIo,
+        origins: Arc<OriginParts>,
+        group: Option<Arc<GroupReader>>,
+    ) -> Self {
+        RangeReader { namespace, stripes, origins, group, intent: ReadIntent::Unknown }
+    }
+
+    /// A reader that bypasses the cache group, for bytes that are read to be written or checked.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_group(&self) -> RangeReader {
+        RangeReader { group: None, ..self.clone() }
+    }
+
+    /// A reader that tells the cache group that it copies whole files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_stream(&self) -> RangeReader {
+        self.with_intent(ReadIntent::Stream)
+    }
+
+    pub(crate) fn with_intent(&self, intent: ReadIntent) -> RangeReader {
+        RangeReader { intent, ..self.clone() }
+    }
+
+    pub(crate) fn has_group(&self) -> bool {
+        self.group.is_some()
+    }
+
+    /// The source before storage, if there is one.
+    fn usable_group(&self) -> Option<&Arc<GroupReader>> {
+        self.group.as_ref().filter(|group| group.has_nodes())
     }
 
     pub(crate) fn origins(&self) -> &OriginParts {
@@ -53,7 +88,14 @@ impl RangeReader {
     /// The bytes that a caller should keep requested, so that all sources are busy.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
-        self.stripes.read_window_bytes().max(self.origins.window_bytes())
+        self.stripe_window_bytes().max(self.origins.window_bytes())
+    }
+
+    /// As [`RangeReader::window_bytes`], for storage nodes and cache nodes only.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stripe_window_bytes(&self) -> u64 {
+        self.stripes.read_window_bytes().max(self.group.as_ref().map_or(0, |group| group.window_bytes()))
     }
 
     /// The URL of the object that has the bytes of a file which are [only at an origin](FileContent::origin_bytes).
@@ -112,7 +154,11 @@ impl RangeReader {
     /// Reads a range from the locations that it has.
     async fn fetch(&self, range: FileRange) -> Result<Bytes> {
         if let [(part, Location::Stripe { stripe, at })] = &range.parts[..] {
-            return self.stripes.read(stripe, stripe_range(part, *at)).await;
+            let range = stripe_range(part, *at);
+            return match self.usable_group() {
+                Some(group) => group.read(StripeRead { stripe: stripe.clone(), range }, self.intent).await,
+                None => self.stripes.read(stripe, range).await,
+            };
         }
         let answer = self.fetch_each(vec![range]).boxed().next().await;
         answer.expect("each range gets an answer").1
@@ -121,7 +167,11 @@ impl RangeReader {
     async fn fetch_pieces(&self, range: FileRange) -> Result<Vec<Bytes>> {
         match &range.parts[..] {
             [(part, Location::Stripe { stripe, at })] => {
-                self.stripes.read_pieces(stripe, stripe_range(part, *at)).await
+                let range = stripe_range(part, *at);
+                match self.usable_group() {
+                    Some(group) => group.read_pieces(StripeRead { stripe: stripe.clone(), range }, self.intent).await,
+                    None => self.stripes.read_pieces(stripe, range).await,
+                }
             }
             _ => Ok(vec![self.fetch(range).await?]),
         }
@@ -149,7 +199,11 @@ impl RangeReader {
             partial.push(PartialRange { len, parts, arrived: Vec::new() });
             holes.extend((parts == 0).then_some((number, len)));
         }
-        let in_stripes = self.stripes.read_each(reads).map(move |(read, answer)| (targets[read], answer));
+        let in_stripes = match self.usable_group() {
+            Some(group) => Either::Left(group.read_each(reads, self.intent)),
+            None => Either::Right(self.stripes.read_each(reads)),
+        };
+        let in_stripes = in_stripes.map(move |(read, answer)| (targets[read], answer));
         let stored = stream::select(in_stripes, at_origins).filter_map(move |((number, offset), answer)| {
             ready(partial[number].add(offset, answer).map(|bytes| (number, bytes)))
         });

@@ -2,6 +2,7 @@
 
 use super::json;
 use crate::cache::{CacheStats, EpochRow, EpochStats};
+use crate::cache_group::CacheGroupStats;
 use crate::client::{Client, Outage, WriteBackStats};
 use crate::content::OriginStats;
 use crate::latency::LatencyStats;
@@ -72,6 +73,8 @@ pub struct MountReport {
     pub awaited_holder: Option<OutageStats>,
     /// The memory budget. `None` without one.
     pub memory: Option<MemoryStats>,
+    /// The cache group. `None` without one.
+    pub cache_group: Option<CacheGroupStats>,
 }
 
 impl MountReport {
@@ -96,7 +99,8 @@ impl MountReport {
         let (traffic, origin) = (Some(client.traffic()), Some(client.origin_stats()));
         let awaited_holder = client.awaited_holder().map(|(part, time)| OutageStats { part, seconds: time.as_secs() });
         let (write_back, memory) = (client.write_back_stats(), client.memory().stats());
-        MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory }
+        let cache_group = client.cache_group_stats();
+        MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group }
     }
 
     /// Returns the report as text.
@@ -115,6 +119,7 @@ impl Serialize for MountReport {
         fields["write_back"] = serde_json::to_value(&self.write_back).map_err(ser::Error::custom)?;
         fields["awaited_holder"] = serde_json::to_value(&self.awaited_holder).map_err(ser::Error::custom)?;
         fields["memory"] = serde_json::to_value(&self.memory).map_err(ser::Error::custom)?;
+        fields["cache_group"] = serde_json::to_value(&self.cache_group).map_err(ser::Error::custom)?;
         if let Some(times) = serial_times() {
             fields["serial"] = serde_json::to_value(times).map_err(ser::Error::custom)?;
         }
@@ -132,8 +137,9 @@ impl<'de> Deserialize<'de> for MountReport {
         let write_back = Deserialize::deserialize(&fields["write_back"]).map_err(de::Error::custom)?;
         let awaited_holder = Deserialize::deserialize(&fields["awaited_holder"]).map_err(de::Error::custom)?;
         let memory = Deserialize::deserialize(&fields["memory"]).map_err(de::Error::custom)?;
+        let cache_group = Deserialize::deserialize(&fields["cache_group"]).map_err(de::Error::custom)?;
         let epochs = epochs.unwrap_or_default();
-        Ok(MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory })
+        Ok(MountReport { stats, epochs, traffic, origin, write_back, awaited_holder, memory, cache_group })
     }
 }
 

@@ -33,6 +33,7 @@ pub struct MemoryBudget {
     /// The limit from which `bytes` follows, unless it was chosen.
     limit: Option<ProcessLimit>,
     is_agent: bool,
+    is_cache_node: bool,
 }
 
 /// A budget, and where it came from.
@@ -90,6 +91,10 @@ pub enum MemoryUse {
     AgentSockets,
     /// Samples that wait for their turn, beyond those in the read buffers. They get the other three quarters.
     AgentSamples,
+    /// Shards that a cache node fetches for its group.
+    GroupFetches,
+    /// Bytes that a cache node reads from its disk for its group.
+    GroupAnswers,
 }
 
 /// A use, its smallest and largest cap in MiB, and the memory that a cap of 100 bytes takes with copies and parity.
@@ -124,6 +129,9 @@ const AGENT_SHARES: [ShareRow; 9] = [
     (MemoryUse::AgentSamples, 0, 0, 100),
 ];
 
+/// Each has room for a full shard.
+const CACHE_NODE_SHARES: [ShareRow; 2] = [(MemoryUse::GroupFetches, 4, 64, 200), (MemoryUse::GroupAnswers, 4, 64, 200)];
+
 impl MemoryBudget {
     /// The smallest budget: 256 MiB.
     pub const BYTES_MIN: u64 = 256 * MIB;
@@ -150,7 +158,7 @@ impl MemoryBudget {
 
     fn within(limit: Option<ProcessLimit>) -> Self {
         let bytes = limit.map(|limit| (limit.bytes / LIMIT_PART / MIB * MIB).max(Self::BYTES_MIN));
-        MemoryBudget { bytes, limit, is_agent: false }
+        MemoryBudget { bytes, limit, ..MemoryBudget::default() }
     }
 
     /// The budget and its source; `None` for the default, which sets no limit.
@@ -167,6 +175,12 @@ impl MemoryBudget {
         MemoryBudget { is_agent: true, ..self }
     }
 
+    /// The same budget, of which the home of a cache node gets parts. The smallest caps of an agent that is a cache node
+    /// exceed the smallest budget by 15 MiB.
+    pub(crate) fn for_cache_node(self) -> Self {
+        MemoryBudget { is_cache_node: true, ..self }
+    }
+
     /// The cap of a use. All caps lie at the same point between their smallest and largest size.
     #[doc(hidden)]
     #[must_use]
@@ -178,7 +192,7 @@ impl MemoryBudget {
             MemoryUse::AgentSamples => bytes.saturating_sub(most) / 4 * 3,
             _ => 0,
         };
-        min * MIB + (max - min) * (bytes.min(most) - least) / ((most - least) / MIB) + surplus
+        min * MIB + (max - min) * bytes.min(most).saturating_sub(least) / ((most - least) / MIB) + surplus
     }
 
     /// Whether the caps are below their largest size.
@@ -189,7 +203,9 @@ impl MemoryBudget {
     }
 
     fn rows(self) -> impl Iterator<Item = &'static ShareRow> {
-        COMMON_SHARES.iter().chain(if self.is_agent { &AGENT_SHARES[..] } else { &MOUNT_SHARES[..] })
+        let of_program: &'static [ShareRow] = if self.is_agent { &AGENT_SHARES } else { &MOUNT_SHARES };
+        let of_home: &'static [ShareRow] = if self.is_cache_node { &CACHE_NODE_SHARES } else { &[] };
+        COMMON_SHARES.iter().chain(of_program).chain(of_home)
     }
 
     /// The memory that the smallest and the largest caps take, in whole MiB.
@@ -218,6 +234,17 @@ mod tests {
                 let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
                 assert!(sum <= bytes, "{budget:?}: {sum}");
                 assert!(!budget.is_tight() || sum + 2 * MIB > bytes, "{budget:?}: {sum}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_cache_node_has_room_for_a_shard_within_the_budget() {
+        for bytes in [256 * MIB, 271 * MIB, 1 << 30, 8 << 30] {
+            for budget in both(bytes).map(MemoryBudget::for_cache_node) {
+                let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
+                assert!(sum <= bytes.max(if budget.is_agent { 271 * MIB } else { 0 }), "{budget:?}: {sum}");
+                assert!(budget.share_bytes(MemoryUse::GroupFetches) >= crate::settings::SHARD_BYTES_MAX as u64);
             }
         }
     }

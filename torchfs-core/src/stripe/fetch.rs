@@ -138,7 +138,7 @@ fn split(piece: &ShardRange, unit: u32) -> impl Iterator<Item = ShardRange> {
 }
 
 /// Checks a stripe record from the wire and a range before they are used.
-pub(super) fn check_range(stripe: &Stripe, range: &Range<u32>) -> Result<()> {
+pub(crate) fn check_range(stripe: &Stripe, range: &Range<u32>) -> Result<()> {
     let shape = stripe.shape.checked()?;
     if stripe.nodes.len() != shape.profile.shards() {
         let message = format!("stripe {} names {} nodes for {}", stripe.id, stripe.nodes.len(), shape.profile);

@@ -52,8 +52,18 @@ const IN_USE: Duration = Duration::from_secs(30);
 pub(super) struct FlowControl {
     stores: Arc<dyn ShardStores>,
     window_bytes_min: u64,
+    lateness: Lateness,
     next_number: AtomicU64,
     state: SerialMutex<FlowState>,
+}
+
+/// What makes a request late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lateness {
+    /// It takes longer than requests usually do.
+    Latency,
+    /// Its node has sent nothing for [`SILENCE_MAX`].
+    Silence,
 }
 
 #[derive(Debug)]
@@ -128,8 +138,12 @@ pub(super) enum ReadRoute {
 
 impl FlowControl {
     pub(super) fn new(stores: Arc<dyn ShardStores>, window_bytes_min: u64) -> Arc<Self> {
+        FlowControl::with_lateness(stores, window_bytes_min, Lateness::Latency)
+    }
+
+    pub(super) fn with_lateness(stores: Arc<dyn ShardStores>, window_bytes_min: u64, lateness: Lateness) -> Arc<Self> {
         let state = SerialMutex::new(FlowState { nodes: BTreeMap::new(), spare_bytes: SPARE_BYTES_FIRST });
-        Arc::new(FlowControl { stores, window_bytes_min, next_number: AtomicU64::new(0), state })
+        Arc::new(FlowControl { stores, window_bytes_min, lateness, next_number: AtomicU64::new(0), state })
     }
 
     /// The end of the queues, with the priority of the caller.
@@ -171,6 +185,10 @@ impl FlowControl {
         let (state, now) = (self.state.lock(), Instant::now());
         let in_use = state.nodes.values().filter(|flow| now < flow.last_request + IN_USE);
         in_use.map(|flow| (2 * flow.window.delay_bytes()).max(2 * SHARD_BYTES_MAX as u64)).sum()
+    }
+
+    pub(super) fn known_nodes(&self) -> usize {
+        self.state.lock().nodes.len()
     }
 
     pub(super) fn nodes_in_use(&self) -> usize {
@@ -357,6 +375,9 @@ impl RequestSlot {
         let Some(&sent) = state.node(self.node).sent.get(&self.key) else { return Some(now + WAIT_MIN) };
         let silent_since = progress.map_or(sent.at, |progress| progress.max(sent.at));
         if !state.node(self.node).latency.is_always_late() {
+            if self.flow.lateness == Lateness::Silence && now < silent_since + SILENCE_MAX {
+                return Some(silent_since + SILENCE_MAX);
+            }
             let (patience, late_at) = match state.patience(self.node, &sent) {
                 Some(patience) => (patience, (sent.at + patience).min(silent_since + SILENCE_MAX)),
                 None => (WAIT_UNKNOWN, silent_since + WAIT_UNKNOWN),

@@ -50,6 +50,7 @@ mod scope_test;
 #[cfg(test)]
 mod store_test;
 
+pub(crate) use fetch::check_range;
 pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
 
 use crate::blocking::spawn_blocking;
@@ -62,7 +63,7 @@ use crate::settings::SHARD_BYTES_MAX;
 use crate::shard::ShardStores;
 use crate::traffic::TrafficStats;
 use bytes::{Bytes, BytesMut};
-use flow::{FlowControl, SMALL_REQUEST_BYTES};
+use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
 use proof_fallback::ProofFallback;
 use relocated::RelocatedStripes;
 use report::DamageReporter;
@@ -95,7 +96,8 @@ struct StripeIoState {
     reads: Arc<FlowControl>,
     sends: Arc<FlowControl>,
     relocated: Arc<RelocatedStripes>,
-    reporter: DamageReporter,
+    /// `None` for the records of other clients.
+    reporter: Option<DamageReporter>,
     writes: write::Writes,
     /// Requests that were sent because another was late or had failed.
     spare_requests: InstanceCounter,
@@ -124,7 +126,7 @@ impl StripeIo {
     /// As [`StripeIo::new`], with windows that fit into a budget.
     pub(crate) fn within(memory: MemoryBudget, meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
         let relocated = Arc::<RelocatedStripes>::default();
-        let reporter = DamageReporter::new(meta.clone(), relocated.clone());
+        let reporter = Some(DamageReporter::new(meta.clone(), relocated.clone()));
         // Two requests fit into the smallest window, so that one is on the link while the node works on the other.
         let reads = FlowControl::new(stores.clone(), 2 * SMALL_REQUEST_BYTES);
         let sends = FlowControl::new(stores.clone(), 2 * SHARD_BYTES_MAX as u64);
@@ -148,6 +150,38 @@ impl StripeIo {
             used_bytes,
         };
         StripeIo { shared: Arc::new(shared) }
+    }
+
+    /// A reader of the same nodes for records that other clients have sent, and that may be invented. It reports no damage
+    /// and looks for no moved shards, so use only [`StripeIo::read_shard`]. It shares no queue with this one.
+    pub(crate) fn for_foreign_records(&self) -> StripeIo {
+        let own = &*self.shared;
+        let shared = StripeIoState {
+            meta: own.meta.clone(),
+            stores: own.stores.clone(),
+            read_window_bytes_max: own.read_window_bytes_max,
+            write_window_bytes_max: own.write_window_bytes_max,
+            // Restoring a whole shard takes k of them. A crowd that keeps storage busy must not cause that.
+            reads: FlowControl::with_lateness(own.stores.clone(), 2 * SMALL_REQUEST_BYTES, Lateness::Silence),
+            sends: own.sends.clone(),
+            relocated: Arc::default(),
+            reporter: None,
+            writes: write::Writes::default(),
+            spare_requests: InstanceCounter::new(&CLIENT_SPARE_REQUESTS),
+            spares_won: InstanceCounter::new(&CLIENT_SPARES_WON),
+            used_bytes: InstanceCounter::new(&CLIENT_USED_BYTES),
+        };
+        StripeIo { shared: Arc::new(shared) }
+    }
+
+    /// The number of storage nodes that reads have asked so far.
+    pub(crate) fn known_nodes(&self) -> usize {
+        self.shared.reads.known_nodes()
+    }
+
+    /// The stripe with its present nodes, as far as they are known.
+    pub(crate) fn located(&self, stripe: &Arc<Stripe>) -> Arc<Stripe> {
+        self.shared.relocated.locate(stripe)
     }
 
     /// Whether the present credentials have a scope.
@@ -201,7 +235,7 @@ fn run_as_task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static
 }
 
 /// Concatenates pieces. A single piece is not copied.
-async fn join(mut pieces: Vec<Bytes>) -> Result<Bytes> {
+pub(crate) async fn join(mut pieces: Vec<Bytes>) -> Result<Bytes> {
     if pieces.len() == 1 {
         return Ok(pieces.swap_remove(0));
     }
@@ -215,7 +249,7 @@ async fn join(mut pieces: Vec<Bytes>) -> Result<Bytes> {
 }
 
 /// Runs work on `bytes` bytes, on another thread if it would block the runtime.
-async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+pub(crate) async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     if bytes <= INLINE_BYTES_MAX {
         return Ok(work());
     }

@@ -415,6 +415,7 @@ impl<'a> StripeRangeRead<'a> {
 
     /// Reports the shards that could not be used: damaged, missing, and those of unreachable nodes.
     fn report(&self) {
+        let Some(reporter) = &self.shared.reporter else { return };
         // A client with a scope only looks for moved shards. Nodes report their damaged and missing ones themselves.
         let may_report = || !self.shared.stores.is_scoped();
         let failed = |index: usize| {
@@ -427,7 +428,7 @@ impl<'a> StripeRangeRead<'a> {
             };
             Some(FailedShard { shard: self.stripe.shard(index), node, is_bad: is_bad && may_report() })
         };
-        self.shared.reporter.report((0..self.shards.len()).filter_map(failed));
+        reporter.report((0..self.shards.len()).filter_map(failed));
     }
 
     /// Returns the error of a read that cannot succeed any more.

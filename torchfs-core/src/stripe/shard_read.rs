@@ -1,8 +1,8 @@
-//! Reads whole shards for storage nodes, which restore and check them.
+//! Reads whole shards for storage nodes, which restore and check them, and for cache nodes.
 
 use super::block_read::BlockRead;
 use super::fetch::check_range;
-use super::{StripeIo, join, run_as_task};
+use super::{StripeIo, join, offload, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::ShardHash;
 use crate::layout::{ShardRange, Stripe};
@@ -24,13 +24,12 @@ impl StripeIo {
             Err(failed) => self.read_damaged(stripe, wanted, failed).await?,
         };
         let shard = join(pieces).await?;
-        match stripe.hash(index.into()) {
-            Some(hash) if hash != ShardHash::of(&shard) => {
-                let message = format!("shard {} was restored with other bytes", stripe.shard(index.into()));
-                Err(Error::new(ErrorKind::Corrupt, message))
-            }
-            _ => Ok(shard),
+        let (hash, bytes) = (stripe.hash(index.into()), shard.clone());
+        if offload(shard.len(), move || hash.is_some_and(|hash| hash != ShardHash::of(&bytes))).await? {
+            let message = format!("shard {} was restored with other bytes", stripe.shard(index.into()));
+            return Err(Error::new(ErrorKind::Corrupt, message));
         }
+        Ok(shard)
     }
 
     /// Checks that the node of a shard has it: reads the byte `at`, and verifies it. The node checks its whole block.

@@ -11,7 +11,7 @@ use super::group_message::{GroupPoll, GroupsReply, GroupsRequest, NODE_EXPIRY, N
 use super::{MetaClient, Server, mismatch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{CacheGroupInfo, CacheNode, CacheNodeId, CacheNodeService, GroupLink, check_group_name};
-use crate::metrics::{Counter, InstanceCounter};
+use crate::metrics::{GROUP_RECEIVED_BYTES, InstanceCounter};
 use access::CacheNodeAccess;
 use async_trait::async_trait;
 use node_list::CacheNodeList;
@@ -45,7 +45,7 @@ pub async fn connect_group(meta: Arc<MetaClient>, name: &str) -> Result<Arc<dyn 
     let (stop, (first_poll, polled)) = (CancellationToken::new(), oneshot::channel());
     let link = NetworkGroupLink {
         follower: follower.clone(),
-        received_bytes: Arc::new(InstanceCounter::new(&Counter::noop())),
+        received_bytes: Arc::new(InstanceCounter::new(&GROUP_RECEIVED_BYTES)),
         server: Mutex::default(),
         _stop_on_drop: stop.clone().drop_guard(),
     };

@@ -103,7 +103,7 @@ impl SourceFile {
     /// Errors of storage.
     pub async fn read_unchanged(&self, client: &Client) -> Result<Option<Bytes>> {
         let ranges = self.extents.iter().map(|(extent, _)| self.content.range(extent.offset..extent.end()));
-        let pieces = client.content().read_many(ranges.collect::<Result<_>>()?).await;
+        let pieces = client.content().without_group().read_many(ranges.collect::<Result<_>>()?).await;
         match pieces.into_iter().collect::<Result<Vec<Bytes>>>() {
             Ok(pieces) => Ok(Some(pieces.concat().into())),
             Err(error) if error.kind() == ErrorKind::Stale => Ok(None),

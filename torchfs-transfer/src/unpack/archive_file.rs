@@ -138,7 +138,7 @@ impl ArchiveCursor {
         let mut start = self.fetches.back().map_or(self.position, |(range, _)| range.end);
         while start < size.min(self.position + self.ahead_bytes.max(AHEAD_BYTES_MIN)) {
             let offsets = start..size.min(start + read_bytes);
-            let (reader, range) = (client.content().clone(), content.range(offsets.clone())?);
+            let (reader, range) = (client.content().without_group(), content.range(offsets.clone())?);
             let fetch = tokio::spawn(async move { reader.read_many(vec![range]).await.remove(0) });
             start = offsets.end;
             self.fetches.push_back((offsets, AbortOnDropHandle::new(fetch)));

@@ -123,7 +123,7 @@ impl ContentWriter<'_> {
             ranges.push(range);
         }
         let mut rest = &part.data[..];
-        for bytes in self.client.content().read_many(ranges).await {
+        for bytes in self.client.content().without_group().read_many(ranges).await {
             rest = rest.strip_prefix(&bytes.ok()?[..])?;
         }
         Some(extents)

@@ -84,7 +84,7 @@ impl BatchReader {
     pub(super) fn new(client: Client, entries: Vec<Result<LocatedEntry>>) -> Self {
         let lengths = entries.iter().map(|entry| entry.as_ref().map(LocatedEntry::len).map_err(Error::clone)).collect();
         let waiting = entries.into_iter().enumerate().filter_map(|(index, entry)| Some((index, entry.ok()?))).collect();
-        let window_bytes = client.stripes().read_window_bytes();
+        let window_bytes = client.content().stripe_window_bytes();
         BatchReader { client, lengths, waiting, groups: VecDeque::new(), window_bytes }
     }
 

@@ -289,6 +289,11 @@ impl Catalogs {
         self.known().iter().rev().find_map(|catalog| catalog.read(key))
     }
 
+    /// The id of the latest dataset with this version of a file.
+    pub fn dataset_id(&self, key: FileKey) -> Option<u64> {
+        self.known().iter().rev().find_map(|catalog| catalog.dataset.index_of(key).map(|_| catalog.dataset.id()))
+    }
+
     /// Marks catalogs as outdated that contain another version of the file. Called when a file is opened or found
     /// changed.
     pub fn note_version(&self, key: FileKey) {

@@ -2,6 +2,7 @@
 
 use super::catalog::Catalogs;
 use crate::cache::{BatchSource, ByteSource, PendingFetch};
+use crate::cache_group::ReadIntent;
 use crate::content::{FileContent, FileRange, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::LEADER_SILENCE_MAX;
@@ -73,6 +74,15 @@ impl ClusterSource {
         tokio::join!(self.small(small), async { while large.next().await.is_some() {} });
     }
 
+    /// A reader that tells the cache group why a file is fetched.
+    fn reader_for(&self, coming: &PendingFetch) -> RangeReader {
+        self.reader.with_intent(match (self.reader.has_group(), coming.is_warmed()) {
+            (false, _) => ReadIntent::Unknown,
+            (true, true) => ReadIntent::Warming,
+            (true, false) => self.catalogs.dataset_id(coming.key()).map_or(ReadIntent::Unknown, ReadIntent::Order),
+        })
+    }
+
     /// Locates a file that no cache of this machine has. On failure its readers fetch it themselves.
     async fn find(&self, mut coming: PendingFetch) -> Option<(PendingFetch, FileLocation)> {
         if !coming.copy_from_peers().await {
@@ -124,7 +134,7 @@ impl ClusterSource {
     /// Delivers the remaining parts of a file. The large files in flight share the window.
     async fn deliver_parts(&self, coming: &mut PendingFetch, base: FileContent) -> Result<()> {
         let _in_flight = self.large_files.clone();
-        let version = StoredVersion { file: Arc::new(base), reader: self.reader.clone() };
+        let version = StoredVersion { file: Arc::new(base), reader: self.reader_for(coming) };
         let (mut parts, mut requested_end) = (FuturesOrdered::new(), 0);
         // The parts of a whole file follow each other and have equal lengths, except for the last.
         let is_whole = coming.is_untouched();
@@ -157,8 +167,9 @@ impl ClusterSource {
 
     /// Fetches all files with few requests. Each file is delivered as soon as all of its parts have arrived.
     async fn small(&self, files: Vec<(PendingFetch, FileRange)>) {
+        let Some(reader) = files.first().map(|(coming, _)| self.reader_for(coming)) else { return };
         let (mut waiting, ranges): (Vec<_>, _) = files.into_iter().map(|(coming, range)| (Some(coming), range)).unzip();
-        let mut answers = pin!(self.reader.fetch_each(ranges).fuse());
+        let mut answers = pin!(reader.fetch_each(ranges).fuse());
         let mut delivering = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         loop {
             tokio::select! {

@@ -171,6 +171,11 @@ impl FileTable {
         self.digest
     }
 
+    /// The lowest inode of a file, like the id of a [`Dataset`](crate::policy::Dataset).
+    pub fn dataset_id(&self) -> u64 {
+        self.by_inode.first().map_or(0, |&number| self.file(number).key.ino.0)
+    }
+
     /// The number of symbolic links, which are not listed.
     pub fn links(&self) -> u64 {
         self.links

@@ -297,7 +297,9 @@ impl RecordOrders {
             let bytes: u64 = entries.iter().map(|(_, key)| u64::from(key.len)).sum();
             Some(bytes).filter(|&bytes| bytes > 0).and_then(|bytes| self.fetcher.take_memory(bytes))
         };
-        let ranges = memory(&of_ranges).map(|memory| self.fetcher.fetch_records(ranges, memory));
+        // All ranks name the same files, so they agree on the first.
+        let dataset = window.parts().flat_map(OrderPart::record_files).next().map_or(0, |file| file.ino.0);
+        let ranges = memory(&of_ranges).map(|memory| self.fetcher.fetch_records(ranges, dataset, memory));
         let files = memory(&of_files).map(|memory| self.fetcher.fetch_files(files, listed.to_vec(), memory));
         for (entries, records) in [(of_ranges, ranges), (of_files, files)] {
             for ((place, _), record) in entries.into_iter().zip(records.into_iter().flatten()) {

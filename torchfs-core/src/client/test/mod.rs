@@ -2,6 +2,7 @@
 
 mod async_io;
 mod batch;
+mod cache_group;
 mod cached;
 mod content;
 mod copy;

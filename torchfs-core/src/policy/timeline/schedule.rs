@@ -72,6 +72,11 @@ impl Dataset {
         (listed.key.ino == key.ino).then_some(listed)
     }
 
+    /// A number on which all clients with these files agree: the lowest inode.
+    pub(crate) fn id(&self) -> u64 {
+        self.by_key.first().map_or(0, |&at| self.files[at as usize].key.ino.0)
+    }
+
     /// The total length of all files, at most `u64::MAX`. Sparse files can exceed that.
     #[must_use]
     pub fn bytes(&self) -> u64 {

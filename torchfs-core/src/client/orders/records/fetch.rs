@@ -3,6 +3,7 @@
 use super::part::ListedOrder;
 use super::window::LEAD_RECORDS;
 use crate::cache::{ByteSource, Cache, PassingSource, ReadBuffers, RecordMemory};
+use crate::cache_group::ReadIntent;
 use crate::client::batch::file::{BatchFile, fetch_ranges};
 use crate::content::RangeReader;
 use crate::error::Result;
@@ -108,13 +109,14 @@ impl GroupFetcher {
         further.map(GroupMemory::Further).or_else(|| self.buffers.take_for_records(bytes).map(GroupMemory::ReadBuffers))
     }
 
-    /// Starts to fetch exactly these ranges.
+    /// Starts to fetch exactly these ranges of the dataset with an id.
     pub fn fetch_records(
         &self,
         ranges: Vec<(Arc<BatchFile>, Range<u64>)>,
+        dataset: u64,
         memory: GroupMemory,
     ) -> Vec<PrefetchedRecord> {
-        let (reader, cache) = (self.reader.clone(), self.cache.clone());
+        let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
         spawn(ranges.len(), memory, async move {
             let fetched: Vec<_> = fetch_ranges(&reader, &ranges).await.into_iter().map(Result::ok).collect();
             if let Some(cache) = cache {
@@ -131,7 +133,8 @@ impl GroupFetcher {
         all: Vec<Arc<ListedOrder>>,
         memory: GroupMemory,
     ) -> Vec<PrefetchedRecord> {
-        let (reader, cache) = (self.reader.clone(), self.cache.clone());
+        let dataset = files.first().map_or(0, |(order, _)| order.table.dataset_id());
+        let (reader, cache) = (self.reader.with_intent(ReadIntent::Order(dataset)), self.cache.clone());
         let turn = self.files_in_progress.clone().acquire_many_owned((files.len() as u64).min(LEAD_RECORDS) as u32);
         spawn(files.len(), memory, async move {
             let _turn = turn.await;

@@ -28,7 +28,7 @@ impl Upload {
         // The caller waits for the merge, so extents stop growing well below a full stripe.
         let Some(tail) = extent_merge::tail(&earlier, &append, PACK_BYTES_MAX) else { return Ok(None) };
         let mut copy = Upload::new(&self.client, self.path.clone(), self.options, self.profile);
-        for piece in self.client.content().read_pieces(file.range(tail.clone())?).await? {
+        for piece in self.client.content().without_group().read_pieces(file.range(tail.clone())?).await? {
             copy.write(piece).await?;
         }
         copy.flush().await?;

@@ -1,0 +1,471 @@
+//! [`ShardHome`]: the shards of one cache node. It fetches a missing shard once and whole, however many readers wait.
+//!
+//! It returns only bytes that match the hash in the request. Its fetches bypass the readers of its client and have their
+//! own memory. They wait only for storage and for nodes that joined earlier, so homes cannot deadlock.
+//!
+//! # Joining
+//! A node knows all nodes that joined before it, but may not know later ones yet. So each reader asks a present or an
+//! earlier home of its shard, and a home asks all earlier ones before it asks storage:
+//! - If one has the shard or is fetching it, the new home takes it from there.
+//! - If one lacks it, that one does not fetch it during [`HANDOVER`]. Its readers learn of the new home meanwhile.
+
+use super::CacheGroupStats;
+use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, ShardChunks, repeat_time};
+use super::shard_files::{ShardFiles, ShardKey};
+use crate::blocking::{blocking, spawn_blocking};
+use crate::cache::Cache;
+use crate::checksum::block_checksums;
+use crate::error::{Error, ErrorKind, Result};
+use crate::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest, ReadPurpose};
+use crate::layout::{Stripe, widen_to_blocks};
+use crate::memory::{MemoryBudget, MemoryUse};
+use crate::metrics::{GROUP_FETCHED_BYTES, GROUP_HELD_BYTES, GROUP_SERVED_BYTES, InstanceCounter};
+use crate::policy::group::{HomeRoom, Purpose};
+use crate::settings::SHARD_BYTES_MAX;
+use crate::shard::{ShardBlocks, ShardRead};
+use crate::stripe::{StripeIo, check_range};
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+/// A request waits this long for fetches, and as long for memory. Together that is less than readers bear silence.
+const REQUEST_WAIT: Duration = Duration::from_millis(500);
+
+/// Most bytes of the requests of other clients that wait for fetches. The server has reserved memory for their answers,
+/// and must keep some for shards that are here. Further requests get `Fetching` at once.
+const WAITING_BYTES_MAX: usize = 24 << 20;
+
+/// How long a home leaves a shard to a later home that has asked for it. Lists of nodes are about a second old.
+const HANDOVER: Duration = Duration::from_secs(3);
+
+/// Most shards that are remembered for that.
+const HANDOVERS_MAX: usize = 16 * 1024;
+
+/// Most fetches that run or wait. The readers of further shards ask again.
+const FETCHES_MAX: usize = 4096;
+
+/// A fetch takes at least this much memory, which bounds the requests for tiny shards.
+const FETCH_BYTES_MIN: u32 = 256 << 10;
+
+/// How long nothing is fetched after the disk was full or has failed.
+const DISK_PAUSE: Duration = Duration::from_secs(30);
+
+/// Nothing is fetched after records have named this many storage nodes. Each takes memory, and they are invented.
+const STORAGE_NODES_MAX: usize = 16 * 1024;
+
+/// One cache node.
+#[derive(Debug)]
+pub(super) struct ShardHome {
+    size_bytes: u64,
+    files: ShardFiles,
+    nodes: Arc<GroupNodes>,
+    stripes: StripeIo,
+    state: Mutex<HomeState>,
+    began: Instant,
+    /// Has [`WAITING_BYTES_MAX`] permits.
+    waiting: Semaphore,
+    fetch_memory: Semaphore,
+    answer_memory: Arc<Semaphore>,
+    answer_bytes_max: usize,
+    /// Ends the fetches. They outlive their requests.
+    closing: CancellationToken,
+    served_bytes: InstanceCounter,
+    fetched_bytes: InstanceCounter,
+    last_served: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug)]
+struct HomeState {
+    /// It also has the shards that are being fetched.
+    room: HomeRoom<ShardKey>,
+    fetches: HashMap<ShardKey, FetchEnd>,
+    /// When later homes asked for missing shards: the latest, and those before.
+    handovers: [HashMap<ShardKey, Instant>; 2],
+    paused_until: Option<Instant>,
+    /// The latest search for shards that have other homes now, and its list.
+    sweep: Option<(Arc<GroupNodeList>, JoinHandle<()>)>,
+}
+
+/// Gets a value when a fetch has ended. `Ok` does not say that the disk has taken the shard.
+type FetchEnd = watch::Receiver<Option<Result<()>>>;
+
+/// A valid read of a request.
+struct HomeRead {
+    chunks: ShardChunks,
+    is_proven: bool,
+}
+
+/// How far a read has come.
+enum HomeStep {
+    Fetch(HomeRead, FetchEnd),
+    Disk(HomeRead),
+    Answer(GroupAnswer),
+}
+
+/// Who sends requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Requester {
+    OwnReader,
+    OtherClient,
+}
+
+/// A home as others call it. It does not own the home, because the home owns the link that owns this.
+#[derive(Debug)]
+struct HomeService {
+    home: Weak<ShardHome>,
+    requester: Requester,
+}
+
+#[async_trait]
+impl CacheNodeService for HomeService {
+    async fn read(&self, request: GroupRequest) -> Result<Vec<GroupAnswer>> {
+        let home = self.home.upgrade().ok_or_else(|| Error::new(ErrorKind::Unavailable, "the cache node has ended"))?;
+        let answers = home.answer(request, self.requester).await?;
+        if self.requester == Requester::OtherClient && !answers.is_empty() {
+            *home.last_served.lock() = Some(Instant::now());
+            let bytes = |answer: &GroupAnswer| match answer {
+                GroupAnswer::Blocks(blocks) => blocks.data.len() as u64,
+                _ => 0,
+            };
+            home.served_bytes.add(answers.iter().map(bytes).sum());
+        }
+        Ok(answers)
+    }
+}
+
+impl ShardHome {
+    /// Opens the home in the directory of a cache. It keeps the id and the shards of the process before.
+    pub async fn open(
+        cache: Cache,
+        size_bytes: u64,
+        nodes: Arc<GroupNodes>,
+        stripes: &StripeIo,
+        memory: MemoryBudget,
+    ) -> Result<Arc<ShardHome>> {
+        let (files, room) = blocking(move || {
+            let ((files, found), mut room) = (ShardFiles::open(cache)?, HomeRoom::new(size_bytes));
+            // Their purposes are not stored. An order protects its shards again when it reads them.
+            for key in found {
+                let evicted = room.admit(key, key.disk_bytes(), Purpose::Stream, Duration::ZERO);
+                files.remove(&evicted.unwrap_or_else(|| vec![key]));
+            }
+            Ok((files, room))
+        })
+        .await?;
+        GROUP_HELD_BYTES.set(room.held_bytes() as f64);
+        let (fetches, handovers) = (HashMap::new(), Default::default());
+        let answer_bytes_max = memory.share_bytes(MemoryUse::GroupAnswers) as usize;
+        Ok(Arc::new(ShardHome {
+            size_bytes,
+            files,
+            nodes,
+            stripes: stripes.for_foreign_records(),
+            state: Mutex::new(HomeState { room, fetches, handovers, paused_until: None, sweep: None }),
+            began: Instant::now(),
+            waiting: Semaphore::new(WAITING_BYTES_MAX),
+            fetch_memory: Semaphore::new(memory.share_bytes(MemoryUse::GroupFetches) as usize),
+            answer_memory: Arc::new(Semaphore::new(answer_bytes_max)),
+            answer_bytes_max,
+            closing: CancellationToken::new(),
+            served_bytes: InstanceCounter::new(&GROUP_SERVED_BYTES),
+            fetched_bytes: InstanceCounter::new(&GROUP_FETCHED_BYTES),
+            last_served: Mutex::default(),
+        }))
+    }
+
+    pub fn id(&self) -> CacheNodeId {
+        self.files.id
+    }
+
+    pub fn service(self: &Arc<Self>, requester: Requester) -> Arc<dyn CacheNodeService> {
+        Arc::new(HomeService { home: Arc::downgrade(self), requester })
+    }
+
+    pub fn last_served(&self) -> Option<Instant> {
+        *self.last_served.lock()
+    }
+
+    /// The counters that a home has.
+    pub fn stats(&self) -> CacheGroupStats {
+        CacheGroupStats {
+            size_bytes: self.size_bytes,
+            held_bytes: self.state.lock().room.held_bytes(),
+            served_bytes: self.served_bytes.get(),
+            fetched_bytes: self.fetched_bytes.get(),
+            ..CacheGroupStats::default()
+        }
+    }
+
+    pub fn close(&self) {
+        self.closing.cancel();
+    }
+
+    async fn answer(self: &Arc<Self>, request: GroupRequest, requester: Requester) -> Result<Vec<GroupAnswer>> {
+        request.check()?;
+        let reserved_bytes: usize = match requester {
+            Requester::OwnReader => 0,
+            Requester::OtherClient => request.reads.iter().map(|each| each.read.range.len().min(SHARD_BYTES_MAX)).sum(),
+        };
+        let waiting = self.waiting.try_acquire_many(reserved_bytes as u32).ok();
+        let deadline = Instant::now() + if waiting.is_some() { REQUEST_WAIT } else { Duration::ZERO };
+        let (mut steps, mut disk_bytes) = (Vec::with_capacity(request.reads.len()), 0usize);
+        for step in self.look_up_all(request) {
+            let step = match step {
+                HomeStep::Fetch(read, end) => match timeout_at(deadline, wait_for_end(end)).await {
+                    Ok(Ok(())) => HomeStep::Disk(read),
+                    Ok(Err(error)) => HomeStep::Answer(GroupAnswer::Failed(error)),
+                    Err(_) => HomeStep::Answer(GroupAnswer::Fetching),
+                },
+                step => step,
+            };
+            if let HomeStep::Disk(read) = &step {
+                disk_bytes += read.chunks.range.len();
+            }
+            steps.push(step);
+        }
+        drop(waiting);
+        if disk_bytes == 0 {
+            return Ok(steps.into_iter().map(HomeStep::into_answer).collect());
+        }
+        let memory = self.answer_memory.clone().acquire_many_owned(disk_bytes.min(self.answer_bytes_max) as u32);
+        let Ok(Ok(memory)) = timeout(REQUEST_WAIT, memory).await else {
+            return Ok(steps.into_iter().map(HomeStep::into_answer).collect());
+        };
+        let home = self.clone();
+        blocking(move || {
+            let finish = |step: HomeStep| match step {
+                HomeStep::Disk(read) => home.read_from_disk(&read),
+                step => step.into_answer(),
+            };
+            let answers: Vec<GroupAnswer> = steps.into_iter().map(finish).collect();
+            drop(memory);
+            Ok(answers)
+        })
+        .await
+    }
+
+    fn look_up_all(self: &Arc<Self>, request: GroupRequest) -> Vec<HomeStep> {
+        let fetch_for = request.may_fetch.then_some(match request.purpose {
+            ReadPurpose::Order(dataset) => Purpose::Order(dataset),
+            ReadPurpose::Stream => Purpose::Stream,
+            ReadPurpose::Other => Purpose::Other,
+        });
+        let stripes: Vec<Arc<Stripe>> = request.stripes.into_iter().map(Arc::new).collect();
+        let (list, mut steps) = (self.nodes.list(), Vec::with_capacity(request.reads.len()));
+        for each in &request.reads {
+            steps.push(match HomeRead::checked(&stripes[each.stripe as usize], &each.read) {
+                Ok(read) => self.look_up(&list, read, fetch_for),
+                Err(error) => HomeStep::Answer(GroupAnswer::Failed(error)),
+            });
+        }
+        steps
+    }
+
+    /// Finds a shard or its fetch. With a purpose, starts a fetch if there is room.
+    fn look_up(self: &Arc<Self>, list: &Arc<GroupNodeList>, read: HomeRead, fetch_for: Option<Purpose>) -> HomeStep {
+        let key = read.chunks.key();
+        // A node that stands in for the home evicts only for streams, whose shards leave by themselves.
+        let owned_for = fetch_for.filter(|purpose| *purpose == Purpose::Stream || list.is_home(self.id(), key));
+        let mut state = self.state.lock();
+        let now = self.began.elapsed();
+        if let Some(purpose) = owned_for {
+            state.room.touch(key, purpose, now);
+        }
+        if let Some(end) = state.fetches.get(&key) {
+            return HomeStep::Fetch(read, end.clone());
+        }
+        if state.room.contains(key) {
+            return HomeStep::Disk(read);
+        }
+        if fetch_for.is_none() {
+            state.note_handover(key);
+            return HomeStep::Answer(GroupAnswer::Absent);
+        }
+        if state.is_handed_over(key) || state.fetches.len() >= FETCHES_MAX {
+            return HomeStep::Answer(GroupAnswer::Fetching);
+        }
+        let is_paused = state.paused_until.is_some_and(|until| Instant::now() < until);
+        if is_paused || self.stripes.known_nodes() >= STORAGE_NODES_MAX {
+            return HomeStep::Answer(GroupAnswer::Absent);
+        }
+        let is_free = key.disk_bytes() <= self.size_bytes - state.room.held_bytes();
+        let purpose = owned_for.or(is_free.then_some(Purpose::Stream));
+        let Some(evicted) = purpose.and_then(|purpose| state.room.admit(key, key.disk_bytes(), purpose, now)) else {
+            self.sweep(&mut state, list);
+            return HomeStep::Answer(GroupAnswer::Absent);
+        };
+        if owned_for.is_none() {
+            state.room.demote(key);
+        }
+        state.room.pin(key);
+        let (sender, end) = watch::channel(None);
+        state.fetches.insert(key, end.clone());
+        drop(state);
+        let (home, shard) = (self.clone(), ShardChunks { range: 0..key.len, ..read.chunks.clone() });
+        drop(tokio::spawn(async move {
+            let ended = home.closing.run_until_cancelled(Box::pin(home.fill(shard, evicted))).await;
+            sender.send_replace(ended);
+        }));
+        HomeStep::Fetch(read, end)
+    }
+
+    /// Frees the room of the shards whose home is now a node that joined later. Their dataset would protect them for ever.
+    fn sweep(self: &Arc<Self>, state: &mut HomeState, list: &Arc<GroupNodeList>) {
+        if state.sweep.as_ref().is_some_and(|(swept, task)| Arc::ptr_eq(swept, list) || !task.is_finished()) {
+            return;
+        }
+        let (home, nodes) = (self.clone(), list.clone());
+        let task = spawn_blocking(move || {
+            let keys = home.state.lock().room.keys();
+            for key in keys.into_iter().take_while(|_| !home.closing.is_cancelled()) {
+                if !nodes.is_home(home.id(), key) {
+                    home.state.lock().room.demote(key);
+                }
+            }
+        });
+        state.sweep = Some((list.clone(), task));
+    }
+
+    /// Runs the fetch of a shard that has its room.
+    async fn fill(self: &Arc<Self>, shard: ShardChunks, evicted: Vec<ShardKey>) -> Result<()> {
+        let key = shard.key();
+        let stored = self.fetch_and_store(shard, evicted).await;
+        let mut state = self.state.lock();
+        state.fetches.remove(&key);
+        match &stored {
+            Ok(Ok(())) => state.room.unpin(key),
+            Ok(Err(error)) => {
+                state.room.remove(key);
+                let before = state.paused_until.replace(Instant::now() + DISK_PAUSE);
+                if before.is_none_or(|until| until <= Instant::now()) {
+                    tracing::warn!(%error, "this cache node takes no further shards for {DISK_PAUSE:?}");
+                }
+            }
+            Err(_) => state.room.remove(key),
+        }
+        GROUP_HELD_BYTES.set(state.room.held_bytes() as f64);
+        stored.map(drop)
+    }
+
+    /// The outer error is that of storage, the inner one that of the disk.
+    async fn fetch_and_store(self: &Arc<Self>, shard: ShardChunks, evicted: Vec<ShardKey>) -> Result<Result<()>> {
+        let (home, key) = (self.clone(), shard.key());
+        let made_room = blocking(move || {
+            home.files.remove(&evicted);
+            home.files.check_space(key)
+        });
+        if let Err(error) = made_room.await {
+            return Ok(Err(error));
+        }
+        // The semaphore is never closed, and has room for any shard. Each holder has deadlines.
+        let _memory = self.fetch_memory.acquire_many(key.len.max(FETCH_BYTES_MIN)).await;
+        let (home, bytes) = (self.clone(), self.fetch(&shard).await?);
+        Ok(blocking(move || home.files.write(key, &bytes)).await)
+    }
+
+    /// Returns a whole, verified shard: from an earlier home, or else from storage.
+    async fn fetch(&self, shard: &ShardChunks) -> Result<Bytes> {
+        let earlier = self.nodes.list().earlier_homes(self.id(), shard.key());
+        for node in earlier {
+            if let Some(bytes) = self.take_over(&node, shard).await {
+                return Ok(bytes);
+            }
+        }
+        let bytes = Box::pin(self.stripes.read_shard(&shard.stripe, shard.index)).await?;
+        self.fetched_bytes.add(bytes.len() as u64);
+        Ok(bytes)
+    }
+
+    /// Returns a shard that an earlier home has or is fetching.
+    async fn take_over(&self, node: &GroupNode, shard: &ShardChunks) -> Option<Bytes> {
+        let asked_at = Instant::now();
+        while !node.is_avoided() {
+            let again_at = repeat_time(asked_at);
+            let answer = self.nodes.ask(node, vec![shard.clone()], None).await?.pop()?;
+            match answer {
+                ChunksAnswer::Verified(bytes) => return Some(bytes),
+                ChunksAnswer::Fetching if !self.nodes.gives_up_on(node, asked_at) => sleep_until(again_at).await,
+                ChunksAnswer::Fetching | ChunksAnswer::Absent => break,
+            }
+        }
+        None
+    }
+
+    /// Blocks on the disk. A shard that cannot be read is dropped, so the next request fetches it again.
+    fn read_from_disk(&self, HomeRead { chunks, is_proven }: &HomeRead) -> GroupAnswer {
+        let key = chunks.key();
+        let offset = widen_to_blocks(&chunks.range, key.len).start;
+        let answer = self.files.read(key, chunks.hash, &chunks.range).and_then(|(blocks, hashes)| {
+            let checksums = if *is_proven { Vec::new() } else { block_checksums(&blocks) };
+            let blocks = ShardBlocks { offset, data: blocks.into(), checksums };
+            if *is_proven { blocks.into_proven_chunks(&chunks.range, &hashes) } else { Ok(blocks) }
+        });
+        let error = match answer {
+            Ok(blocks) => return GroupAnswer::Blocks(blocks),
+            Err(error) => error,
+        };
+        let mut state = self.state.lock();
+        // It may have been evicted meanwhile, and even be on its way back.
+        if state.room.contains(key) && !state.fetches.contains_key(&key) && !error.is_out_of_descriptors() {
+            state.room.remove(key);
+            GROUP_HELD_BYTES.set(state.room.held_bytes() as f64);
+            drop(state);
+            tracing::warn!(%error, "a shard of the cache group cannot be read from the local disk, and is dropped");
+            self.files.remove(&[key]);
+        }
+        GroupAnswer::Absent
+    }
+}
+
+async fn wait_for_end(mut end: FetchEnd) -> Result<()> {
+    let ended = end.wait_for(Option::is_some).await.ok().and_then(|ended| Option::clone(&ended));
+    ended.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, "the cache node has ended")))
+}
+
+impl HomeState {
+    fn note_handover(&mut self, key: ShardKey) {
+        if self.handovers[0].len() >= HANDOVERS_MAX / 2 {
+            self.handovers.swap(0, 1);
+            self.handovers[0].clear();
+        }
+        self.handovers[0].insert(key, Instant::now());
+    }
+
+    fn is_handed_over(&self, key: ShardKey) -> bool {
+        self.handovers.iter().filter_map(|asked| asked.get(&key)).any(|at| at.elapsed() < HANDOVER)
+    }
+}
+
+impl HomeRead {
+    /// Checks a record and a read that another client has sent.
+    fn checked(stripe: &Arc<Stripe>, read: &ShardRead) -> Result<HomeRead> {
+        check_range(stripe, &(0..0))?;
+        let proven = read.shard.proven_shard();
+        let shard = proven.unwrap_or(read.shard);
+        let len = stripe.shape.shard_len(shard.index.into());
+        if read.range.is_empty() || read.range.start as usize >= len {
+            let message = format!("range {:?} of shard {shard} of {len} bytes", read.range);
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        let without_hash = || Error::new(ErrorKind::InvalidInput, format!("the record of shard {shard} has no hash"));
+        let chunks = ShardChunks::new(stripe, shard.index, &read.range).ok_or_else(without_hash)?;
+        Ok(HomeRead { chunks, is_proven: proven.is_some() })
+    }
+}
+
+impl HomeStep {
+    /// The reader asks again for what is not finished.
+    fn into_answer(self) -> GroupAnswer {
+        match self {
+            HomeStep::Answer(answer) => answer,
+            HomeStep::Fetch(..) | HomeStep::Disk(_) => GroupAnswer::Fetching,
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Cache groups: the caches of many machines act as one. Each data shard has one *home* among the cache nodes, which
+//! fetches it once for all readers. A group never makes a read fail, and never makes it return other bytes.
+//!
+//! - `reader` reads ranges from their homes, and what they lack from storage.
+//! - `home` answers these reads. `shard_files` has its shards on the disk.
+//! - `nodes` sends requests to cache nodes, verifies their answers, and avoids those that fail.
+//!
+//! [`crate::policy::group`] decides which node is a home, and what it keeps.
+
+mod home;
+mod nodes;
+mod reader;
+mod shard_files;
+
+pub(crate) use reader::{GroupReader, ReadIntent};
+pub(crate) use shard_files::remove_group_shards;
+
+use crate::cache::Cache;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::group::{GroupLink, check_group_name};
+use crate::memory::MemoryBudget;
+use crate::messages::size_text;
+use crate::stripe::StripeIo;
+use home::{Requester, ShardHome};
+use nodes::GroupNodes;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// How a client takes part in a cache group.
+///
+/// ```no_run
+/// use torchfs_core::cache::Cache;
+/// use torchfs_core::{CacheGroupOptions, Client};
+/// # async fn example() -> torchfs_core::Result<()> {
+/// let mut group = CacheGroupOptions::new("job7");
+/// group.size_bytes = Some(80 << 30);
+/// let cache = Cache::builder("/nvme/cache").max_bytes(100 << 30);
+/// let client = Client::builder().metadata_addrs(["meta1:7100"]).cache(cache).cache_group(group).connect().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CacheGroupOptions {
+    /// The name of the group: 1 to 64 letters, digits, `.`, `_` and `-`.
+    pub name: String,
+    /// The room that this client gives to the group. It is taken from the size of its cache. Default: half of that.
+    pub size_bytes: Option<u64>,
+    /// Where this client listens: `HOST:PORT`. Default: any free port, at the address that reaches metadata.
+    pub listen: Option<String>,
+    /// Whether this client also serves shards. Default: true. A client without a cache only reads.
+    pub serves: bool,
+}
+
+/// What a client has read from its cache group, and has done for it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct CacheGroupStats {
+    /// The name of the group.
+    pub name: String,
+    /// Its cache nodes, this client included if it serves.
+    pub nodes: u64,
+    /// Nodes that this client does not ask now, because they have failed.
+    pub avoided_nodes: u64,
+    /// The room that this client gives to the group. 0 if it only reads.
+    pub size_bytes: u64,
+    /// The part of that room that is in use.
+    pub held_bytes: u64,
+    /// Verified bytes that the readers of this client got from cache nodes, its own included.
+    pub read_bytes: u64,
+    /// Bytes that connections to other cache nodes delivered.
+    pub received_bytes: u64,
+    /// Bytes of shards and proofs that this client gave to other clients.
+    pub served_bytes: u64,
+    /// Bytes of shards that this client fetched from storage for the group.
+    pub fetched_bytes: u64,
+    /// Requests to cache nodes that failed, were late, or brought wrong bytes.
+    pub failures: u64,
+}
+
+/// The part of one client in its group. Its home ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct CacheGroup {
+    name: String,
+    nodes: Arc<GroupNodes>,
+    reader: Arc<GroupReader>,
+    home: Option<Arc<ShardHome>>,
+}
+
+impl CacheGroupOptions {
+    /// The defaults for the group with this name.
+    #[must_use]
+    pub fn new(name: impl Into<String>) -> Self {
+        CacheGroupOptions { name: name.into(), size_bytes: None, listen: None, serves: true }
+    }
+
+    /// Checks the options, and returns the room for the group. `cache_bytes` is the size of the cache, if there is one.
+    pub(crate) fn home_bytes(&self, cache_bytes: Option<u64>) -> Result<u64> {
+        check_group_name(&self.name)?;
+        let Some(cache_bytes) = cache_bytes.filter(|_| self.serves) else { return Ok(0) };
+        let bytes = self.size_bytes.unwrap_or(cache_bytes / 2);
+        if bytes > cache_bytes {
+            let (wanted, all) = (size_text(bytes), size_text(cache_bytes));
+            let message = format!("the cache group cannot take {wanted} of a cache of {all}: enlarge the cache");
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(bytes)
+    }
+}
+
+impl CacheGroup {
+    /// Begins to read from the group and, with `home_bytes` above 0, to serve it.
+    pub async fn join(
+        options: CacheGroupOptions,
+        link: Arc<dyn GroupLink>,
+        home_bytes: u64,
+        cache: Option<&Cache>,
+        stripes: &StripeIo,
+        memory: MemoryBudget,
+    ) -> Result<CacheGroup> {
+        let nodes = Arc::new(GroupNodes::new(link.clone()));
+        let reader = Arc::new(GroupReader::new(nodes.clone(), stripes.clone(), cache.cloned(), memory));
+        let mut group = CacheGroup { name: options.name, nodes: nodes.clone(), reader, home: None };
+        if let Some(cache) = cache.filter(|_| home_bytes > 0) {
+            let home = ShardHome::open(cache.clone(), home_bytes, nodes.clone(), stripes, memory).await?;
+            nodes.set_own(home.id(), home.service(Requester::OwnReader));
+            group.home = Some(home.clone());
+            let served = link.serve(home.id(), home_bytes, options.listen, home.service(Requester::OtherClient)).await;
+            served.context(|| format!("join the cache group {}", group.name))?;
+        }
+        Ok(group)
+    }
+
+    pub fn reader(&self) -> Arc<GroupReader> {
+        self.reader.clone()
+    }
+
+    /// When another client last asked this one for a shard.
+    pub fn last_served(&self) -> Option<Instant> {
+        self.home.as_ref()?.last_served()
+    }
+
+    pub fn stats(&self) -> CacheGroupStats {
+        let list = self.nodes.list();
+        let of_home = self.home.as_ref().map(|home| home.stats()).unwrap_or_default();
+        CacheGroupStats {
+            name: self.name.clone(),
+            nodes: list.nodes.len() as u64,
+            avoided_nodes: list.nodes.iter().filter(|node| node.is_avoided()).count() as u64,
+            read_bytes: self.reader.read_bytes(),
+            received_bytes: self.nodes.received_bytes(),
+            failures: self.nodes.failures(),
+            ..of_home
+        }
+    }
+}
+
+impl Drop for CacheGroup {
+    fn drop(&mut self) {
+        if let Some(home) = &self.home {
+            home.close();
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! [`GroupNodes`]: the cache nodes as one client sees them, and its requests to them.
+//!
+//! Every byte that leaves this module was verified against the hash in the reader's record. A node that fails, is silent
+//! or slow, or sends wrong bytes is avoided. That is never reported as damage of a storage node.
+
+use super::shard_files::ShardKey;
+use crate::error::{Error, ErrorKind, Result};
+use crate::group::{
+    CacheNode, CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose,
+};
+use crate::integrity::ShardHash;
+use crate::layout::{Stripe, widen_to_chunks};
+use crate::metrics::{GROUP_FAILURES, GROUP_NODES, InstanceCounter};
+use crate::policy::group::{HomeCandidate, earlier_homes, ranked_homes};
+use crate::shard::{ShardBlocks, ShardRead};
+use crate::stripe::offload;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Most bytes that the readers of a client request from one node at a time: four full shards.
+pub(super) const NODE_WINDOW_BYTES: u32 = 16 << 20;
+
+/// The least and the most time between two requests for a shard that its node is fetching.
+const ASK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// A request fails if its node sends nothing for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// A node that makes progress is slow if it takes this many times as long as the slowest other node.
+const SLOW_FACTOR: u32 = 8;
+
+/// The least and the most time that such a node gets.
+const ANSWER_DEADLINE_MIN: Duration = Duration::from_secs(5);
+const ANSWER_DEADLINE_MAX: Duration = Duration::from_secs(60);
+
+/// An answer of this size shows the speed of its node.
+const LARGE_ANSWER_BYTES: usize = 1 << 20;
+
+/// How long a node may fetch without delivering any shard, and how long it may fetch one shard. A fetch from storage has
+/// shorter deadlines of its own. Readers that gave up sooner would multiply the load when storage is slowest.
+const DELIVERY_DEADLINE: Duration = Duration::from_secs(30);
+const FETCH_DEADLINE: Duration = Duration::from_secs(120);
+
+/// How long a node is avoided.
+const AVOIDANCE: Duration = Duration::from_secs(30);
+
+/// The nodes of a group.
+#[derive(Debug)]
+pub(super) struct GroupNodes {
+    link: Arc<dyn GroupLink>,
+    /// The home of this client. Its requests need no network.
+    own: OnceLock<(CacheNodeId, Arc<dyn CacheNodeService>)>,
+    list: Mutex<Arc<GroupNodeList>>,
+    failures: InstanceCounter,
+}
+
+/// The nodes at one time. All fields have the same order.
+#[derive(Debug, Default)]
+pub(super) struct GroupNodeList {
+    listed: Arc<[CacheNode]>,
+    candidates: Vec<HomeCandidate>,
+    pub nodes: Vec<Arc<GroupNode>>,
+}
+
+/// One cache node, until it leaves.
+#[derive(Debug)]
+pub(super) struct GroupNode {
+    listed: CacheNode,
+    /// Has [`NODE_WINDOW_BYTES`] permits. The fetches of a home take none: readers that hold them may wait for it.
+    pub window: Arc<Semaphore>,
+    health: Mutex<GroupNodeHealth>,
+}
+
+#[derive(Debug, Default)]
+struct GroupNodeHealth {
+    /// The node is avoided while this task runs.
+    avoidance: Option<AbortOnDropHandle<()>>,
+    last_answer: Option<Instant>,
+    last_delivery: Option<Instant>,
+    /// When its last large answer arrived, and how long that took.
+    large_answer: Option<(Instant, Duration)>,
+}
+
+/// Whole chunks of a shard that has a hash.
+#[derive(Clone, Debug)]
+pub(super) struct ShardChunks {
+    pub stripe: Arc<Stripe>,
+    pub index: u8,
+    pub hash: ShardHash,
+    pub range: Range<u32>,
+}
+
+/// What a node has for some chunks.
+#[derive(Clone, Debug)]
+pub(super) enum ChunksAnswer {
+    Verified(Bytes),
+    Absent,
+    Fetching,
+}
+
+impl GroupNodes {
+    pub fn new(link: Arc<dyn GroupLink>) -> Self {
+        let failures = InstanceCounter::new(&GROUP_FAILURES);
+        GroupNodes { link, own: OnceLock::new(), list: Mutex::default(), failures }
+    }
+
+    pub fn set_own(&self, id: CacheNodeId, service: Arc<dyn CacheNodeService>) {
+        self.own.get_or_init(|| (id, service));
+    }
+
+    /// The present nodes. It is the same `Arc` while they are the same.
+    pub fn list(&self) -> Arc<GroupNodeList> {
+        let mut list = self.list.lock();
+        let listed = self.link.nodes();
+        if !Arc::ptr_eq(&list.listed, &listed) && list.listed != listed {
+            GROUP_NODES.set(listed.len() as f64);
+            let next = list.followed_by(listed);
+            *list = Arc::new(next);
+        }
+        Arc::clone(&list)
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.link.received_bytes()
+    }
+
+    pub fn failures(&self) -> u64 {
+        self.failures.get()
+    }
+
+    /// Asks a node for chunks. With a purpose, it may fetch their shards. `None` if the node has failed, and is avoided.
+    pub async fn ask(
+        &self,
+        node: &GroupNode,
+        wanted: Vec<ShardChunks>,
+        fetch_for: Option<ReadPurpose>,
+    ) -> Option<Vec<ChunksAnswer>> {
+        let (count, sent) = (wanted.len(), Instant::now());
+        let verified = match self.call(node, request_for(&wanted, fetch_for)).await {
+            Ok(answers) => self.verify(node, wanted, answers, sent).await,
+            Err(error) if error.is_busy() => Ok(vec![ChunksAnswer::Fetching; count]),
+            Err(error) => Err(error),
+        };
+        verified.inspect_err(|error| self.avoid(node, error)).ok()
+    }
+
+    /// Whether a node that was first asked at this time has been fetching for too long. It is avoided then.
+    pub fn gives_up_on(&self, node: &GroupNode, asked_at: Instant) -> bool {
+        let since = node.health.lock().last_delivery.map_or(asked_at, |delivery| delivery.max(asked_at));
+        let is_overdue = since.elapsed() >= DELIVERY_DEADLINE || asked_at.elapsed() >= FETCH_DEADLINE;
+        if is_overdue && !node.is_avoided() {
+            self.avoid(node, &Error::new(ErrorKind::Timeout, "its fetch from storage does not end"));
+        }
+        is_overdue
+    }
+
+    fn service(&self, node: &GroupNode) -> Arc<dyn CacheNodeService> {
+        match self.own.get() {
+            Some((id, service)) if *id == node.listed.id => service.clone(),
+            _ => self.link.node(&node.listed),
+        }
+    }
+
+    async fn call(&self, node: &GroupNode, request: GroupRequest) -> Result<Vec<GroupAnswer>> {
+        let (service, sent) = (self.service(node), Instant::now());
+        let (mut answers, mut progress) = (service.read(request), sent);
+        loop {
+            if let Ok(answers) = timeout_at(progress + SILENCE_MAX, &mut answers).await {
+                node.health.lock().last_answer = Some(Instant::now());
+                return answers;
+            }
+            let last_answer = node.health.lock().last_answer;
+            match self.link.last_progress(node.listed.id).max(last_answer) {
+                Some(latest) if latest > progress => progress = latest,
+                _ => return Err(Error::new(ErrorKind::Timeout, format!("no answer within {SILENCE_MAX:?}"))),
+            }
+            if sent.elapsed() >= self.answer_deadline(node, sent) {
+                return Err(Error::new(ErrorKind::Timeout, "it is too slow"));
+            }
+        }
+    }
+
+    /// The time for a request that makes progress. Only answers that crossed the network meanwhile are a measure for it.
+    fn answer_deadline(&self, node: &GroupNode, sent: Instant) -> Duration {
+        let (list, own) = (self.list(), self.own.get().map(|(id, _)| *id));
+        let others = list.nodes.iter().filter(|other| other.listed.id != node.listed.id && Some(other.listed.id) != own);
+        let answers = others.filter_map(|other| other.health.lock().large_answer);
+        let slowest = answers.filter(|(arrived, _)| *arrived >= sent).map(|(_, took)| took).max();
+        slowest.map_or(ANSWER_DEADLINE_MAX, |took| (took * SLOW_FACTOR).clamp(ANSWER_DEADLINE_MIN, ANSWER_DEADLINE_MAX))
+    }
+
+    async fn verify(
+        &self,
+        node: &GroupNode,
+        wanted: Vec<ShardChunks>,
+        answers: Vec<GroupAnswer>,
+        sent: Instant,
+    ) -> Result<Vec<ChunksAnswer>> {
+        if answers.len() != wanted.len() {
+            let message = format!("{} answers to {} reads", answers.len(), wanted.len());
+            return Err(Error::new(ErrorKind::Protocol, message));
+        }
+        let (mut bytes, mut failure, took) = (0, None, sent.elapsed());
+        for answer in &answers {
+            match answer {
+                GroupAnswer::Blocks(blocks) => bytes += blocks.data.len(),
+                GroupAnswer::Failed(error) => failure = Some(error),
+                GroupAnswer::Absent | GroupAnswer::Fetching => {}
+            }
+        }
+        // The cause is usually in storage, so the node is not avoided. The reader finds it there itself.
+        if let Some(error) = failure {
+            tracing::debug!(node = %node.listed.addr, %error, "a cache node could not get a shard");
+            self.failures.add(1);
+        }
+        let verify_all = move || wanted.iter().zip(answers).map(|(chunks, answer)| chunks.verify(answer)).collect();
+        let verified: Result<Vec<ChunksAnswer>> = offload(bytes, verify_all).await?;
+        if verified.is_ok() && bytes > 0 {
+            let (mut health, now) = (node.health.lock(), Instant::now());
+            health.last_delivery = Some(now);
+            if bytes >= LARGE_ANSWER_BYTES {
+                health.large_answer = Some((now, took));
+            }
+        }
+        verified
+    }
+
+    /// A node that is still silent after its time stays avoided. A task finds that out, so no reader pauses again.
+    fn avoid(&self, node: &GroupNode, error: &Error) {
+        self.failures.add(1);
+        if node.is_avoided() {
+            return;
+        }
+        tracing::warn!(node = %node.listed.addr, %error, "a cache node has failed, and is avoided for now");
+        let service = self.service(node);
+        let avoidance = tokio::spawn(async move {
+            loop {
+                sleep(AVOIDANCE).await;
+                let nothing = request_for(&[], None);
+                if timeout(SILENCE_MAX, service.read(nothing)).await.is_ok() {
+                    return;
+                }
+            }
+        });
+        node.health.lock().avoidance = Some(AbortOnDropHandle::new(avoidance));
+    }
+}
+
+/// When to repeat a request that is sent now, and was first sent at `asked_at`. A long fetch is asked for less often.
+pub(super) fn repeat_time(asked_at: Instant) -> Instant {
+    Instant::now() + (asked_at.elapsed() / 4).clamp(ASK_INTERVAL_MIN, ASK_INTERVAL_MAX)
+}
+
+fn request_for(wanted: &[ShardChunks], fetch_for: Option<ReadPurpose>) -> GroupRequest {
+    let (mut stripes, mut reads) = (Vec::<Stripe>::new(), Vec::with_capacity(wanted.len()));
+    for ShardChunks { stripe, index, range, .. } in wanted {
+        let number = stripes.iter().rposition(|known| *known == **stripe).unwrap_or(stripes.len());
+        if number == stripes.len() {
+            stripes.push(Stripe::clone(stripe));
+        }
+        let read = ShardRead { shard: stripe.shard(usize::from(*index)).proven_chunks(), range: range.clone() };
+        reads.push(GroupRead { stripe: number as u32, read });
+    }
+    GroupRequest { purpose: fetch_for.unwrap_or(ReadPurpose::Other), may_fetch: fetch_for.is_some(), stripes, reads }
+}
+
+impl GroupNodeList {
+    /// The index of the node to ask for a shard: its home or, if that is avoided, the next in rank.
+    pub fn node_for(&self, key: ShardKey) -> Option<usize> {
+        ranked_homes(key.rank_key(), &self.candidates, 2).into_iter().find(|&index| !self.nodes[index].is_avoided())
+    }
+
+    /// Whether no other node ranks first for a shard.
+    pub fn is_home(&self, id: CacheNodeId, key: ShardKey) -> bool {
+        ranked_homes(key.rank_key(), &self.candidates, 1).first().is_none_or(|&index| self.listed[index].id == id)
+    }
+
+    /// The nodes that were the home of a shard before this one, the latest first.
+    pub fn earlier_homes(&self, id: CacheNodeId, key: ShardKey) -> Vec<Arc<GroupNode>> {
+        let Some(home) = self.listed.iter().position(|node| node.id == id) else { return Vec::new() };
+        let indices = earlier_homes(key.rank_key(), &self.candidates, home);
+        indices.into_iter().map(|index| self.nodes[index].clone()).collect()
+    }
+
+    /// The next list. A node that has joined again is a new one, and is not avoided.
+    fn followed_by(&self, listed: Arc<[CacheNode]>) -> GroupNodeList {
+        let known: BTreeMap<CacheNodeId, &Arc<GroupNode>> =
+            self.nodes.iter().map(|node| (node.listed.id, node)).collect();
+        let (mut candidates, mut nodes) = (Vec::new(), Vec::new());
+        for node in listed.iter() {
+            candidates.push(HomeCandidate { id: node.id.0, size_bytes: node.size_bytes, joined: node.joined });
+            nodes.push(match known.get(&node.id).copied() {
+                Some(same) if same.listed == *node => Arc::clone(same),
+                _ => {
+                    let window = Arc::new(Semaphore::new(NODE_WINDOW_BYTES as usize));
+                    Arc::new(GroupNode { listed: node.clone(), window, health: Mutex::default() })
+                }
+            });
+        }
+        GroupNodeList { listed, candidates, nodes }
+    }
+}
+
+impl GroupNode {
+    pub fn is_avoided(&self) -> bool {
+        self.health.lock().avoidance.as_ref().is_some_and(|task| !task.is_finished())
+    }
+}
+
+impl ShardChunks {
+    /// The chunks that cover a range of a shard. `None` if the shard has no hash. The record must be
+    /// [checked](crate::stripe::check_range).
+    pub fn new(stripe: &Arc<Stripe>, index: u8, range: &Range<u32>) -> Option<ShardChunks> {
+        let hash = stripe.hash(index.into())?;
+        let range = widen_to_chunks(range, stripe.shape.shard_len(index.into()) as u32);
+        Some(ShardChunks { stripe: stripe.clone(), index, hash, range })
+    }
+
+    pub fn key(&self) -> ShardKey {
+        ShardKey::new(self.hash, self.stripe.shape.shard_len(self.index.into()) as u32)
+    }
+
+    fn verify(&self, answer: GroupAnswer) -> Result<ChunksAnswer> {
+        let ShardBlocks { offset, data, .. } = match answer {
+            GroupAnswer::Blocks(blocks) => blocks,
+            GroupAnswer::Fetching => return Ok(ChunksAnswer::Fetching),
+            GroupAnswer::Absent | GroupAnswer::Failed(_) => return Ok(ChunksAnswer::Absent),
+        };
+        let len = self.range.len();
+        if offset != self.range.start || data.len() < len {
+            let message = format!("received {} bytes at {offset} instead of bytes {:?}", data.len(), self.range);
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
+        let (chunks, proof) = data.split_at(len);
+        self.hash.verify_chunks(self.key().len as usize, offset as usize, chunks, proof)?;
+        Ok(ChunksAnswer::Verified(data.slice(..len)))
+    }
+}
