@@ -232,7 +232,8 @@ fn listening_ports(agent: &Value) -> usize {
     let targets: Vec<_> = open.filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
     let tables = ["tcp", "tcp6"].map(|name| fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default());
     let rows = tables.iter().flat_map(|table| table.lines()).map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let listening: Vec<String> = rows.filter(|row| row[3] == LISTEN).map(|row| format!("socket:[{}]", row[9])).collect();
+    let listening: Vec<String> =
+        rows.filter(|row| row[3] == LISTEN).map(|row| format!("socket:[{}]", row[9])).collect();
     targets.iter().filter(|target| listening.iter().any(|socket| target.as_os_str() == socket.as_str())).count()
 }
 
@@ -441,7 +442,8 @@ fn a_token_with_a_scope_has_a_group_of_its_own() {
     let own = counting.mount("own", &[]);
     let team = ["first", "second"].map(|name| counting.mount_with_token(name, &scoped));
     wait_for_nodes(&team, 2);
-    let mut groups: Vec<_> = counting.groups().iter().map(|group| (node_count(group), group["token"].clone())).collect();
+    let mut groups: Vec<_> =
+        counting.groups().iter().map(|group| (node_count(group), group["token"].clone())).collect();
     groups.sort_by_key(|(nodes, _)| *nodes);
     assert_eq!(groups, [(1, Value::Null), (2, Value::from(&scoped[..8]))]);
 

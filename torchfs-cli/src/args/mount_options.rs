@@ -371,7 +371,8 @@ mod tests {
 
     #[test]
     fn a_cache_group_is_a_flag_or_an_option_and_an_empty_name_is_none() {
-        let group = |words: &[&str]| mount(&[&["torchfs", "mount", "/m"][..], words].concat()).expect("parses").1.group();
+        let group =
+            |words: &[&str]| mount(&[&["torchfs", "mount", "/m"][..], words].concat()).expect("parses").1.group();
         let given = group(&["--cache-group", "a", "--group-size=75%", "-o", "cache_group=b,group_listen=h:7300"]);
         assert_eq!(given.flags(), ["--cache-group=b", "--group-size=75%", "--group-listen=h:7300"]);
         let options = given.options(400).expect("a group");

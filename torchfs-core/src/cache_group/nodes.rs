@@ -191,7 +191,8 @@ impl GroupNodes {
     /// The time for a request that makes progress. Only answers that crossed the network meanwhile are a measure for it.
     fn answer_deadline(&self, node: &GroupNode, sent: Instant) -> Duration {
         let (list, own) = (self.list(), self.own.get().map(|(id, _)| *id));
-        let others = list.nodes.iter().filter(|other| other.listed.id != node.listed.id && Some(other.listed.id) != own);
+        let others =
+            list.nodes.iter().filter(|other| other.listed.id != node.listed.id && Some(other.listed.id) != own);
         let answers = others.filter_map(|other| other.health.lock().large_answer);
         let slowest = answers.filter(|(arrived, _)| *arrived >= sent).map(|(_, took)| took).max();
         slowest.map_or(ANSWER_DEADLINE_MAX, |took| (took * SLOW_FACTOR).clamp(ANSWER_DEADLINE_MIN, ANSWER_DEADLINE_MAX))

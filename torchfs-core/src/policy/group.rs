@@ -311,7 +311,10 @@ mod tests {
         (nodes[0].size_bytes, nodes[3].size_bytes) = (300, 0);
         let mut counts = [0u32; 4];
         (0..10_000).for_each(|key| counts[ranked_homes(key, &nodes, 1)[0]] += 1);
-        assert!(counts.iter().zip([6000, 2000, 2000, 0]).all(|(count, share)| count.abs_diff(share) < 250), "{counts:?}");
+        assert!(
+            counts.iter().zip([6000, 2000, 2000, 0]).all(|(count, share)| count.abs_diff(share) < 250),
+            "{counts:?}"
+        );
         assert_eq!((ranked_homes(7, &nodes, 9).len(), ranked_homes(7, &nodes, 0).len()), (3, 0));
     }
 

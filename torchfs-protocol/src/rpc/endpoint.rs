@@ -10,7 +10,9 @@ use super::transport::ConnectionProgress;
 use super::{Socket, WireService, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
-use crate::security::{self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TokenId, TransportMode};
+use crate::security::{
+    self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TokenId, TransportMode,
+};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;

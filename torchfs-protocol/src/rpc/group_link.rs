@@ -135,7 +135,8 @@ impl GroupLink for NetworkGroupLink {
         let (follower, meta_addrs) = (&self.follower, self.follower.meta.addrs());
         let (listener, addr) = port::open(listen.as_deref(), &meta_addrs).await?;
         let (outcome, outcomes) = watch::channel(Ok(()));
-        let (announcement, access) = (NodeAnnouncement { id, addr, size_bytes, joined: None }, CacheNodeAccess::closed());
+        let (announcement, access) =
+            (NodeAnnouncement { id, addr, size_bytes, joined: None }, CacheNodeAccess::closed());
         let server = Server::new(access.endpoint(&follower.meta)).cache_node(service);
         follower.begin_announcing(OwnCacheNode { announcement, joined: OnceLock::new(), access, outcome })?;
         let server = tokio::spawn(server.run(listener, CancellationToken::new()));

@@ -19,7 +19,10 @@ pub(super) const NODE_EXPIRY: Duration = Duration::from_secs(5);
 pub(super) enum GroupsRequest {
     Poll(GroupPoll),
     /// Removes a node that this connection has announced.
-    Leave { name: String, id: CacheNodeId },
+    Leave {
+        name: String,
+        id: CacheNodeId,
+    },
     /// All groups that the client may see.
     List,
 }

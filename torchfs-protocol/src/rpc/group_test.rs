@@ -8,9 +8,7 @@ use super::group_table::CacheGroups;
 use super::store_test::{Running, content, until, whole};
 use super::{Endpoint, LeaderHint, MetaClient, MetaFault, MetaService, Peer, Security, cache_groups, connect_group};
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{
-    CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose,
-};
+use crate::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose};
 use crate::ids::{ClusterId, MetaId, NodeUuid, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
@@ -56,7 +54,8 @@ impl MetaService for GroupLeader {
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
         self.confirm_leadership().await?;
         let security = Arc::clone(&self.security.borrow());
-        let state = SecurityState { revoked: security.revoked.clone(), ..SecurityState::new(security.allows_plain, []) };
+        let state =
+            SecurityState { revoked: security.revoked.clone(), ..SecurityState::new(security.allows_plain, []) };
         match query {
             MetaQuery::Security => Ok(QueryReply::Security(state)),
             MetaQuery::FsStat => Ok(QueryReply::FsStat(FsStat::default())),
@@ -375,7 +374,8 @@ fn no_bytes_of_cache_groups_crash_a_process() {
     let requests = [poll, GroupsRequest::List, GroupsRequest::Leave { name: "job".to_owned(), id }];
     let connect = || CacheGroups::default().of_connection(None, Peer::Plain);
     let connection = connect();
-    let replies: Vec<GroupsReply> = requests.iter().map(|each| connection.answer(each.clone()).expect("valid")).collect();
+    let replies: Vec<GroupsReply> =
+        requests.iter().map(|each| connection.answer(each.clone()).expect("valid")).collect();
     let requests = requests.map(|each| encode(&MetaMessage::New(ExtendedRpcRequest::Groups(each))));
     assert_eq!(requests[1], [64, 4, 2]);
     Corpus::of("groups_request", requests).fuzz(|bytes| {

@@ -278,7 +278,8 @@ async fn answer_hello<S: AsyncWrite + Unpin>(
     offered: &[WireService],
     own: PeerIdentity,
 ) -> std::io::Result<Welcomed> {
-    let of_meta = if offered.contains(&WireService::Meta) { KNOWS_PEERS | KNOWS_GROUPS | bit(EXTENDED_SERVICE) } else { 0 };
+    let of_meta =
+        if offered.contains(&WireService::Meta) { KNOWS_PEERS | KNOWS_GROUPS | bit(EXTENDED_SERVICE) } else { 0 };
     let bits = offered.iter().fold(of_meta, |bits, &service| bits | bit(service as u8));
     stream.write_all(&Welcome { version: PROTOCOL_VERSION, offered: bits, peer: own }.to_bytes()).await?;
     let missed = missed(hello.service, hello.cluster, own.cluster);
@@ -368,7 +369,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_learns_the_cluster() {
-        let (greeted, welcomed) = meet(WireService::Meta, None, &[WireService::Meta, WireService::Raft], Some(OURS)).await;
+        let (greeted, welcomed) =
+            meet(WireService::Meta, None, &[WireService::Meta, WireService::Raft], Some(OURS)).await;
         let expected = Greeted { cluster: Some(OURS), knows_peers: true, is_extended: true, knows_groups: true };
         assert_eq!(greeted.expect("agrees"), expected);
         assert_eq!(welcomed, Some(WireService::Meta));
@@ -379,7 +381,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_running_mount_does_not_see_an_empty_file_system_when_no_metadata_disk_is_mounted() {
-        let (greeted, welcomed) = meet(WireService::Meta, Some(OURS), &[WireService::Meta, WireService::Raft], None).await;
+        let (greeted, welcomed) =
+            meet(WireService::Meta, Some(OURS), &[WireService::Meta, WireService::Raft], None).await;
         let error = greeted.expect_err("the node may found another cluster");
         assert_eq!((error.kind(), welcomed), (ErrorKind::Unavailable, None));
         assert!(error.to_string().contains(&OURS.to_string()), "{error}");

@@ -176,10 +176,11 @@ fn fetches_of_rank(
     // The size of a cache does not matter once it can prefetch all files.
     let is_ample = local_bytes / AHEAD_PART >= share.dataset().bytes();
     let with_group = if is_ample { without_group.clone() } else { fetched(local_bytes)? };
-    let epochs = share.epochs().iter().zip(without_group).zip(with_group).map(|((epoch, without_group), with_group)| {
-        let read_bytes = epoch.opened.iter().map(|&file| share.dataset().files()[file as usize].bytes).sum();
-        EpochFetches { read_bytes, without_group, with_group }
-    });
+    let epochs =
+        share.epochs().iter().zip(without_group).zip(with_group).map(|((epoch, without_group), with_group)| {
+            let read_bytes = epoch.opened.iter().map(|&file| share.dataset().files()[file as usize].bytes).sum();
+            EpochFetches { read_bytes, without_group, with_group }
+        });
     Ok(epochs.collect())
 }
 

@@ -18,7 +18,8 @@ use torchfs_core::meta::{
     SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
 };
 use torchfs_core::rpc::{
-    Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peers_of, renew, suspect_stripes,
+    Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peers_of, renew,
+    suspect_stripes,
 };
 use torchfs_core::security::{
     AuthorityPem, JoinRequest, NewToken, PendingKey, Role, SecurityOp, TokenDescription, TokenGrant, TokenId,

@@ -94,7 +94,10 @@ fn write_text(out: &mut impl Write, simulated: &MachinesJson) -> io::Result<()> 
     for run in &simulated.runs {
         let (cache, group) = (size_text(run.cache_bytes), size_text(run.group_size_bytes));
         let (policy, prefetch, announced) = (run.policy, run.prefetch, if run.is_announced { "yes" } else { "no" });
-        writeln!(out, "\ncache {cache}, group size {group}, policy {policy}, prefetch {prefetch}, announced: {announced}\n")?;
+        writeln!(
+            out,
+            "\ncache {cache}, group size {group}, policy {policy}, prefetch {prefetch}, announced: {announced}\n"
+        )?;
         let head = ["epoch", "read", "alone: local", "storage", "in a group: local", "group", "storage"];
         let mut table = table(&head, ">>>>>>>");
         for (number, epoch) in run.per_epoch.iter().enumerate() {

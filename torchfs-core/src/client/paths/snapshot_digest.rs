@@ -325,7 +325,8 @@ async fn try_read_group(client: &Client, group: &[(Arc<SortedEntry>, Range<u64>)
     for (file, range) in group {
         ranges.push(file.content.range(range.clone()).context(|| printable(&file.path))?);
     }
-    let (answers, mut pieces) = (client.content().without_group().read_many(ranges).await, Vec::with_capacity(group.len()));
+    let (answers, mut pieces) =
+        (client.content().without_group().read_many(ranges).await, Vec::with_capacity(group.len()));
     for ((file, range), answer) in group.iter().zip(answers) {
         let bytes = answer.context(|| printable(&file.path))?;
         pieces.push(HashedPiece { bytes, is_last: range.end == file.content.attr().size });

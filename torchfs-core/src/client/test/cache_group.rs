@@ -430,8 +430,10 @@ async fn a_bogus_record_gets_no_bytes_and_causes_no_report() {
     let (stripe, data) = store_stripe(&machine).await;
     let home = link.node(&link.nodes()[0]);
     let ask = async |stripe: &Stripe, index: usize, start: u32| {
-        let reads = vec![GroupRead { stripe: 0, read: ShardRead { shard: stripe.shard(index), range: start..start + 1 } }];
-        let request = GroupRequest { purpose: ReadPurpose::Stream, may_fetch: true, stripes: vec![stripe.clone()], reads };
+        let reads =
+            vec![GroupRead { stripe: 0, read: ShardRead { shard: stripe.shard(index), range: start..start + 1 } }];
+        let request =
+            GroupRequest { purpose: ReadPurpose::Stream, may_fetch: true, stripes: vec![stripe.clone()], reads };
         home.read(request).await.unwrap().remove(0)
     };
     let changes: [fn(&mut Stripe); 6] = [

@@ -153,7 +153,8 @@ impl Upload {
         written.extents = kept;
         written.stripes.retain(|stripe| !gone.contains(&stripe.id));
         for extent in released {
-            let pieces = client.content().without_group().read_pieces(source.range(extent.offset..extent.end())?).await?;
+            let pieces =
+                client.content().without_group().read_pieces(source.range(extent.offset..extent.end())?).await?;
             let stripes = client.stripes().write_all(self.profile, pieces.concat().into()).await?;
             written.extend(WrittenContent::in_stripes(stripes, extent.offset));
         }
