@@ -1,0 +1,3 @@
+//! TorchFS volumes for Kubernetes.
+
+fn main() {}
