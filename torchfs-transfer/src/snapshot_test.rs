@@ -131,7 +131,13 @@ async fn a_restoration_makes_the_tree_equal_and_keeps_what_it_replaces() {
     write_all(&client, &[("/data/extra", "extra")]).await;
     client.unlink("/data/second").await.unwrap();
 
-    restore(&client, "/data@v1", "/data", false).await;
+    for target in ["/data", "/clone"] {
+        let counts = |SyncReport { copied, unchanged, updated, deleted, .. }: SyncReport| {
+            [copied.files, copied.directories, copied.others, copied.bytes, unchanged, updated, deleted]
+        };
+        let planned = counts(restore(&client, "/data@v1", target, true).await);
+        assert_eq!(counts(restore(&client, "/data@v1", target, false).await), planned, "{target}");
+    }
     assert_eq!(diff(&client, "/data@v1", "/data").await, "");
     assert_eq!(client.read_file("/data/a.b/bytes").await.unwrap(), "old");
     assert_eq!(client.stat("/data/second").await.unwrap().nlink, 2);

@@ -186,8 +186,8 @@ impl<'a> ClusterTarget<'a> {
             self.enter(slot, path.clone(), source, change, target);
         }
         match (change, target) {
-            (EntryChange::Copy(replaced) | EntryChange::Link(replaced), _) => {
-                self.copy(entry, path, source, replaced, target.map(|(there, _)| there)).await
+            (EntryChange::Copy(_) | EntryChange::Link(_), _) => {
+                self.copy(entry, path, source, change, target.map(|(there, _)| there)).await
             }
             (EntryChange::Keep | EntryChange::SetAttributes, Some((there, listed))) => {
                 if change == EntryChange::SetAttributes {
@@ -211,27 +211,26 @@ impl<'a> ClusterTarget<'a> {
         mut entry: SourceEntry,
         path: PathBuf,
         source: &ListedEntry,
-        replaced: ReplacedEntry,
+        change: EntryChange,
         there: Option<&DirEntry>,
     ) -> Result<()> {
         if there.is_some_and(|there| there.attr.is_frozen()) {
             return self.pass(WalkEvent::Skipped(Box::new(entry), frozen_target())).await;
         }
-        if self.options.is_dry_run {
-            let obstacle = there.filter(|there| there.attr.kind == FileKind::Directory && !self.options.is_delete);
-            match obstacle {
-                Some(there) if has_entries(self.client.namespace(), there.attr.ino).await? => {
-                    self.report.copied.failed.push((path, in_the_way()));
-                }
-                _ => self.report.count_planned(source, path, replaced),
-            }
-            return Ok(());
-        }
+        let replaced = change.replaced();
         let parent = self.directories.last().and_then(|directory| directory.ino);
         if let (ReplacedEntry::Obstacle, Some(there), Some(parent)) = (replaced, there, parent)
             && let Err(error) = self.remove_obstacle(parent, &path, there).await?
         {
+            if self.options.is_dry_run {
+                self.report.copied.failed.push((path, error));
+                return Ok(());
+            }
             return self.pass(WalkEvent::Skipped(Box::new(entry), error)).await;
+        }
+        if self.options.is_dry_run {
+            self.report.count_planned(source, path, change);
+            return Ok(());
         }
         entry.needs_new_inode = replaced == ReplacedEntry::Inode;
         self.pass(WalkEvent::Entry(Box::new(entry))).await
@@ -337,22 +336,28 @@ impl<'a> ClusterTarget<'a> {
         Ok(())
     }
 
-    /// Removes a directory in place of a file, or the reverse. The inner error is the reason why it stays.
+    /// Removes a directory in place of a file, or the reverse. The inner error is the reason why it stays. A dry run
+    /// only counts.
     async fn remove_obstacle(&mut self, parent: InodeId, path: &Path, there: &DirEntry) -> Result<Result<()>> {
-        let is_directory = there.attr.kind == FileKind::Directory;
+        let (is_directory, is_dry_run) = (there.attr.kind == FileKind::Directory, self.options.is_dry_run);
         if is_directory && !self.options.is_delete {
+            if is_dry_run {
+                let stays = has_entries(self.client.namespace(), there.attr.ino).await?;
+                return Ok(if stays { Err(in_the_way()) } else { Ok(()) });
+            }
             return match self.client.namespace().rmdir(parent, there.name.clone()).await {
                 Err(error) if error.kind() == ErrorKind::NotEmpty => Ok(Err(in_the_way())),
                 Err(error) if is_of_the_cluster(error.kind()) => Err(error.context(path.display())),
                 removed => Ok(removed),
             };
         }
-        let mut removal = ClusterRemoval::new(self.client, &self.options.exclusions, false);
+        let mut removal = ClusterRemoval::new(self.client, &self.options.exclusions, is_dry_run);
         let above = path.parent().unwrap_or(Path::new(""));
         removal.remove(parent, above, vec![there.clone()]).await?;
         self.report.deleted += removal.removed;
         match removal.failed.into_iter().next() {
             Some((_, error)) => Ok(Err(error)),
+            None if is_dry_run => Ok(Ok(())),
             None if self.client.namespace().lookup(parent, there.name.clone()).await.is_ok() => Ok(Err(in_the_way())),
             None => Ok(Ok(())),
         }

@@ -167,11 +167,11 @@ impl LocalWork {
 fn remove_obstacle(removal: &LocalRemoval, path: &Path, is_delete: bool) -> Result<u64> {
     let is_directory = removal.tree.open_directory(path).is_ok();
     let deleted = match (is_directory, is_delete) {
-        (true, false) => u64::from(remove_if_empty(&removal.tree, path)?),
+        (true, false) => u64::from(removal.is_dry_run || remove_if_empty(&removal.tree, path)?),
         _ => removal.remove(path)?,
     };
     let (directory, name) = removal.tree.locate(path)?;
-    if FileId::at(directory, name).is_ok() { Err(in_the_way()) } else { Ok(deleted) }
+    if !removal.is_dry_run && FileId::at(directory, name).is_ok() { Err(in_the_way()) } else { Ok(deleted) }
 }
 
 /// The local target of a sync.
@@ -329,20 +329,20 @@ impl LocalTarget {
             }
             return false;
         }
-        let replaced = match change {
-            EntryChange::Copy(replaced) | EntryChange::Link(replaced) => replaced,
-            EntryChange::Keep | EntryChange::SetAttributes => ReplacedEntry::Nothing,
-        };
+        let replaced = change.replaced();
         let is_obstacle = replaced == ReplacedEntry::Obstacle && !is_directory && !self.options.is_delete;
         if is_dry_run && is_obstacle && path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             self.report.copied.failed.push((below, in_the_way()));
-        } else if is_dry_run {
-            self.report.count_planned(source, below, replaced);
+            return false;
+        }
+        if replaced == ReplacedEntry::Obstacle {
+            changes.work.obstacles.push(path.clone());
+        }
+        if is_dry_run {
+            self.report.count_planned(source, below, change);
             if is_directory {
                 changes.entered.push(EnteredDirectory { ino, path, names: LocalNames::Nothing });
             }
-        } else if replaced == ReplacedEntry::Obstacle {
-            changes.work.obstacles.push(path);
         }
         !is_dry_run
     }

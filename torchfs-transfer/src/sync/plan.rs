@@ -42,6 +42,16 @@ pub enum EntryChange {
     Link(ReplacedEntry),
 }
 
+impl EntryChange {
+    /// What the change replaces in the target.
+    pub fn replaced(self) -> ReplacedEntry {
+        match self {
+            EntryChange::Copy(replaced) | EntryChange::Link(replaced) => replaced,
+            EntryChange::Keep | EntryChange::SetAttributes => ReplacedEntry::Nothing,
+        }
+    }
+}
+
 /// What a copy replaces in the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplacedEntry {

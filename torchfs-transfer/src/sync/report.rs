@@ -67,17 +67,21 @@ impl SyncReport {
         }
     }
 
-    /// Counts an entry that would be copied.
-    pub(super) fn count_planned(&mut self, source: &ListedEntry, path: PathBuf, replaced: ReplacedEntry) {
-        if replaced == ReplacedEntry::Obstacle {
+    /// Counts an entry that would be copied, as its copy would count it.
+    pub(super) fn count_planned(&mut self, source: &ListedEntry, path: PathBuf, change: EntryChange) {
+        if change.replaced() == ReplacedEntry::Obstacle {
             self.planned.push((PlannedAction::Delete, path.clone()));
         }
         match source.inode.kind {
-            NewKind::File => self.copied.files += 1,
-            NewKind::Directory => self.copied.directories += 1,
+            // A further name of a file has no bytes of its own.
+            NewKind::File if !matches!(change, EntryChange::Link(_)) => {
+                self.copied.files += 1;
+                self.copied.bytes += source.size.unwrap_or_default();
+            }
+            // The target itself is made before the copy.
+            NewKind::Directory => self.copied.directories += u64::from(path != Path::new("")),
             _ => self.copied.others += 1,
         }
-        self.copied.bytes += source.size.unwrap_or_default();
         self.planned.push((PlannedAction::Copy, path));
     }
 }

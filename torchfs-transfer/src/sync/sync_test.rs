@@ -263,6 +263,31 @@ async fn a_dry_run_lists_the_changes_and_makes_none() {
 }
 
 #[tokio::test]
+async fn a_dry_run_counts_hard_links_and_changed_types_as_the_real_one() {
+    let fixture = SyncFixture::new().await;
+    let source = fixture.path("source");
+    fs::create_dir(source.join("d")).expect("makes a directory");
+    for name in ["d/one", "f"] {
+        write(source.join(name), name);
+    }
+    fixture.up(&exact_sync()).await;
+    fixture.down(&exact_sync()).await;
+    fs::rename(source.join("d"), source.join("moved")).expect("renames");
+    fs::rename(source.join("f"), source.join("d")).expect("renames");
+    fs::rename(source.join("moved"), source.join("f")).expect("renames");
+    fs::hard_link(source.join("d"), source.join("second")).expect("links");
+
+    let dry_run = SyncOptions { is_dry_run: true, ..exact_sync() };
+    let counts = |SyncReport { copied, deleted, .. }: SyncReport| [copied.files, copied.others, copied.bytes, deleted];
+    for options in [&dry_run, &exact_sync()] {
+        assert_eq!(counts(fixture.up(options).await), [2, 1, 6, 3]);
+    }
+    for options in [&dry_run, &exact_sync()] {
+        assert_eq!(counts(fixture.down(options).await), [2, 1, 6, 3]);
+    }
+}
+
+#[tokio::test]
 async fn only_a_checksum_finds_other_content_with_the_same_size_and_time() {
     let fixture = SyncFixture::new().await;
     let file = fixture.path("source/f");
