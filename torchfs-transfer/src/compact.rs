@@ -88,8 +88,11 @@ pub async fn compact_tree(
     Ok(compactor.report)
 }
 
-/// Fails before any data is copied if the format level is too low, or if the client may not change files.
-async fn check_moves_allowed(client: &Client, directory: &Attr) -> Result<()> {
+/// Probes a directory with an operation that changes nothing.
+///
+/// # Errors
+/// If the format level is too low for compaction, or if the client may not change the directory.
+pub(crate) async fn check_moves_allowed(client: &Client, directory: &Attr) -> Result<()> {
     let probe =
         MetaOp::MoveExtents { ino: directory.ino, version: directory.version, change: ContentChange::nothing() };
     match client.namespace().apply_for_done(probe).await {

@@ -1,11 +1,13 @@
 //! [`restore_snapshot`]: a sync from a snapshot that trusts no modification time, and deletes what the snapshot lacks.
 
+use crate::compact::check_moves_allowed;
 use crate::options::{Progress, TreeOptions};
 use crate::sync::options::SyncOptions;
 use crate::sync::report::SyncReport;
 use crate::sync::sync_within_cluster;
 use std::sync::Arc;
-use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
+use torchfs_core::meta::FileKind;
+use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, RemotePath, Result};
 
 /// Options of [`restore_snapshot`].
 #[derive(Clone, Debug, Default)]
@@ -34,7 +36,8 @@ pub struct RestoreOptions {
 /// ```
 ///
 /// # Errors
-/// `InvalidInput` if `snapshot` is in no snapshot, and `NotFound` if that is removed meanwhile. Otherwise as
+/// `InvalidInput` if `snapshot` is in no snapshot, and `NotFound` if that is removed meanwhile. `PermissionDenied`
+/// before any change if `target` is not writable in the scope of the client's token. Otherwise as
 /// [`sync_within_cluster`].
 pub async fn restore_snapshot(
     client: &Client,
@@ -48,6 +51,15 @@ pub async fn restore_snapshot(
         return Err(Error::new(ErrorKind::InvalidInput, format!("{snapshot}: is not in a snapshot")));
     }
     let RestoreOptions { progress, is_dry_run } = options;
+    // Otherwise each entry would fail by itself.
+    if client.is_scoped()
+        && !is_dry_run
+        && let Some(there) = client.stat(target.as_ref()).await.if_found()?
+        && there.kind == FileKind::Directory
+        && !there.is_frozen()
+    {
+        Box::pin(check_moves_allowed(client, &there)).await.context(|| RemotePath::new(target.as_ref()))?;
+    }
     let copy = TreeOptions { progress, preserve_permissions: true, ..TreeOptions::default() };
     let options = SyncOptions { copy, is_delete: true, is_checksum: true, is_dry_run, ..SyncOptions::default() };
     let report = Box::pin(sync_within_cluster(client, snapshot.bytes(), target.as_ref(), options)).await?;

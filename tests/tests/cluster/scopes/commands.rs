@@ -145,6 +145,10 @@ async fn a_user_works_within_the_scope() {
     ] {
         user(&cluster, line).failed_with(DENIED);
     }
+    user(&cluster, "snapshot /teams/vision/copy v1").ok();
+    let refused = user(&cluster, "snapshot restore /teams/vision/copy@v1 --to /datasets --force").failed_with(DENIED);
+    assert!(refused.contains("/datasets: ") && refused.matches("does not permit").count() == 1, "{refused}");
+    user(&cluster, "snapshot restore /teams/vision/copy@v1 --to /teams/vision/tree --force").ok();
 
     let large = ino(&admin_client, "/datasets/tree/large").await;
     let node = admin_client.meta().open(large).await.expect("opens").1.stripes[0].nodes[0].expect("has data");
