@@ -123,6 +123,7 @@ fn a_mount_reads_a_snapshot_and_refuses_every_change() {
     assert_eq!(fs::read(&file).expect("reads"), b"old");
     torchfs(&["snapshot", "rm", "data@v1"]);
     wait_until("the mount has lost it", || !file.exists());
+    assert_eq!(torchfs(&["snapshot", &format!("{}@all", mount.path().display())]), "/@all\n");
 }
 
 #[test]

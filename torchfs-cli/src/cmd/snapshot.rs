@@ -61,6 +61,10 @@ async fn create(
     if label.is_none() && !given.as_bytes().contains(&b'@') {
         return Err(needs_label().context(printable(given.as_bytes())));
     }
+    let (given, label) = match split_given(given).filter(|_| label.is_none()) {
+        Some((source, label)) => (source, Some(label.to_owned())),
+        None => (given, label),
+    };
     let (client, path) = find_path(global, given).await?;
     let (source, label) = match label {
         Some(label) => (path, label),
@@ -83,6 +87,14 @@ async fn create(
     out.write_all(&NameStyle::for_stdout().bytes(&snapshot.path))?;
     writeln!(out)?;
     Ok(out.flush()?)
+}
+
+/// Splits `DIR@LABEL` before the directory is located, because `MOUNTPOINT@LABEL` is outside the mount. Other forms are
+/// left to [`source_and_label`].
+fn split_given(given: &OsStr) -> Option<(&OsStr, &str)> {
+    let at = given.as_bytes().iter().rposition(|&byte| byte == b'@')?;
+    let (source, label) = (&given.as_bytes()[..at], std::str::from_utf8(&given.as_bytes()[at + 1..]).ok()?);
+    (!source.is_empty() && !source.ends_with(b"/") && !label.contains('/')).then(|| (OsStr::from_bytes(source), label))
 }
 
 /// What a snapshot with this path is made of.
