@@ -43,7 +43,7 @@ impl Namespace {
     }
 
     /// A lease covers names, but no whole paths. Metadata refuses a path that is too long.
-    fn has_cached_names(&self, path: &[u8]) -> bool {
+    pub(crate) fn has_cached_names(&self, path: &[u8]) -> bool {
         self.watcher.has_lease() && path.len() <= PATH_BYTES_MAX
     }
 

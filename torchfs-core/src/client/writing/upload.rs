@@ -10,7 +10,7 @@ use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::Profile;
 use crate::meta::FileKind;
-use crate::namespace::shown;
+use crate::namespace::{refuse_frozen, shown};
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::content_bytes_per_stripe;
 use bytes::Bytes;
@@ -103,11 +103,15 @@ impl Client {
             nearest = &nearest[..slash];
         }
         let resolved = resolved?;
-        let nearest_attr = match &resolved.attr {
-            Some(attr) => attr.clone(),
-            None => self.namespace().attr(resolved.parent).await?,
-        };
-        crate::namespace::refuse_frozen(&nearest_attr)?;
+        match &resolved.attr {
+            Some(attr) => refuse_frozen(attr)?,
+            // Without a cache this is a request, so only a path that may name a snapshot pays for it. The commit
+            // refuses the others.
+            None if self.namespace().has_cached_names(path) || path.contains(&b'@') => {
+                refuse_frozen(&self.namespace().attr(resolved.parent).await?)?;
+            }
+            None => {}
+        }
         let existing = resolved.attr.filter(|_| is_path);
         match existing.as_ref().map(|attr| attr.kind) {
             Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),
