@@ -410,10 +410,8 @@ impl MetadataServer {
         match query {
             MetaQuery::Status => Ok(QueryReply::Status(Box::new(self.status(term).await?))),
             MetaQuery::Health => Ok(QueryReply::Health(Box::new(self.health(term).await?))),
-            MetaQuery::ShardMoves(node) => {
-                state::check_scope(&*self.state.view()?, token, &query)?;
-                Ok(QueryReply::ShardMoves(self.next_moves(term, node)))
-            }
+            // The state refuses it for a token with a scope.
+            MetaQuery::ShardMoves(node) if token.is_none() => Ok(QueryReply::ShardMoves(self.next_moves(term, node))),
             MetaQuery::Repair => Ok(QueryReply::Repair(self.repair_status(term)?)),
             MetaQuery::FsStat => {
                 let loads = self.node_tracker.lock().for_term(term).loads();

@@ -91,7 +91,7 @@ pub use parity::are_stripes_counted;
 pub use query::query;
 #[doc(hidden)]
 pub use query::query_extended;
-pub(crate) use query::{check_scope, query_in_scope, query_names};
+pub(crate) use query::{query_in_scope, query_names};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};

@@ -35,7 +35,9 @@ pub(crate) fn query_in_scope(view: &dyn KvRead, token: Option<TokenId>, query: &
     if let Some(query) = ExtendedQuery::of_base(query) {
         return query_extended(view, token, &query)?.into_base();
     }
-    let tx = checked(view, token, query)?;
+    let mut tx = Tx::new(view);
+    scope::enter(&mut tx, token)?;
+    scope_rules::check_query(&tx, query)?;
     match query {
         MetaQuery::Map => return totals::map(view).map(QueryReply::Map),
         MetaQuery::Security => return security::security_state(view).map(QueryReply::Security),
@@ -55,18 +57,6 @@ pub(crate) fn query_in_scope(view: &dyn KvRead, token: Option<TokenId>, query: &
         _ => {}
     }
     Ok(answer(&tx, query)?)
-}
-
-/// Starts a transaction for a query that the scope of a token permits.
-fn checked<'a>(view: &'a dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> TxResult<Tx<'a>> {
-    let mut tx = Tx::new(view);
-    scope::enter(&mut tx, token)?;
-    scope_rules::check_query(&tx, query).map(|()| tx)
-}
-
-/// Checks a query that the leader answers from its memory.
-pub(crate) fn check_scope(view: &dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> Result<()> {
-    Ok(checked(view, token, query).map(drop)?)
 }
 
 /// Answers a query of the extended service. Only the leader can describe the holders, so that is `Unsupported` here.

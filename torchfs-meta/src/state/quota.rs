@@ -92,7 +92,7 @@ pub(super) fn exact_totals(
 /// See [`ExtendedQuery::Quotas`](torchfs_protocol::meta::ExtendedQuery::Quotas).
 pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsage>> {
     let from = after.map_or_else(keys::quotas, |after| successor(&keys::quota(after)));
-    let (mut found, mut names, mut bytes) = (Vec::new(), DirectoryNames::default(), 0);
+    let (mut found, mut names, mut bytes) = (Vec::new(), DirectoryPaths::default(), 0);
     for entry in tx.entries(&from, &keys::end_of(&keys::quotas()), 1024) {
         let (key, label) = entry?;
         let ino = InodeId(keys::last_number(&key).unwrap_or_default());
@@ -109,11 +109,11 @@ pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsa
     Ok(found)
 }
 
-/// The names of the directories in the parents that were searched so far.
+/// Finds the paths of directories. It keeps the names in the parents that were searched so far.
 #[derive(Default)]
-pub(super) struct DirectoryNames(BTreeMap<InodeId, Name>);
+pub(super) struct DirectoryPaths(BTreeMap<InodeId, Name>);
 
-impl DirectoryNames {
+impl DirectoryPaths {
     /// A parent is searched only if the directory in it has another name than in `label`.
     pub(super) fn path(&mut self, tx: &Tx<'_>, directory: InodeId, label: &str) -> TxResult<Vec<u8>> {
         let (mut names, mut guesses) = (Vec::new(), label.rsplit('/').filter_map(|name| Name::new(name).ok()));

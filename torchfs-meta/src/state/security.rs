@@ -1,7 +1,7 @@
 //! Tokens and access rules: which connections the nodes accept.
 
 use super::EntryTimes;
-use super::quota::DirectoryNames;
+use super::quota::DirectoryPaths;
 use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
 use super::{inode, keys, scope, tree_totals};
@@ -187,7 +187,7 @@ pub(crate) fn has_scope(view: &dyn KvRead, token: TokenId) -> Result<bool> {
 /// The names and scopes of tokens, with the present paths. A client with a scope gets only its own.
 pub(super) fn descriptions(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenDescription)>> {
     let prefix = tx.scope.as_ref().map_or_else(keys::token_descriptions, |scope| keys::token_description(scope.token));
-    let (mut found, mut names) = (Vec::new(), DirectoryNames::default());
+    let (mut found, mut names) = (Vec::new(), DirectoryPaths::default());
     for (key, bytes) in tx.scan(&prefix, &keys::end_of(&prefix), TOKENS_MAX)? {
         let mut description: TokenDescription = decode(&key, &bytes)?;
         scope::mark_removed(tx, &mut description)?;

@@ -3,7 +3,7 @@
 use super::jobs::SnapshotJobs;
 use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
-use crate::state::quota::{DirectoryNames, PAGE_PATH_BYTES};
+use crate::state::quota::{DirectoryPaths, PAGE_PATH_BYTES};
 use crate::state::scope_cache::Right;
 use crate::state::tx::{Tx, TxResult, decode, fail, successor};
 use crate::state::{inode, scope, totals, tree_totals};
@@ -16,7 +16,7 @@ use torchfs_protocol::{ErrorKind, InodeId};
 const PAGE_SNAPSHOTS: usize = 1024;
 
 pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<SnapshotAnswer> {
-    let names = &mut DirectoryNames::default();
+    let names = &mut DirectoryPaths::default();
     Ok(match query {
         SnapshotQuery::List { after } => SnapshotAnswer::Snapshots(list(tx, *after, names)?),
         SnapshotQuery::Progress(number) => SnapshotAnswer::Snapshots(vec![progress(tx, *number, names)?]),
@@ -55,7 +55,7 @@ pub(super) fn check_count(files: usize) -> TxResult<()> {
     Ok(())
 }
 
-fn list(tx: &Tx<'_>, after: Option<u64>, names: &mut DirectoryNames) -> TxResult<Vec<SnapshotInfo>> {
+fn list(tx: &Tx<'_>, after: Option<u64>, names: &mut DirectoryPaths) -> TxResult<Vec<SnapshotInfo>> {
     let table = TreeTable::Snapshots;
     let from = after.map_or_else(|| table.start(), |after| successor(&table.key(after)));
     let (mut found, mut bytes) = (Vec::new(), 0);
@@ -75,7 +75,7 @@ fn list(tx: &Tx<'_>, after: Option<u64>, names: &mut DirectoryNames) -> TxResult
     Ok(found)
 }
 
-fn progress(tx: &Tx<'_>, number: u64, names: &mut DirectoryNames) -> TxResult<SnapshotInfo> {
+fn progress(tx: &Tx<'_>, number: u64, names: &mut DirectoryPaths) -> TxResult<SnapshotInfo> {
     let failure = SnapshotJobs::read(tx)?.failures.into_iter().find(|failure| failure.number == number);
     match (failure, frozen::snapshot(tx, number)?) {
         (Some(failure), _) if scope::shows_snapshot(tx, failure.source, failure.parent)? => Err(failure.error.into()),
@@ -86,7 +86,7 @@ fn progress(tx: &Tx<'_>, number: u64, names: &mut DirectoryNames) -> TxResult<Sn
     }
 }
 
-fn describe(tx: &Tx<'_>, number: u64, record: &SnapshotRecord, names: &mut DirectoryNames) -> TxResult<SnapshotInfo> {
+fn describe(tx: &Tx<'_>, number: u64, record: &SnapshotRecord, names: &mut DirectoryPaths) -> TxResult<SnapshotInfo> {
     let state = match record.phase {
         SnapshotPhase::Queued => SnapshotState::Queued,
         SnapshotPhase::Building | SnapshotPhase::Clearing { is_repeated: true, .. } => SnapshotState::Building,
