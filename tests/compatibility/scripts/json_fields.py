@@ -6,6 +6,7 @@ type. It needs /dev/fuse.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
@@ -109,6 +110,23 @@ def observe_files(cluster: Cluster, observer: Observer) -> None:
         observer.command(words)
 
 
+def observe_snapshots(cluster: Cluster, observer: Observer) -> None:
+    if not observer.is_recording and "snapshot" not in observer.expected:
+        return
+    # A repeated command needs another label.
+    labels = (f"v{number}" for number in itertools.count(1))
+    observer.observe("snapshot", lambda: cluster.json("snapshot", "/data", next(labels)))
+    observer.command("snapshot digest", "/data@v1")
+    observer.command("snapshot ls")
+    observer.command("snapshot diff", "/data@v1", "/cold")
+    for words in ["snapshot restore --dry-run", "snapshot restore"]:
+        observer.command(words, "/data@v1", "--to", "/clone")
+    observer.command("stat", "/data@v1", when="of a snapshot")
+    observer.command("snapshot rm", "/data@v1")
+    cluster.run("token", "create", "client", "--name", "team", "--write", "/clone", "--read", "/data")
+    observer.command("token ls", when="with a name and a scope")
+
+
 def observe_sources(cluster: Cluster, observer: Observer) -> None:
     archive = shutil.make_archive(str(cluster.directory / "archive"), "tar", cluster.directory / "source")
     cluster.run("put", archive, "/archive.tar")
@@ -188,6 +206,7 @@ def main(program: str, *lists: str) -> None:
         observer = Observer(cluster, lists)
         cluster.start()
         observe_files(cluster, observer)
+        observe_snapshots(cluster, observer)
         observe_sources(cluster, observer)
         observe_agent(cluster, observer)
         cluster.mount()

@@ -19,7 +19,9 @@ VALUES = {
     "--encryption": ["remote", "always", "never"],
     "--keep-deleted": ["0", "30m", "12h", "7d", "inherit"],
     "--cache-size": ["0", "200G", "10GiB", "50%"],
+    "--memory": ["512M", "2G"],
     "--speed": ["2x", "max"],
+    "--zip-encoding": ["cp932"],
     "--log": ["debug"],
     "--peers": ["1=127.0.0.1:7100,2=127.0.0.2:7100"],
     "--domain": ["host=h1,rack=r1"],
@@ -49,10 +51,11 @@ HIDDEN = ["ls -A", "meta rm 1", "mount /a --fake", "mount /a --serve-background"
 HIDDEN += [f"mount /a -o {','.join(MOUNT_OPTIONS.split())}", "policy set /a --ec 2+1 --keep-deleted 7d"]
 HIDDEN += [f"policy set /a --write-back{value}" for value in ["=true", "=yes", "=false", "=no", " on", " off"]]
 HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
+HIDDEN += ["snapshot /a v1", "snapshot /a@v1", "quota set /a --bytes none --files none"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}
-REQUIRED["quota set"] = "/a --bytes 1G"
+REQUIRED |= {"quota set": "/a --bytes 1G", "cp": "/a /b"}
 
 ENTRY = re.compile(r"^ {2,6}(?:(-\w)(?:, )?)?(--[\w-]+)?(\[=)? ?(?:[<\[]([^>\]]+)[>\]])?")
 
