@@ -29,9 +29,8 @@ const WRITE_BACK_TOTALS: [&str; 8] = [
     "refusals_for_space",
 ];
 
-/// Number of seeds with snapshots in the quick tier, and in both tiers together.
-const QUICK_SNAPSHOT_SEEDS: u64 = 1;
-const ALL_SNAPSHOT_SEEDS: u64 = 2;
+/// Number of seeds with snapshots. Each one exercises all required events, and `.ci/long` runs many.
+const SNAPSHOT_SEEDS: u64 = 1;
 
 /// Seeds within which the planted bug must be found.
 const BUG_SEEDS: u64 = 5;
@@ -135,19 +134,13 @@ fn a_planted_bug_is_found_with_write_back() {
 /// Each seed has crashes of the leader during a build and during a removal, or it fails.
 #[test]
 fn no_seed_violates_an_invariant_of_snapshots() {
-    let [first, last] = chosen_seeds("TORCHFS_SNAPSHOT_SEEDS", QUICK_SNAPSHOT_SEEDS);
+    let [first, last] = chosen_seeds("TORCHFS_SNAPSHOT_SEEDS", SNAPSHOT_SEEDS);
     let printed = assert_invariants_hold(first..=last, &["--snapshots"]);
     for name in ["CrashInCopy", "CrashInRemoval"] {
         let total = total(&printed, name);
         println!("{name}: {total}");
         assert!(total > last - first, "a seed lacks {name}:\n{printed}");
     }
-}
-
-#[test]
-#[ignore = "long tier"]
-fn no_further_seed_violates_an_invariant_of_snapshots() {
-    assert_invariants_hold(QUICK_SNAPSHOT_SEEDS + 1..=ALL_SNAPSHOT_SEEDS, &["--snapshots"]);
 }
 
 #[test]

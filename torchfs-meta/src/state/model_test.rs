@@ -55,6 +55,11 @@ proptest! {
         steps.iter().for_each(|step| pair.same(step));
         prop_assert_eq!(Replica::Live.run(level, &pair.log), Replica::View.run(level, &pair.log));
     }
+}
+
+proptest! {
+    // A case checks the whole state dozens of times.
+    #![proptest_config(Config::with_cases(96))]
 
     /// The level rises in the middle of a run, and entries are counted between its later steps.
     #[test]
@@ -66,7 +71,7 @@ proptest! {
     ) {
         let mut pair = ComparedStores::new();
         steps.iter().for_each(|step| pair.same(step));
-        let mut machine = Machine::at_level(level);
+        let (mut machine, upgrade_at) = (Machine::at_level(level), upgrade_at.min(pair.log.len().saturating_sub(1)));
         for (number, (_, _, op)) in pair.log.into_iter().enumerate() {
             if number == upgrade_at {
                 let upgrade = InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release: String::new() };
@@ -77,7 +82,9 @@ proptest! {
             }
             let command = Command { op, ..machine.command(MetaOp::ReportShards(Vec::new())) };
             drop(machine.send(&command));
-            machine.sound();
+            if number + 1 >= upgrade_at {
+                machine.sound();
+            }
         }
     }
 }

@@ -123,7 +123,15 @@ fn limits_wait_for_the_count_after_an_upgrade() {
 #[test]
 fn a_full_batch_fits_at_the_greatest_depth() {
     let mut machine = Machine::founded();
-    let deepest = (0..DIRECTORY_DEPTH_MAX).fold(ROOT, |parent, _| machine.directory(parent, "d"));
+    // The tree grows at its top, where a new directory changes few totals.
+    let deepest = machine.directory(ROOT, "0");
+    for level in 1..DIRECTORY_DEPTH_MAX {
+        let above = machine.directory(ROOT, &level.to_string());
+        machine.run(rename((ROOT, &(level - 1).to_string()), (above, "d"))).expect("moves");
+    }
+    machine.directory(ROOT, "deeper");
+    let refused = machine.run(rename((ROOT, "deeper"), (deepest, "d"))).expect_err("is too deep");
+    assert_eq!(refused.kind(), ErrorKind::NameTooLong);
     let ops = (0..BATCH_OPS_MAX).map(|number| create(deepest, &number.to_string(), None)).collect();
     assert!(machine.batch(ops).iter().all(Result::is_ok));
     assert_eq!(machine.below(ROOT).map(|totals| totals.files), Some(BATCH_OPS_MAX as i128));
