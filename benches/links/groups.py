@@ -150,6 +150,20 @@ class GroupBench:
             shutil.rmtree(self.cluster.mounts.pop().cache)
 
 
+def wait_for_hashes(cluster: Cluster) -> None:
+    """Files without hashes bypass a group, and a new cluster stores none at first. It takes quotas only after that."""
+
+    def takes_quota() -> bool:
+        try:
+            cluster.torchfs("quota", "set", "/", "--files", "1000000000")
+        except Failed:
+            return False
+        return True
+
+    wait_until("the cluster stores hashes", takes_quota)
+    cluster.torchfs("quota", "rm", "/")
+
+
 def cache_sizes(case: str, files: int) -> tuple[int, int]:
     """What a rank gives to the group, and its whole cache."""
     group_bytes = int(files * EPOCH_FILE_BYTES * EPOCH_CASES[case])
@@ -224,6 +238,7 @@ def main() -> None:
         bench = GroupBench(options, cluster, hosts, scratch)
         try:
             cluster.wait_until_whole()
+            wait_for_hashes(cluster)
             if cases := [case for case in MODEL_CASES if case in options.cases]:
                 bench.models(cases)
             if cases := [case for case in EPOCH_CASES if case in options.cases]:

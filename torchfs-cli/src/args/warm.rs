@@ -20,8 +20,8 @@ If the cache is too small, the first files of the order are fetched, and the exi
 Warmed files stay cached until other files need the space (see `torchfs mount --eviction`). `torchfs pin` keeps them \
 longer.
 
-A mount or agent in a cache group fetches through the group, and so fills it for the other machines \
-(docs/cache-groups.md).")]
+A mount or agent in a cache group also brings all files into the group, for the other machines. If the group has \
+them all, the exit code is 0 (docs/cache-groups.md).")]
 pub struct WarmArgs {
     /// Files and directories in a mount on this machine, or torchfs:// URLs for the agent. If there is only one mount or
     /// agent, also paths in TorchFS

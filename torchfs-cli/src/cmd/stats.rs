@@ -189,6 +189,9 @@ fn write_group(out: &mut impl Write, group: &CacheGroupStats) -> io::Result<()> 
         size_text(group.held_bytes),
         size_text(group.size_bytes),
     )?;
+    if group.size_bytes == 0 {
+        writeln!(out, "  this one only reads, and serves nothing")?;
+    }
     writeln!(
         out,
         "  {} received from other nodes; as a home, {} fetched from storage and {} served",

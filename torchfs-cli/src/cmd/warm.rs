@@ -81,7 +81,24 @@ async fn warm(
         let entries = counted(warmth.unknown, "entry of the order leads", "entries of the order lead");
         note!("{entries} to no file; the first is {first}");
     }
-    if args.check { check_result(&warmth) } else { check_complete(shown, &owner, &warmth).await }
+    if args.check {
+        return check_result(&warmth);
+    }
+    if let Some(held_bytes) = group_held_bytes(&owner, &warmth).await {
+        if !global.quiet {
+            note!("{shown}: {} of {} are in the cache group", size_text(held_bytes), size_text(warmth.bytes));
+        }
+        if held_bytes == warmth.bytes && warmth.failed_files == 0 {
+            return Ok(());
+        }
+    }
+    check_complete(shown, &owner, &warmth).await
+}
+
+/// How much of the warmed files a cache group has. `None` without one, or if another request has ended since.
+async fn group_held_bytes(owner: &CacheOwner, warmth: &CacheCoverage) -> Option<u64> {
+    let group = Box::pin(super::stats::read(owner)).await.ok()?.cache_group?;
+    (group.warm_bytes == warmth.bytes).then_some(group.warm_held_bytes)
 }
 
 /// Sends a request that loads files into the cache, and shows its progress.

@@ -10,7 +10,7 @@
 //! - If one lacks it, that one does not fetch it during [`HANDOVER`]. Its readers learn of the new home meanwhile.
 
 use super::CacheGroupStats;
-use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, ShardChunks, repeat_time};
+use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, ShardChunks, pause_after, repeat_time};
 use super::shard_files::{ShardFiles, ShardKey};
 use crate::blocking::{blocking, spawn_blocking};
 use crate::cache::Cache;
@@ -27,7 +27,7 @@ use crate::stripe::{StripeIo, check_range};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -56,6 +56,12 @@ const FETCH_BYTES_MIN: u32 = 256 << 10;
 
 /// How long nothing is fetched after the disk was full or has failed.
 const DISK_PAUSE: Duration = Duration::from_secs(30);
+
+/// Readers do not wait for fetches that have made no progress for this long.
+const STALL: Duration = Duration::from_secs(10);
+
+/// A home pauses after this many fetches in a row have not reached storage.
+const FAILED_FETCHES_MAX: u32 = 4;
 
 /// Nothing is fetched after records have named this many storage nodes. Each takes memory, and they are invented.
 const STORAGE_NODES_MAX: usize = 16 * 1024;
@@ -89,8 +95,21 @@ struct HomeState {
     /// When later homes asked for missing shards: the latest, and those before.
     handovers: [HashMap<ShardKey, Instant>; 2],
     paused_until: Option<Instant>,
+    outage: HomeOutage,
+    /// When the fetches were last seen to make progress, and what storage had sent to this client by then.
+    progress: (Instant, u64),
+    /// The shards of the process before, until an order reads one of them.
+    restored: HashSet<ShardKey>,
     /// The latest search for shards that have other homes now, and its list.
     sweep: Option<(Arc<GroupNodeList>, JoinHandle<()>)>,
+}
+
+/// What has happened since a fetch from storage last succeeded.
+#[derive(Debug, Default)]
+struct HomeOutage {
+    failed_fetches: u32,
+    pauses: u32,
+    paused_until: Option<Instant>,
 }
 
 /// Gets a value when a fetch has ended. `Ok` does not say that the disk has taken the shard.
@@ -141,33 +160,44 @@ impl CacheNodeService for HomeService {
 }
 
 impl ShardHome {
-    /// Opens the home in the directory of a cache. It keeps the id and the shards of the process before.
+    /// Opens the home in the directory of a cache. It keeps the shards of the process before, and its id unless told.
     pub async fn open(
         cache: Cache,
         size_bytes: u64,
+        needs_new_id: bool,
         nodes: Arc<GroupNodes>,
         stripes: &StripeIo,
         memory: MemoryBudget,
     ) -> Result<Arc<ShardHome>> {
         let (files, room) = blocking(move || {
-            let ((files, found), mut room) = (ShardFiles::open(cache)?, HomeRoom::new(size_bytes));
-            // Their purposes are not stored. An order protects its shards again when it reads them.
+            let ((files, found), mut room) = (ShardFiles::open(cache, needs_new_id)?, HomeRoom::new(size_bytes));
+            // Their purposes are not stored, so their room counts as free until they are read.
             for key in found {
                 let evicted = room.admit(key, key.disk_bytes(), Purpose::Stream, Duration::ZERO);
                 files.remove(&evicted.unwrap_or_else(|| vec![key]));
+                room.demote(key);
             }
             Ok((files, room))
         })
         .await?;
         GROUP_HELD_BYTES.set(room.held_bytes() as f64);
-        let (fetches, handovers) = (HashMap::new(), Default::default());
+        let state = HomeState {
+            restored: room.keys().into_iter().collect(),
+            room,
+            fetches: HashMap::new(),
+            handovers: Default::default(),
+            paused_until: None,
+            outage: HomeOutage::default(),
+            progress: (Instant::now(), 0),
+            sweep: None,
+        };
         let answer_bytes_max = memory.share_bytes(MemoryUse::GroupAnswers) as usize;
         Ok(Arc::new(ShardHome {
             size_bytes,
             files,
             nodes,
             stripes: stripes.for_foreign_records(),
-            state: Mutex::new(HomeState { room, fetches, handovers, paused_until: None, sweep: None }),
+            state: Mutex::new(state),
             began: Instant::now(),
             waiting: Semaphore::new(WAITING_BYTES_MAX),
             fetch_memory: Semaphore::new(memory.share_bytes(MemoryUse::GroupFetches) as usize),
@@ -221,7 +251,7 @@ impl ShardHome {
                 HomeStep::Fetch(read, end) => match timeout_at(deadline, wait_for_end(end)).await {
                     Ok(Ok(())) => HomeStep::Disk(read),
                     Ok(Err(error)) => HomeStep::Answer(GroupAnswer::Failed(error)),
-                    Err(_) => HomeStep::Answer(GroupAnswer::Fetching),
+                    Err(_) => HomeStep::Answer(self.answer_while_fetching()),
                 },
                 step => step,
             };
@@ -249,6 +279,27 @@ impl ShardHome {
             Ok(answers)
         })
         .await
+    }
+
+    fn answer_while_fetching(&self) -> GroupAnswer {
+        if self.is_stalled(&mut self.state.lock()) {
+            let message = format!("the cache node has received nothing from storage for {STALL:?}");
+            return GroupAnswer::Failed(Error::new(ErrorKind::Timeout, message));
+        }
+        GroupAnswer::Fetching
+    }
+
+    /// Whether fetches run and make no progress. However slow storage is, they are not stalled while it sends.
+    fn is_stalled(&self, state: &mut HomeState) -> bool {
+        let received_bytes = self.stripes.traffic().received_bytes;
+        if state.fetches.is_empty() || received_bytes != state.progress.1 {
+            state.progress = (Instant::now(), received_bytes);
+        }
+        state.progress.0.elapsed() >= STALL
+    }
+
+    fn note_progress(&self) {
+        self.state.lock().progress.0 = Instant::now();
     }
 
     fn look_up_all(self: &Arc<Self>, request: GroupRequest) -> Vec<HomeStep> {
@@ -282,6 +333,12 @@ impl ShardHome {
             return HomeStep::Fetch(read, end.clone());
         }
         if state.room.contains(key) {
+            // The same dataset is read again. Its misses must not evict the shards that it has not reached yet.
+            if matches!(owned_for, Some(Purpose::Order(_))) && state.restored.contains(&key) {
+                for restored in std::mem::take(&mut state.restored) {
+                    state.room.touch(restored, Purpose::Stream, now);
+                }
+            }
             return HomeStep::Disk(read);
         }
         if fetch_for.is_none() {
@@ -292,7 +349,10 @@ impl ShardHome {
             return HomeStep::Answer(GroupAnswer::Fetching);
         }
         let is_paused = state.paused_until.is_some_and(|until| Instant::now() < until);
-        if is_paused || self.stripes.known_nodes() >= STORAGE_NODES_MAX {
+        let is_cut_off = state.outage.is_paused() || self.is_stalled(&mut state);
+        // A small read is sooner at storage than behind the queue of fetches.
+        let would_queue = fetch_for == Some(Purpose::Other) && self.fetch_memory.available_permits() == 0;
+        if is_paused || is_cut_off || would_queue || self.stripes.known_nodes() >= STORAGE_NODES_MAX {
             return HomeStep::Answer(GroupAnswer::Absent);
         }
         let is_free = key.disk_bytes() <= self.size_bytes - state.room.held_bytes();
@@ -305,6 +365,7 @@ impl ShardHome {
             state.room.demote(key);
         }
         state.room.pin(key);
+        state.restored.remove(&key);
         let (sender, end) = watch::channel(None);
         state.fetches.insert(key, end.clone());
         drop(state);
@@ -340,7 +401,10 @@ impl ShardHome {
         let mut state = self.state.lock();
         state.fetches.remove(&key);
         match &stored {
-            Ok(Ok(())) => state.room.unpin(key),
+            Ok(Ok(())) => {
+                state.room.unpin(key);
+                state.progress.0 = Instant::now();
+            }
             Ok(Err(error)) => {
                 state.room.remove(key);
                 let before = state.paused_until.replace(Instant::now() + DISK_PAUSE);
@@ -378,7 +442,13 @@ impl ShardHome {
                 return Ok(bytes);
             }
         }
-        let bytes = Box::pin(self.stripes.read_shard(&shard.stripe, shard.index)).await?;
+        let is_paused = self.state.lock().outage.is_paused();
+        if is_paused {
+            return Err(Error::new(ErrorKind::Unavailable, "the cache node cannot reach storage"));
+        }
+        let fetched = Box::pin(self.stripes.read_shard(&shard.stripe, shard.index)).await;
+        self.state.lock().outage.note(fetched.as_ref().err());
+        let bytes = fetched?;
         self.fetched_bytes.add(bytes.len() as u64);
         Ok(bytes)
     }
@@ -388,10 +458,21 @@ impl ShardHome {
         let asked_at = Instant::now();
         while !node.is_avoided() {
             let again_at = repeat_time(asked_at);
-            let answer = self.nodes.ask(node, vec![shard.clone()], None).await?.pop()?;
+            let mut asking = Box::pin(self.nodes.ask(node, vec![shard.clone()], None));
+            // The request has deadlines of its own, and the earlier home tells when it is stalled.
+            let answers = loop {
+                if let Ok(answers) = timeout(STALL / 2, &mut asking).await {
+                    break answers;
+                }
+                self.note_progress();
+            };
+            let answer = answers?.pop()?;
             match answer {
                 ChunksAnswer::Verified(bytes) => return Some(bytes),
-                ChunksAnswer::Fetching if !self.nodes.gives_up_on(node, asked_at) => sleep_until(again_at).await,
+                ChunksAnswer::Fetching if !self.nodes.gives_up_on(node, asked_at) => {
+                    self.note_progress();
+                    sleep_until(again_at).await;
+                }
                 ChunksAnswer::Fetching | ChunksAnswer::Absent => break,
             }
         }
@@ -443,6 +524,30 @@ impl HomeState {
     }
 }
 
+impl HomeOutage {
+    fn is_paused(&self) -> bool {
+        self.paused_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Records the end of a fetch from storage.
+    fn note(&mut self, failure: Option<&Error>) {
+        let Some(error) = failure else {
+            *self = HomeOutage::default();
+            return;
+        };
+        if self.is_paused() || !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) {
+            return;
+        }
+        self.failed_fetches = self.failed_fetches.saturating_add(1);
+        if self.failed_fetches >= FAILED_FETCHES_MAX {
+            let pause = pause_after(self.pauses);
+            self.pauses = self.pauses.saturating_add(1);
+            self.paused_until = Some(Instant::now() + pause);
+            tracing::warn!(%error, "this cache node cannot reach storage, and fetches nothing for {pause:?}");
+        }
+    }
+}
+
 impl HomeRead {
     /// Checks a record and a read that another client has sent.
     fn checked(stripe: &Arc<Stripe>, read: &ShardRead) -> Result<HomeRead> {
@@ -467,5 +572,27 @@ impl HomeStep {
             HomeStep::Answer(answer) => answer,
             HomeStep::Fetch(..) | HomeStep::Disk(_) => GroupAnswer::Fetching,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_home_pauses_longer_each_time_until_it_reaches_storage() {
+        let (mut outage, late) = (HomeOutage::default(), Error::new(ErrorKind::Timeout, "late"));
+        (1..FAILED_FETCHES_MAX).for_each(|_| outage.note(Some(&late)));
+        outage.note(Some(&Error::new(ErrorKind::Corrupt, "storage has answered")));
+        for seconds in [30, 60] {
+            assert!(!outage.is_paused());
+            (0..3).for_each(|_| outage.note(Some(&late)));
+            tokio::time::sleep(Duration::from_secs(seconds - 1)).await;
+            assert!(outage.is_paused());
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        outage.note(None);
+        outage.note(Some(&late));
+        assert!(!outage.is_paused());
     }
 }

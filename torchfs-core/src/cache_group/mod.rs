@@ -20,6 +20,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::group::{GroupLink, check_group_name};
 use crate::memory::MemoryBudget;
 use crate::messages::size_text;
+use crate::metrics::GROUP_HELD_BYTES;
 use crate::stripe::StripeIo;
 use home::{Requester, ShardHome};
 use nodes::GroupNodes;
@@ -78,6 +79,10 @@ pub struct CacheGroupStats {
     pub fetched_bytes: u64,
     /// Requests to cache nodes that failed, were late, or brought wrong bytes.
     pub failures: u64,
+    /// The length of the files of the latest [warming](crate::Client::warm) that has ended.
+    pub warm_bytes: u64,
+    /// The part of them that it found in the group, or brought there.
+    pub warm_held_bytes: u64,
 }
 
 /// The part of one client in its group. Its home ends when this is dropped.
@@ -111,7 +116,8 @@ impl CacheGroupOptions {
 }
 
 impl CacheGroup {
-    /// Begins to read from the group and, with `home_bytes` above 0, to serve it.
+    /// Begins to read from the group and, with `home_bytes` above 0, to serve it. A client that cannot serve warns and
+    /// only reads, unless it cannot open the address that it was given.
     pub async fn join(
         options: CacheGroupOptions,
         link: Arc<dyn GroupLink>,
@@ -123,13 +129,32 @@ impl CacheGroup {
         let nodes = Arc::new(GroupNodes::new(link.clone()));
         let reader = Arc::new(GroupReader::new(nodes.clone(), stripes.clone(), cache.cloned(), memory));
         let mut group = CacheGroup { name: options.name, nodes: nodes.clone(), reader, home: None };
-        if let Some(cache) = cache.filter(|_| home_bytes > 0) {
-            let home = ShardHome::open(cache.clone(), home_bytes, nodes.clone(), stripes, memory).await?;
-            nodes.set_own(home.id(), home.service(Requester::OwnReader));
-            group.home = Some(home.clone());
-            let served = link.serve(home.id(), home_bytes, options.listen, home.service(Requester::OtherClient)).await;
-            served.context(|| format!("join the cache group {}", group.name))?;
-        }
+        let Some(cache) = cache.filter(|_| home_bytes > 0) else { return Ok(group) };
+        let mut needs_new_id = false;
+        let error = loop {
+            let opening = ShardHome::open(cache.clone(), home_bytes, needs_new_id, nodes.clone(), stripes, memory);
+            let home = match opening.await {
+                Ok(home) => home,
+                Err(error) => break error,
+            };
+            let service = home.service(Requester::OtherClient);
+            let served = link.serve(home.id(), home_bytes, options.listen.clone(), service).await;
+            let Err(error) = served else {
+                nodes.set_own(home.id(), home.service(Requester::OwnReader));
+                group.home = Some(home);
+                return Ok(group);
+            };
+            home.close();
+            match error.kind() {
+                // Another machine has a copy of this directory.
+                ErrorKind::Exists if !needs_new_id => needs_new_id = true,
+                ErrorKind::Exists | ErrorKind::NoSpace => break error,
+                _ if options.listen.is_none() => break error,
+                _ => return Err(error).context(|| format!("join the cache group {}", group.name)),
+            }
+        };
+        GROUP_HELD_BYTES.set(0.0);
+        tracing::warn!("this client cannot serve the cache group {}, and only reads from it: {error}", group.name);
         Ok(group)
     }
 
@@ -145,8 +170,11 @@ impl CacheGroup {
     pub fn stats(&self) -> CacheGroupStats {
         let list = self.nodes.list();
         let of_home = self.home.as_ref().map(|home| home.stats()).unwrap_or_default();
+        let (warm_bytes, warm_held_bytes) = *self.reader.last_warming.lock();
         CacheGroupStats {
             name: self.name.clone(),
+            warm_bytes,
+            warm_held_bytes,
             nodes: list.nodes.len() as u64,
             avoided_nodes: list.nodes.iter().filter(|node| node.is_avoided()).count() as u64,
             read_bytes: self.reader.read_bytes(),

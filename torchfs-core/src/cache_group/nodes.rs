@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Most bytes that the readers of a client request from one node at a time: four full shards.
+/// Most bytes that a client prefetches from one node at a time: four full shards. Waiting readers get as much again.
 pub(super) const NODE_WINDOW_BYTES: u32 = 16 << 20;
 
 /// The least and the most time between two requests for a shard that its node is fetching.
@@ -44,13 +44,16 @@ const ANSWER_DEADLINE_MAX: Duration = Duration::from_secs(60);
 /// An answer of this size shows the speed of its node.
 const LARGE_ANSWER_BYTES: usize = 1 << 20;
 
-/// How long a node may fetch without delivering any shard, and how long it may fetch one shard. A fetch from storage has
-/// shorter deadlines of its own. Readers that gave up sooner would multiply the load when storage is slowest.
-const DELIVERY_DEADLINE: Duration = Duration::from_secs(30);
-const FETCH_DEADLINE: Duration = Duration::from_secs(120);
+/// How long a node may fetch without delivering any shard, and how long it may fetch one shard. They only stop a node that
+/// lies: a home tells when its fetches stall. Readers that gave up sooner would multiply the load when storage is slowest.
+const DELIVERY_DEADLINE: Duration = Duration::from_secs(300);
+const FETCH_DEADLINE: Duration = Duration::from_secs(600);
 
-/// How long a node is avoided.
+/// How long a node is avoided at first.
 const AVOIDANCE: Duration = Duration::from_secs(30);
+
+/// How often that doubles for repeated failures.
+const DOUBLINGS_MAX: u32 = 4;
 
 /// The nodes of a group.
 #[derive(Debug)]
@@ -76,6 +79,8 @@ pub(super) struct GroupNode {
     listed: CacheNode,
     /// Has [`NODE_WINDOW_BYTES`] permits. The fetches of a home take none: readers that hold them may wait for it.
     pub window: Arc<Semaphore>,
+    /// The same for requests of waiting readers, which must not queue behind prefetches.
+    pub waited_window: Arc<Semaphore>,
     health: Mutex<GroupNodeHealth>,
 }
 
@@ -83,6 +88,8 @@ pub(super) struct GroupNode {
 struct GroupNodeHealth {
     /// The node is avoided while this task runs.
     avoidance: Option<AbortOnDropHandle<()>>,
+    /// How often it was avoided since it last delivered.
+    avoidances: u32,
     last_answer: Option<Instant>,
     last_delivery: Option<Instant>,
     /// When its last large answer arrived, and how long that took.
@@ -152,14 +159,15 @@ impl GroupNodes {
         verified.inspect_err(|error| self.avoid(node, error)).ok()
     }
 
-    /// Whether a node that was first asked at this time has been fetching for too long. It is avoided then.
+    /// Whether a node that was first asked at this time has been fetching for too long. It is avoided if it has
+    /// delivered nothing else either.
     pub fn gives_up_on(&self, node: &GroupNode, asked_at: Instant) -> bool {
         let since = node.health.lock().last_delivery.map_or(asked_at, |delivery| delivery.max(asked_at));
-        let is_overdue = since.elapsed() >= DELIVERY_DEADLINE || asked_at.elapsed() >= FETCH_DEADLINE;
+        let is_overdue = since.elapsed() >= DELIVERY_DEADLINE;
         if is_overdue && !node.is_avoided() {
             self.avoid(node, &Error::new(ErrorKind::Timeout, "its fetch from storage does not end"));
         }
-        is_overdue
+        is_overdue || asked_at.elapsed() >= FETCH_DEADLINE
     }
 
     fn service(&self, node: &GroupNode) -> Arc<dyn CacheNodeService> {
@@ -225,7 +233,12 @@ impl GroupNodes {
         let verify_all = move || wanted.iter().zip(answers).map(|(chunks, answer)| chunks.verify(answer)).collect();
         let verified: Result<Vec<ChunksAnswer>> = offload(bytes, verify_all).await?;
         if verified.is_ok() && bytes > 0 {
+            let is_avoided = node.is_avoided();
             let (mut health, now) = (node.health.lock(), Instant::now());
+            // An answer that was on its way when the node failed does not show that it has recovered.
+            if !is_avoided {
+                health.avoidances = 0;
+            }
             health.last_delivery = Some(now);
             if bytes >= LARGE_ANSWER_BYTES {
                 health.large_answer = Some((now, took));
@@ -241,18 +254,22 @@ impl GroupNodes {
             return;
         }
         tracing::warn!(node = %node.listed.addr, %error, "a cache node has failed, and is avoided for now");
-        let service = self.service(node);
+        let (service, before) = (self.service(node), node.health.lock().avoidances);
         let avoidance = tokio::spawn(async move {
-            loop {
+            sleep(pause_after(before)).await;
+            while timeout(SILENCE_MAX, service.read(request_for(&[], None))).await.is_err() {
                 sleep(AVOIDANCE).await;
-                let nothing = request_for(&[], None);
-                if timeout(SILENCE_MAX, service.read(nothing)).await.is_ok() {
-                    return;
-                }
             }
         });
-        node.health.lock().avoidance = Some(AbortOnDropHandle::new(avoidance));
+        let mut health = node.health.lock();
+        health.avoidances = before.saturating_add(1);
+        health.avoidance = Some(AbortOnDropHandle::new(avoidance));
     }
+}
+
+/// How long to leave alone what has failed, after so many pauses that did not help.
+pub(super) fn pause_after(pauses: u32) -> Duration {
+    AVOIDANCE * 2u32.pow(pauses.min(DOUBLINGS_MAX))
 }
 
 /// When to repeat a request that is sent now, and was first sent at `asked_at`. A long fetch is asked for less often.
@@ -301,8 +318,8 @@ impl GroupNodeList {
             nodes.push(match known.get(&node.id).copied() {
                 Some(same) if same.listed == *node => Arc::clone(same),
                 _ => {
-                    let window = Arc::new(Semaphore::new(NODE_WINDOW_BYTES as usize));
-                    Arc::new(GroupNode { listed: node.clone(), window, health: Mutex::default() })
+                    let [window, waited_window] = [NODE_WINDOW_BYTES as usize; 2].map(Semaphore::new).map(Arc::new);
+                    Arc::new(GroupNode { listed: node.clone(), window, waited_window, health: Mutex::default() })
                 }
             });
         }

@@ -17,7 +17,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt, stream};
-use std::collections::HashMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -30,11 +31,16 @@ const SMALL_REQUEST_BYTES: usize = 256 << 10;
 /// After this many nodes have failed for some bytes, they are read from storage.
 const FAILURES_MAX: u8 = 2;
 
+/// Shards for each node that are brought into the group at a time.
+const FILLED_SHARDS_PER_NODE: usize = 8;
+
 /// What the caller knows about its reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadIntent {
     /// They follow an announced order of the dataset with this id.
     Order(u64),
+    /// As `Order`, but they only make homes fetch. What the group lacks fails, and is not read from storage.
+    Fill(u64),
     /// They copy whole files.
     Stream,
     /// As `Unknown`, but they belong to no epoch.
@@ -52,6 +58,8 @@ pub(crate) struct GroupReader {
     cache: Option<Cache>,
     window_bytes_max: u64,
     read_bytes: InstanceCounter,
+    /// The bytes of the files of the latest warming that has ended, and those that the group had then.
+    pub last_warming: Mutex<(u64, u64)>,
 }
 
 /// A read whose task is running.
@@ -67,7 +75,7 @@ struct WantedPiece {
 }
 
 /// Chunks of a shard that are requested together, and the pieces in them.
-struct ShardPart {
+struct HomePart {
     chunks: ShardChunks,
     pieces: Vec<WantedPiece>,
     /// The number of its first read. Earlier reads are in earlier requests.
@@ -83,7 +91,7 @@ struct HomeRequest {
     list: Arc<GroupNodeList>,
     node: Arc<GroupNode>,
     purpose: ReadPurpose,
-    parts: Vec<ShardPart>,
+    parts: Vec<HomePart>,
     bytes: usize,
     _window: Option<OwnedSemaphorePermit>,
     /// `None` until it was sent.
@@ -94,14 +102,15 @@ struct HomeRequest {
 #[derive(Default)]
 struct RemainingReads {
     repeated: Option<HomeRequest>,
-    unrouted: Vec<ShardPart>,
+    unrouted: Vec<HomePart>,
     for_storage: Vec<WantedPiece>,
 }
 
 impl GroupReader {
     pub(super) fn new(nodes: Arc<GroupNodes>, stripes: StripeIo, cache: Option<Cache>, memory: MemoryBudget) -> Self {
         let window_bytes_max = memory.share_bytes(MemoryUse::Prefetches);
-        GroupReader { nodes, stripes, cache, window_bytes_max, read_bytes: InstanceCounter::new(&GROUP_READ_BYTES) }
+        let read_bytes = InstanceCounter::new(&GROUP_READ_BYTES);
+        GroupReader { nodes, stripes, cache, window_bytes_max, read_bytes, last_warming: Mutex::default() }
     }
 
     pub(super) fn read_bytes(&self) -> u64 {
@@ -147,6 +156,33 @@ impl GroupReader {
         stream::once(start).flatten().boxed()
     }
 
+    /// Makes the homes fetch the shards of these reads, by reading one byte of each. As for an order, they evict nothing
+    /// that is in use. Returns the bytes of the reads that the group has.
+    pub async fn fill(self: &Arc<Self>, reads: Vec<StripeRead>, dataset: u64) -> u64 {
+        let (mut places, mut probes, mut sizes) = (BTreeMap::new(), Vec::<StripeRead>::new(), Vec::<u64>::new());
+        for read in reads {
+            for (chunks, range) in split(&read.stripe, &read.range).unwrap_or_default() {
+                let at = *places.entry((chunks.stripe.id, chunks.index)).or_insert(probes.len());
+                if at == probes.len() {
+                    probes.push(StripeRead { stripe: chunks.stripe, range: range.start..range.start + 1 });
+                    sizes.push(0);
+                }
+                sizes[at] += u64::from(range.end - range.start);
+            }
+        }
+        let at_a_time = self.nodes.list().nodes.len().max(1) * FILLED_SHARDS_PER_NODE;
+        let (mut probes, mut held_bytes) = (probes.into_iter(), 0);
+        for sizes in sizes.chunks(at_a_time) {
+            let started = self.start(probes.by_ref().take(at_a_time).collect(), ReadIntent::Fill(dataset));
+            for (pending, &bytes) in started.into_iter().zip(sizes) {
+                if pending.pieces().await.is_ok() {
+                    held_bytes += bytes;
+                }
+            }
+        }
+        held_bytes
+    }
+
     fn start(self: &Arc<Self>, reads: Vec<StripeRead>, intent: ReadIntent) -> Vec<PendingGroupRead> {
         let (mut work, mut receivers) = (RemainingReads::default(), Vec::with_capacity(reads.len()));
         for (number, read) in reads.into_iter().enumerate() {
@@ -160,7 +196,7 @@ impl GroupReader {
                 Some(shards) => {
                     for (chunks, range) in shards {
                         let (pieces, purpose) = (vec![piece(range)], ReadPurpose::Other);
-                        work.unrouted.push(ShardPart { chunks, pieces, number, purpose, failures: 0, asked_at: None });
+                        work.unrouted.push(HomePart { chunks, pieces, number, purpose, failures: 0, asked_at: None });
                     }
                 }
                 None => work.for_storage.push(piece(read.range)),
@@ -181,7 +217,7 @@ impl GroupReader {
             for request in repeated.into_iter().chain(requests) {
                 steps.push(self.ask(request, intent).boxed());
             }
-            if !for_storage.is_empty() {
+            if !for_storage.is_empty() && !matches!(intent, ReadIntent::Fill(_)) {
                 steps.push(self.read_from_storage(for_storage).boxed());
             }
             let Some(left) = steps.next().await else { return };
@@ -190,7 +226,7 @@ impl GroupReader {
     }
 
     /// Plans few requests for each node. Adds the pieces without a node to `for_storage`.
-    fn route(&self, parts: Vec<ShardPart>, for_storage: &mut Vec<WantedPiece>) -> Vec<HomeRequest> {
+    fn route(&self, parts: Vec<HomePart>, for_storage: &mut Vec<WantedPiece>) -> Vec<HomeRequest> {
         let (list, mut requests) = (self.nodes.list(), Vec::<HomeRequest>::new());
         let mut latest: HashMap<(usize, ReadPurpose), usize> = HashMap::new();
         for part in parts {
@@ -221,7 +257,9 @@ impl GroupReader {
             None => {
                 // The semaphore is never closed. Each holder has deadlines.
                 let permits = request.bytes.max(SMALL_REQUEST_BYTES) as u32;
-                request._window = request.node.window.clone().acquire_many_owned(permits).await.ok();
+                let is_waited_for = ReadPriority::current().is_waited_for();
+                let window = Arc::clone(if is_waited_for { &request.node.waited_window } else { &request.node.window });
+                request._window = window.acquire_many_owned(permits).await.ok();
             }
         }
         let (mut parts, mut left) = (std::mem::take(&mut request.parts), RemainingReads::default());
@@ -250,14 +288,15 @@ impl GroupReader {
         left
     }
 
-    fn deliver(&self, arrived: Vec<(ShardPart, Bytes)>, intent: ReadIntent) {
+    fn deliver(&self, arrived: Vec<(HomePart, Bytes)>, intent: ReadIntent) {
         let pieces = arrived.iter().flat_map(|(part, _)| &part.pieces);
         let read_bytes: u64 = pieces.map(|piece| piece.read.range.len() as u64).sum();
         self.read_bytes.add(read_bytes);
-        if let Some(cache) = self.cache.as_ref().filter(|_| read_bytes > 0 && intent != ReadIntent::Warming) {
+        let is_of_epoch = !matches!(intent, ReadIntent::Warming | ReadIntent::Fill(_));
+        if let Some(cache) = self.cache.as_ref().filter(|_| read_bytes > 0 && is_of_epoch) {
             cache.note_group_bytes(read_bytes);
         }
-        for (ShardPart { chunks, pieces, .. }, bytes) in arrived {
+        for (HomePart { chunks, pieces, .. }, bytes) in arrived {
             let start = chunks.stripe.shape.data_range(chunks.index.into()).start + chunks.range.start;
             for WantedPiece { read, sender } in pieces {
                 let piece = bytes.slice((read.range.start - start) as usize..(read.range.end - start) as usize);
@@ -307,10 +346,10 @@ fn split(stripe: &Arc<Stripe>, range: &Range<u32>) -> Option<Vec<(ShardChunks, R
 }
 
 /// Merges the parts of a shard that overlap or touch, and gives each its purpose.
-fn merge(mut parts: Vec<ShardPart>, intent: ReadIntent) -> Vec<ShardPart> {
-    let shard_of = |part: &ShardPart| (part.chunks.stripe.id, part.chunks.index, part.chunks.key());
+fn merge(mut parts: Vec<HomePart>, intent: ReadIntent) -> Vec<HomePart> {
+    let shard_of = |part: &HomePart| (part.chunks.stripe.id, part.chunks.index, part.chunks.key());
     parts.sort_unstable_by_key(|part| (shard_of(part), part.chunks.range.start));
-    let mut merged: Vec<ShardPart> = Vec::with_capacity(parts.len());
+    let mut merged: Vec<HomePart> = Vec::with_capacity(parts.len());
     for part in parts {
         if let Some(last) = merged.last_mut()
             && shard_of(last) == shard_of(&part)
@@ -329,7 +368,7 @@ fn merge(mut parts: Vec<ShardPart>, intent: ReadIntent) -> Vec<ShardPart> {
         let bytes: usize = of_shard.iter().map(|part| part.chunks.range.len()).sum();
         let is_dense = bytes * stream_part >= of_shard[0].chunks.key().len as usize;
         let purpose = match intent {
-            ReadIntent::Order(dataset) => ReadPurpose::Order(dataset),
+            ReadIntent::Order(dataset) | ReadIntent::Fill(dataset) => ReadPurpose::Order(dataset),
             ReadIntent::Warming | ReadIntent::Unknown if !is_dense => ReadPurpose::Other,
             ReadIntent::Stream | ReadIntent::Warming | ReadIntent::Unknown => ReadPurpose::Stream,
         };

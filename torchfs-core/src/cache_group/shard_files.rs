@@ -71,9 +71,12 @@ impl ShardKey {
 
 impl ShardFiles {
     /// Opens or creates the directory. Also returns its shards, the oldest first.
-    pub fn open(cache: Cache) -> Result<(ShardFiles, Vec<ShardKey>)> {
+    pub fn open(cache: Cache, needs_new_id: bool) -> Result<(ShardFiles, Vec<ShardKey>)> {
         let dir = cache.dir().join(GROUP_DIRECTORY);
         make_private(&dir)?;
+        if needs_new_id {
+            remove_file(&dir.join("id"))?;
+        }
         let id = read_or_create_id(&dir)?;
         let mut found = Vec::new();
         for path in list(&dir)? {

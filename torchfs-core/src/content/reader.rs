@@ -67,6 +67,31 @@ impl RangeReader {
         self.group.is_some()
     }
 
+    /// Brings ranges into the cache group, without moving them here. Returns how many of their bytes it has, with holes.
+    pub(crate) async fn fill_group(&self, ranges: Vec<FileRange>, dataset: u64) -> u64 {
+        let Some(group) = self.usable_group() else { return 0 };
+        let (mut reads, mut hole_bytes) = (Vec::new(), 0u64);
+        for range in ranges {
+            for (part, location) in range.parts {
+                match location {
+                    Location::Hole => hole_bytes = hole_bytes.saturating_add(part.end - part.start),
+                    Location::Stripe { stripe, at } => {
+                        reads.push(StripeRead { stripe, range: stripe_range(&part, at) })
+                    }
+                    Location::Origin(_) => {}
+                }
+            }
+        }
+        group.fill(reads, dataset).await.saturating_add(hole_bytes)
+    }
+
+    /// Records for the stats how many bytes a warming has asked for, and how many of them the cache group has.
+    pub(crate) fn note_group_filled(&self, bytes: u64, held_bytes: u64) {
+        if let Some(group) = &self.group {
+            *group.last_warming.lock() = (bytes, held_bytes);
+        }
+    }
+
     /// The source before storage, if there is one.
     fn usable_group(&self) -> Option<&Arc<GroupReader>> {
         self.group.as_ref().filter(|group| group.has_nodes())

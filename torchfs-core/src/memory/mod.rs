@@ -95,6 +95,8 @@ pub enum MemoryUse {
     GroupFetches,
     /// Bytes that a cache node reads from its disk for its group.
     GroupAnswers,
+    /// Requests and answers at the port of a cache node. Its server has fixed limits.
+    GroupPort,
 }
 
 /// A use, its smallest and largest cap in MiB, and the memory that a cap of 100 bytes takes with copies and parity.
@@ -130,7 +132,8 @@ const AGENT_SHARES: [ShareRow; 9] = [
 ];
 
 /// Each has room for a full shard.
-const CACHE_NODE_SHARES: [ShareRow; 2] = [(MemoryUse::GroupFetches, 4, 64, 200), (MemoryUse::GroupAnswers, 4, 64, 200)];
+const CACHE_NODE_SHARES: [ShareRow; 3] =
+    [(MemoryUse::GroupFetches, 4, 64, 200), (MemoryUse::GroupAnswers, 4, 64, 200), (MemoryUse::GroupPort, 56, 56, 100)];
 
 impl MemoryBudget {
     /// The smallest budget: 256 MiB.
@@ -175,8 +178,8 @@ impl MemoryBudget {
         MemoryBudget { is_agent: true, ..self }
     }
 
-    /// The same budget, of which the home of a cache node gets parts. The smallest caps of an agent that is a cache node
-    /// exceed the smallest budget by 15 MiB.
+    /// The same budget, of which the home of a cache node gets parts. Its smallest caps exceed the smallest budget:
+    /// they take 309 MiB, and 327 MiB in an agent.
     pub(crate) fn for_cache_node(self) -> Self {
         MemoryBudget { is_cache_node: true, ..self }
     }
@@ -240,10 +243,10 @@ mod tests {
 
     #[test]
     fn a_cache_node_has_room_for_a_shard_within_the_budget() {
-        for bytes in [256 * MIB, 271 * MIB, 1 << 30, 8 << 30] {
+        for bytes in [256 * MIB, 327 * MIB, 1 << 30, 8 << 30] {
             for budget in both(bytes).map(MemoryBudget::for_cache_node) {
                 let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
-                assert!(sum <= bytes.max(if budget.is_agent { 271 * MIB } else { 0 }), "{budget:?}: {sum}");
+                assert!(sum <= bytes.max(if budget.is_agent { 327 * MIB } else { 309 * MIB }), "{budget:?}: {sum}");
                 assert!(budget.share_bytes(MemoryUse::GroupFetches) >= crate::settings::SHARD_BYTES_MAX as u64);
             }
         }

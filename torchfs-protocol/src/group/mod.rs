@@ -132,8 +132,8 @@ pub trait GroupLink: Debug + Send + Sync + 'static {
     /// The bytes that have arrived from all nodes.
     fn received_bytes(&self) -> u64;
 
-    /// Opens the port and joins, at most once. Returns when the leader lists the node. If no leader answers soon, it
-    /// returns too, and the node joins later.
+    /// Opens the port and joins. Returns when the leader lists the node. If no leader answers soon, it returns too, and
+    /// the node joins later. It may be called again only after a failure.
     async fn serve(
         &self,
         id: CacheNodeId,

@@ -143,8 +143,13 @@ impl GroupLink for NetworkGroupLink {
         *self.server.lock() = Some(AbortOnDropHandle::new(server));
         let listed = wait_until_listed(outcomes).await;
         if listed.is_err() {
-            *self.server.lock() = None;
             *follower.own.lock() = None;
+            // The caller may try again at the same address.
+            let server = self.server.lock().take();
+            if let Some(server) = server {
+                server.abort();
+                server.await.ok();
+            }
         }
         listed
     }

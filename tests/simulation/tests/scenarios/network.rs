@@ -82,8 +82,8 @@ impl Dialer for MemoryDialer {
         let (near, far) = duplex(BUFFER_BYTES);
         let far = MemorySocket::new(far, (Ipv4Addr::LOCALHOST, 0).into(), port.clone());
         let uncounted = MemoryPort { sent_bytes: Arc::default(), ..port };
-        match LISTENERS.lock().get(&addr).map(|listener| listener.try_send(far)) {
-            Some(Ok(())) => Ok(Box::new(MemorySocket::new(near, addr, uncounted))),
+        match LISTENERS.lock().get(&addr).map(|listener| listener.try_send(far).is_ok()) {
+            Some(true) => Ok(Box::new(MemorySocket::new(near, addr, uncounted))),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         }
     }

@@ -49,6 +49,9 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
     }
     writeln!(out, "\nTimes are sums over all readers, which work ahead of training (docs/stats.md).")?;
     writeln!(out, "From storage counts bytes of files; received counts all that storage nodes sent for them.")?;
+    if rows.iter().any(|row| row.group_bytes > 0) {
+        writeln!(out, "From group includes what the group first had to fetch from storage, as in a first epoch.")?;
+    }
     writeln!(out, "File access is the time to open and read files that are on this machine.")?;
     if rows.iter().any(|row| row.stats.epoch.is_none()) {
         writeln!(out, "An epoch in brackets has no announced order.")?;
@@ -293,6 +296,7 @@ mod tests {
         shared.group_bytes = 48 << 20;
         let text = shown_rows(&[shared]);
         assert!(text.contains(GROUP_COLUMN) && text.contains("48.0 MiB") && text.contains("96.0 MiB"), "{text}");
+        assert!(text.contains("first had to fetch from storage"), "{text}");
         assert!(!shown(&[EPOCH]).contains(GROUP_COLUMN));
     }
 

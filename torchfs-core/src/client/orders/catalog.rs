@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Catalogs that are kept: for the training and validation data of several jobs.
 const CATALOGS_MAX: usize = 16;
@@ -67,6 +67,8 @@ pub(in crate::client) struct Catalog {
     /// The user who may read the files in the dataset.
     reader: UserCredentials,
     dataset: Arc<Dataset>,
+    /// By this a cache group knows the dataset.
+    dataset_id: AtomicU64,
     /// Maps listed files to their index in the dataset. `None` if both are equal: no file has several names or is
     /// unreadable.
     files: Option<Vec<u32>>,
@@ -172,6 +174,13 @@ impl Named {
 impl Catalog {
     pub fn dataset(&self) -> &Arc<Dataset> {
         &self.dataset
+    }
+
+    /// Gives the dataset the id of an order. A whole tree keeps its own, on which all ranks and epochs agree.
+    pub fn adopt_dataset_id(&self, id: u64) {
+        if matches!(self.scope, Scope::Folders(_)) {
+            self.dataset_id.store(id, Ordering::Relaxed);
+        }
     }
 
     /// Number of listed files. A file with several names is counted once per name.
@@ -291,7 +300,9 @@ impl Catalogs {
 
     /// The id of the latest dataset with this version of a file.
     pub fn dataset_id(&self, key: FileKey) -> Option<u64> {
-        self.known().iter().rev().find_map(|catalog| catalog.dataset.index_of(key).map(|_| catalog.dataset.id()))
+        let known = self.known();
+        let latest = known.iter().rev().find(|catalog| catalog.dataset.index_of(key).is_some())?;
+        Some(latest.dataset_id.load(Ordering::Relaxed))
     }
 
     /// Marks catalogs as outdated that contain another version of the file. Called when a file is opened or found

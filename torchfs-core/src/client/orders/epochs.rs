@@ -374,8 +374,10 @@ impl Client {
             let (announced, schedule) = order.resolve(&catalog)?;
             match &order.name {
                 Some(name) => {
+                    let records = &client.inner.orders.records;
+                    catalog.adopt_dataset_id(records.dataset_id(name, order.epoch, false, catalog.dataset().id()));
                     cache.announce_named(name, schedule)?;
-                    client.inner.orders.records.forget_from(name, order.epoch);
+                    records.forget_from(name, order.epoch);
                 }
                 None => cache.announce(schedule)?,
             }

@@ -49,6 +49,8 @@ const SHARE_BYTES_MAX: u64 = (64 + 1024) << 20;
 pub(in crate::client) struct RecordOrders {
     state: SerialMutex<RecordWindows>,
     fetcher: GroupFetcher,
+    /// For each name, the epoch in which it got the id of its dataset, and that id.
+    dataset_ids: parking_lot::Mutex<BTreeMap<OrderName, (u64, u64)>>,
 }
 
 #[derive(Debug, Default)]
@@ -156,13 +158,32 @@ impl RecordOrders {
         RecordOrders {
             state: SerialMutex::default(),
             fetcher: GroupFetcher::new(reader, cache, buffers, further_bytes),
+            dataset_ids: parking_lot::Mutex::default(),
         }
+    }
+
+    /// The id by which a cache group knows the dataset of an order. Parts and epochs name different files, so an order
+    /// keeps the id of its `first` ones until it starts over. Ranks need not agree: each keeps its own id in use.
+    pub fn dataset_id(&self, name: &OrderName, epoch: u64, continues: bool, first: u64) -> u64 {
+        let mut ids = self.dataset_ids.lock();
+        if let Some(&(since, id)) = ids.get(name)
+            && (continues || epoch > since)
+        {
+            return id;
+        }
+        if ids.len() >= EPOCHS_MAX {
+            ids.clear();
+        }
+        ids.insert(name.clone(), (epoch, first));
+        first
     }
 
     fn announce_records(&self, mut order: RecordOrder, files: Vec<Option<Arc<BatchFile>>>) -> Result<AnnouncedOrder> {
         order.check()?;
         let announced = keep_readable(&mut order, &files)?;
         let RecordOrder { name, epoch, records, turn_records, continues, .. } = order;
+        let lowest = files.iter().flatten().map(|file| file.file.key.ino.0).min();
+        self.dataset_id(&name, epoch, continues, lowest.unwrap_or_default());
         let keys = files.iter().map(|file| file.as_ref().map(|file| file.file.key)).collect();
         let part = OrderPart { epoch, continues, turn_records, entries: PartEntries::Records { files: keys, records } };
         self.announce(name, part, files.into_iter().flatten().collect())?;
@@ -264,11 +285,12 @@ impl RecordOrders {
         }
         let listed: Vec<_> =
             windows.values().flat_map(RecordWindow::parts).filter_map(OrderPart::listed).cloned().collect();
-        for window in windows.values_mut() {
+        for (name, window) in windows {
+            let dataset = self.dataset_ids.lock().get(name).map_or(0, |&(_, id)| id);
             while window.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
                 let mut group = window.next_group();
                 group.retain(|(_, key)| (1..=share_bytes).contains(&key.len.into()));
-                self.start_group(window, &group, files, &listed);
+                self.start_group(window, dataset, &group, files, &listed);
             }
         }
     }
@@ -276,6 +298,7 @@ impl RecordOrders {
     fn start_group(
         &self,
         window: &mut RecordWindow<PrefetchedRecord>,
+        dataset: u64,
         group: &[(u64, RecordKey)],
         record_files: &FxHashMap<FileKey, Arc<BatchFile>>,
         listed: &[Arc<ListedOrder>],
@@ -297,8 +320,6 @@ impl RecordOrders {
             let bytes: u64 = entries.iter().map(|(_, key)| u64::from(key.len)).sum();
             Some(bytes).filter(|&bytes| bytes > 0).and_then(|bytes| self.fetcher.take_memory(bytes))
         };
-        // All ranks name the same files, so they agree on the first.
-        let dataset = window.parts().flat_map(OrderPart::record_files).next().map_or(0, |file| file.ino.0);
         let ranges = memory(&of_ranges).map(|memory| self.fetcher.fetch_records(ranges, dataset, memory));
         let files = memory(&of_files).map(|memory| self.fetcher.fetch_files(files, listed.to_vec(), memory));
         for (entries, records) in [(of_ranges, ranges), (of_files, files)] {

@@ -5,13 +5,25 @@ use super::epochs::EpochOrder;
 use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage};
 use crate::client::Client;
+use crate::content::{FileRange, RangeReader};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::meta::FileKind;
 use crate::namespace::{Namespace, plain, shown};
 use crate::policy::{DataFile, Dataset};
+use crate::waits::ReadPriority;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Files that are brought into a cache group together.
+const FILLED_FILES_MAX: usize = 4096;
+
+/// Concurrent metadata requests for them.
+const LOOKUPS_MAX: usize = 16;
 
 /// The files to fetch into the cache, and their order.
 ///
@@ -59,6 +71,8 @@ impl WarmOrder {
 pub struct Warming {
     warming: cache::Warming,
     selection: WarmSelection,
+    /// The task that fills the cache group, and a token that it cancels when it ends.
+    group_fill: Option<(AbortOnDropHandle<()>, CancellationToken)>,
 }
 
 impl Warming {
@@ -70,6 +84,9 @@ impl Warming {
 
     /// Returns when the request is complete: all files are cached, or the rest does not fit or cannot be fetched.
     pub async fn ended(&self) {
+        if let Some((_, filled)) = &self.group_fill {
+            filled.cancelled().await;
+        }
         self.warming.ended().await;
     }
 }
@@ -98,6 +115,9 @@ impl Client {
     /// first. Warming does not evict files that an announced order still needs. Files are listed in their current
     /// version.
     ///
+    /// In a [cache group](crate::ClientBuilder::cache_group), it also brings all files into the group, as far as that has
+    /// room. [`Client::cache_group_stats`] then has the result.
+    ///
     /// # Errors
     /// - `Unsupported` without a cache
     /// - `NotFound` if the path does not exist or the order contains no files
@@ -107,9 +127,19 @@ impl Client {
     pub async fn warm(&self, order: WarmOrder) -> Result<Warming> {
         let cache = self.cache_to_warm()?;
         let mut selection = self.files_of(order).await?;
+        let group_fill = self.content().has_group().then(|| {
+            let (reader, catalogs) = (RangeReader::clone(self.content()), self.inner.orders.catalogs.clone());
+            let filled = CancellationToken::new();
+            let (fill, ends) = (fill_group(reader, catalogs, selection.clone()), filled.clone().drop_guard());
+            let task = tokio::spawn(ReadPriority::prefetch().scope(async move {
+                Box::pin(fill).await;
+                drop(ends);
+            }));
+            (AbortOnDropHandle::new(task), filled)
+        });
         blocking(move || {
             let warming = cache.warm(&selection.files, selection.order.take());
-            Ok(Warming { warming, selection })
+            Ok(Warming { warming, selection, group_fill })
         })
         .await
     }
@@ -169,6 +199,39 @@ impl Client {
         })
         .await
     }
+}
+
+/// Brings files into the cache group, whether or not this machine has them or has room for them.
+async fn fill_group(reader: RangeReader, catalogs: Arc<Catalogs>, selection: WarmSelection) {
+    let WarmSelection { files, order, .. } = selection;
+    let order: Vec<u32> = order.unwrap_or_else(|| (0..files.files().len() as u32).collect());
+    let (mut is_done, mut bytes, mut held_bytes) = (vec![false; files.files().len()], 0u64, 0u64);
+    for some in order.chunks(FILLED_FILES_MAX) {
+        let mut locating: Vec<BoxFuture<'_, Option<FileRange>>> = Vec::new();
+        for &at in some {
+            let file = files.files()[at as usize];
+            if !std::mem::replace(&mut is_done[at as usize], true) && file.bytes > 0 {
+                bytes = bytes.saturating_add(file.bytes);
+                locating.push(locate(&reader, &catalogs, file).boxed());
+            }
+        }
+        let (mut locating, mut ranges) = (stream::iter(locating).buffered(LOOKUPS_MAX), Vec::new());
+        while let Some(range) = locating.next().await {
+            ranges.extend(range);
+        }
+        held_bytes = held_bytes.saturating_add(reader.fill_group(ranges, files.id()).await);
+        tokio::task::yield_now().await;
+    }
+    reader.note_group_filled(bytes, held_bytes);
+}
+
+/// All bytes of a file. `None` if it has changed or metadata fails, so it counts as missing in the group.
+async fn locate(reader: &RangeReader, catalogs: &Catalogs, file: DataFile) -> Option<FileRange> {
+    if let Some(range) = catalogs.read(file.key) {
+        return Some(range);
+    }
+    let content = reader.open(file.key.ino).await.ok().filter(|content| content.key() == file.key)?;
+    content.range(0..file.bytes).ok()
 }
 
 /// The files at a path at the time of the listing.

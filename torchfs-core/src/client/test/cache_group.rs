@@ -9,14 +9,18 @@ use crate::group::{
 use crate::ids::ShardId;
 use crate::integrity::ShardHash;
 use crate::layout::{Stripe, StripeShape};
+use crate::policy::OrderName;
 use crate::rpc::Payload;
 use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
-use crate::{CacheGroupOptions, CacheGroupStats, EpochOrder, FileKey, WarmOrder};
+use crate::{
+    BatchEntry, CacheGroupOptions, CacheGroupStats, EpochOrder, FileKey, MemoryBudget, RecordOrder, RecordRange,
+    WarmOrder,
+};
 use futures::future::join_all;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -41,6 +45,7 @@ struct GroupRig {
     cluster: ClientRig,
     group: Arc<MemoryGroup>,
     sent_bytes: Arc<AtomicU64>,
+    is_cut_off: Arc<AtomicBool>,
     faults: NodeFaults,
     directory: TempDir,
 }
@@ -53,6 +58,10 @@ enum NodeFault {
     Frozen,
     WrongBytes,
     EndlessFetch,
+    /// It says that it fetches until then.
+    FetchesUntil(Instant),
+    /// It answers at once only if nothing is asked.
+    Slow,
 }
 
 #[derive(Debug)]
@@ -60,6 +69,7 @@ struct CountingStore {
     inner: MemoryStore,
     delay: Duration,
     sent_bytes: Arc<AtomicU64>,
+    is_cut_off: Arc<AtomicBool>,
 }
 
 /// A link whose list is outdated like a real one, and whose nodes have faults.
@@ -88,6 +98,9 @@ impl ShardStore for CountingStore {
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
+        if self.is_cut_off.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
         let answers = self.inner.get_many(reads).await?;
         let bytes = answers.iter().flatten().map(|blocks| blocks.data.len() as u64).sum();
         self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -125,7 +138,8 @@ impl GroupLink for LaggingLink {
     }
 
     fn last_progress(&self, node: CacheNodeId) -> Option<Instant> {
-        self.inner.last_progress(node)
+        let is_slow = self.faults.lock().get(&node) == Some(&NodeFault::Slow);
+        if is_slow { Some(Instant::now()) } else { self.inner.last_progress(node) }
     }
 
     fn received_bytes(&self) -> u64 {
@@ -163,6 +177,14 @@ impl CacheNodeService for FaultyCacheNode {
             Some(NodeFault::Frozen) => std::future::pending().await,
             Some(NodeFault::WrongBytes) => Ok(self.inner.read(request).await?.into_iter().map(alter).collect()),
             Some(NodeFault::EndlessFetch) => Ok(vec![GroupAnswer::Fetching; request.reads.len()]),
+            Some(NodeFault::FetchesUntil(end)) if Instant::now() < end => {
+                Ok(vec![GroupAnswer::Fetching; request.reads.len()])
+            }
+            Some(NodeFault::Slow) if !request.reads.is_empty() => {
+                sleep(Duration::from_secs(90)).await;
+                self.inner.read(request).await
+            }
+            Some(NodeFault::FetchesUntil(_) | NodeFault::Slow) => self.inner.read(request).await,
         }
     }
 }
@@ -171,12 +193,14 @@ impl GroupRig {
     /// Storage nodes take `delay` for each read.
     async fn new(delay: Duration) -> GroupRig {
         let (stores, sent_bytes) = (MemoryStores::default(), Arc::<AtomicU64>::default());
+        let is_cut_off = Arc::<AtomicBool>::default();
         for node in 1..=6 {
-            let store = CountingStore { inner: MemoryStore::default(), delay, sent_bytes: sent_bytes.clone() };
+            let (sent_bytes, is_cut_off) = (sent_bytes.clone(), is_cut_off.clone());
+            let store = CountingStore { inner: MemoryStore::default(), delay, sent_bytes, is_cut_off };
             stores.insert(NodeId(node), Arc::new(store));
         }
         let (cluster, directory) = (ClientRig::over(Arc::new(stores)).await, tempfile::tempdir().unwrap());
-        GroupRig { cluster, group: MemoryGroup::new(), sent_bytes, faults: Arc::default(), directory }
+        GroupRig { cluster, group: MemoryGroup::new(), sent_bytes, is_cut_off, faults: Arc::default(), directory }
     }
 
     async fn with_model(delay: Duration) -> GroupRig {
@@ -457,6 +481,141 @@ async fn a_bogus_record_gets_no_bytes_and_causes_no_report() {
     sleep(LIST_AGE).await;
     assert_eq!((rig.cluster.take_meta_requests().0, stats(&machine).held_bytes), (0, 0));
     assert!(matches!(ask(&stripe, 0, 0).await, GroupAnswer::Blocks(blocks) if data.starts_with(&blocks.data)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_wait_for_a_home_whose_storage_is_slow() {
+    let rig = GroupRig::with_model(Duration::ZERO).await;
+    let (_machines, reader) = (rig.machines(1, 2 * MODEL_BYTES).await, rig.reader().await);
+    rig.faults.lock().insert(CacheNodeId(0), NodeFault::FetchesUntil(Instant::now() + Duration::from_secs(150)));
+    load_model(&reader).await;
+    assert!(stats(&reader).failures == 0 && stats(&reader).read_bytes >= MODEL_BYTES, "{:?}", stats(&reader));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_is_avoided_longer_each_time_until_it_delivers() {
+    let rig = GroupRig::with_model(Duration::ZERO).await;
+    let (_machines, reader) = (rig.machines(1, 2 * MODEL_BYTES).await, rig.reader().await);
+    let mut avoided = Vec::new();
+    for is_slow in [true, true, false, true] {
+        rig.faults.lock().clear();
+        rig.faults.lock().extend(is_slow.then_some((CacheNodeId(0), NodeFault::Slow)));
+        load_model(&reader).await;
+        sleep(Duration::from_secs(40)).await;
+        avoided.push(stats(&reader).avoided_nodes);
+        sleep(Duration::from_secs(40)).await;
+    }
+    assert_eq!(avoided, [0, 1, 0, 0]);
+}
+
+/// Asks the first node for the first byte of a shard.
+async fn ask_home(rig: &GroupRig, stripe: &Stripe, index: usize, purpose: ReadPurpose) -> GroupAnswer {
+    let link = rig.group.link();
+    let reads = vec![GroupRead { stripe: 0, read: ShardRead { shard: stripe.shard(index), range: 0..1 } }];
+    let request = GroupRequest { purpose, may_fetch: true, stripes: vec![stripe.clone()], reads };
+    let home = link.node(&link.nodes()[0]);
+    home.read(request).await.unwrap().remove(0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_home_that_cannot_reach_storage_sends_its_readers_there() {
+    let rig = GroupRig::new(Duration::ZERO).await;
+    let machine = rig.machine(0, MODEL_BYTES).await;
+    let (stripe, _) = store_stripe(&machine).await;
+    rig.is_cut_off.store(true, Ordering::Relaxed);
+    let began = Instant::now();
+    while ask_home(&rig, &stripe, 0, ReadPurpose::Stream).await == GroupAnswer::Fetching {}
+    assert!(began.elapsed() < Duration::from_secs(12), "{:?}", began.elapsed());
+    rig.is_cut_off.store(false, Ordering::Relaxed);
+    sleep(Duration::from_secs(100)).await;
+    assert!(matches!(ask_home(&rig, &stripe, 1, ReadPurpose::Stream).await, GroupAnswer::Blocks(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_read_does_not_queue_behind_the_fetches_of_a_home() {
+    let rig = GroupRig::new(Duration::from_secs(5)).await;
+    let cache = Cache::builder(rig.directory.path().join("cache")).max_bytes(4 * MODEL_BYTES);
+    let builder = Client::builder().cache(cache).memory(MemoryBudget::new(MemoryBudget::BYTES_MIN).unwrap());
+    let machine = rig.join(builder, CacheGroupOptions::new("job")).await;
+    let mut stripes = Vec::new();
+    for seed in 0..21 {
+        let shape = StripeShape::for_content(Profile::DEFAULT, 1000);
+        stripes.push(Box::pin(machine.stripes().write(shape, pattern(seed, 1000))).await.unwrap());
+    }
+    join_all(stripes[1..].iter().map(|stripe| ask_home(&rig, stripe, 0, ReadPurpose::Stream))).await;
+    assert_eq!(ask_home(&rig, &stripes[0], 0, ReadPurpose::Other).await, GroupAnswer::Absent);
+    assert_eq!(ask_home(&rig, &stripes[0], 0, ReadPurpose::Stream).await, GroupAnswer::Fetching);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_with_a_copied_directory_gets_a_new_id_and_one_that_cannot_serve_only_reads() {
+    let rig = GroupRig::with_model(Duration::ZERO).await;
+    let _first = rig.machine(0, MODEL_BYTES).await;
+    crate::private_dir::make_private(&rig.shard_dir(1)).unwrap();
+    std::fs::copy(rig.shard_dir(0).join("id"), rig.shard_dir(1).join("id")).unwrap();
+    crate::private_dir::make_private(&rig.shard_dir(2)).unwrap();
+    std::fs::create_dir_all(rig.shard_dir(2).join("id/in-the-way")).unwrap();
+    let mut clients = Vec::new();
+    for id in [1, 2] {
+        let cache = Cache::builder(rig.shard_dir(id).parent().unwrap()).max_bytes(2 * MODEL_BYTES);
+        clients.push(rig.join(Client::builder().cache(cache), CacheGroupOptions::new("job")).await);
+    }
+    load_model(&clients[1]).await;
+    let (copy, reader) = (stats(&clients[0]), stats(&clients[1]));
+    assert_eq!((copy.nodes, copy.size_bytes, reader.size_bytes), (2, MODEL_BYTES, 0));
+    assert!(reader.read_bytes > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_of_records_keeps_its_shards_while_its_parts_name_other_files() {
+    let rig = GroupRig::with_model(Duration::ZERO).await;
+    let (machines, reader) = (rig.machines(1, MODEL_BYTES / 8).await, rig.reader().await);
+    for file in 0..12 {
+        let (path, records) = (format!("/model/{file}"), vec![RecordRange::new(0, 0, 100)]);
+        let order = RecordOrder::new(OrderName::new("train").unwrap(), file / 6, vec![path.clone()], records);
+        Box::pin(reader.announce_records(order.continuing(file % 6 > 0))).await.unwrap();
+        Box::pin(reader.read_batch(&[BatchEntry::range(path.as_str(), 0, 100)])).await.remove(0).unwrap();
+        sleep(Duration::from_secs(100)).await;
+    }
+    let home = stats(&machines[0]);
+    assert!(home.fetched_bytes > 0 && home.fetched_bytes <= home.held_bytes, "nothing is evicted: {home:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_node_keeps_the_shards_of_its_dataset_and_gives_up_others() {
+    let rig = GroupRig::with_dataset().await;
+    let mut machines = rig.machines(1, DATASET_BYTES / 2).await;
+    let (stripe, _) = store_stripe(&machines[0]).await;
+    rig.train(&machines, 0).await;
+    for is_same_dataset in [true, false] {
+        machines.clear();
+        sleep(LIST_AGE).await;
+        machines = rig.machines(1, DATASET_BYTES / 2).await;
+        if is_same_dataset {
+            rig.train(&machines, 1).await;
+            assert!(stats(&machines[0]).fetched_bytes < DATASET_BYTES / 8, "{:?}", stats(&machines[0]));
+        } else {
+            assert!(matches!(ask_home(&rig, &stripe, 0, ReadPurpose::Order(7)).await, GroupAnswer::Blocks(_)));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn warming_fills_a_group_that_is_larger_than_the_own_cache_as_far_as_it_has_room() {
+    for (count, is_enough) in [(4, true), (1, false)] {
+        let rig = GroupRig::with_model(Duration::ZERO).await;
+        let machines = rig.machines(count, MODEL_BYTES * 3 / 4).await;
+        let warming = Box::pin(machines[0].warm(WarmOrder::below("/model"))).await.unwrap();
+        warming.ended().await;
+        let group = stats(&machines[0]);
+        assert!(!warming.warmth().is_complete() && group.received_bytes < MODEL_BYTES / 4, "{group:?}");
+        assert_eq!((group.warm_bytes, group.warm_held_bytes == MODEL_BYTES), (MODEL_BYTES, is_enough));
+        assert!(group.warm_held_bytes > MODEL_BYTES / 2 && rig.take_share(MODEL_BYTES) <= 1.1, "{group:?}");
+        if is_enough {
+            load_model(&rig.reader().await).await;
+            assert!(rig.take_share(MODEL_BYTES) < 0.01);
+        }
+    }
 }
 
 #[tokio::test]

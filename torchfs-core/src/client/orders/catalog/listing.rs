@@ -245,7 +245,8 @@ fn assemble(
     let places = Places { stripes, files: places };
     let is_outdated = AtomicBool::new(is_missing);
     let names = PathIndex::new(names);
-    Ok(Catalog { scope, reader, dataset, files: numbers, names, directories, places, is_outdated })
+    let dataset_id = dataset.id().into();
+    Ok(Catalog { scope, reader, dataset, dataset_id, files: numbers, names, directories, places, is_outdated })
 }
 
 /// Moves the files of a directory and its subdirectories to `files`, in the order of their paths.
