@@ -1,0 +1,7 @@
+apiVersion: v2
+name: torchfs
+description: A distributed file system for machine-learning training data, with a CSI driver
+type: application
+version: 0.3.0
+appVersion: 0.3.0
+kubeVersion: ">=1.27.0-0"

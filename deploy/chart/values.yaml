@@ -1,0 +1,85 @@
+# docs/kubernetes.md explains these values, and docs/volumes.md those below `driver`.
+
+image:
+  # Build it from deploy/Containerfile, and push it to a registry that your nodes reach.
+  repository: torchfs
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Like [{name: my-registry}].
+  pullSecrets: []
+
+# The DNS suffix of the Kubernetes cluster.
+clusterDomain: cluster.local
+
+cluster:
+  # With false, the chart installs only the driver, for the cluster in `external`.
+  enabled: true
+  # Data and parity shards of new files. It is fixed at the first install; `torchfs policy set` changes it later.
+  erasureCode: 4+2
+
+external:
+  # The metadata nodes, like meta1:7100,meta2:7100,meta3:7100.
+  meta: ""
+  # A Secret with an administrator's access to that cluster.
+  secretName: ""
+
+# Names of your own Secrets. For an empty name, `helm install` generates one, and upgrades keep it.
+# `helm template` cannot read the generated ones, so it needs all three.
+secrets:
+  # The key `admin-secret`, with at least 32 characters.
+  admin: ""
+  # The key `store-secret`, with at least 32 characters.
+  store: ""
+  # The key `key`, which opens the status page.
+  web: ""
+
+meta:
+  # Fixed at the first install.
+  replicas: 3
+  size: 10Gi
+  # Empty for the default class.
+  storageClass: ""
+  # `required` permits only one metadata pod on each Kubernetes node.
+  spread: preferred
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+  extraArgs: []
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+store:
+  # At least the data and parity shards of cluster.erasureCode.
+  replicas: 6
+  # Of each storage pod.
+  size: 100Gi
+  storageClass: ""
+  spread: preferred
+  # With true, an upgrade restarts no storage pod.
+  holdUpgrade: false
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  extraArgs: []
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+# The status page.
+web:
+  enabled: true
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+# Both need the Prometheus operator. Without it, Prometheus finds the pods by their annotations.
+monitoring:
+  podMonitor: false
+  prometheusRule: false
+  # The labels by which your Prometheus selects these two objects.
+  labels: {}
+
+driver:
+  enabled: true
