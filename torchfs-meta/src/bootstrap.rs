@@ -1,16 +1,19 @@
 //! Obtains what a metadata node with a new data directory lacks: the certificate authority, and the other metadata nodes.
 //!
-//! The node with the lowest id creates the authority. The others get a copy: with a token, or with an administrator's
-//! credentials on the same machine. The functions wait until another node answers; drop their future to give up.
+//! The node with the lowest id creates the authority. The others get a copy: with a token, with the administrator's secret,
+//! or with an administrator's credentials on the same machine. The functions wait until another node answers; drop their
+//! future to give up.
 
 use crate::authority;
 use crate::config::MetaConfig;
+use futures::future::join_all;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 use torchfs_protocol::meta::{MembersReply, MembersRequest, MetaStore};
-use torchfs_protocol::rpc::{self, Endpoint, MetaClient};
+use torchfs_protocol::rpc::{self, Endpoint, Listener, MetaClient};
 use torchfs_protocol::security::{
-    AuthorityFingerprint, CertificateAuthority, Encryption, JoinToken, Keyring, Role, Subject, TlsConfig,
+    AuthorityFingerprint, CertificateAuthority, Encryption, JoinSecret, JoinToken, Keyring, Role, Subject, TlsConfig,
     TlsCredentials, TokenId,
 };
 use torchfs_protocol::{ClusterId, Error, ErrorKind, MetaId, Result, private_dir};
@@ -36,7 +39,10 @@ pub struct ObtainedAuthority {
 /// # Errors
 /// If the directory cannot be read.
 pub fn needs_authority(config: &MetaConfig) -> Result<bool> {
-    Ok(!config.is_insecure && private_dir::list(&config.data)?.is_empty())
+    // A new file system has the first, and an interrupted start leaves the second.
+    let harmless = ["lost+found", authority::AUTHORITY_FILE_ASIDE];
+    let is_new = |paths: Vec<PathBuf>| paths.iter().all(|path| harmless.iter().any(|name| path.ends_with(name)));
+    Ok(!config.is_insecure && is_new(private_dir::list(&config.data)?))
 }
 
 /// Creates or copies the authority. `others` are addresses of other metadata nodes. Returns `None` if those use no
@@ -59,6 +65,46 @@ pub async fn obtain_authority(
         (None, _) => copy(role, others).await?,
     };
     Ok(copied.map(|authority| ObtainedAuthority { authority, founding_tokens: BTreeMap::new() }))
+}
+
+/// Copies the authority from a node with the same secret, and saves it in the data directory. The node with the lowest id
+/// creates it instead if all others confirm that they have none. `on_wait` gets the reason of each failed attempt.
+///
+/// # Errors
+/// `PermissionDenied` if the other nodes have another secret or none. Errors of the disk.
+#[doc(hidden)]
+pub async fn obtain_authority_with_secret(
+    config: &MetaConfig,
+    secret: &JoinSecret,
+    others: &[String],
+    listener: &impl Listener,
+    on_wait: impl Fn(&Error),
+) -> Result<CertificateAuthority> {
+    // A directory that cannot be used must not wait for the other nodes first.
+    private_dir::make_private(&config.data)?;
+    let attempt = || async { Box::pin(copy_or_create(config, secret, others)).await.inspect_err(&on_wait) };
+    let obtained = tokio::select! {
+        obtained = retry("the other metadata nodes", attempt) => obtained?,
+        never = rpc::confirm_no_authority(listener, config.id, secret) => match never {},
+    };
+    // Before all other files: a node whose directory is in use and has no authority starts without TLS.
+    authority::save(&config.data, &obtained)?;
+    Ok(obtained)
+}
+
+async fn copy_or_create(config: &MetaConfig, secret: &JoinSecret, others: &[String]) -> Result<CertificateAuthority> {
+    let is_first = config.peers.keys().next() == Some(&config.id);
+    match rpc::join_with_secret(others, secret, Role::Meta(config.id)).await {
+        Err(error) if is_first && error.kind().is_transient() => {}
+        joined => return parse(joined?.1),
+    }
+    let asked = config.peers.iter().skip(1).map(|(id, addr)| rpc::require_no_authority(addr, *id, secret));
+    let failures = join_all(asked).await.into_iter().filter_map(Result::err);
+    // A refusal says more than silence.
+    match failures.min_by_key(|error| error.kind().is_transient()) {
+        Some(error) => Err(error),
+        None => CertificateAuthority::create(ClusterId::random()),
+    }
 }
 
 /// Asks the running cluster at `others` for the value of [`MetaConfig::peers`].

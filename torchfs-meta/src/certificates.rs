@@ -1,24 +1,29 @@
-//! Issues certificates to machines with a token, and renews certificates.
+//! Issues certificates to machines with a token or a secret, and renews certificates.
 //!
 //! Only the leader does this, because it knows which tokens were used or revoked. The exception are the other metadata
 //! nodes of a new cluster: no majority exists before they have joined, so every node with the authority admits them.
+//! It also admits each metadata node with the administrator's secret.
 
 use crate::service::MetadataServer;
 use crate::settings::FORMAT_LEVEL_ACCESS;
 use crate::state;
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_protocol::meta::{InternalOp, MetaOp};
+use torchfs_protocol::meta::{ExtendedOp, InternalOp, MetaOp};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::{
-    AuthorityPem, CertificateAuthority, ClientAccess, JoinReply, JoinRequest, NewToken, Role, SecurityOp, Subject,
-    TokenGrant, TokenId, TokenSecret,
+    AuthorityPem, CertificateAuthority, ClientAccess, FORMAT_LEVEL_SCOPES, JoinReply, JoinRequest, JoinSecret,
+    NewToken, Role, SecretJoinReply, SecretJoinRequest, SecurityOp, Subject, TokenDescription, TokenGrant, TokenId,
+    TokenSecret,
 };
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 use tracing::info;
 
 /// How long a token is remembered that is created for a node and then not used, because the leader fails.
 const UNUSED_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+/// The name of the token of all administrators that have joined with the secret.
+const ADMIN_SECRET_NAME: &str = "admin-secret";
 
 impl MetadataServer {
     /// See [`MetaService::join`](torchfs_protocol::rpc::MetaService::join).
@@ -57,7 +62,7 @@ impl MetadataServer {
         // A new cluster cannot store tokens in its first moments. Storage nodes renew a certificate that is not listed.
         if token != TokenId::NONE && self.state.format_level() >= FORMAT_LEVEL_ACCESS {
             if request.token.is_none() {
-                self.list_token(token, role).await?;
+                self.list_token(token, role, None).await?;
             }
             let key = request.token.map(|_| request.key);
             self.proposer.propose_internal(InternalOp::UseToken { token, key }).await?;
@@ -66,17 +71,84 @@ impl MetadataServer {
         Ok(reply)
     }
 
+    /// Issues a certificate to a machine that proves that it knows the secret for its role.
+    pub(crate) async fn issue_for_secret(&self, request: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
+        let Some(authority) = self.security.authority() else {
+            let message = "this cluster has no certificates: connect without a secret";
+            return Err(Error::new(ErrorKind::Unsupported, message).into());
+        };
+        let secret = self.proven_secret(&authority, &request)?;
+        let (role, admin_token) = (request.role, secret.admin_token(authority.cluster()));
+        let is_revoked = self.state.access_rules().borrow().revoked.contains(&admin_token);
+        let token = match role {
+            Role::Store(uuid) => TokenId::of_node(uuid),
+            // Also for metadata nodes, because their key gives all access.
+            _ if is_revoked => {
+                let message =
+                    format!("this --admin-secret was revoked (token {admin_token}): give all metadata nodes a new one");
+                return Err(Error::new(ErrorKind::PermissionDenied, message).into());
+            }
+            Role::Meta(id) => self.check_member(id).map(|()| TokenId::NONE)?,
+            Role::Admin | Role::Client(_) => admin_token,
+        };
+        // This checks the key before a token is stored.
+        let reply = issue(&authority, token, &JoinRequest { role, key: request.key.clone(), token: None })?;
+        if !matches!(role, Role::Meta(_)) {
+            self.record_secret_use(token, role).await?;
+        }
+        info!(%token, "issued a certificate to {role}, which knows the secret");
+        Ok(secret.reply(&request, reply))
+    }
+
+    /// The secret for the role in a request, if the request proves it.
+    fn proven_secret(&self, authority: &CertificateAuthority, request: &SecretJoinRequest) -> Result<&JoinSecret> {
+        let denied = |message: String| Error::new(ErrorKind::PermissionDenied, message);
+        let (secret, flag) = match request.role {
+            Role::Store(_) => (&self.secrets.store, "--store-secret"),
+            Role::Meta(_) | Role::Admin => (&self.secrets.admin, "--admin-secret"),
+            Role::Client(_) => return Err(denied("no secret admits clients: they need a token".to_owned())),
+        };
+        let id = self.consensus.id();
+        match secret {
+            Some(secret) if secret.has_made(request, authority.certificate()) => Ok(secret),
+            Some(_) => Err(denied(format!("the secret is wrong: metadata node {id} has another {flag}"))),
+            None => Err(denied(format!("metadata node {id} runs without {flag}: start it with one, or use a token"))),
+        }
+    }
+
+    /// Lists the token of a storage node or an administrator, so that it can be revoked. Fails if it was revoked.
+    async fn record_secret_use(&self, token: TokenId, role: Role) -> Result<(), MetaFault> {
+        self.read_barrier().await?;
+        let level = self.state.format_level();
+        if level < FORMAT_LEVEL_ACCESS {
+            let message =
+                format!("the cluster stores no tokens yet: its format level is {level}, not {FORMAT_LEVEL_ACCESS}");
+            return Err(Error::new(ErrorKind::Unavailable, message).into());
+        }
+        // A storage node chooses its id, and with that its token. It must not hide behind one of another role, or none.
+        let listed = state::security_state(&*self.state.view()?)?.tokens.into_iter().find(|listed| listed.id == token);
+        if token == TokenId::NONE || listed.as_ref().is_some_and(|listed| listed.grant != grant_of(role)) {
+            let remedy = if role == Role::Admin { "another secret" } else { "an empty data directory" };
+            let message = format!("{role} cannot get token {token}, which has another use: try {remedy}");
+            return Err(Error::new(ErrorKind::PermissionDenied, message).into());
+        }
+        if listed.is_none() {
+            let name = (role == Role::Admin && level >= FORMAT_LEVEL_SCOPES).then_some(ADMIN_SECRET_NAME);
+            self.list_token(token, role, name).await?;
+        }
+        self.proposer.propose_internal(InternalOp::UseToken { token, key: None }).await.map(drop)
+    }
+
     /// Creates the token of a machine that has got its certificate without one, so that it can be revoked. The
     /// secret is dropped.
-    async fn list_token(&self, id: TokenId, role: Role) -> Result<(), MetaFault> {
-        let grant = match role {
-            Role::Meta(_) => TokenGrant::Meta,
-            Role::Store(_) => TokenGrant::Store,
-            Role::Client(access) => TokenGrant::Client(access),
-            Role::Admin => TokenGrant::Admin,
+    async fn list_token(&self, id: TokenId, role: Role, name: Option<&str>) -> Result<(), MetaFault> {
+        let token = NewToken { id, ..NewToken::generate(grant_of(role), UNUSED_TOKEN_LIFETIME).0 };
+        let create = match name {
+            Some(name) => {
+                ExtendedOp::CreateToken(token, TokenDescription::new(Some(name.to_owned()), Vec::new())).into()
+            }
+            None => MetaOp::Security(SecurityOp::CreateToken(token)),
         };
-        let (token, _) = NewToken::generate(grant, UNUSED_TOKEN_LIFETIME);
-        let create = MetaOp::Security(SecurityOp::CreateToken(NewToken { id, ..token }));
         match self.proposer.propose_own(create).await {
             Err(MetaFault::Failed(error)) if error.kind() == ErrorKind::Exists => Ok(()),
             created => created.map(drop),
@@ -154,7 +226,7 @@ impl MetadataServer {
             state::restored_backup(&*view)?.is_some() && !state::security_state(&*view)?.revoked.contains(&token)
         };
         if is_lost && token != TokenId::NONE {
-            self.list_token(token, Role::Client(ClientAccess::ReadOnly)).await?;
+            self.list_token(token, Role::Client(ClientAccess::ReadOnly), None).await?;
             self.proposer.propose_internal(InternalOp::UseToken { token, key: None }).await?;
         }
         Ok(())
@@ -201,6 +273,15 @@ impl MetadataServer {
             }
         };
         self.proposer.propose_own(op).await.map(drop)
+    }
+}
+
+fn grant_of(role: Role) -> TokenGrant {
+    match role {
+        Role::Meta(_) => TokenGrant::Meta,
+        Role::Store(_) => TokenGrant::Store,
+        Role::Client(access) => TokenGrant::Client(access),
+        Role::Admin => TokenGrant::Admin,
     }
 }
 

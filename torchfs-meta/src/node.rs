@@ -28,6 +28,7 @@ use torchfs_protocol::blocking::{blocking, spawn_blocking};
 use torchfs_protocol::disk_monitor::DiskMonitor;
 use torchfs_protocol::placement::{LeastLoaded, PlacementPolicy};
 use torchfs_protocol::rpc::{ExpectedCluster, Listener, MetaService, Security, Server};
+use torchfs_protocol::security::JoinSecrets;
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result};
 use tracing::{error, warn};
 
@@ -105,7 +106,21 @@ impl MetaNode {
         placement: Arc<dyn PlacementPolicy>,
         listener: impl Listener,
     ) -> Result<MetaNode> {
-        MetaNode::launch(Arc::new(FjallEngine), config, settings, placement, listener).await
+        MetaNode::launch(Arc::new(FjallEngine), config, settings, placement, JoinSecrets::default(), listener).await
+    }
+
+    /// As [`MetaNode::start_with`]. The node also admits machines that know one of these secrets.
+    ///
+    /// # Errors
+    /// As [`MetaNode::start`].
+    #[doc(hidden)]
+    pub async fn start_with_secrets(
+        config: MetaConfig,
+        settings: MetaSettings,
+        secrets: JoinSecrets,
+        listener: impl Listener,
+    ) -> Result<MetaNode> {
+        MetaNode::launch(Arc::new(FjallEngine), config, settings, Arc::new(LeastLoaded), secrets, listener).await
     }
 
     /// As [`MetaNode::start_with`], with the log and the state in another key-value store.
@@ -118,7 +133,7 @@ impl MetaNode {
         settings: MetaSettings,
         listener: impl Listener,
     ) -> Result<MetaNode> {
-        MetaNode::launch(engine, config, settings, Arc::new(LeastLoaded), listener).await
+        MetaNode::launch(engine, config, settings, Arc::new(LeastLoaded), JoinSecrets::default(), listener).await
     }
 
     async fn launch(
@@ -126,6 +141,7 @@ impl MetaNode {
         config: MetaConfig,
         settings: MetaSettings,
         placement: Arc<dyn PlacementPolicy>,
+        secrets: JoinSecrets,
         listener: impl Listener,
     ) -> Result<MetaNode> {
         config.profile.checked()?;
@@ -152,7 +168,8 @@ impl MetaNode {
             Err(error) => return Err(damage.explain(error).await),
         };
         let server =
-            Arc::new(MetadataServer::new(consensus.clone(), state.clone(), settings, security.clone(), placement));
+            MetadataServer::new(consensus.clone(), state.clone(), settings, security.clone(), secrets, placement);
+        let server = Arc::new(server);
 
         let stop = CancellationToken::new();
         let (end_sender, end) = watch::channel(None);
@@ -176,7 +193,7 @@ impl MetaNode {
         tasks.spawn(until(&stop, async move { reclaimer.run().await }));
         tasks.spawn(until(&stop, async move { advising.log_advice().await }));
         tasks.spawn(until(&stop, gauges::update(consensus.clone(), state.clone())));
-        tasks.spawn(until(&stop, gauges::count_stripes(server.clone())));
+        tasks.spawn(until(&stop, gauges::update_health(server.clone())));
         tasks.spawn(until(&stop, async move { monitoring.run().await }));
         let supervisor = NodeSupervisor {
             consensus,
@@ -209,6 +226,12 @@ impl MetaNode {
     #[must_use]
     pub fn leader(&self) -> Option<MetaId> {
         self.server.consensus.leader()
+    }
+
+    /// What the node waits for; `None` if it votes, has a leader and has caught up. Each call asks the leader.
+    #[doc(hidden)]
+    pub async fn waiting_for(&self) -> Option<String> {
+        self.server.consensus.waiting_for().await
     }
 
     /// The request handler, for calls without a network.

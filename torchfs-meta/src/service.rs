@@ -40,7 +40,9 @@ use torchfs_protocol::meta::{
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
-use torchfs_protocol::security::{JoinReply, JoinRequest, SecurityState, Subject, TokenId};
+use torchfs_protocol::security::{
+    JoinReply, JoinRequest, JoinSecrets, SecretJoinReply, SecretJoinRequest, SecurityState, Subject, TokenId,
+};
 use torchfs_protocol::shard::space_is_being_freed;
 use torchfs_protocol::{ClientId, Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
 
@@ -67,6 +69,7 @@ pub struct MetadataServer {
     pub(crate) proposer: Proposer,
     pub(crate) settings: MetaSettings,
     pub(crate) security: Arc<NodeSecurity>,
+    pub(crate) secrets: JoinSecrets,
     pub(crate) policy: Arc<dyn PlacementPolicy>,
     pub(crate) node_tracker: Mutex<NodeTracker>,
     pub(crate) repairs: Mutex<RepairPlanner>,
@@ -94,6 +97,7 @@ impl MetadataServer {
         state: Arc<StateStore>,
         settings: MetaSettings,
         security: Arc<NodeSecurity>,
+        secrets: JoinSecrets,
         policy: Arc<dyn PlacementPolicy>,
     ) -> Self {
         let proposer = Proposer::new(consensus.clone(), state.clone());
@@ -107,6 +111,7 @@ impl MetadataServer {
             proposer,
             settings,
             security,
+            secrets,
             policy,
             node_tracker,
             repairs: Mutex::default(),
@@ -548,6 +553,10 @@ impl MetaService for MetadataServer {
 
     async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
         self.issue_certificate(request, peer).await
+    }
+
+    async fn join_with_secret(&self, request: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
+        self.issue_for_secret(request).await
     }
 
     async fn suspect_stripes(&self) -> Result<Vec<StripeId>, MetaFault> {

@@ -11,8 +11,10 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::blocking::blocking;
 use torchfs_core::meta::MetaSession;
-use torchfs_core::rpc::{Endpoint, MetaClient, Security, are_outdated, authority_at, join, renew};
-use torchfs_core::security::{Encryption, Role, SecurityState, SeenCertificates, TlsConfig, TlsCredentials, TokenId};
+use torchfs_core::rpc::{Endpoint, MetaClient, Security, are_outdated, authority_at, join, join_with_secret, renew};
+use torchfs_core::security::{
+    Encryption, JoinSecret, Role, SecurityState, SeenCertificates, TlsConfig, TlsCredentials, TokenId,
+};
 use torchfs_core::{ClusterId, Result};
 use tracing::debug;
 
@@ -36,15 +38,19 @@ pub(crate) struct NodeCertificate {
 }
 
 impl NodeCertificate {
-    /// Loads the certificate from the data directory, or obtains one: with the token in the configuration, or with an
-    /// administrator's credentials on this machine. Without either, connections are plain, which only clusters without
-    /// TLS accept.
+    /// Loads the certificate from the data directory, or obtains one: with the token in the configuration, with the
+    /// secret, or with an administrator's credentials on this machine. Without any, connections are plain, which only
+    /// clusters without TLS accept.
     ///
     /// Waits for the metadata cluster.
     ///
     /// # Errors
-    /// `PermissionDenied` if the token is not valid. Errors of the disk.
-    pub(crate) async fn obtain(config: &StoreConfig, store: &dyn StorageEngine) -> Result<Self> {
+    /// `PermissionDenied` if the token or the secret is not valid. Errors of the disk.
+    pub(crate) async fn obtain(
+        config: &StoreConfig,
+        secret: Option<&JoinSecret>,
+        store: &dyn StorageEngine,
+    ) -> Result<Self> {
         let file = config.data.join(FILE);
         let certificate = NodeCertificate { file, encryption: config.encryption, ..NodeCertificate::none(store) };
         // A new token replaces credentials that were revoked or have expired.
@@ -53,7 +59,7 @@ impl NodeCertificate {
         };
         let credentials = match load(&certificate.file).await?.filter(is_current) {
             Some(credentials) => Some(credentials),
-            None => retry_transient("get a certificate", || request(config, certificate.role)).await?,
+            None => retry_transient("get a certificate", || request(config, secret, certificate.role)).await?,
         };
         // With a certificate, plain connections are refused until the metadata permits them.
         let allows_plain = credentials.is_none();
@@ -125,9 +131,12 @@ async fn wait_for_authority(metas: &[String]) -> Result<()> {
 }
 
 /// Requests a certificate. `None` if the cluster does not use TLS.
-async fn request(config: &StoreConfig, role: Role) -> Result<Option<TlsCredentials>> {
+async fn request(config: &StoreConfig, secret: Option<&JoinSecret>, role: Role) -> Result<Option<TlsCredentials>> {
     if let Some(token) = &config.token {
         return join(token, role).await.map(|(credentials, _)| Some(credentials));
+    }
+    if let Some(secret) = secret {
+        return join_with_secret(&config.metas, secret, role).await.map(|(credentials, _)| Some(credentials));
     }
     wait_for_authority(&config.metas).await?;
     let endpoint = Endpoint::of_client(&config.metas, &config.keyring, config.encryption).await?;

@@ -22,6 +22,7 @@ mod membership;
 mod node;
 #[cfg(test)]
 mod node_test;
+mod readiness;
 mod repair;
 mod scrub;
 

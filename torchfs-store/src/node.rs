@@ -10,6 +10,7 @@ use crate::config::StoreConfig;
 use crate::disk::{DiskStore, Registration, wrong_cluster};
 use crate::engine::StorageEngine;
 use crate::membership::{NodeRegistrar, retry_transient};
+use crate::readiness::ReadinessCheck;
 use crate::{heartbeat, inventory};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use torchfs_core::meta::{MetaSession, MetaStore};
 use torchfs_core::rpc::{
     Endpoint, Introduction, Listener, MetaClient, PeerInfo, PeerKind, Server, StorePool, is_loopback, resolve,
 };
-use torchfs_core::security::SavedAddrs;
+use torchfs_core::security::{JoinSecret, SavedAddrs};
 use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, NodeId, Result};
@@ -37,6 +38,7 @@ pub struct StoreNode {
     addr: String,
     store: Arc<dyn StorageEngine>,
     background: BackgroundWork,
+    readiness: ReadinessCheck,
     tasks: TaskTracker,
     failure: watch::Receiver<Option<Error>>,
     stop: CancellationToken,
@@ -56,12 +58,25 @@ impl StoreNode {
     /// - `InvalidInput` if other machines cannot reach the node at its address
     /// - `Protocol` if the metadata addresses are not TorchFS of this version
     pub async fn start(config: StoreConfig, listener: impl Listener) -> Result<Self> {
+        Box::pin(Self::start_with_secret(config, None, listener)).await
+    }
+
+    /// Like [`StoreNode::start`]. A node without a certificate and without a token joins with the secret.
+    ///
+    /// # Errors
+    /// See [`StoreNode::start`].
+    #[doc(hidden)]
+    pub async fn start_with_secret(
+        config: StoreConfig,
+        secret: Option<JoinSecret>,
+        listener: impl Listener,
+    ) -> Result<Self> {
         let saved = SavedAddrs::in_file(config.data.join(METADATA_NODES_FILE), config.metas.clone());
         let read = saved.clone();
         let config = StoreConfig { metas: blocking(move || read.for_start()).await?, ..config };
         let addr = advertised(&config, &listener).await?;
         let store = open(&config).await?;
-        let certificate = NodeCertificate::obtain(&config, &*store).await?;
+        let certificate = NodeCertificate::obtain(&config, secret.as_ref(), &*store).await?;
         let known = store.identity().registration.map(|registration| registration.cluster);
         let metas = &config.metas;
         let introduction = Introduction::new(PeerInfo::new(PeerKind::Store(store.identity().uuid)));
@@ -181,7 +196,8 @@ impl StoreNode {
             ended.cancel();
         }));
         tasks.close();
-        StoreNode { addr, store, background, tasks, failure, _stop_on_drop: stop.clone().drop_guard(), stop }
+        let readiness = ReadinessCheck::default();
+        StoreNode { addr, store, background, readiness, tasks, failure, _stop_on_drop: stop.clone().drop_guard(), stop }
     }
 
     /// `host:port` at which other nodes and clients reach this node.
@@ -195,6 +211,13 @@ impl StoreNode {
     pub fn id(&self) -> NodeId {
         // A running node is registered. The number 0 is never assigned.
         self.store.identity().registration.map_or(NodeId(0), |registration| registration.node)
+    }
+
+    /// What the node waits for; `None` if it is up, and a call since its start has found all files fully redundant. Each
+    /// call asks the metadata leader.
+    #[doc(hidden)]
+    pub async fn waiting_for(&self) -> Option<String> {
+        self.readiness.waiting_for(&self.background.meta, self.id()).await
     }
 
     /// The node's shards.

@@ -3,6 +3,7 @@
 use super::{address, units};
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::str::FromStr;
 use torchfs_core::admin::{TOKEN_NAME_CHARS_MAX, token_id_in};
 use torchfs_core::security::JoinToken;
@@ -95,6 +96,8 @@ Examples:
   torchfs connect 10.0.0.1:7100,10.0.0.2:7100
                                         use this cluster, which the user can
                                         access or which has no TLS
+  torchfs connect --meta 10.0.0.1:7100 --admin-secret FILE
+                                        become an administrator of this cluster
   torchfs connect --list                list the known clusters
   torchfs connect --default 10.0.0.1:7100
                                         switch to another known cluster
@@ -108,6 +111,9 @@ pub struct ConnectArgs {
     /// HOST:PORT,...
     #[arg(value_name = "TOKEN|ADDR,...")]
     pub target: Option<ConnectTarget>,
+    /// Become an administrator of the cluster at --meta: FILE has the same secret as that of `torchfs meta --admin-secret`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["target", "list", "json", "default", "forget"])]
+    pub admin_secret: Option<PathBuf>,
     /// List the known clusters, and whether they answer (default)
     #[arg(long, conflicts_with = "target")]
     pub list: bool,

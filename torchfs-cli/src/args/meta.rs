@@ -5,6 +5,7 @@ use super::values;
 use super::values::Peers;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use torchfs_core::MetaId;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::FORMAT_LEVEL;
 use torchfs_core::security::JoinToken;
@@ -15,6 +16,11 @@ use torchfs_core::security::JoinToken;
 Example, on host a. It prints the lines for b and c, with a token:
   torchfs meta --id 1 --listen 0.0.0.0:7100 --data /var/lib/torchfs-meta \\
       --peers 1=a:7100,2=b:7100,3=c:7100
+
+With secrets instead of tokens, the same line on hosts a, b and c:
+  torchfs meta --id auto --listen 0.0.0.0:7100 --data /var/lib/torchfs-meta \\
+      --peers 1=a:7100,2=b:7100,3=c:7100 \\
+      --admin-secret admin.secret --store-secret store.secret
 
 A new cluster forms once all its metadata nodes are up at the same time. After that, a majority is enough.
 
@@ -88,9 +94,9 @@ work again.")]
 /// The flags of a metadata node.
 #[derive(Clone, Debug, Args)]
 pub struct MetaNodeArgs {
-    /// Number of this node, as in --peers
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub id: u64,
+    /// Number of this node, as in --peers. `auto` takes the entry whose host has this machine's name before its first dot
+    #[arg(long, value_name = "N|auto", value_parser = id_choice)]
+    pub id: MetaIdChoice,
     /// Address to listen on, HOST:PORT
     #[arg(long, value_name = "ADDR")]
     pub listen: String,
@@ -109,6 +115,13 @@ pub struct MetaNodeArgs {
     /// Other users of this machine see arguments with ps(1), but not the environment variable.
     #[arg(long, value_name = "TOKEN", env = "TORCHFS_JOIN", hide_env_values = true)]
     pub join: Option<JoinToken>,
+    /// Admit metadata nodes and administrators that know the secret in FILE, which has at least 32 characters. A new
+    /// node joins with it. Its owner can do anything in the cluster
+    #[arg(long, value_name = "FILE", conflicts_with = "insecure")]
+    pub admin_secret: Option<PathBuf>,
+    /// Admit storage nodes that know the secret in FILE, which has at least 32 characters
+    #[arg(long, value_name = "FILE", conflicts_with = "insecure")]
+    pub store_secret: Option<PathBuf>,
     /// Create the cluster without TLS: every machine that reaches a port can read and delete all files
     #[arg(long, conflicts_with = "join")]
     pub insecure: bool,
@@ -124,7 +137,72 @@ pub struct MetaNodeArgs {
     #[arg(long, value_name = "N", default_value_t = FORMAT_LEVEL)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(FORMAT_LEVEL)))]
     pub format_level: u32,
-    /// Serve metrics for Prometheus at http://ADDR/metrics (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
+}
+
+/// The value of `--id`.
+#[derive(Clone, Copy, Debug)]
+pub enum MetaIdChoice {
+    Given(MetaId),
+    /// That of this machine in `--peers`.
+    Auto,
+}
+
+fn id_choice(text: &str) -> Result<MetaIdChoice, &'static str> {
+    match text.parse::<u64>() {
+        Ok(id @ 1..) => Ok(MetaIdChoice::Given(MetaId(id))),
+        _ if text == "auto" => Ok(MetaIdChoice::Auto),
+        _ => Err("write a number from 1 on, or auto"),
+    }
+}
+
+impl MetaNodeArgs {
+    /// The id of this node.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn own_id(&self) -> Result<MetaId, String> {
+        match (self.id, &self.peers) {
+            (MetaIdChoice::Given(id), _) => Ok(id),
+            (MetaIdChoice::Auto, None) => Err("--id auto needs --peers".to_owned()),
+            (MetaIdChoice::Auto, Some(peers)) => match std::fs::read_to_string("/proc/sys/kernel/hostname") {
+                Ok(host) => id_of_host(peers, host.trim()),
+                Err(error) => Err(format!("--id auto: cannot read the name of this machine: {error}")),
+            },
+        }
+    }
+}
+
+/// Finds the entry whose host has the same first label.
+fn id_of_host(peers: &Peers, host: &str) -> Result<MetaId, String> {
+    let label = |name: &str| name.split(['.', ':']).next().unwrap_or_default().to_ascii_lowercase();
+    let own = label(host);
+    let found: Vec<MetaId> = peers.iter().filter(|(_, addr)| label(addr) == own).map(|(id, _)| *id).collect();
+    let entries = match found[..] {
+        [id] => return Ok(id),
+        [] => "no entry",
+        _ => "more than one entry",
+    };
+    let own = crate::output::printable(own.as_bytes());
+    Err(format!("--id auto: {entries} of --peers has the name of this machine, '{own}'"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_is_that_of_the_one_entry_with_the_name_of_the_machine() {
+        let peers =
+            values::peers("1=m-1.fs.svc:7100,2=m-10.fs.svc:7100,3=Plain:7100,4=two.a:1,5=two.b:1").expect("valid");
+        for (host, id) in [("m-1", 1), ("m-10", 2), ("m-10.other", 2), ("plain", 3)] {
+            assert_eq!(id_of_host(&peers, host), Ok(MetaId(id)), "{host}");
+        }
+        for (host, cause) in [("m", "no entry"), ("fs", "no entry"), ("two", "more than one")] {
+            let error = id_of_host(&peers, host).expect_err(host);
+            assert!(error.contains(cause) && error.contains(&format!("'{host}'")), "{error}");
+        }
+    }
 }

@@ -1,17 +1,21 @@
 //! `torchfs connect`: gets access to a cluster, chooses the default cluster, and lists the known ones.
 
 use super::cannot_connect;
-use super::clusters::{metas, start};
+use super::clusters::{metas, start, unreachable_hint};
 use crate::args::{ConnectArgs, ConnectTarget, GlobalArgs};
-use crate::exit::CommandResult;
+use crate::exit::{CommandError, CommandResult};
 use crate::output::{self, json, table};
 use futures::future::join_all;
 use std::io::Write;
-use torchfs_core::security::{ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role};
+use std::path::Path;
+use torchfs_core::security::{ClientAccess, ClusterContext, JoinSecret, JoinToken, Keyring, KnownCluster, Role};
 use torchfs_core::{Client, admin, config, rpc};
 
 pub async fn run(global: &GlobalArgs, args: ConnectArgs) -> CommandResult {
     let keyring = Keyring::of_user()?;
+    if let Some(file) = &args.admin_secret {
+        return join_with_secret(global, &keyring, file).await;
+    }
     match (args.target, args.default, args.forget) {
         (Some(ConnectTarget::Token(token)), ..) => join(global, &keyring, token).await,
         (Some(ConnectTarget::Addresses(addrs)), ..) => choose(global, &keyring, addrs).await,
@@ -28,9 +32,7 @@ async fn join(global: &GlobalArgs, keyring: &Keyring, token: Box<JoinToken>) -> 
     // The token decides what the client may do.
     let (credentials, _) = rpc::join(&token, Role::Client(ClientAccess::ReadWrite)).await?;
     let known = KnownCluster { credentials, metadata_addrs: token.metadata_addrs };
-    let path = keyring.save(&known)?;
-    let subject = known.credentials.subject();
-    remark!(global, "connected to cluster {} as {}; credentials in {}", subject.cluster, subject.role, path.display());
+    save(global, keyring, &known)?;
     if known.credentials.is_scoped() && !global.quiet {
         // The credentials are saved, so the command has succeeded.
         match Box::pin(find_scope(global, keyring, &known)).await {
@@ -38,6 +40,22 @@ async fn join(global: &GlobalArgs, keyring: &Keyring, token: Box<JoinToken>) -> 
             Err(error) => note!("this user can use only some directories, which `torchfs token ls` shows: {error}"),
         }
     }
+    Ok(())
+}
+
+async fn join_with_secret(global: &GlobalArgs, keyring: &Keyring, file: &Path) -> CommandResult {
+    let (secret, metadata_addrs) = (JoinSecret::load(file)?, metas(global)?);
+    match rpc::join_with_secret(&metadata_addrs, &secret, Role::Admin).await {
+        Ok((credentials, _)) => save(global, keyring, &KnownCluster { credentials, metadata_addrs }),
+        Err(error) if error.kind().is_transient() => Err(CommandError::from(error).hint(unreachable_hint(global))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn save(global: &GlobalArgs, keyring: &Keyring, known: &KnownCluster) -> CommandResult {
+    let path = keyring.save(known)?;
+    let subject = known.credentials.subject();
+    remark!(global, "connected to cluster {} as {}; credentials in {}", subject.cluster, subject.role, path.display());
     Ok(())
 }
 

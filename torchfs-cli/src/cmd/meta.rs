@@ -5,7 +5,7 @@ mod backup;
 mod members;
 
 use super::listen::listen;
-use super::{connect, make_files_private, metrics};
+use super::{connect, make_files_private, metrics, readiness};
 use crate::args::{GlobalArgs, MetaAction, MetaArgs, MetaNodeArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::signal::StopSignals;
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::time::Instant;
+use torchfs_core::security::{JoinSecret, JoinSecrets};
 use torchfs_core::{Context, Error, ErrorKind, IoContext, MetaId, admin};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 
@@ -46,7 +47,7 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
     if let Some(addr) = &args.metrics {
         metrics::serve(addr).await?;
     }
-    let id = MetaId(args.id);
+    let (id, secrets) = (args.own_id().map_err(CommandError::usage)?, load_secrets(&args)?);
     if let Some(peers) = args.peers.as_ref().filter(|peers| !peers.contains_key(&id)) {
         let known: Vec<String> = peers.keys().map(ToString::to_string).collect();
         let message = format!("--id {id} is not one of --peers ({})", known.join(", "));
@@ -54,6 +55,7 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
     }
     warn_of_unknown_hosts(&args).await;
     let listener = listen("--listen", &args.listen).await?.into_std().io(|| "listen")?;
+    let clone_listener = || listener.try_clone().and_then(TcpListener::from_std).io(|| "listen");
     let (repair_after, format_level) = (args.repair_after.0, args.format_level);
     let mut config = MetaConfig {
         id,
@@ -65,15 +67,16 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
         is_insecure: args.insecure,
         encryption: global.encryption,
     };
-    let Some(authority) = stop.before(Box::pin(authority::obtain(global, &args, &config))).await else { return Ok(()) };
+    let obtaining = Box::pin(authority::obtain(global, &args, &config, secrets.admin.as_ref(), clone_listener()?));
+    let Some(authority) = stop.before(obtaining).await else { return Ok(()) };
     config.authority = authority?.map(Arc::new);
     let settings =
         MetaSettings { founding_delay: FOUNDING_DELAY, repair_after, format_level, ..MetaSettings::default() };
     let mut restarted: Option<Instant> = None;
     loop {
-        let listener = listener.try_clone().and_then(TcpListener::from_std).io(|| "listen")?;
-        let Some(started) = stop.before(Box::pin(MetaNode::start_with(config.clone(), settings, listener))).await
-        else {
+        metrics::set_waiting_for(Some("starting".to_owned()));
+        let starting = MetaNode::start_with_secrets(config.clone(), settings, secrets.clone(), clone_listener()?);
+        let Some(started) = stop.before(Box::pin(starting)).await else {
             return Ok(());
         };
         if started.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) && config.peers.is_empty() {
@@ -88,7 +91,9 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
         let ended = tokio::select! {
             ended = node.wait() => ended,
             () = authority::save_new_credentials(&config, &node) => Ok(()),
+            never = readiness::report(args.metrics.as_deref(), || node.waiting_for()) => match never {},
             () = stop.next() => {
+                metrics::set_waiting_for(Some("stopping".to_owned()));
                 let stopping = async {
                     node.hand_over().await;
                     node.shutdown().await;
@@ -104,11 +109,22 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
             return Err(explain(error, &config));
         }
         tracing::error!("{error}; the node starts again");
+        metrics::set_waiting_for(Some(error.to_string()));
         restarted = Some(Instant::now());
         if stop.before(node.shutdown()).await.is_none() {
             return Ok(());
         }
     }
+}
+
+fn load_secrets(args: &MetaNodeArgs) -> CommandResult<JoinSecrets> {
+    let admin = args.admin_secret.as_deref().map(JoinSecret::load).transpose()?;
+    let store = args.store_secret.as_deref().map(JoinSecret::load).transpose()?;
+    if admin.is_some() && admin == store {
+        let failure = CommandError::usage("--admin-secret and --store-secret have the same secret");
+        return Err(failure.hint("use two: otherwise each storage node could become an administrator"));
+    }
+    Ok(JoinSecrets { admin, store })
 }
 
 fn explain(error: Error, config: &MetaConfig) -> CommandError {

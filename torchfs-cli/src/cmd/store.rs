@@ -1,13 +1,13 @@
 //! `torchfs store`: runs a storage node until a signal arrives.
 
 use super::listen::listen;
-use super::{disk_bytes, make_files_private, metas, metrics};
+use super::{disk_bytes, make_files_private, metas, metrics, readiness};
 use crate::args::{GlobalArgs, StoreArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::size_text;
 use crate::signal::StopSignals;
 use torchfs_core::Context;
-use torchfs_core::security::Keyring;
+use torchfs_core::security::{JoinSecret, Keyring};
 use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 use torchfs_store::{StoreConfig, StoreNode};
 
@@ -20,12 +20,15 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
     if let Some(addr) = &args.advertise {
         crate::args::address(addr).map_err(|message| CommandError::usage(format!("--advertise: {message}")))?;
     }
+    let secret = args.store_secret.as_deref().map(JoinSecret::load).transpose()?;
     if let Some(addr) = &args.metrics {
         metrics::serve(addr).await?;
     }
     let listener = listen("--listen", &args.listen).await?;
     let capacity = args.capacity.map(|size| disk_bytes(&args.data).map(|disk| size.of(disk))).transpose()?;
     warn_of_missing_units(capacity, args.background_rate.0);
+    let reason = format!("the metadata nodes at {} have not admitted and registered this node yet", metas.join(","));
+    metrics::set_waiting_for(Some(reason));
     let config = StoreConfig {
         metas,
         data: args.data,
@@ -39,12 +42,15 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
         background_bytes_per_second: args.background_rate.0,
     };
     // The start waits for the metadata cluster. A signal ends that, too.
-    let Some(started) = stop.before(StoreNode::start(config, listener)).await else { return Ok(()) };
+    let starting = Box::pin(StoreNode::start_with_secret(config, secret, listener));
+    let Some(started) = stop.before(starting).await else { return Ok(()) };
     let node = started.context(|| "start the storage node")?;
     tracing::info!("storage node {} serves on {}", node.id(), node.addr());
     tokio::select! {
         ended = node.wait() => Ok(ended?),
+        never = readiness::report(args.metrics.as_deref(), || node.waiting_for()) => match never {},
         () = stop.next() => {
+            metrics::set_waiting_for(Some("stopping".to_owned()));
             stop.before(node.shutdown()).await;
             Ok(())
         }

@@ -333,7 +333,11 @@ impl Consensus {
         (needless >= first).then(|| needless.min(first + PURGE_ENTRIES_MAX - 1))
     }
 
-    async fn wait_for(&self, what: &str, is_reached: impl Fn(&RaftMetrics<TypeConfig>) -> bool) -> Result<()> {
+    pub(super) async fn wait_for(
+        &self,
+        what: &str,
+        is_reached: impl Fn(&RaftMetrics<TypeConfig>) -> bool,
+    ) -> Result<()> {
         let mut metrics = self.raft.metrics();
         let reached = async {
             while !is_reached(&metrics.borrow_watched()) {

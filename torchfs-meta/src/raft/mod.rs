@@ -21,6 +21,7 @@ mod peer;
 mod peer_levels;
 #[cfg(test)]
 mod raft_test;
+mod readiness;
 mod recovery;
 mod report;
 mod report_exchange;

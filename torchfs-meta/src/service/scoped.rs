@@ -9,7 +9,7 @@ use torchfs_protocol::meta::{
     MembersReply, MembersRequest, MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
-use torchfs_protocol::security::{JoinReply, JoinRequest, Subject, TokenId};
+use torchfs_protocol::security::{JoinReply, JoinRequest, SecretJoinReply, SecretJoinRequest, Subject, TokenId};
 use torchfs_protocol::{ClientId, NodeId, NodeUuid, StripeId};
 
 /// The role of the certificate is checked before, so requests of nodes and administrators do not arrive here.
@@ -71,6 +71,10 @@ impl MetaService for ScopedService {
 
     async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
         self.server.join(request, peer).await
+    }
+
+    async fn join_with_secret(&self, request: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
+        self.server.join_with_secret(request).await
     }
 
     async fn change_members(&self, request: MembersRequest, peer: Peer) -> Result<MembersReply, MetaFault> {

@@ -109,6 +109,7 @@ pub(super) fn of_meta_message(message: &MetaMessage, node: impl Fn(NodeId) -> Op
             GroupsRequest::Poll(_) | GroupsRequest::Leave { .. } => Permission::ReadFiles,
             GroupsRequest::List => Permission::ReadCluster,
         }],
+        MetaMessage::New(ExtendedRpcRequest::Join(_)) => vec![Permission::Join],
     }
 }
 

@@ -10,6 +10,7 @@ use super::{LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse};
 use crate::error::Error;
 use crate::ids::RequestId;
 use crate::meta::{Appended, Command, DetailedError, ExtendedAnswer, ExtendedQuery, ExtendedRequest, ExtendedResponse};
+use crate::security::{SecretJoinReply, SecretJoinRequest};
 use serde::{Deserialize, Serialize};
 use tarpc::RequestName;
 
@@ -32,6 +33,8 @@ pub(super) enum ExtendedRpcRequest {
     Peers,
     /// Only for nodes that [know groups](Greeted::knows_groups).
     Groups(GroupsRequest),
+    /// A request for a certificate, with a secret instead of a token.
+    Join(SecretJoinRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,6 +44,7 @@ pub(super) enum ExtendedRpcResponse {
     Introduce(Result<(), Error>),
     Peers(PeerReport),
     Groups(Result<GroupsReply, ExtendedFault>),
+    Join(Result<SecretJoinReply, ExtendedFault>),
 }
 
 /// A [`MetaFault`] whose error keeps its detail.
@@ -83,6 +87,7 @@ impl RequestName for MetaMessage {
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. }) => "ExtendedRpc.introduce",
             MetaMessage::New(ExtendedRpcRequest::Peers) => "ExtendedRpc.peers",
             MetaMessage::New(ExtendedRpcRequest::Groups(_)) => "ExtendedRpc.groups",
+            MetaMessage::New(ExtendedRpcRequest::Join(_)) => "ExtendedRpc.join",
         }
     }
 }

@@ -20,6 +20,7 @@ mod expected_cluster;
 mod extended;
 #[cfg(test)]
 mod extended_test;
+mod founding;
 mod group_link;
 mod group_message;
 mod group_table;
@@ -46,6 +47,7 @@ mod resolver;
 mod response_budget;
 #[cfg(test)]
 mod scoped_store_test;
+mod secret_joining;
 mod secure_stream;
 mod security_settings;
 #[cfg(test)]
@@ -68,6 +70,8 @@ pub use client_credentials::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials};
 pub use endpoint::Endpoint;
 pub use expected_cluster::{ClusterRequest, ExpectedCluster};
 #[doc(hidden)]
+pub use founding::{confirm_no_authority, require_no_authority};
+#[doc(hidden)]
 pub use group_link::{cache_groups, connect_group};
 pub use joining::{are_outdated, authority_at, join, renew};
 pub use meta::{MetaClient, MetaService};
@@ -82,6 +86,8 @@ pub use plain_peers::PlainPeers;
 pub use pool::StorePool;
 pub use raft::{RaftClient, RaftService};
 pub use resolver::resolve;
+#[doc(hidden)]
+pub use secret_joining::join_with_secret;
 pub use security_settings::Security;
 pub use server::Server;
 pub use socket::is_loopback;

@@ -16,6 +16,7 @@ const DEADLINE: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// If the node does not answer.
+#[doc(hidden)]
 pub async fn peer_report_of(addr: &str, endpoint: &Endpoint) -> Result<Option<PeerReport>> {
     let endpoint = endpoint.clone().introducing(None::<Introduction>);
     let connection = Connection::<MetaMessage, MetaReply>::new(addr.to_owned(), Service::Meta, endpoint);

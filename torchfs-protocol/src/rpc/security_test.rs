@@ -18,8 +18,9 @@ use crate::meta::{
 };
 use crate::placement::FailureDomain;
 use crate::security::{
-    CertificateAuthority, ClientAccess, Encryption, Keyring, KnownCluster, NewToken, PendingKey, Permission, Role,
-    SecurityOp, Subject, TlsConfig, TlsCredentials, TokenDescription, TokenGrant, TokenId,
+    CertificateAuthority, ClientAccess, Encryption, JoinSecret, Keyring, KnownCluster, NewToken, PendingKey,
+    Permission, Role, SecretJoinReply, SecretJoinRequest, SecurityOp, Subject, TlsConfig, TlsCredentials,
+    TokenDescription, TokenGrant, TokenId,
 };
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::memory::MemoryStore;
@@ -88,6 +89,10 @@ fn issued_at(authority: &CertificateAuthority, time: SystemTime) -> TlsCredentia
 #[derive(Debug)]
 struct DeafService(CertificateAuthority);
 
+fn join_secret(letter: u8) -> JoinSecret {
+    JoinSecret::parse(&[letter; 32]).expect("a secret")
+}
+
 fn deaf<T>() -> Result<T, MetaFault> {
     Err(Error::new(ErrorKind::Unsupported, "deaf").into())
 }
@@ -116,6 +121,13 @@ impl MetaService for DeafService {
         let Peer::Certified(subject, _) = peer else { return deaf() };
         let certificate = self.0.issue(&Subject { role: request.role, ..subject }, &request.key)?.to_vec();
         Ok(JoinReply { certificate, authority: self.0.certificate().to_vec(), authority_pem: None })
+    }
+    /// Admits every machine, whatever its secret.
+    async fn join_with_secret(&self, request: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
+        let subject = Subject { cluster: CLUSTER, role: request.role, token: TokenId(5) };
+        let certificate = self.0.issue(&subject, &request.key)?.to_vec();
+        let reply = JoinReply { certificate, authority: self.0.certificate().to_vec(), authority_pem: None };
+        Ok(join_secret(b'a').reply(&request, reply))
     }
     fn format_level(&self) -> u32 {
         0
@@ -163,6 +175,9 @@ impl MetaService for ScopedService {
         scoped_answer()
     }
     async fn join(&self, _: JoinRequest, _: Peer) -> Result<JoinReply, MetaFault> {
+        scoped_answer()
+    }
+    async fn join_with_secret(&self, _: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
         scoped_answer()
     }
     async fn change_members(&self, _: MembersRequest, _: Peer) -> Result<MembersReply, MetaFault> {
@@ -396,6 +411,8 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
     ] {
         requests.push((MetaMessage::New(ExtendedRpcRequest::Groups(request)), roles));
     }
+    let join = join_secret(b'a').request(&[], Role::Admin, PendingKey::generate().expect("a key").public_key());
+    requests.push((MetaMessage::New(ExtendedRpcRequest::Join(join)), ALL));
     let set_quota = ExtendedOp::SetQuota { ino: InodeId(2), quota: Quota::default(), path: String::new() };
     let (token, _) = NewToken::generate(TokenGrant::Admin, DAY);
     for (op, roles) in [
@@ -504,6 +521,17 @@ async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
     let Ok(MetaReply::New(ExtendedRpcResponse::Peers(report))) = answer else { panic!("{answer:?}") };
     assert_eq!(report.accounts.len(), 2);
     assert!(report.accounts.contains(&ClientAccount { token: Some(TokenId(5)), user: None }), "{report:?}");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_machine_joins_only_a_node_that_proves_its_secret() {
+    let server = serve(&authority(), META[0]).await;
+    let addrs = [server.addr.clone()];
+    let (credentials, _) = join_with_secret(&addrs, &join_secret(b'a'), Role::Admin).await.expect("joins");
+    assert_eq!(credentials.subject().role, Role::Admin);
+    let error = join_with_secret(&addrs, &join_secret(b'b'), Role::Admin).await.expect_err("the node has another");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     server.stop().await;
 }
 

@@ -10,6 +10,7 @@ mod cache_node_verifier;
 mod contexts;
 mod credentials;
 mod join;
+mod join_secret;
 mod keyring;
 mod saved_addrs;
 mod scope;
@@ -24,6 +25,9 @@ pub use authority_certificates::{AuthorityCertificates, AuthorityFingerprint};
 pub use contexts::ClusterContext;
 pub use credentials::{PendingKey, TlsCredentials};
 pub use join::{JoinReply, JoinRequest, JoinToken};
+pub(crate) use join_secret::SecretProof;
+#[doc(hidden)]
+pub use join_secret::{JoinSecret, JoinSecrets, SecretJoinReply, SecretJoinRequest};
 pub use keyring::{Keyring, KnownCluster};
 pub use saved_addrs::SavedAddrs;
 #[doc(hidden)]

@@ -3,9 +3,11 @@
 
 use crate::args::{GlobalArgs, MetaNodeArgs, Peers};
 use crate::cmd::clusters::given_metas;
+use crate::cmd::metrics::set_waiting_for;
 use crate::exit::{CommandError, CommandResult};
 use std::io::IsTerminal;
-use torchfs_core::security::{CertificateAuthority, Keyring, KnownCluster};
+use tokio::net::TcpListener;
+use torchfs_core::security::{CertificateAuthority, JoinSecret, Keyring, KnownCluster};
 use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, Result, private_dir};
 use torchfs_meta::bootstrap::{self, ObtainedAuthority};
@@ -16,11 +18,23 @@ pub async fn obtain(
     global: &GlobalArgs,
     args: &MetaNodeArgs,
     config: &MetaConfig,
+    secret: Option<&JoinSecret>,
+    listener: TcpListener,
 ) -> CommandResult<Option<CertificateAuthority>> {
     if !bootstrap::needs_authority(config)? {
         return Ok(None);
     }
-    let others = others(global, args)?;
+    let others = others(global, args, config)?;
+    let addrs = args.peers.as_ref().map_or_else(|| others.clone(), |peers| peers.values().cloned().collect());
+    let waiting = "this node is new, and waits for the certificate authority";
+    set_waiting_for(Some(waiting.to_owned()));
+    if let (Some(secret), None) = (secret, &args.join) {
+        let on_wait = |error: &Error| set_waiting_for(Some(format!("{waiting}: {error}")));
+        let obtaining = bootstrap::obtain_authority_with_secret(config, secret, &others, &listener, on_wait);
+        let authority = Box::pin(obtaining).await?;
+        save_credentials(addrs, &authority);
+        return Ok(Some(authority));
+    }
     let Some(obtained) = bootstrap::obtain_authority(config, args.join.as_ref(), &others).await? else {
         return Ok(None);
     };
@@ -30,17 +44,14 @@ pub async fn obtain(
         tracing::warn!("cannot save the tokens for the other metadata nodes: {error}");
     }
     // Before the node listens, so that other nodes on this machine find the credentials.
-    save_credentials(
-        args.peers.as_ref().map_or(others, |peers| peers.values().cloned().collect()),
-        &obtained.authority,
-    );
+    save_credentials(addrs, &obtained.authority);
     Ok(Some(obtained.authority))
 }
 
 /// The addresses of other nodes.
-fn others(global: &GlobalArgs, args: &MetaNodeArgs) -> CommandResult<Vec<String>> {
+fn others(global: &GlobalArgs, args: &MetaNodeArgs, config: &MetaConfig) -> CommandResult<Vec<String>> {
     let others: Vec<String> = match (&args.peers, &args.join) {
-        (Some(peers), _) => peers.iter().filter(|(id, _)| id.0 != args.id).map(|(_, addr)| addr.clone()).collect(),
+        (Some(peers), _) => peers.iter().filter(|(id, _)| **id != config.id).map(|(_, addr)| addr.clone()).collect(),
         (None, Some(token)) if global.meta.is_empty() => token.metadata_addrs.clone(),
         (None, _) => given_metas(global),
     };
@@ -53,11 +64,11 @@ fn others(global: &GlobalArgs, args: &MetaNodeArgs) -> CommandResult<Vec<String>
 
 /// Asks a running cluster for its metadata nodes.
 pub async fn find_peers(global: &GlobalArgs, args: &MetaNodeArgs, config: &MetaConfig) -> CommandResult<Peers> {
-    let peers = bootstrap::find_peers(config, &others(global, args)?).await?;
+    let peers = bootstrap::find_peers(config, &others(global, args, config)?).await?;
     if peers.contains_key(&config.id) {
         return Ok(peers);
     }
-    let failure = CommandError::usage(format!("the cluster has no metadata node {}", args.id));
+    let failure = CommandError::usage(format!("the cluster has no metadata node {}", config.id));
     Err(failure.hint("add it first: torchfs meta add HOST:PORT"))
 }
 

@@ -17,7 +17,7 @@ use crate::rpc::group_table::GroupConnection;
 use crate::rpc::peers::{ConnectedClient, PeerEntry, PeerReport};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
-use crate::security::{JoinReply, JoinRequest, Subject, TokenId};
+use crate::security::{JoinReply, JoinRequest, SecretJoinReply, SecretJoinRequest, Subject, TokenId};
 use crate::settings::LIST_BYTES_MAX;
 use async_trait::async_trait;
 use std::fmt::Debug;
@@ -56,6 +56,11 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
         let _ = (request, peer);
         Err(Error::new(ErrorKind::Unsupported, "this node issues no certificates").into())
+    }
+    /// Issues a certificate to a peer that proves that it knows a secret of this node.
+    #[doc(hidden)]
+    async fn join_with_secret(&self, _request: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
+        Err(Error::new(ErrorKind::Unsupported, "this node admits no machines with a secret").into())
     }
     /// See [`MetaStore::change_members`].
     async fn change_members(&self, _request: MembersRequest, _peer: Peer) -> Result<MembersReply, MetaFault> {
@@ -164,7 +169,7 @@ fn is_served_by_followers(message: &MetaMessage) -> bool {
     matches!(
         message,
         MetaMessage::Base(Join { .. } | Peers {} | ReportOpenFiles { .. })
-            | MetaMessage::New(ExtendedRpcRequest::Peers)
+            | MetaMessage::New(ExtendedRpcRequest::Peers | ExtendedRpcRequest::Join(_))
     )
 }
 
@@ -201,6 +206,7 @@ impl RequestHandler for MetaHandler {
             MetaMessage::Base(request) => request,
             MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => return is_urgent_change(&op.0),
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => return true,
+            MetaMessage::New(ExtendedRpcRequest::Join(_)) => return true,
             // Cache nodes would expire under load, when storage needs them most.
             MetaMessage::New(ExtendedRpcRequest::Groups(_)) => return true,
             MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
@@ -226,7 +232,7 @@ impl RequestHandler for MetaHandler {
     fn is_change(message: &MetaMessage) -> bool {
         let request = match message {
             MetaMessage::Base(request) => request,
-            MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => return true,
+            MetaMessage::New(ExtendedRpcRequest::Apply { .. } | ExtendedRpcRequest::Join(_)) => return true,
             MetaMessage::New(ExtendedRpcRequest::Query(_) | ExtendedRpcRequest::Groups(_)) => return false,
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => return false,
         };
@@ -249,7 +255,9 @@ impl RequestHandler for MetaHandler {
                 answer_bytes(query)
             }
             MetaMessage::New(ExtendedRpcRequest::Query(query)) => extended_answer_bytes(query),
-            MetaMessage::Base(_) | MetaMessage::New(ExtendedRpcRequest::Apply { .. }) => 0,
+            MetaMessage::Base(_) | MetaMessage::New(ExtendedRpcRequest::Apply { .. } | ExtendedRpcRequest::Join(_)) => {
+                0
+            }
             MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => 0,
             MetaMessage::New(ExtendedRpcRequest::Groups(GroupsRequest::List)) => LIST_BYTES_MAX / 4,
             // All answers share one list of nodes.
@@ -277,6 +285,10 @@ impl RequestHandler for MetaHandler {
             MetaMessage::New(ExtendedRpcRequest::Groups(request)) => {
                 let answer = self.answer_groups(request).await;
                 MetaReply::New(ExtendedRpcResponse::Groups(answer.map_err(ExtendedFault::from)))
+            }
+            MetaMessage::New(ExtendedRpcRequest::Join(request)) => {
+                let answer = self.meta.join_with_secret(request).await;
+                MetaReply::New(ExtendedRpcResponse::Join(answer.map_err(ExtendedFault::from)))
             }
         }
     }
