@@ -25,6 +25,8 @@ pub mod exit {
     pub const NOT_FOUND: i32 = 3;
     /// The name exists.
     pub const EXISTS: i32 = 4;
+    /// Access is refused.
+    pub const PERMISSION: i32 = 5;
     /// Too few nodes answer.
     pub const UNAVAILABLE: i32 = 6;
     /// Content is lost.

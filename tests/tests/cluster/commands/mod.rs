@@ -9,6 +9,7 @@ mod library;
 mod paths;
 mod privileges;
 mod repair;
+mod secrets;
 mod sync;
 mod undelete;
 mod unpack;
