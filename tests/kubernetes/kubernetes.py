@@ -1,0 +1,168 @@
+"""Starts and ends the node of `node.py`, and runs clients in its network."""
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import node
+from images import build_archives
+from programs import ENVIRONMENT, LOGS, STATE, TOOLS, run, wait_until
+
+# One directory for each line, so that a later run can remove those of a killed one.
+CGROUP_LIST = STATE / "cgroups"
+LOCAL_VOLUMES = 16
+
+
+class Kubernetes:
+    def __init__(self, first_pid):
+        self.first_pid = first_pid
+        self.in_network = ["nsenter", f"--target={first_pid}", "--net"]
+
+    def run(self, *command, **options):
+        """Runs a program of the machine in the node's network."""
+        return run(*self.in_network, *command, **options)
+
+    def on_node(self, *command):
+        """Runs a program with the node's mounts and processes."""
+        return self.run("--mount", "--pid", "--uts", "--ipc", *command)
+
+    def kubectl(self, *arguments, **options):
+        return self.run("kubectl", *arguments, **options)
+
+    def ctr(self, *arguments):
+        return run("ctr", "--address", node.CONTAINERD_SOCKET, "--namespace=k8s.io", *arguments)
+
+    def apply(self, *objects):
+        self.kubectl("apply", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+
+    def get(self, *arguments):
+        """An object, or a list of them."""
+        found = json.loads(self.kubectl("get", "--output=json", *arguments))
+        return found.get("items", found)
+
+    def shell(self, pod, script, namespace="default", **options):
+        return self.kubectl("exec", "--namespace", namespace, pod, "--", "sh", "-ec", script, **options)
+
+    def events(self, name, namespace="default"):
+        """The messages of all events of an object, one on each line."""
+        events = self.get("events", "--namespace", namespace, f"--field-selector=involvedObject.name={name}")
+        return "\n".join(event.get("message", "") for event in events)
+
+    def kill(self, pod, namespace):
+        """Sends SIGKILL to the first container of a pod."""
+        container = self.get("pod", pod, "--namespace", namespace)["status"]["containerStatuses"][0]["containerID"]
+        self.ctr("tasks", "kill", "--signal=SIGKILL", container.removeprefix("containerd://"))
+
+    def http_get(self, url):
+        program = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1], timeout=30).read())"
+        return self.run(sys.executable, "-c", program, url)
+
+    def fuse_mounts(self):
+        mounts = Path(f"/proc/{self.first_pid}/mounts").read_text().splitlines()
+        return [line for line in mounts if re.match(r"\S+ \S+ fuse[ .]", line)]
+
+    def accepts_pods(self):
+        found = self.get("node", node.NAME)
+        is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in found["status"]["conditions"])
+        has_services = self.run("nft", "list", "table", "ip", "kube-proxy")
+        return is_ready and not found["spec"].get("taints") and has_services and self.get("serviceaccount", "default")
+
+
+def create_cgroups():
+    memberships = Path("/proc/self/cgroup").read_text()
+    for controller in node.CGROUP_CONTROLLERS:
+        own = re.search(rf"^\d+:(?:name=)?{controller}:/(.*)$", memberships, re.MULTILINE)
+        assert own, f"the node needs cgroup v1, with a hierarchy for `{controller}` alone"
+        group = Path("/sys/fs/cgroup", controller, own[1], f"torchfs-kubernetes-{STATE.stat().st_ino}")
+        with CGROUP_LIST.open("a") as listed:
+            print(group, file=listed)
+        group.mkdir()
+        if controller == "cpuset":
+            for name in ["cpuset.cpus", "cpuset.mems"]:
+                (group / name).write_text((group.parent / name).read_text())
+
+
+def join_cgroups():
+    for group in CGROUP_LIST.read_text().splitlines():
+        Path(group, "cgroup.procs").write_text("0")
+
+
+def remove_state():
+    for group in CGROUP_LIST.read_text().splitlines() if CGROUP_LIST.exists() else []:
+        if os.path.isdir(group):
+            wait_until(f"the end of {group}", lambda group=group: run("find", group, "-type", "d", "-delete") == "")
+    run("rm", "-rf", "--one-file-system", STATE)
+
+
+def local_volumes():
+    """The default storage class, with directories of the node as its volumes."""
+    default = {"storageclass.kubernetes.io/is-default-class": "true"}
+    yield {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": "local", "annotations": default},
+        "provisioner": "kubernetes.io/no-provisioner",
+    }
+    this_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node.NAME]}]}
+    for number in range(LOCAL_VOLUMES):
+        (STATE / f"lib/volumes/{number}").mkdir(parents=True)
+        spec = {
+            "storageClassName": "local",
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "100Gi"},
+            "local": {"path": f"/var/lib/volumes/{number}"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [this_node]}},
+        }
+        yield {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"local-{number}"}, "spec": spec}
+
+
+@contextlib.contextmanager
+def running_node(shared_directories):
+    """Yields the id of the node's first process. With its end, the kernel removes all processes, mounts and devices."""
+    namespaces = ["--cgroup", "--ipc", "--mount", "--net", "--pid", "--uts"]
+    command = ["setpriv", "--pdeathsig=KILL", "unshare", *namespaces, "--fork", "--kill-child"]
+    command += ["catatonit", "--", sys.executable, node.__file__, *shared_directories]
+    with open(LOGS / "node.log", "w") as log:
+        unshare = subprocess.Popen(
+            command, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=join_cgroups, process_group=0
+        )
+
+    def first_pid():
+        assert unshare.poll() is None, f"the node has ended: {(LOGS / 'node.log').read_text()}"
+        return node.CONTAINERD_SOCKET.exists() and int(Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text())
+
+    try:
+        yield wait_until("containerd", first_pid)
+    finally:
+        unshare.send_signal(signal.SIGKILL)
+        unshare.wait()
+
+
+@contextlib.contextmanager
+def running_kubernetes(shared_directories):
+    assert os.geteuid() == 0, "the node needs root"
+    with contextlib.ExitStack() as stack:
+        lock = stack.enter_context(open(TOOLS / "state.lock", "w"))
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise AssertionError(f"another run uses {STATE}") from None
+        remove_state()
+        STATE.mkdir(mode=0o700)
+        stack.callback(remove_state)
+        shutil.rmtree(LOGS, ignore_errors=True)
+        LOGS.mkdir(parents=True)
+        create_cgroups()
+        kube = Kubernetes(stack.enter_context(running_node(shared_directories)))
+        for archive in build_archives():
+            kube.ctr("images", "import", archive)
+        wait_until(f"the node, whose logs are in {LOGS}", kube.accepts_pods)
+        kube.apply(*local_volumes())
+        yield kube
