@@ -82,4 +82,38 @@ monitoring:
   labels: {}
 
 driver:
+  # A Kubernetes cluster can have only one release with the driver.
   enabled: true
+  # Whether pods may define volumes of their own. Fixed at the first install.
+  inlineVolumes: true
+  # The kubelet's --root-dir.
+  kubeletDir: /var/lib/kubelet
+  # On each node, for mounts and their caches. Choose a fast disk, and change it only while no volume is in use.
+  stateDir: /var/lib/torchfs-csi
+  # Of the driver's pods and the mount pods.
+  priorityClassName: system-node-critical
+  storageClass:
+    create: true
+    name: torchfs
+    reclaimPolicy: Delete
+    # Like {path: /claims, cacheSize: 50Gi}.
+    parameters: {}
+    mountOptions: []
+  mount:
+    # The defaults of volumes, and the most that a volume may name.
+    memory: 2Gi
+    maxMemory: 8Gi
+    cacheSize: 10Gi
+    maxCacheSize: 100Gi
+    # How long a mount pod that is deleted or drained waits for the pods that use it.
+    terminationGracePeriodSeconds: 3600
+  node:
+    resources:
+      requests: {cpu: 10m, memory: 64Mi}
+    nodeSelector: {kubernetes.io/os: linux}
+    tolerations: [{operator: Exists}]
+  controller:
+    resources:
+      requests: {cpu: 10m, memory: 64Mi}
+    nodeSelector: {}
+    tolerations: []

@@ -51,10 +51,12 @@ fn outside_libraries_stay_where_they_belong() {
     assert_eq!(strays("reed_solomon_erasure", &["torchfs-core/src/erasure/gf8"]), none);
     // The benchmark compares the external crate with this repository's code.
     assert_eq!(strays("reed_solomon_novelpoly", &["torchfs-core/src/erasure/novelpoly", "benches/"]), none);
-    for library in ["object_store", "reqwest"] {
-        assert_eq!(strays(library, &["torchfs-objects/src/"]), none);
+    assert_eq!(strays("object_store", &["torchfs-objects/src/"]), none);
+    assert_eq!(strays("reqwest", &["torchfs-objects/src/", "torchfs-csi/src/api.rs"]), none);
+    for library in ["tonic", "prost"] {
+        assert_eq!(strays(library, &["torchfs-csi/"]), none);
     }
-    assert_eq!(strays("clap", &["torchfs-cli/"]), none);
+    assert_eq!(strays("clap", &["torchfs-cli/", "torchfs-csi/"]), none);
     assert_eq!(strays("metrics_exporter_prometheus", &["torchfs-cli/src/cmd/metrics.rs"]), none);
 }
 

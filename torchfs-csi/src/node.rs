@@ -1,0 +1,58 @@
+//! `torchfs-csi node`: the driver on one node. It holds no mount and no state in memory, so it can end at any time.
+
+mod grpc;
+mod messages;
+mod mount_pods;
+mod publisher;
+mod request;
+
+use crate::api::KubernetesApi;
+use crate::error::{FileContext, Result, if_present};
+use crate::settings::{DRIVER_NAME, MountLimits};
+use mount_pods::MountPods;
+use publisher::VolumePublisher;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::net::UnixListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tonic::Status;
+
+#[derive(clap::Args)]
+pub struct NodeArgs {
+    /// Metadata nodes of the cluster
+    #[arg(long, env = "TORCHFS_META")]
+    meta: String,
+    /// The name of this Kubernetes node
+    #[arg(long, env = "NODE_NAME")]
+    node: String,
+    /// The directory in which the kubelet looks for plugins
+    #[arg(long)]
+    registry_dir: PathBuf,
+    /// The directory for mounts and their caches, with the same path as on the node
+    #[arg(long)]
+    state_dir: PathBuf,
+    /// The template of mount pods, as JSON
+    #[arg(long, env = "MOUNT_POD")]
+    mount_pod: String,
+    #[command(flatten)]
+    limits: MountLimits,
+}
+
+pub async fn run(args: NodeArgs) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let pods = MountPods::new(KubernetesApi::in_cluster()?, &args.node, &args.mount_pod)?;
+    let publisher = Arc::new(VolumePublisher::new(pods, args.meta, args.state_dir));
+    let (refusal, mut refusals) = tokio::sync::mpsc::channel(1);
+    let service = grpc::NodeService { node: args.node, limits: args.limits, publisher: publisher.clone(), refusal };
+
+    let socket = args.registry_dir.join(format!("{DRIVER_NAME}.sock"));
+    if_present(std::fs::remove_file(&socket)).on("remove", &socket)?;
+    let listener = UnixListener::bind(&socket).on("listen on", &socket)?;
+    let ended = tokio::select! {
+        served = service.serve(listener) => served,
+        never = publisher.repair_forever() => match never {},
+        Some(reason) = refusals.recv() => Err(Status::aborted(format!("the kubelet refuses the driver: {reason}"))),
+        _ = terminate.recv() => Ok(()),
+    };
+    ended.and(std::fs::remove_file(&socket).on("remove", &socket))
+}

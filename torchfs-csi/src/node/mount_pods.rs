@@ -1,0 +1,100 @@
+//! [`MountPods`]: creates and deletes the mount pods of one node.
+//!
+//! No text of a volume enters their commands, in which Kubernetes would expand variables.
+
+use crate::api::{KubernetesApi, elements, text};
+use crate::error::{Result, StatusContext};
+use crate::mount_directory::MountDirectory;
+use serde_json::{Value, json};
+use tonic::Status;
+
+pub struct MountPods {
+    api: KubernetesApi,
+    node: String,
+    template: Value,
+}
+
+impl MountPods {
+    pub fn new(api: KubernetesApi, node: &str, template: &str) -> Result<Self> {
+        let template: Value = serde_json::from_str(template).unwrap_or_default();
+        if !template["spec"]["containers"][0].is_object() || !template["metadata"]["generateName"].is_string() {
+            return Err(Status::invalid_argument("--mount-pod is no pod in JSON, with a generateName and a container"));
+        }
+        Ok(MountPods { api, node: node.to_owned(), template })
+    }
+
+    /// Creates the pod of a mount unless it exists. Returns its state as a sentence.
+    pub async fn ensure(&self, directory: &MountDirectory) -> Result<String> {
+        let name = self.name(directory);
+        let state = match self.api.find(&self.path(directory)).await? {
+            None => {
+                let pod = self.manifest(directory).await?;
+                self.api.create(&self.api.own("pods"), &pod).await.context("cannot create the mount pod")?;
+                tracing::info!("created the mount pod {name}");
+                "it was just created".to_owned()
+            }
+            Some(pod) => {
+                // The kubelet never restarts a pod that it has refused, or has ended at a shutdown.
+                if ["Failed", "Succeeded"].contains(&text(&pod["status"]["phase"])) {
+                    self.delete(directory).await?;
+                }
+                describe(&pod["status"])
+            }
+        };
+        Ok(format!("the mount pod {}/{name} is not ready: {state}", self.api.namespace()))
+    }
+
+    /// Tells the pod of a mount to end. Returns whether it still existed.
+    pub async fn delete(&self, directory: &MountDirectory) -> Result<bool> {
+        self.api.delete(&self.path(directory)).await.context("cannot delete the mount pod")
+    }
+
+    /// Shows a warning in `kubectl describe node`.
+    pub async fn warn(&self, reason: &str, message: &str) {
+        // The kubelet also gives the name as the uid, and kubectl searches for that.
+        self.api.warn("Node", &json!({"name": self.node, "uid": self.node}), reason, message).await;
+    }
+
+    fn name(&self, directory: &MountDirectory) -> String {
+        let hash = blake3::hash(format!("{}/{}", self.node, directory.key()).as_bytes());
+        format!("{}{}", text(&self.template["metadata"]["generateName"]), &hash.to_hex()[..16])
+    }
+
+    fn path(&self, directory: &MountDirectory) -> String {
+        self.api.own(&format!("pods/{}", self.name(directory)))
+    }
+
+    async fn manifest(&self, directory: &MountDirectory) -> Result<Value> {
+        let settings = directory.settings()?;
+        let node = self.api.get(&format!("/api/v1/nodes/{}", self.node)).await?;
+        let mut pod = self.template.clone();
+        pod["metadata"]["name"] = json!(self.name(directory));
+        pod["metadata"]["annotations"]["csi.torchfs.io/path"] = json!(settings.path);
+        // `kubectl drain` refuses pods without a controller.
+        pod["metadata"]["ownerReferences"] = json!([
+            {"apiVersion": "v1", "kind": "Node", "name": self.node, "uid": node["metadata"]["uid"], "controller": true}
+        ]);
+        pod["spec"]["nodeName"] = json!(self.node);
+        pod["spec"]["volumes"] = json!([{"name": "state", "hostPath": {"path": directory.0, "type": "Directory"}}]);
+        let container = &mut pod["spec"]["containers"][0];
+        container["command"] = json!(["torchfs-csi", "mount", directory.0]);
+        container["volumeMounts"] =
+            json!([{"name": "state", "mountPath": directory.0, "mountPropagation": "Bidirectional"}]);
+        // For `kubectl exec POD -- torchfs recover`.
+        let credentials = json!({"name": "TORCHFS_CREDENTIALS", "value": directory.credentials()});
+        container["env"] = elements(&container["env"]).iter().cloned().chain([credentials]).collect();
+        // Without a request, the limit would be one, and a full node would have to end other pods.
+        container["resources"] =
+            json!({"requests": {"memory": "0"}, "limits": {"memory": settings.memory_bytes.to_string()}});
+        Ok(pod)
+    }
+}
+
+fn describe(status: &Value) -> String {
+    let container = &status["containerStatuses"][0];
+    let states = [status, &container["state"]["waiting"], &container["state"]["terminated"]];
+    let states = states.into_iter().chain([&container["lastState"]["terminated"]]);
+    let causes = states.flat_map(|state| [text(&state["reason"]), text(&state["message"]).trim()]);
+    let causes: Vec<&str> = causes.filter(|cause| !cause.is_empty()).collect();
+    if causes.is_empty() { format!("it is {}", text(&status["phase"])) } else { causes.join(": ") }
+}

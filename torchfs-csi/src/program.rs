@@ -1,0 +1,87 @@
+//! [`TorchfsProgram`]: runs `torchfs` with one directory of credentials. No error repeats the arguments of a command.
+
+use crate::error::Result;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::Command;
+use tonic::{Code, Status};
+
+/// Short enough that three commands end before the kubelet gives up on its call.
+const DEADLINE: Duration = Duration::from_secs(25);
+
+pub struct TorchfsProgram {
+    /// The addresses of the metadata nodes.
+    pub meta: String,
+    pub credentials: PathBuf,
+}
+
+impl TorchfsProgram {
+    pub fn command(&self) -> Command {
+        let mut command = Command::new("torchfs");
+        command.env("TORCHFS_META", &self.meta).env("TORCHFS_CREDENTIALS", &self.credentials);
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    /// Returns the output. An error has the program's message, and a code for its exit code.
+    pub async fn run(&self, arguments: &[&str]) -> Result<String> {
+        let Ok(output) = tokio::time::timeout(DEADLINE, self.command().arg("--quiet").args(arguments).output()).await
+        else {
+            let message = format!("the cluster at {} has not answered within {} s", self.meta, DEADLINE.as_secs());
+            return Err(Status::deadline_exceeded(message));
+        };
+        let output = output.map_err(|error| Status::internal(format!("cannot run torchfs: {error}")))?;
+        let code = match output.status.code() {
+            Some(0) => return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
+            Some(2) => Code::InvalidArgument,
+            Some(3) => Code::NotFound,
+            Some(5) => Code::PermissionDenied,
+            Some(6) => Code::Unavailable,
+            _ => Code::Internal,
+        };
+        // The hints are for somebody at a terminal.
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let is_cause = |line: &&str| !line.is_empty() && !line.starts_with("hint:") && !line.contains("'--help'");
+        let cause: Vec<&str> = stderr.lines().map(str::trim).filter(is_cause).take(5).collect();
+        let message = if cause.is_empty() { format!("torchfs ended with {}", output.status) } else { cause.join("; ") };
+        Err(Status::new(code, message))
+    }
+
+    /// Runs a command with `--json`.
+    pub async fn json(&self, arguments: &[&str]) -> Result<Value> {
+        let output = self.run(&[arguments, &["--json"]].concat()).await?;
+        serde_json::from_str(&output).map_err(|error| Status::internal(format!("torchfs printed no JSON: {error}")))
+    }
+
+    /// Exchanges a token for credentials.
+    pub async fn connect(&self, token: &str) -> Result<()> {
+        self.run(&["connect", "--", &with_addresses(token, &self.meta)?]).await.map(drop)
+    }
+}
+
+/// Replaces the addresses in a token, so that its author cannot make the driver connect elsewhere.
+fn with_addresses(token: &str, meta: &str) -> Result<String> {
+    match token.split_once('@') {
+        // Upper case is a checksum that covers the addresses.
+        Some((secret, _)) if !secret.contains('\0') => Ok(format!("{}@{meta}", secret.to_ascii_lowercase())),
+        _ => Err(Status::invalid_argument("this is not a complete token, like `torchfs token create` prints")),
+    }
+}
+
+/// An absolute path as an argument that always means a path in the cluster.
+pub fn cluster_path(path: &str) -> String {
+    format!("torchfs://{path}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_leads_only_to_the_cluster_of_the_driver() {
+        assert_eq!(with_addresses("1a-Bc@other:1@third:1", "ours:7100").unwrap(), "1a-bc@ours:7100");
+        assert!(with_addresses("other:7100", "ours:7100").is_err());
+    }
+}
