@@ -2,13 +2,16 @@
 
 use crate::raft::{Consensus, StateStore};
 use crate::service::MetadataServer;
-use crate::state::{StripeCounts, stripe_counts};
+use crate::state::{self, StripeCounts, Totals, root_profile, stripe_counts};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use torchfs_protocol::Result;
+use torchfs_protocol::meta::{MetaHealth, NodeState, VerdictFacts};
 use torchfs_protocol::metrics::{
-    META_APPLIED_INDEX, META_DAMAGED_STRIPES, META_DEGRADED_STRIPES, META_FORMAT_LEVEL, META_IS_LEADER,
-    META_LOST_STRIPES, META_TERM, META_UNAVAILABLE_STRIPES,
+    META_APPLIED_INDEX, META_DAMAGED_STRIPES, META_DEGRADED_STRIPES, META_FORMAT_LEVEL, META_FULLEST_DISK_RATIO,
+    META_IS_LEADER, META_LOST_STRIPES, META_METADATA_NODES_DOWN, META_STORAGE_NODES_DOWN, META_TERM,
+    META_UNAVAILABLE_STRIPES, META_VERDICT,
 };
 
 /// Time between two updates: less than the usual time between two queries of Prometheus.
@@ -30,26 +33,84 @@ pub async fn update(consensus: Consensus, state: Arc<StateStore>) {
     }
 }
 
-/// Counts the stripes that are not whole while this node leads, until dropped.
-pub async fn count_stripes(server: Arc<MetadataServer>) {
-    let gauges = [&META_DEGRADED_STRIPES, &META_UNAVAILABLE_STRIPES, &META_DAMAGED_STRIPES, &META_LOST_STRIPES];
-    let gauges = gauges.map(|gauge| gauge.of(server.consensus.id()));
+/// What the leader tells about its cluster. Other nodes show the default, so a former leader keeps no old values.
+#[derive(Debug, Default)]
+struct HealthGauges {
+    stripes: StripeCounts,
+    verdict: u8,
+    storage_nodes_down: usize,
+    metadata_nodes_down: usize,
+    fullest_disk_ratio: f64,
+}
+
+/// The last count of stripes, and when the next one is due.
+type StripeCount = (StripeCounts, Instant);
+
+/// Updates the metrics of the cluster's health, until dropped.
+pub async fn update_health(server: Arc<MetadataServer>) {
+    let mut last_count = None;
     loop {
-        let begin = Instant::now();
-        let counted = match server.consensus.leading() {
-            Some(term) => {
-                let unrestored = server.repairs.lock().for_term(term).unrestored_stripes();
-                server.read(move |view| stripe_counts(view, &unrestored)).await
+        let found = match server.consensus.leading() {
+            Some(term) => find_health(&server, term, &mut last_count).await,
+            None => {
+                last_count = None;
+                Ok(HealthGauges::default())
             }
-            None => Ok(StripeCounts::default()),
         };
-        // A node that cannot read its state ends.
-        if let Ok(StripeCounts { degraded, unavailable, damaged, lost }) = counted {
-            gauges
-                .iter()
-                .zip([degraded, unavailable, damaged, lost])
-                .for_each(|(gauge, count)| gauge.set(count as f64));
+        // This fails before the cluster is founded. A node that cannot read its state ends.
+        if let Ok(found) = found {
+            for (gauge, value) in [
+                (&META_DEGRADED_STRIPES, found.stripes.degraded as f64),
+                (&META_UNAVAILABLE_STRIPES, found.stripes.unavailable as f64),
+                (&META_DAMAGED_STRIPES, found.stripes.damaged as f64),
+                (&META_LOST_STRIPES, found.stripes.lost as f64),
+                (&META_VERDICT, f64::from(found.verdict)),
+                (&META_STORAGE_NODES_DOWN, found.storage_nodes_down as f64),
+                (&META_METADATA_NODES_DOWN, found.metadata_nodes_down as f64),
+                (&META_FULLEST_DISK_RATIO, found.fullest_disk_ratio),
+            ] {
+                gauge.of(server.consensus.id()).set(value);
+            }
         }
-        sleep(UPDATE_INTERVAL.max(begin.elapsed() * COUNT_SHARE)).await;
+        sleep(UPDATE_INTERVAL).await;
     }
+}
+
+/// Takes no survey as `torchfs status` does, because that reads the extents of deleted files also in a healthy cluster.
+async fn find_health(server: &MetadataServer, term: u64, last_count: &mut Option<StripeCount>) -> Result<HealthGauges> {
+    let begin = Instant::now();
+    let stripes = match *last_count {
+        Some((stripes, due)) if begin < due => stripes,
+        _ => {
+            let unrestored = server.repairs.lock().for_term(term).unrestored_stripes();
+            let stripes = server.read(move |view| stripe_counts(view, &unrestored)).await?;
+            *last_count = Some((stripes, begin + begin.elapsed() * COUNT_SHARE));
+            stripes
+        }
+    };
+    let (map, profile) = server.read(|view| Ok((state::map(view)?, root_profile(view)?))).await?;
+    let metas = server.meta_health().await?;
+    // A long count may have outlasted the term.
+    if server.consensus.leading() != Some(term) {
+        return Ok(HealthGauges::default());
+    }
+    let status = server.status_of(term, map, Totals { degraded_stripes: stripes.degraded, ..Totals::default() });
+    let facts = VerdictFacts {
+        status: &status,
+        profile,
+        metas: &metas,
+        has_unavailable_stripes: stripes.unavailable > 0,
+        has_lost_stripes: stripes.lost > 0,
+    };
+    Ok(HealthGauges {
+        stripes,
+        verdict: facts.severity(),
+        storage_nodes_down: status.stores.iter().filter(|store| store.record.state == NodeState::Down).count(),
+        metadata_nodes_down: status.metas.iter().filter(|meta| meta.state == "down").count(),
+        fullest_disk_ratio: metas.iter().map(disk_ratio).fold(0.0, f64::max),
+    })
+}
+
+fn disk_ratio(meta: &MetaHealth) -> f64 {
+    meta.disk_capacity_bytes.saturating_sub(meta.disk_available_bytes) as f64 / meta.disk_capacity_bytes.max(1) as f64
 }

@@ -1,5 +1,5 @@
 //! All metrics of TorchFS in one table. `torchfs mount --metrics ADDR` serves them to Prometheus, as do
-//! `meta`, `store` and `up`.
+//! `meta`, `store`, `agent` and `up`.
 //!
 //! A new metric takes a line in the table, its row in `docs/metrics.md`, and a call where the event happens, such as
 //! `CACHE_EVICTIONS.increment(1)`. Its name ends with the unit, and with `_total` if it is a counter. Without
@@ -121,6 +121,14 @@ table! {
     META_TERM: Gauge["node"] = "torchfs_meta_term", "term of Raft: grows with each election";
     META_APPLIED_INDEX: Gauge["node"] = "torchfs_meta_applied_index", "last applied entry of the Raft log";
     META_FORMAT_LEVEL: Gauge["node"] = "torchfs_meta_format_level", "format level that the cluster uses";
+    META_VERDICT: Gauge["node"] = "torchfs_meta_verdict",
+        "verdict of `torchfs status`: 0 healthy, 1 at risk, 2 unreadable until more storage nodes are up, 3 data loss";
+    META_STORAGE_NODES_DOWN: Gauge["node"] = "torchfs_meta_storage_nodes_down",
+        "storage nodes that are down";
+    META_METADATA_NODES_DOWN: Gauge["node"] = "torchfs_meta_metadata_nodes_down",
+        "metadata nodes that do not answer the leader";
+    META_FULLEST_DISK_RATIO: Gauge["node"] = "torchfs_meta_fullest_disk_ratio",
+        "used part of the fullest disk of a metadata node, from 0 to 1";
     META_DEGRADED_STRIPES: Gauge["node"] = "torchfs_meta_degraded_stripes",
         "stripes of files that have less redundancy than their profile requires";
     META_UNAVAILABLE_STRIPES: Gauge["node"] = "torchfs_meta_unavailable_stripes",
@@ -170,6 +178,19 @@ mod tests {
         let page = std::fs::read_to_string(page).expect("reads");
         let found: Vec<&str> = page.lines().filter(|line| line.starts_with("| `torchfs_")).collect();
         assert!(found == DOCUMENTED_ROWS, "write these rows into docs/metrics.md:\n{}", DOCUMENTED_ROWS.join("\n"));
+    }
+
+    #[test]
+    fn the_alert_rules_use_only_these_metrics() {
+        let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/files/alerts.yaml");
+        let rules = std::fs::read_to_string(rules).expect("reads");
+        let words = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let names: Vec<&str> = words.filter(|word| word.starts_with("torchfs_")).collect();
+        assert!(!names.is_empty());
+        for name in names {
+            let row_start = format!("| `{name}` |");
+            assert!(DOCUMENTED_ROWS.iter().any(|row| row.starts_with(&row_start)), "{name} is no metric");
+        }
     }
 
     #[test]

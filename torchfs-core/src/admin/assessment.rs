@@ -5,14 +5,13 @@ use super::repair_status;
 use crate::ids::NodeId;
 use crate::layout::Profile;
 use crate::messages::{count_text, counted, short_time_text, size_text};
-use crate::meta::{DelegationHolder, Health, MetaHealth, NodeLoad, NodeState, RestoredBackup, Status, StoreStatus};
+use crate::meta::{
+    DelegationHolder, Health, MetaHealth, NodeState, RestoredBackup, Status, StoreStatus, VerdictFacts,
+    WRITING_NODES_MIN, loads_without_room,
+};
 use crate::security::SecurityState;
-use crate::settings::BLOCK_BYTES;
 use crate::text::printable;
 use std::fmt;
-
-/// Minimum number of storage nodes for writing any content.
-const NODES_MIN: usize = 2;
 
 /// Disk usage of a metadata node from which on there is a warning.
 const DISK_FULL_PERCENT: u64 = 80;
@@ -76,37 +75,50 @@ impl From<HealthFindings> for HealthReport {
         warnings.extend(findings.restored.map(restore_warning));
         warnings.extend(findings.security.iter().filter_map(plain_access_warning));
         warnings.extend(findings.peers.warning());
-        let (verdict, headline) = unreadable(&findings).unwrap_or_else(|| match findings.damaged_stripes() {
-            _ if reasons.is_empty() => (Verdict::Healthy, format!("HEALTHY: {}", tolerance(health, ""))),
-            0 if no_room.is_some() && reasons.len() == 1 => {
-                (Verdict::AtRisk, "AT RISK: no file can be written".to_owned())
+        let verdict = verdict_of(&findings);
+        let headline = match (verdict, findings.damaged_stripes()) {
+            (Verdict::Healthy, _) => format!("HEALTHY: {}", tolerance(health, "")),
+            (Verdict::AtRisk, 0) if no_room.is_some() && reasons.len() == 1 => {
+                "AT RISK: no file can be written".to_owned()
             }
-            0 => (Verdict::AtRisk, format!("AT RISK: {}", tolerance(health, "more "))),
-            damaged => {
-                let stripes = counted(damaged, "stripe is", "stripes are");
-                (Verdict::AtRisk, format!("AT RISK: {stripes} damaged and under repair"))
+            (Verdict::AtRisk, 0) => format!("AT RISK: {}", tolerance(health, "more ")),
+            (Verdict::AtRisk, damaged) => {
+                format!("AT RISK: {} damaged and under repair", counted(damaged, "stripe is", "stripes are"))
             }
-        });
+            (Verdict::Unavailable | Verdict::DataLoss, _) => format!("UNREADABLE: {}", unreadable(&findings)),
+        };
         let repairs = findings.repair.iter().flat_map(|repair| repair_status::lines(repair, &status.stores)).collect();
         HealthReport { verdict, headline, reasons, warnings, repairs, findings }
     }
 }
 
-/// The verdict and headline, if files are unreadable.
-fn unreadable(findings: &HealthFindings) -> Option<(Verdict, String)> {
-    let (verdict, text) = match (findings.lost_stripes(), findings.unavailable_stripes()) {
-        (0, 0) if findings.health.is_some() || findings.is_surely_readable() => return None,
-        (0, 0) => {
-            let text = "perhaps some files; the metadata nodes run an earlier release, which cannot tell";
-            (Verdict::Unavailable, text.to_owned())
-        }
+fn verdict_of(findings: &HealthFindings) -> Verdict {
+    let is_doubtful = findings.health.is_none() && !findings.is_surely_readable();
+    let facts = VerdictFacts {
+        status: &findings.status,
+        profile: findings.profile,
+        metas: findings.health.as_ref().map(|health| health.metas.as_slice()).unwrap_or_default(),
+        has_unavailable_stripes: findings.unavailable_stripes() > 0 || is_doubtful,
+        has_lost_stripes: findings.lost_stripes() > 0,
+    };
+    match facts.severity() {
+        0 => Verdict::Healthy,
+        1 => Verdict::AtRisk,
+        2 => Verdict::Unavailable,
+        _ => Verdict::DataLoss,
+    }
+}
+
+/// Which files are unreadable.
+fn unreadable(findings: &HealthFindings) -> String {
+    match (findings.lost_stripes(), findings.unavailable_stripes()) {
+        (0, 0) => "perhaps some files; the metadata nodes run an earlier release, which cannot tell".to_owned(),
         (0, unavailable) => {
             let (some, all) = (count_text(unavailable), counted(findings.status.stripes, "stripe", "stripes"));
-            (Verdict::Unavailable, format!("{some} of {all} cannot be read until more storage nodes are up"))
+            format!("{some} of {all} cannot be read until more storage nodes are up")
         }
-        (lost, _) => (Verdict::DataLoss, format!("data loss in {}", counted(lost, "stripe", "stripes"))),
-    };
-    Some((verdict, format!("UNREADABLE: {text}")))
+        (lost, _) => format!("data loss in {}", counted(lost, "stripe", "stripes")),
+    }
 }
 
 fn tolerance(health: Option<&Health>, more: &str) -> String {
@@ -205,18 +217,15 @@ fn other_reasons(findings: &HealthFindings) -> Vec<String> {
 
 /// Why not even a small file can be written, although enough storage nodes are up.
 fn no_room_reason(status: &Status) -> Option<String> {
-    let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up);
-    let is_full = |load: &NodeLoad| load.capacity_bytes.saturating_sub(load.used_bytes) < BLOCK_BYTES as u64;
-    let full: Vec<NodeLoad> = up.clone().filter_map(|store| store.load).filter(is_full).collect();
-    let (up, largest) = (up.count(), full.iter().map(|load| load.capacity_bytes).max()?);
-    (up >= NODES_MIN && up - full.len() < NODES_MIN).then(|| {
-        format!(
-            "{} of {up} storage nodes have no room, with a capacity of at most {}: delete files, add nodes, or raise \
-             `torchfs store --capacity`",
-            full.len(),
-            size_text(largest)
-        )
-    })
+    let full = loads_without_room(status);
+    let largest = full.iter().map(|load| load.capacity_bytes).max()?;
+    let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
+    Some(format!(
+        "{} of {up} storage nodes have no room, with a capacity of at most {}: delete files, add nodes, or raise \
+         `torchfs store --capacity`",
+        full.len(),
+        size_text(largest)
+    ))
 }
 
 fn bad_shards_reasons(nodes: &[(NodeId, u64)]) -> Vec<String> {
@@ -260,10 +269,10 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
 /// The warning for a profile that needs more storage nodes than there are.
 pub(super) fn too_few_nodes(profile: Profile, nodes: usize) -> String {
     // Every file survives the loss of one node, so even a small one needs two.
-    let least = NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2));
+    let least = WRITING_NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2));
     let wanted = profile.shards();
-    let until = if nodes < NODES_MIN {
-        format!("no file can be written until there are {NODES_MIN}")
+    let until = if nodes < WRITING_NODES_MIN {
+        format!("no file can be written until there are {WRITING_NODES_MIN}")
     } else if nodes < least {
         format!("only small files can be written until there are {least}")
     } else {
@@ -276,7 +285,7 @@ pub(super) fn too_few_nodes(profile: Profile, nodes: usize) -> String {
 mod tests {
     use super::super::loss::LossCheck;
     use super::*;
-    use crate::meta::{MetaStatus, NodeRecord, StorageHealth, Timestamp};
+    use crate::meta::{MetaStatus, NodeLoad, NodeRecord, StorageHealth, Timestamp};
     use crate::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
 
     fn cluster(stores: &[NodeState], metas: &[&str]) -> Health {

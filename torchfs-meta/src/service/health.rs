@@ -76,7 +76,7 @@ impl MetadataServer {
         survey.await
     }
 
-    async fn meta_health(&self) -> Result<Vec<MetaHealth>> {
+    pub(crate) async fn meta_health(&self) -> Result<Vec<MetaHealth>> {
         let consensus = self.consensus.clone();
         let reports = blocking(move || {
             // The leader's own clock may be wrong, so this uses the clock that most nodes agree on.

@@ -27,10 +27,7 @@ pub fn health(view: &dyn KvRead) -> Result<(Totals, Profile, StorageHealth)> {
     let tx = Tx::new(view);
     let down = down_nodes(&tx)?;
     let (totals, degraded, mut parity_counts) = totals::totals_and_stripes(&tx, &down)?;
-    let profile = match inode::get_named(&tx, InodeId::ROOT)?.body {
-        InodeBody::Directory { profile: Some(profile), .. } => profile,
-        _ => Profile::DEFAULT,
-    };
+    let profile = root_profile(view)?;
     let mut storage = StorageHealth::whole(profile.parity);
     for id in degraded {
         let record = stripe::get_named(&tx, StripeId(id))?;
@@ -41,6 +38,14 @@ pub fn health(view: &dyn KvRead) -> Result<(Totals, Profile, StorageHealth)> {
     let least = parity_counts.least().map_or(u32::MAX, u32::from);
     storage.failures_tolerated = storage.failures_tolerated.min(least);
     Ok((totals, profile, storage))
+}
+
+/// The profile of the root directory.
+pub(crate) fn root_profile(view: &dyn KvRead) -> Result<Profile> {
+    Ok(match inode::get_named(&Tx::new(view), InodeId::ROOT)?.body {
+        InodeBody::Directory { profile: Some(profile), .. } => profile,
+        _ => Profile::DEFAULT,
+    })
 }
 
 /// The stripes of files that are not whole.

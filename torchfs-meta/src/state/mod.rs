@@ -83,7 +83,7 @@ pub use dedup::is_answered;
 pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations};
 pub use format::format_level;
 pub use fsck::fsck;
-pub(crate) use health::{StripeCounts, stripe_counts};
+pub(crate) use health::{StripeCounts, root_profile, stripe_counts};
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub use lock::lock_holders;
 pub use members::{last_meta_id, restore, restored_backup};

@@ -46,6 +46,7 @@ mod snapshot;
 mod subdirectory;
 mod types;
 mod uncommitted_stripes;
+mod verdict;
 mod versions;
 
 pub use added_op::AddedOp;
@@ -108,6 +109,8 @@ pub use types::{
     SetTime, Status, StoreStatus, Timestamp, taken_over,
 };
 pub use uncommitted_stripes::UncommittedStripes;
+#[doc(hidden)]
+pub use verdict::{VerdictFacts, WRITING_NODES_MIN, loads_without_room};
 pub use versions::{
     DROPPED_AGE, FileVersion, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals, VERSIONS_DROPPED_MAX, VERSIONS_MAX,
     VersionEnd, VersionListing, surplus_version,

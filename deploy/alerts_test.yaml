@@ -1,0 +1,155 @@
+# Tests of the alert rules: promtool test rules deploy/alerts_test.yaml
+# `1x5` is six samples of 1, a minute apart.
+rule_files: [chart/files/alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: a change of the leader and a short restart are no alert
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_is_leader{node="1"}', values: 1x4 0x15}
+      - {series: 'torchfs_meta_is_leader{node="2"}', values: 0x5 1x14}
+      - {series: 'torchfs_meta_verdict{node="2"}', values: 0x5 1x2 0x11}
+      - {series: 'torchfs_meta_storage_nodes_down{node="2"}', values: 0x5 1x2 0x11}
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: another cluster's leader does not count
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_is_leader{node="1", namespace="a"}', values: 1x1 0x4 1x4}
+      - {series: 'torchfs_meta_is_leader{node="1", namespace="b"}', values: 1x11}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="TorchFSNoLeader"}', value: 1}
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+
+  - name: all metadata nodes vanish
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_is_leader{node="1"}', values: 1x1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="TorchFSNoLeader"}', value: 1}
+      - expr: *firing
+        eval_time: 120m
+        exp_samples:
+          - {labels: '{alertname="TorchFSNoLeader"}', value: 1}
+
+  - name: files get worse, and then well
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_verdict{node="1"}', values: 1x19 2x4 3x4 0x4}
+      - {series: 'torchfs_meta_verdict{node="2"}', values: 0x34}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="TorchFSFilesAtRisk"}', value: 1}
+      - expr: *firing
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="TorchFSFilesUnreadable"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="TorchFSDataLoss"}', value: 1}
+      - expr: *firing
+        eval_time: 31m
+        exp_samples: []
+
+  - name: nodes are down and return
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_storage_nodes_down{node="1"}', values: 2x9 0x9}
+      - {series: 'torchfs_meta_metadata_nodes_down{node="1"}', values: 1x9 0x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TorchFSStorageNodeDown"}', value: 1}
+          - {labels: '{alertname="TorchFSMetadataNodeDown"}', value: 1}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: []
+
+  - name: disks fill and are freed
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_store_used_bytes{node="4"}', values: 90x14 50x9}
+      - {series: 'torchfs_store_capacity_bytes{node="4"}', values: 100x24}
+      - {series: 'torchfs_store_used_bytes{node="5"}', values: 85x24}
+      - {series: 'torchfs_store_capacity_bytes{node="5"}', values: 100x24}
+      - {series: 'torchfs_meta_fullest_disk_ratio{node="1"}', values: 0.8x14 0.5x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="TorchFSStorageNearlyFull"}', value: 1}
+          - {labels: '{alertname="TorchFSMetadataDiskNearlyFull"}', value: 1}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: TorchFSStorageNearlyFull
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: "4"}
+            exp_annotations:
+              summary: Storage node 4 is 90% full.
+              description: Delete files or add storage nodes. If other nodes have room, run `torchfs rebalance`.
+
+  - name: the first damaged shard counts, and so does a later one
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_store_damaged_shards_total{instance="s1"}', values: _x5 1x94 2x99}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TorchFSDamagedShards"}', value: 1}
+      - expr: *firing
+        eval_time: 80m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 101m
+        exp_samples:
+          - {labels: '{alertname="TorchFSDamagedShards"}', value: 1}
+      - expr: *firing
+        eval_time: 180m
+        exp_samples: []
+
+  - name: elections repeat
+    interval: 1m
+    input_series:
+      - {series: 'torchfs_meta_term{node="1"}', values: 1+1x15 16x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TorchFSFrequentElections"}', value: 1}
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []

@@ -1,0 +1,80 @@
+# Alert rules for Prometheus (docs/metrics.md). Test them with `promtool test rules deploy/alerts_test.yaml`.
+# Metadata nodes with the same labels `namespace` and `job` count as one cluster. All but its leader report 0.
+groups:
+  - name: torchfs
+    rules:
+      # The range keeps a cluster in view when none of its metadata nodes can be scraped.
+      - alert: TorchFSNoLeader
+        expr: |
+          count by (namespace, job) (last_over_time(torchfs_meta_is_leader[1d]))
+            unless max by (namespace, job) (torchfs_meta_is_leader) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No metadata node leads, so programs wait for the file system.
+          description: Start a majority of the metadata nodes. Their logs tell what they wait for.
+      - alert: TorchFSDataLoss
+        expr: max by (namespace, job) (torchfs_meta_verdict) == 3
+        labels: {severity: critical}
+        annotations:
+          summary: Some files cannot be restored.
+          description: List them with `torchfs status --files`, and write them again from their source.
+      - alert: TorchFSFilesUnreadable
+        expr: max by (namespace, job) (torchfs_meta_verdict) == 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Some files cannot be read until more storage nodes are up.
+          description: Start the nodes that `torchfs status` names. Do not remove them or their disks.
+      # Longer than the restart of a node, and than the ten minutes after which repair begins.
+      - alert: TorchFSFilesAtRisk
+        expr: max by (namespace, job) (torchfs_meta_verdict) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster lacks redundancy, or has no room for any file.
+          description: Run `torchfs status`, which names the cause and what repair waits for.
+      - alert: TorchFSStorageNodeDown
+        expr: max by (namespace, job) (torchfs_meta_storage_nodes_down) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Storage nodes that are down: {{ $value }}."
+          description: Start the nodes that `torchfs status` names, or remove them for good with `torchfs node rm`.
+      - alert: TorchFSMetadataNodeDown
+        expr: max by (namespace, job) (torchfs_meta_metadata_nodes_down) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Metadata nodes that are down: {{ $value }}."
+          description: Start or replace the nodes that `torchfs status` names. Without a majority, the cluster stops.
+      - alert: TorchFSStorageNearlyFull
+        expr: torchfs_store_used_bytes / torchfs_store_capacity_bytes > 0.85
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Storage node {{ $labels.node }} is {{ $value | humanizePercentage }} full.
+          description: Delete files or add storage nodes. If other nodes have room, run `torchfs rebalance`.
+      - alert: TorchFSMetadataDiskNearlyFull
+        expr: max by (namespace, job) (torchfs_meta_fullest_disk_ratio) >= 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of a metadata node is {{ $value | humanizePercentage }} full.
+          description: Enlarge the disk of the node that `torchfs status` names, or free space on it.
+      # The counter may appear only with the first damaged shard, where `increase` sees nothing.
+      - alert: TorchFSDamagedShards
+        expr: |
+          increase(torchfs_store_damaged_shards_total[1h]) > 0
+            or (torchfs_store_damaged_shards_total > 0 unless last_over_time(torchfs_store_damaged_shards_total[1d] offset 1h))
+        labels: {severity: warning}
+        annotations:
+          summary: The storage node at {{ $labels.instance }} has found damaged shards.
+          description: Repair restores them. Check the disk of this node, and empty it with `torchfs node drain` if it fails.
+      - alert: TorchFSFrequentElections
+        expr: max by (namespace, job) (changes(torchfs_meta_term[30m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The metadata nodes elect a leader again and again, and programs pause each time.
+          description: Check the network between the metadata nodes, the latency of their disks, and their processor limits.
