@@ -19,9 +19,10 @@ mod units;
 mod unpack;
 mod values;
 mod warm;
+mod web;
 
 pub use access::{ConnectArgs, ConnectTarget, TlsArgs, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
-pub use agent::{AgentAction, AgentArgs, AgentOptions};
+pub use agent::{AgentAction, AgentArgs, AgentOptions, METRICS_VARIABLE};
 pub use bucket::BucketArgs;
 pub use cluster::{CompactArgs, FsckArgs, NodeAction, NodeArgs, RebalanceArgs, RepairArgs, ScrubArgs, StatusArgs};
 pub use files::{
@@ -43,6 +44,7 @@ pub use units::{ByteSize, CacheSize, KeepTime, MemorySize, TimeSpan};
 pub use unpack::UnpackArgs;
 pub use values::{Peers, address};
 pub use warm::{PinArgs, UnpinArgs, WarmArgs};
+pub use web::WebArgs;
 
 use crate::exit::EXIT_CODES;
 use clap::{Arg, Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -200,6 +202,8 @@ pub enum CliCommand {
     Ln(LnArgs),
     /// Show whether all files are readable and fully redundant, and the state of all nodes
     Status(StatusArgs),
+    /// Serve a read-only page for browsers: health, nodes, space, clients, and the epochs of a mount or agent
+    Web(WebArgs),
     /// List storage nodes, and take them out of service
     Node(NodeArgs),
     /// Compare files with what storage nodes have, and explain what repairs them. Changes nothing
@@ -297,7 +301,7 @@ pub struct UpArgs {
     /// Also mount the file system on this directory
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
-    /// Serve metrics for Prometheus at http://ADDR/metrics (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }
@@ -335,6 +339,9 @@ pub struct StoreArgs {
     /// Other users of this machine see arguments with ps(1), but not the environment variable.
     #[arg(long, value_name = "TOKEN", env = "TORCHFS_JOIN", hide_env_values = true)]
     pub join: Option<JoinToken>,
+    /// Join the cluster at --meta without a token: FILE has the same secret as that of `torchfs meta --store-secret`
+    #[arg(long, value_name = "FILE")]
+    pub store_secret: Option<PathBuf>,
     /// Bytes per second that repair and verification of shards may read and write, like 100M. They use an eighth of it while
     /// clients are busy on the node
     #[arg(long, value_name = "SIZE", default_value = "100M")]
@@ -342,7 +349,7 @@ pub struct StoreArgs {
     /// Start without the shards that the node at this address had. Required after its disk was replaced
     #[arg(long)]
     pub new: bool,
-    /// Serve metrics for Prometheus at http://ADDR/metrics (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
 }
@@ -432,7 +439,7 @@ pub struct MountArgs {
     /// Which files are fetched before they are opened; see the list below
     #[arg(long, value_name = "POLICY", default_value_t = Prefetch::Auto)]
     pub prefetch: Prefetch,
-    /// Serve metrics for Prometheus at http://ADDR/metrics (docs/metrics.md)
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md)
     #[arg(long, value_name = "ADDR")]
     pub metrics: Option<String>,
     /// Mount options, separated by commas; see the list below

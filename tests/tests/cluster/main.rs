@@ -54,6 +54,7 @@ mod snapshots;
 mod stalled_holder;
 mod stats;
 mod status;
+mod status_page;
 mod storage_failures;
 mod subdirectory;
 mod trace;

@@ -7,6 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use torchfs_core::MemoryBudget;
 
+/// The variable of the agent's `--metrics`.
+pub const METRICS_VARIABLE: &str = "TORCHFS_AGENT_METRICS";
+
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -82,13 +85,17 @@ pub struct AgentOptions {
     /// How long a request waits for a cluster that does not answer
     #[arg(long, value_name = "TIME", env = "TORCHFS_AGENT_TIMEOUT", default_value = "60s")]
     pub timeout: TimeSpan,
+    /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready (docs/metrics.md). Each agent
+    /// needs its own port. If it is taken, `agent run` fails, and `agent start` warns and serves no metrics
+    #[arg(long, value_name = "ADDR", env = METRICS_VARIABLE)]
+    pub metrics: Option<String>,
 }
 
 impl Default for AgentOptions {
     fn default() -> Self {
         let (idle, timeout) = (TimeSpan(Duration::from_secs(300)), TimeSpan(Duration::from_secs(60)));
         let (cache_size, group) = (CacheSize::Bytes(10 << 30), GroupArgs::default());
-        AgentOptions { cache_dir: None, cache_size, memory: None, group, idle, timeout }
+        AgentOptions { cache_dir: None, cache_size, memory: None, group, idle, timeout, metrics: None }
     }
 }
 

@@ -5,10 +5,10 @@ mod launch;
 mod status;
 
 use super::unsaved::check_unsaved_writes;
-use super::{cannot_connect, disk_bytes, make_files_private, metas};
+use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics};
 use crate::args::{
     AgentAction, AgentArgs, AgentOptions, GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, GlobalArgs,
-    group_of_job,
+    METRICS_VARIABLE, group_of_job,
 };
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, json, shell_quoted};
@@ -34,6 +34,9 @@ const CACHE_DIR_PREFIX: &str = "agent-";
 
 /// Shown for a setting that was not chosen.
 const DEFAULT: &str = "the default";
+
+/// Shown for the address of metrics if another process has its port.
+const PORT_TAKEN: &str = "none, because the port was taken";
 
 /// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
 const NETWORK_FILE_SYSTEMS: [u32; 11] = [
@@ -62,7 +65,18 @@ pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -
                 // This fails only if the process already leads its group.
                 let _ = rustix::process::setsid();
             }
-            Box::pin(serve(global, &options, stop)).await
+            let mut shown = shown_settings(&options);
+            if let Some(addr) = &options.metrics {
+                match metrics::serve(addr).await {
+                    // Jobs of one machine may inherit the same address. That must not end the second job.
+                    Err(failure) if failure.exit == Exit::Exists && background_log.is_some() => {
+                        tracing::warn!("this agent serves no metrics: {}", failure.message);
+                        shown.insert(METRICS_VARIABLE.to_owned(), PORT_TAKEN.to_owned());
+                    }
+                    served => served?,
+                }
+            }
+            Box::pin(serve(global, &options, shown, stop)).await
         }
     }
 }
@@ -188,7 +202,7 @@ async fn start(global: &GlobalArgs, options: &AgentOptions, as_json: bool) -> Co
 
 /// The settings that count only when an agent starts, by the names of their variables.
 fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
-    let AgentOptions { cache_dir, cache_size, memory, group, idle, timeout } = options;
+    let AgentOptions { cache_dir, cache_size, memory, group, idle, timeout, metrics } = options;
     let cache_dir = cache_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
     let cache_dir = cache_dir.map(|dir| dir.components().collect::<PathBuf>().display().to_string());
     let settings = [
@@ -197,6 +211,7 @@ fn shown_settings(options: &AgentOptions) -> BTreeMap<String, String> {
         ("TORCHFS_MEMORY", memory.map_or_else(|| DEFAULT.to_owned(), |size| size.to_string())),
         ("TORCHFS_AGENT_IDLE", format!("{}s", idle.0.as_secs())),
         ("TORCHFS_AGENT_TIMEOUT", format!("{}s", timeout.0.as_secs())),
+        (METRICS_VARIABLE, metrics.clone().unwrap_or_else(|| DEFAULT.to_owned())),
     ];
     let of_group = group.name().map(|name| {
         [
@@ -215,6 +230,13 @@ fn unapplied_settings(options: &AgentOptions, agent: &RunningAgent) -> Vec<Strin
         let is_default = wanted == defaults.get(&name).map_or(DEFAULT, String::as_str);
         let is_chosen = std::env::var_os(&name).is_some_and(|value| !value.is_empty()) || !is_default;
         let used = agent.info().settings.get(&name).filter(|used| is_chosen && **used != wanted)?;
+        if used == PORT_TAKEN {
+            return Some(format!(
+                "{name}={wanted} does not apply: the port was taken when the agent in process {} started, so it \
+                 serves no metrics. Give each agent its own port",
+                agent.connection.pid()
+            ));
+        }
         Some(format!(
             "{name}={wanted} does not apply: the agent in process {} already runs with {used}. Give this job a \
              TORCHFS_AGENT_DIR of its own, or run `torchfs agent stop` first",
@@ -254,7 +276,12 @@ async fn stop_agent(global: &GlobalArgs, RunningAgent { files, connection }: Run
     info.cache_dir.map_or(Ok(()), |dir| check_unsaved_writes(Path::new(&dir), info.pid))
 }
 
-async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSignals) -> CommandResult {
+async fn serve(
+    global: &GlobalArgs,
+    options: &AgentOptions,
+    shown: BTreeMap<String, String>,
+    stop: &mut StopSignals,
+) -> CommandResult {
     options.group.check()?;
     let connect = async {
         let (cluster, files) = locate(global, options.group.name()).await?;
@@ -278,8 +305,10 @@ async fn serve(global: &GlobalArgs, options: &AgentOptions, stop: &mut StopSigna
     let (client, files, running) = connected?;
     let mut settings = AgentSettings::default();
     (settings.idle, settings.metadata_addrs) = (options.idle.0, metas(global)?);
-    settings.shown = shown_settings(options);
+    settings.shown = shown;
+    metrics::set_waiting_for(None);
     let served = torchfs_agent::serve(client.clone(), (&files, &running), settings, stop.next()).await;
+    metrics::set_waiting_for(Some("stopping".to_owned()));
     stop.before(super::finish_filling(&client, super::FILL_DEADLINE)).await;
     // The next agent must not begin before this process has left the cache directory.
     std::mem::forget(running);

@@ -16,6 +16,7 @@ mod du;
 mod fsck;
 mod get;
 mod get_objects;
+mod http;
 mod import;
 mod listen;
 mod ln;
@@ -32,6 +33,7 @@ mod pin;
 mod policy;
 mod put;
 mod quota;
+mod readiness;
 mod rebalance;
 mod recover;
 mod repair;
@@ -56,6 +58,7 @@ mod unsaved;
 mod up;
 mod versions;
 mod warm;
+mod web;
 
 use crate::args::{Cli, CliCommand, GlobalArgs, RemotePath};
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -150,6 +153,7 @@ async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
         CliCommand::Rm(args) => rm::run(global, args, stop).await,
         CliCommand::Snapshot(args) => Box::pin(snapshot::run(global, args, stop)).await,
         CliCommand::Warm(args) => warm::run(global, args, stop).await,
+        CliCommand::Web(args) => web::run(global, args, stop).await,
         CliCommand::Trace(args) => trace::run(global, args, stop).await,
         CliCommand::Completions(args) => completions::run(args),
         // A signal drops these.
@@ -254,7 +258,7 @@ async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
     let metas = metas(global)?;
     let client = Client::builder().metadata_addrs(metas).umask(umask()).encryption(global.encryption);
     let mut client = match global.command.as_str() {
-        "status" => client.unlisted(),
+        "status" | "web" => client.unlisted(),
         command => client.listed_as(PeerKind::Program(format!("torchfs {command}"))),
     };
     if let Some(name) = &global.read_group {

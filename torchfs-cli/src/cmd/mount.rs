@@ -12,6 +12,7 @@ use crate::args::{GlobalArgs, MemorySize, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::{printable, shell_quoted};
 use crate::signal::StopSignals;
+use futures::TryFutureExt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -85,6 +86,7 @@ impl RunningMount {
             () = stop.next() => stop.or_interrupted(self.unmount()).await,
             never = Box::pin(run_daily(|| self.mounted.client().filter(|_| !self.read_only).cloned())) => match never {},
         };
+        metrics::set_waiting_for(Some("stopping".to_owned()));
         let Some(client) = self.mounted.client() else { return ended };
         stop.before(super::finish_filling(client, super::FILL_DEADLINE)).await;
         client.release_uncommitted(CLEANUP_DEADLINE).await;
@@ -144,8 +146,15 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
     let options = mount_options(args, source);
     let read_only = options.read_only;
     let mounted = match connected {
-        Ok(client) => mount(client.map_err(|error| cannot_connect(global, error))?, &mountpoint, options)?,
-        Err(_) => mount_ahead(connecting, &mountpoint, options)?,
+        Ok(client) => {
+            let mounted = mount(client.map_err(|error| cannot_connect(global, error))?, &mountpoint, options)?;
+            metrics::set_waiting_for(None);
+            mounted
+        }
+        Err(_) => {
+            metrics::set_waiting_for(Some(WAITING.to_owned()));
+            mount_ahead(connecting.inspect_ok(|_| metrics::set_waiting_for(None)), &mountpoint, options)?
+        }
     };
     Ok(RunningMount { mounted, cache_dir, read_only })
 }

@@ -1,6 +1,6 @@
 //! `torchfs stats`: statistics of a mount or agent on this machine, once or continuously.
 
-mod epochs;
+pub(super) mod epochs;
 
 use super::cache_owner::{CacheOwner, connect_agent};
 use super::paths::{MountPath, mount_error};
@@ -11,6 +11,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use torchfs_core::cache::CacheStats;
 use torchfs_core::config::url_path;
@@ -35,11 +36,14 @@ const SMALL_FILES_MIN: u64 = 200;
 /// A cached file takes up to this much more than its length on the usual file systems.
 const DISK_BLOCK_BYTES: u64 = 4096;
 
-const READ_ONLY_NOTE: &str =
+pub(super) const READ_ONLY_NOTE: &str =
     "This read-only mount does not see reads of files in memory, so epochs that the kernel served have no row.";
 
 /// A mount answers from memory; after this time it counts as hanging.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+
+/// A read of a hanging mount keeps its thread. This limits them for `torchfs web`, which asks again and again.
+static MOUNT_READS: Semaphore = Semaphore::const_new(4);
 
 pub async fn run(global: &GlobalArgs, args: StatsArgs) -> CommandResult {
     let (owner, report) = find(global, args.path).await?;
@@ -75,7 +79,14 @@ pub(super) async fn read(owner: &CacheOwner) -> CommandResult<MountReport> {
 
 async fn read_mount(mountpoint: &Path) -> CommandResult<MountReport> {
     let (file, mount) = (mountpoint.join(".torchfs/stats"), mountpoint.display().to_string());
-    let reading = tokio::task::spawn_blocking(move || std::fs::read_to_string(file));
+    let reading = async {
+        let permit = MOUNT_READS.acquire().await;
+        let reading = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            std::fs::read_to_string(file)
+        });
+        reading.await
+    };
     let Ok(text) = tokio::time::timeout(ANSWER_DEADLINE, reading).await else {
         return Err(CommandError::new(Exit::Unavailable, format!("the mount on {mount} does not answer")));
     };

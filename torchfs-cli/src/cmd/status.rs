@@ -10,9 +10,9 @@ use futures::TryStreamExt;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
-use torchfs_core::admin::{self, HealthReport, ListedClient, StorageNode};
+use torchfs_core::admin::{self, HealthFindings, HealthReport, ListedClient, StorageNode};
 use torchfs_core::group::CacheGroupInfo;
-use torchfs_core::meta::{self, DelegationHolder, NodeState, RetainedTotals, Timestamp};
+use torchfs_core::meta::{self, DelegationHolder, MetaStatus, NodeState, RetainedTotals, Timestamp};
 use torchfs_core::rpc::{PeerKind, PeerList};
 use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
 use torchfs_core::{Client, Error};
@@ -117,13 +117,7 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
     writeln!(out, "cluster {}", status.cluster)?;
     writeln!(out)?;
     let mut metas = table(&["meta", "address", "state", "version", "disk", "clock"], "><<<><");
-    for meta in &status.metas {
-        let health = findings.meta_health(meta.id);
-        let disk = findings.disk_used_percent(meta.id).map_or("?".to_owned(), |percent| format!("{percent} %"));
-        let clock = health.map_or(String::new(), |health| clock_text(health.clock_ahead_ms));
-        let version = version_text(findings.meta_version(meta.id));
-        metas.add_row([meta.id.to_string(), meta.addr.clone(), meta.state.clone(), version, disk, clock]);
-    }
+    metas.add_rows(status.metas.iter().map(|meta| meta_row(findings, meta)));
     output::write_table(out, &metas)?;
     writeln!(out)?;
     let header = ["store", "address", "state", "version", "domain", "used", "capacity", "shards", "busy"];
@@ -169,7 +163,15 @@ fn version_text(version: Option<&str>) -> String {
     version.map_or("?".to_owned(), |version| printable(version.as_bytes()))
 }
 
-fn store_row(node: &StorageNode) -> Vec<String> {
+/// The cells of a metadata node. The status page shows these rows too.
+pub fn meta_row(findings: &HealthFindings, meta: &MetaStatus) -> Vec<String> {
+    let disk = findings.disk_used_percent(meta.id).map_or("?".to_owned(), |percent| format!("{percent} %"));
+    let clock = findings.meta_health(meta.id).map_or(String::new(), |health| clock_text(health.clock_ahead_ms));
+    let version = version_text(findings.meta_version(meta.id));
+    vec![meta.id.to_string(), meta.addr.clone(), meta.state.clone(), version, disk, clock]
+}
+
+pub fn store_row(node: &StorageNode) -> Vec<String> {
     let load = |text: fn(meta::NodeLoad) -> String| node.load.map_or("?".to_owned(), text);
     vec![
         node.record.id.to_string(),
@@ -224,9 +226,7 @@ fn write_cache_groups(out: &mut impl Write, groups: &[CacheGroupInfo]) -> io::Re
     let columns = if groups.iter().any(|group| group.token.is_some()) { 4 } else { 3 };
     let mut rows = table(&["cache group", "nodes", "size", "only for token"][..columns], &"<>><"[..columns]);
     for group in groups.iter().take(CLIENTS_SHOWN_MAX) {
-        let token = group.token.map(|id| id.to_string()).unwrap_or_default();
-        let (nodes, size) = (count_text(group.nodes.len() as u64), size_text(json::group_size_bytes(group)));
-        rows.add_row(&[printable(group.name.as_bytes()), nodes, size, token][..columns]);
+        rows.add_row(&group_row(group)[..columns]);
     }
     output::write_table(out, &rows)?;
     match groups.len().saturating_sub(CLIENTS_SHOWN_MAX) {
@@ -235,7 +235,13 @@ fn write_cache_groups(out: &mut impl Write, groups: &[CacheGroupInfo]) -> io::Re
     }
 }
 
-fn client_row(listed: &ListedClient) -> Vec<String> {
+pub fn group_row(group: &CacheGroupInfo) -> Vec<String> {
+    let token = group.token.map(|id| id.to_string()).unwrap_or_default();
+    let (nodes, size) = (count_text(group.nodes.len() as u64), size_text(json::group_size_bytes(group)));
+    vec![printable(group.name.as_bytes()), nodes, size, token]
+}
+
+pub fn client_row(listed: &ListedClient) -> Vec<String> {
     let (client, info) = (&listed.client, &listed.client.info);
     let token = listed.token_name.clone().or_else(|| listed.token.map(|id| id.to_string()));
     let [token, user] = [token, listed.user.clone()].map(|text| printable(text.unwrap_or_default().as_bytes()));

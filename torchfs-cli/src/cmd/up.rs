@@ -40,6 +40,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs, stop: &mut StopSignals) -> C
         outcome = Box::pin(serve(global, &args, &cluster, stop)) => outcome,
         error = cluster.wait_for_failure() => Err(error.into()),
     };
+    metrics::set_waiting_for(Some("stopping".to_owned()));
     // A second signal ends the process at once, like a crash, which is safe.
     stop.before(cluster.shutdown()).await.unwrap_or(Ok(()))?;
     outcome
@@ -111,7 +112,9 @@ fn start_failure(error: Error, data: &Path) -> CommandError {
 /// Serves until a signal arrives.
 async fn serve(global: &GlobalArgs, args: &UpArgs, cluster: &LocalCluster, stop: &mut StopSignals) -> CommandResult {
     let Some(ready) = stop.before(Box::pin(get_ready(global, args, cluster))).await else { return Ok(()) };
-    match ready? {
+    let mounted = ready?;
+    metrics::set_waiting_for(None);
+    match mounted {
         Some(served) => served.until_stopped(stop).await,
         None => {
             let client = cluster.client().await?;

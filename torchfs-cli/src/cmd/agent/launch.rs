@@ -77,10 +77,11 @@ fn spawn(global: &GlobalArgs, options: Option<&AgentOptions>, log: &Path) -> Com
     command.args(["agent", "run", "--meta", &metas(global)?.join(","), "--background-log"]).arg(log);
     command.arg("--encryption").arg(global.encryption_arg());
     command.args(global.log.iter().flat_map(|filter| ["--log", filter]));
-    if let Some(AgentOptions { cache_dir, cache_size, memory, group, idle, timeout }) = options {
+    if let Some(AgentOptions { cache_dir, cache_size, memory, group, idle, timeout, metrics }) = options {
         command.args([format!("--cache-size={cache_size}"), format!("--idle={}s", idle.0.as_secs())]);
         command.arg(format!("--timeout={}s", timeout.0.as_secs()));
         command.args(memory.map(|size| format!("--memory={size}"))).args(group.flags());
+        command.args(metrics.iter().map(|addr| format!("--metrics={addr}")));
         if let Some(dir) = cache_dir {
             command.arg("--cache-dir").arg(absolute(dir).io(|| dir.display().to_string())?);
         }

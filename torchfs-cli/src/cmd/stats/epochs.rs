@@ -60,10 +60,10 @@ pub fn write(out: &mut impl Write, rows: &[EpochRow]) -> io::Result<()> {
 }
 
 /// The printable name of an order, if it has one, its epochs, and the row of each.
-type OrderEpochs<'a> = (Option<String>, Vec<EpochStats>, Vec<&'a EpochRow>);
+pub type OrderEpochs<'a> = (Option<String>, Vec<EpochStats>, Vec<&'a EpochRow>);
 
 /// Groups the epochs by name. The order that began an epoch last is the last.
-fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs<'_>> {
+pub fn by_order(rows: &[EpochRow]) -> Vec<OrderEpochs<'_>> {
     let mut orders: Vec<OrderEpochs> = Vec::new();
     for row in rows {
         let name = row.name.as_ref().map(|name| printable(name.as_str().as_bytes()));
@@ -160,7 +160,7 @@ fn is_from_memory(epoch: &EpochStats) -> bool {
 }
 
 /// The number of an announced order, or in brackets that of an epoch without one.
-fn number_text(epoch: &EpochStats) -> String {
+pub fn number_text(epoch: &EpochStats) -> String {
     match (epoch.epoch, epoch.unannounced) {
         (Some(number), _) => number.to_string(),
         (None, Some(number)) => format!("({number})"),
@@ -168,7 +168,7 @@ fn number_text(epoch: &EpochStats) -> String {
     }
 }
 
-fn hits_text(epoch: &EpochStats) -> String {
+pub fn hits_text(epoch: &EpochStats) -> String {
     if epoch.opens == 0 {
         return "-".to_owned();
     }
@@ -176,7 +176,7 @@ fn hits_text(epoch: &EpochStats) -> String {
 }
 
 /// The last epoch of which at least half was opened. Files outside of announced orders count if there are as many.
-fn last_whole(epochs: &[EpochStats]) -> Option<&EpochStats> {
+pub fn last_whole(epochs: &[EpochStats]) -> Option<&EpochStats> {
     let is_half = |epoch: &EpochStats, of: u64| epoch.opens > 0 && epoch.opens.saturating_mul(2) >= of;
     let announced = epochs.iter().rposition(|epoch| epoch.epoch.is_some() && is_half(epoch, epoch.entries));
     let (at, opens) = announced.map_or((0, 0), |at| (at, epochs[at].opens));
@@ -188,7 +188,7 @@ fn last_whole(epochs: &[EpochStats]) -> Option<&EpochStats> {
 }
 
 /// The bottleneck of an epoch and how to remove it.
-fn verdict(epoch: &EpochStats) -> String {
+pub fn verdict(epoch: &EpochStats) -> String {
     let name = match epoch.epoch {
         Some(number) => format!("epoch {number}"),
         None => format!("epoch {} without an announced order", number_text(epoch)),
