@@ -43,9 +43,9 @@ fn totals(findings: &HealthFindings) -> Html {
     let up = status.stores.iter().filter(|store| store.record.state != NodeState::Down).count();
     let totals = [
         ("files", count_text(status.files)),
-        ("their size", size_text(status.bytes)),
-        ("stored, with parity", size_text(status.stored_bytes)),
-        ("deleted, not yet freed", size_text(status.deleted_bytes)),
+        ("size", size_text(status.bytes)),
+        ("size with parity", size_text(status.stored_bytes)),
+        ("deleted data", size_text(status.deleted_bytes)),
         ("storage nodes up", format!("{up} of {}", status.stores.len())),
         ("clients", findings.clients().map_or_else(|| "?".to_owned(), |list| count_text(list.client_count))),
     ];
