@@ -134,16 +134,16 @@ def test_training_survives_an_upgrade_deleted_storage_pods_and_a_killed_leader(k
 
 
 def test_a_claim_has_a_quota_and_reaches_no_other_claim(kube, release, dataset):
-    kube.apply(claim("small", "4Mi"))
-    start_pod(kube, "neighbour", {"/data": claimed("small")})
+    kube.apply(claim("team", "4Mi"))
+    start_pod(kube, "neighbour", {"/data": claimed("team")})
     assert "samples" not in kube.shell("neighbour", "ls -a /data /data/..")
 
     def volume(name):
         return kube.get("pv", kube.get("pvc", name)["spec"]["volumeName"])["spec"]["csi"]
 
-    token = secret(release, volume("small")["nodePublishSecretRef"]["name"], "token")
+    token = secret(release, volume("team")["nodePublishSecretRef"]["name"], "token")
     kube.shell("neighbour", f"HOME=/tmp torchfs connect '{token}'")
-    kube.shell("neighbour", f"HOME=/tmp torchfs ls /{volume('small')['volumeAttributes']['path']}")
+    kube.shell("neighbour", f"HOME=/tmp torchfs ls /{volume('team')['volumeAttributes']['path']}")
     with pytest.raises(CommandFailed, match="exited with 5"):
         kube.shell("neighbour", f"HOME=/tmp torchfs cat /{volume('data')['volumeAttributes']['path']}/samples/0")
 

@@ -10,6 +10,7 @@ metadata:
   annotations:
     helm.sh/hook: {{ $hook }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 2
   activeDeadlineSeconds: {{ eq $action "drain" | ternary 86400 900 }}
