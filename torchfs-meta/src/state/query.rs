@@ -35,9 +35,7 @@ pub(crate) fn query_in_scope(view: &dyn KvRead, token: Option<TokenId>, query: &
     if let Some(query) = ExtendedQuery::of_base(query) {
         return query_extended(view, token, &query)?.into_base();
     }
-    let mut tx = Tx::new(view);
-    scope::enter(&mut tx, token)?;
-    scope_rules::check_query(&tx, query)?;
+    let tx = checked(view, token, query)?;
     match query {
         MetaQuery::Map => return totals::map(view).map(QueryReply::Map),
         MetaQuery::Security => return security::security_state(view).map(QueryReply::Security),
@@ -57,6 +55,13 @@ pub(crate) fn query_in_scope(view: &dyn KvRead, token: Option<TokenId>, query: &
         _ => {}
     }
     Ok(answer(&tx, query)?)
+}
+
+/// Starts a transaction for a query that the scope of a token permits.
+fn checked<'a>(view: &'a dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> TxResult<Tx<'a>> {
+    let mut tx = Tx::new(view);
+    scope::enter(&mut tx, token)?;
+    scope_rules::check_query(&tx, query).map(|()| tx)
 }
 
 /// Answers a query of the extended service. Only the leader can describe the holders, so that is `Unsupported` here.
