@@ -1,8 +1,10 @@
 //! [`KubernetesApi`]: JSON requests to the API server, with the service account of this pod.
 
+mod trust;
+
 use crate::error::{FileContext, Result};
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Certificate, Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde_json::{Value, json};
 use std::error::Error;
 use std::path::Path;
@@ -28,8 +30,8 @@ impl KubernetesApi {
         };
         let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
         let host = if host.contains(':') { format!("[{host}]") } else { host };
-        let authorities = Certificate::from_pem_bundle(account_file("ca.crt")?.as_bytes()).map_err(no_answer)?;
-        let http = reqwest::Client::builder().tls_certs_only(authorities).no_proxy().build().map_err(no_answer)?;
+        let tls = trust::client_config(&account_file("ca.crt")?)?;
+        let http = reqwest::Client::builder().tls_backend_preconfigured(tls).no_proxy().build().map_err(no_answer)?;
         Ok(KubernetesApi { http, origin: format!("https://{host}:{port}"), namespace: account_file("namespace")? })
     }
 

@@ -45,7 +45,9 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let (refusal, mut refusals) = tokio::sync::mpsc::channel(1);
     let service = grpc::NodeService { node: args.node, limits: args.limits, publisher: publisher.clone(), refusal };
 
-    let socket = args.registry_dir.join(format!("{DRIVER_NAME}.sock"));
+    // The kubelet sends this path as the authority of its requests, with `%2F` for each slash. HTTP/2 accepts that only
+    // in a user name, so the `@` is needed.
+    let socket = args.registry_dir.join(format!("{DRIVER_NAME}@node.sock"));
     if_present(std::fs::remove_file(&socket)).on("remove", &socket)?;
     let listener = UnixListener::bind(&socket).on("listen on", &socket)?;
     let ended = tokio::select! {

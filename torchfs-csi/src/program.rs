@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tonic::{Code, Status};
 
-/// Short enough that three commands end before the kubelet gives up on its call.
+/// Short enough that an event names the cause before the kubelet gives up on its call, after two minutes.
 const DEADLINE: Duration = Duration::from_secs(25);
 
 pub struct TorchfsProgram {
@@ -58,6 +58,10 @@ impl TorchfsProgram {
     /// Exchanges a token for credentials.
     pub async fn connect(&self, token: &str) -> Result<()> {
         self.run(&["connect", "--", &with_addresses(token, &self.meta)?]).await.map(drop)
+    }
+
+    pub async fn has_read_only_access(&self) -> Result<bool> {
+        Ok(self.json(&["connect", "--list"]).await?[0]["role"] == "read-only client")
     }
 }
 

@@ -9,6 +9,8 @@ use tonic::Status;
 
 /// The name of the CSIDriver, and the provisioner of its StorageClasses.
 pub const DRIVER_NAME: &str = "csi.torchfs.io";
+/// The directory in TorchFS that a mount pod or the Secret of a claim is for.
+pub const PATH_ANNOTATION: &str = "csi.torchfs.io/path";
 
 const ATTRIBUTES: [&str; 6] = ["path", "snapshot", "cacheGroup", "cacheSize", "memory", "mountOptions"];
 const FLAG_OPTIONS: [&str; 6] = ["ro", "rw", "exec", "noexec", "hard", "soft"];

@@ -2,6 +2,7 @@
 
 use crate::api::{KubernetesApi, elements, text};
 use crate::error::Result;
+use crate::settings::PATH_ANNOTATION;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -30,7 +31,7 @@ pub async fn run(args: CheckUnusedArgs) -> Result<()> {
         }
         if Instant::now() >= deadline {
             let describe = |pod: &Value| {
-                let path = text(&pod["metadata"]["annotations"]["csi.torchfs.io/path"]);
+                let path = text(&pod["metadata"]["annotations"][PATH_ANNOTATION]);
                 format!("{path} on {}", text(&pod["spec"]["nodeName"]))
             };
             let shown: Vec<String> = pods.iter().take(SHOWN_MAX).map(describe).collect();

@@ -7,14 +7,13 @@ use super::claim::{PROVISIONED_BY, VOLUMES, VolumePlan, VolumeTask, name, own_di
 use crate::api::{KubernetesApi, elements, text};
 use crate::error::{Result, StatusContext};
 use crate::program::{TorchfsProgram, cluster_path};
-use crate::settings::{DRIVER_NAME, MountLimits};
+use crate::settings::{DRIVER_NAME, MountLimits, PATH_ANNOTATION};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 pub const UNFINISHED_LABEL: &str = "csi.torchfs.io/unfinished";
-const PATH_ANNOTATION: &str = "csi.torchfs.io/path";
 
 pub struct Provisioner<'a> {
     pub api: &'a KubernetesApi,

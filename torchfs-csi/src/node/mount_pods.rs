@@ -5,8 +5,11 @@
 use crate::api::{KubernetesApi, elements, text};
 use crate::error::{Result, StatusContext};
 use crate::mount_directory::MountDirectory;
+use crate::settings::PATH_ANNOTATION;
 use serde_json::{Value, json};
 use tonic::Status;
+
+const TEMPLATE_ANNOTATION: &str = "csi.torchfs.io/template";
 
 pub struct MountPods {
     api: KubernetesApi,
@@ -35,7 +38,10 @@ impl MountPods {
             }
             Some(pod) => {
                 // The kubelet never restarts a pod that it has refused, or has ended at a shutdown.
-                if ["Failed", "Succeeded"].contains(&text(&pod["status"]["phase"])) {
+                let has_ended = ["Failed", "Succeeded"].contains(&text(&pod["status"]["phase"]));
+                // An upgrade may correct what keeps it from starting, such as the name of the image.
+                let is_outdated = pod["metadata"]["annotations"][TEMPLATE_ANNOTATION] != self.template_hash();
+                if has_ended || (is_outdated && pod["status"]["phase"] == "Pending") {
                     self.delete(directory).await?;
                 }
                 describe(&pod["status"])
@@ -60,6 +66,10 @@ impl MountPods {
         format!("{}{}", text(&self.template["metadata"]["generateName"]), &hash.to_hex()[..16])
     }
 
+    fn template_hash(&self) -> String {
+        blake3::hash(self.template.to_string().as_bytes()).to_hex()[..16].to_owned()
+    }
+
     fn path(&self, directory: &MountDirectory) -> String {
         self.api.own(&format!("pods/{}", self.name(directory)))
     }
@@ -69,7 +79,8 @@ impl MountPods {
         let node = self.api.get(&format!("/api/v1/nodes/{}", self.node)).await?;
         let mut pod = self.template.clone();
         pod["metadata"]["name"] = json!(self.name(directory));
-        pod["metadata"]["annotations"]["csi.torchfs.io/path"] = json!(settings.path);
+        pod["metadata"]["annotations"][PATH_ANNOTATION] = json!(settings.path);
+        pod["metadata"]["annotations"][TEMPLATE_ANNOTATION] = json!(self.template_hash());
         // `kubectl drain` refuses pods without a controller.
         pod["metadata"]["ownerReferences"] = json!([
             {"apiVersion": "v1", "kind": "Node", "name": self.node, "uid": node["metadata"]["uid"], "controller": true}

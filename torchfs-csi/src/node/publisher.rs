@@ -6,8 +6,8 @@ use super::mount_pods::MountPods;
 use super::request::PublishRequest;
 use crate::api::{elements, text};
 use crate::error::{FileContext, Result, StatusContext, if_present};
-use crate::mount_directory::{MountDirectory, MountPhase};
-use crate::mount_table::{MountInfo, bind, remove_mountpoint};
+use crate::mount_directory::{BindTarget, MountDirectory, MountPhase};
+use crate::mount_table::{BindAccess, MountInfo, bind, remove_mountpoint};
 use crate::program::cluster_path;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -57,8 +57,11 @@ impl VolumePublisher {
             self.stop_if_unused(&directory).await?;
             directory.create(&request.settings)?;
             self.check(&directory, &request).await?;
+            // Otherwise writes would fail only after write(2), which many programs do not notice.
+            let is_reader = directory.program(&self.meta).has_read_only_access().await?;
+            let access = if is_reader { BindAccess::ReadOnly } else { request.target.access };
             fs::create_dir_all(target).on("create", target)?;
-            directory.add_target(&request.target)?;
+            directory.add_target(&BindTarget { path: target.clone(), access })?;
         }
         self.start(&directory).await
     }

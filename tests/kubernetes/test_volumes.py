@@ -1,0 +1,297 @@
+"""Volumes of the CSI driver, as pods see them."""
+
+import json
+import re
+
+import pytest
+from programs import CommandFailed, wait_until
+from workloads import claim, claimed, delete_pods, phase, pod, start_pod
+
+DRIVER = "csi.torchfs.io"
+STATE = "/var/lib/torchfs-csi"
+
+
+@pytest.fixture(autouse=True)
+def nothing_remains(kube, release):
+    yield
+    delete_pods(kube)
+    wait_until("the end of all mounts", lambda: not release.pods("mount") and not kube.fuse_mounts())
+    wait_until("the removal of all caches", lambda: not kube.on_node("find", STATE, "-path", f"{STATE}/mounts/*"))
+
+
+def storage_class(name, **fields):
+    metadata = {"name": name}
+    return {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata, "provisioner": DRIVER, **fields}
+
+
+def secret(name, token):
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": {"token": token}}
+
+
+def inline(secret_name, read_only=False, **attributes):
+    source = {"driver": DRIVER, "readOnly": read_only, "volumeAttributes": attributes}
+    return {"csi": {**source, "nodePublishSecretRef": {"name": secret_name}}}
+
+
+def volume_name(kube, name):
+    return wait_until(f"the volume of {name}", lambda: kube.get("pvc", name)["spec"].get("volumeName"))
+
+
+def dataset(kube, release, name):
+    """Makes a claim with the file `a`, and returns its directory."""
+    kube.apply(claim(name, "1Gi"))
+    start_pod(kube, "filler", {"/data": claimed(name)})
+    kube.shell("filler", "echo first > /data/a")
+    delete_pods(kube)
+    return f"/volumes/{volume_name(kube, name)}"
+
+
+def wait_for_event(kube, name, cause):
+    wait_until(f"an event of {name} with `{cause}`", lambda: re.search(cause, kube.events(name)))
+
+
+def refuses(kube, name, script, cause):
+    with pytest.raises(CommandFailed, match=cause):
+        kube.shell(name, script)
+
+
+def announces(kube, name):
+    """Announces an order, and returns whether the mount has accepted it."""
+    order = """printf '{"epoch": 7}\\na\\n' > /data/.torchfs/schedule; grep epoch /data/.torchfs/schedule"""
+    return re.search(r'"epoch": ?7', kube.shell(name, order))
+
+
+def mount_pod(release):
+    (only,) = release.pods("mount")
+    return only["metadata"]
+
+
+def test_pods_of_any_user_share_a_claim_and_its_mount(kube, release):
+    kube.apply(claim("shared", "1Gi"), claim("neighbour", "1Gi"))
+    start_pod(kube, "writer", {"/data": claimed("shared")})
+    reader = pod("reader", {"/data": {"persistentVolumeClaim": {"claimName": "shared", "readOnly": True}}})
+    reader["spec"]["securityContext"]["runAsUser"] = 2000
+    kube.apply(reader)
+    wait_until("the reader", lambda: phase(kube, "reader") == "Running")
+    kube.shell("writer", "echo first > /data/a")
+    assert kube.shell("reader", "cat /data/a") == "first\n"
+    refuses(kube, "reader", "touch /data/b", "Read-only file system")
+    assert announces(kube, "writer") and announces(kube, "reader")
+    name = mount_pod(release)["name"]
+    with pytest.raises(CommandFailed, match="does not permit"):
+        release.kubectl("exec", name, "--", "torchfs", "ls", f"//volumes/{volume_name(kube, 'neighbour')}")
+
+    kube.kubectl("delete", "pod", "writer")
+    assert announces(kube, "reader")
+
+
+def test_a_claim_has_a_quota_that_grows_and_refused_writes_are_kept(kube, release):
+    kube.apply(claim("small", "1Mi"))
+    start_pod(kube, "writer", {"/data": claimed("small")})
+    write = "dd if=/dev/zero of=/data/{} bs=1M count={} conv=fsync"
+    refuses(kube, "writer", write.format("refused", 2), "quota exceeded")
+    kube.apply(claim("small", "8Mi"))
+    wait_until("the growth", lambda: kube.get("pvc", "small")["status"]["capacity"]["storage"] == "8Mi")
+    kube.shell("writer", write.format("accepted", 2))
+
+    delete_pods(kube)
+    wait_for_event(kube, "node", f"writes to /volumes/{volume_name(kube, 'small')} were not stored")
+    kept = re.findall(rf"{STATE}/unsaved/\S+", kube.events("node"))[-1]
+    recover = ["exec", f"daemonset/{release.name}-driver", "--", "env", f"TORCHFS_CREDENTIALS={kept}/credentials"]
+    recover += ["torchfs", "recover", f"--cache-dir={kept}/cache"]
+    (unsaved,) = json.loads(release.kubectl(*recover, "list", "--json"))
+    release.kubectl(*recover, "put", unsaved["id"])
+    assert release.torchfs_json("stat", f"/volumes/{volume_name(kube, 'small')}/refused")[0]["size"] == 2 << 20
+
+
+def test_reclaim_policies_and_late_binding(kube, release):
+    kube.apply(storage_class("late", reclaimPolicy="Retain", volumeBindingMode="WaitForFirstConsumer"))
+    kube.apply(claim("retained", "1Gi", "late"))
+    deleted = dataset(kube, release, "deleted").split("/")[-1]
+    assert kube.get("pvc", "retained")["status"]["phase"] == "Pending"
+    start_pod(kube, "consumer", {"/data": claimed("retained")})
+    kube.shell("consumer", "echo kept > /data/a")
+    retained = volume_name(kube, "retained")
+    delete_pods(kube)
+
+    kube.kubectl("delete", "pvc", "retained", "deleted")
+    wait_until("the removal of the volume", lambda: deleted not in kube.kubectl("get", "pv"))
+    assert deleted not in release.torchfs("ls", "/volumes") + release.kubectl("get", "secrets")
+    tokens = release.torchfs_json("token", "ls")
+    assert deleted not in [token["name"] for token in tokens["tokens"] if token["id"] not in tokens["revoked"]]
+    assert release.torchfs("cat", f"/volumes/{retained}/a") == "kept\n"
+
+
+def test_inline_and_static_volumes_of_a_snapshot(kube, release):
+    path = dataset(kube, release, "versioned")
+    release.torchfs("snapshot", path, "v1")
+    release.torchfs("rm", f"{path}/a")
+    kube.apply(secret("versioned", release.torchfs("token", "create", "client", "--write", path)))
+    source = inline("versioned", path=path, snapshot="v1")["csi"]
+    source.update(volumeHandle="static", nodePublishSecretRef={"name": "versioned", "namespace": "default"})
+    spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadOnlyMany"], "storageClassName": "static", "csi": source}
+    volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "static"}}
+    claims = [claim("static", "1Gi", "static"), claim("published", "1Gi", "published")]
+    for each in claims:
+        each["spec"]["accessModes"] = ["ReadOnlyMany"]
+    published = storage_class("published", parameters={"path": path, "snapshot": "v1"})
+    kube.apply({**volume, "spec": {**spec, "mountOptions": ["ro", "noexec"]}}, published, *claims)
+
+    volumes = {"/data": inline("versioned", path=path, snapshot="v1"), "/live": inline("versioned", path=path)}
+    start_pod(kube, "reader", {**volumes, "/static": claimed("static"), "/published": claimed("published")})
+    assert kube.shell("reader", "cat /data/a /static/a /published/a; ls /live") == "first\n" * 3
+    assert "noexec" in kube.shell("reader", "grep ' /static ' /proc/mounts")
+    refuses(kube, "reader", "touch /data/b", "Read-only file system")
+    assert announces(kube, "reader")
+
+    delete_pods(kube)
+    name = volume_name(kube, "published")
+    kube.kubectl("delete", "pvc", "published")
+    wait_until("the removal of the volume", lambda: name not in kube.kubectl("get", "pv"))
+    assert release.torchfs("cat", f"{path}@v1/a") == "first\n"
+
+
+def test_a_read_only_token_can_announce(kube, release):
+    path = dataset(kube, release, "public")
+    kube.apply(secret("public", release.torchfs("token", "create", "client", "--read", path)))
+    start_pod(kube, "reader", {"/data": inline("public", path=path)})
+    assert kube.shell("reader", "cat /data/a") == "first\n"
+    refuses(kube, "reader", "echo second >> /data/a", "Read-only file system")
+    assert announces(kube, "reader")
+
+
+def test_a_volume_joins_a_cache_group(kube, release):
+    kube.apply(storage_class("grouped", parameters={"cacheGroup": "job7"}), claim("grouped", "1Gi", "grouped"))
+    start_pod(kube, "member", {"/data": claimed("grouped")})
+    wait_until("the cache node", lambda: "job7" in json.dumps(release.torchfs_json("status")["cache_groups"]))
+
+
+def test_mistakes_are_events_that_name_the_cause(kube, release):
+    path = dataset(kube, release, "mistakes")
+    token = release.torchfs("token", "create", "client", "--write", path)
+    revoked = release.torchfs("token", "create", "client", "--name=revoked")
+    release.torchfs("token", "revoke", "revoked")
+    kube.apply(secret("right", token), secret("garbage", "hello"), secret("revoked", revoked))
+    mistakes = {
+        "garbage": (inline("garbage", path=path), "Secret: this is not a complete token"),
+        "revoked": (inline("revoked", path=path), "Secret: .*revoked"),
+        "no-secret": ({"csi": {"driver": DRIVER, "volumeAttributes": {"path": path}}}, "needs a nodePublishSecretRef"),
+        "missing": (inline("right", path=f"{path}/missing"), "missing with the volume's token: .*no such"),
+        "foreign": (inline("right", path="/foreign"), "/foreign with the volume's token: .*does not permit"),
+        "file": (inline("right", path=f"{path}/a"), "a is a file"),
+        "attribute": (inline("right", path=path, cachesize="1Gi"), "unknown attribute"),
+        "option": (inline("right", path=path, mountOptions="cache_dir=/tmp/cache"), "is not permitted"),
+        "value": (inline("right", path=path, mountOptions="eviction=best"), "mount options are wrong: .*best"),
+        "greedy": (inline("right", path=path, memory="1Ti"), "memory 1Ti is not between"),
+    }
+    kube.apply(*(pod(name, {"/data": source}) for name, (source, _) in mistakes.items()))
+    kube.apply(storage_class("typo", parameters={"memroy": "1Gi"}), claim("typo", "1Gi", "typo"))
+    for name, (_, cause) in mistakes.items():
+        wait_for_event(kube, name, cause)
+    wait_for_event(kube, "typo", 'StorageClass typo: unknown attribute "memroy"')
+    kube.kubectl("delete", "pvc", "typo")
+    assert not release.pods("mount")
+    logs = release.kubectl("logs", f"daemonset/{release.name}-driver") + kube.kubectl("get", "events")
+    assert token.split("@")[0].lower() not in logs.lower()
+
+    kube.apply(secret("garbage", token))
+    wait_until("the pod with the corrected Secret", lambda: phase(kube, "garbage") == "Running")
+
+
+def test_a_claim_that_is_deleted_halfway_leaves_nothing(kube, release):
+    kube.apply(storage_class("absent", parameters={"path": "/absent", "snapshot": "v1"}))
+    waiting = claim("absent", "1Gi", "absent")
+    waiting["spec"]["accessModes"] = ["ReadOnlyMany"]
+    kube.apply(waiting)
+    wait_for_event(kube, "absent", "cannot create a token for /absent@v1")
+    uid = kube.get("pvc", "absent")["metadata"]["uid"]
+    assert uid in release.kubectl("get", "secrets")
+    kube.kubectl("delete", "pvc", "absent")
+    wait_until("the removal of its Secret", lambda: uid not in release.kubectl("get", "secrets"))
+
+
+def test_a_restart_of_the_driver_breaks_no_pod(kube, release):
+    kube.apply(claim("steady", "1Gi"))
+    loop = "exec 3>> /data/log; while [ ! -e /data/stop ]; do echo line >&3; cat /data/log > /dev/null; sleep 0.1; done"
+    start_pod(kube, "worker", {"/data": claimed("steady")}, command=["sh", "-ec", loop])
+    before = mount_pod(release)["uid"]
+    for part in [f"daemonset/{release.name}-driver", f"deployment/{release.name}-controller"]:
+        release.kubectl("rollout", "restart", part)
+        release.kubectl("rollout", "status", part)
+    kube.apply(claim("later", "1Gi"))
+    volume_name(kube, "later")
+    start_pod(kube, "stopper", {"/data": claimed("steady")})
+    assert mount_pod(release)["uid"] == before
+    kube.shell("stopper", "touch /data/stop")
+    wait_until("the end of the worker", lambda: phase(kube, "worker") != "Running")
+    assert phase(kube, "worker") == "Succeeded"
+
+
+def test_a_killed_mount_returns(kube, release):
+    kube.apply(claim("killed", "1Gi"))
+    start_pod(kube, "plain", {"/data": claimed("killed")})
+    following = pod("following", {"/data": claimed("killed")})
+    following["spec"]["containers"][0]["volumeMounts"][0]["mountPropagation"] = "HostToContainer"
+    kube.apply(following)
+    wait_until("the second pod", lambda: phase(kube, "following") == "Running")
+    kube.shell("plain", "echo first > /data/a")
+
+    def kill():
+        kube.kill(mount_pod(release)["name"], release.namespace)
+
+    def delete():
+        release.kubectl("delete", "pod", mount_pod(release)["name"], "--grace-period=1", "--wait=false")
+
+    def mounts():
+        return kube.shell("following", "grep -c ' /data ' /proc/mounts")
+
+    for end in [kill, delete]:
+        before = mounts()
+        end()
+        wait_until("the next mount", lambda before=before: mounts() != before)
+        assert kube.shell("following", "echo more >> /data/b; cat /data/a") == "first\n"
+        assert announces(kube, "following")
+        refuses(kube, "plain", "cat /data/a", "not connected")
+    start_pod(kube, "next", {"/data": claimed("killed")})
+    assert kube.shell("next", "cat /data/b") == "more\n" * 2
+
+
+def test_a_mount_outlives_its_pods_in_a_drain(kube, release):
+    kube.apply(claim("drained", "1Gi"))
+    script = "trap 'sleep 5; echo saved > /data/checkpoint; exit' TERM; touch /data/started; while :; do sleep 1; done"
+    job = pod("job", {"/data": claimed("drained")}, command=["sh", "-ec", script])
+    job["spec"]["terminationGracePeriodSeconds"] = 60
+    job["metadata"]["labels"] = {**job["metadata"]["labels"], "app.kubernetes.io/component": "job"}
+    kube.apply(job)
+    wait_until("the job", lambda: kube.shell("job", "ls /data/started"))
+    try:
+        # Without --force, it must accept the mount pod.
+        kube.kubectl("drain", "node", "--dry-run=server", "--pod-selector=app.kubernetes.io/component=mount")
+        kube.kubectl("drain", "node", "--force", "--pod-selector=app.kubernetes.io/component in (mount, job)")
+    finally:
+        kube.kubectl("uncordon", "node")
+    assert release.torchfs("cat", f"/volumes/{volume_name(kube, 'drained')}/checkpoint") == "saved\n"
+
+
+def test_a_mount_starts_on_a_full_node(kube, release):
+    kube.apply(claim("crowded", "1Gi"))
+    allocatable = int(kube.get("node", "node")["status"]["allocatable"]["memory"].removesuffix("Ki")) << 10
+    requested, unit = re.search(r"\n +memory +(\d+)(\w*) ", kube.kubectl("describe", "node", "node")).groups()
+    free = allocatable - (int(requested) << {"": 0, "Ki": 10, "Mi": 20, "Gi": 30}[unit])
+    large = pod("large", {"/data": claimed("crowded")})
+    large["spec"]["containers"][0]["resources"] = {"requests": {"memory": str(free)}}
+    kube.apply(large)
+    wait_until("the pod", lambda: phase(kube, "large") == "Running")
+
+
+def test_uninstalling_is_refused_while_a_pod_uses_a_volume(kube, release):
+    path = dataset(kube, release, "busy")
+    start_pod(kube, "user", {"/data": claimed("busy")})
+    try:
+        with pytest.raises(CommandFailed, match=f"pods still use TorchFS volumes .*{path} on node"):
+            release.uninstall()
+        assert kube.shell("user", "cat /data/a") == "first\n"
+    finally:
+        # Helm has marked the release as `uninstalling`.
+        revision = json.loads(kube.run("helm", "status", release.name, "--namespace", release.namespace, "--output=json"))
+        kube.run("helm", "rollback", release.name, revision["version"], "--namespace", release.namespace, "--no-hooks")
