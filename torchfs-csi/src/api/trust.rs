@@ -77,3 +77,37 @@ impl ServerCertVerifier for ApiServerVerifier {
         self.chains.supported_verify_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base64::prelude::{BASE64_STANDARD, Engine};
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+    use tokio_rustls::rustls::ServerConfig;
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    async fn is_trusted(authority: &rcgen::Certificate, server: &rcgen::Certificate, key: &KeyPair) -> bool {
+        let encoded = BASE64_STANDARD.encode(authority.der());
+        let client = client_config(&format!("-----BEGIN CERTIFICATE-----\n{encoded}\n-----END CERTIFICATE-----\n"));
+        let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let config = config.with_single_cert(vec![server.der().clone()], key.serialize_der().try_into().unwrap());
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connect = TlsConnector::from(Arc::new(client.unwrap())).connect("10.96.0.1".try_into().unwrap(), near);
+        tokio::join!(connect, TlsAcceptor::from(Arc::new(config.unwrap())).accept(far)).0.is_ok()
+    }
+
+    #[tokio::test]
+    async fn only_the_authority_and_its_certificate_for_the_address_are_trusted() {
+        let [authority_key, key] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let parameters = |address: &str| CertificateParams::new([address.to_owned()]).unwrap();
+        let mut own = parameters("10.96.0.1");
+        own.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let (authority, stranger) = (own.self_signed(&authority_key).unwrap(), own.self_signed(&key).unwrap());
+        let issue = |address| parameters(address).signed_by(&key, &Issuer::from_params(&own, &authority_key)).unwrap();
+        assert!(is_trusted(&authority, &issue("10.96.0.1"), &key).await);
+        assert!(is_trusted(&authority, &authority, &authority_key).await);
+        assert!(!is_trusted(&authority, &issue("10.96.0.2"), &key).await);
+        assert!(!is_trusted(&authority, &stranger, &key).await);
+    }
+}
