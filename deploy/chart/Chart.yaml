@@ -4,4 +4,4 @@ description: A distributed file system for machine-learning training data, with 
 type: application
 version: 0.3.0
 appVersion: 0.3.0
-kubeVersion: ">=1.27.0-0"
+kubeVersion: ">=1.29.0-0"

@@ -44,7 +44,9 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
         return background::serve(global, &args, stop).await;
     }
     let Some(is_reader) = stop.before(has_read_only_access(global)).await else { return Ok(()) };
-    if is_reader && args.read_only() != Some(true) {
+    // The CSI driver binds such a mount read-only itself. `-o ro` would put `.torchfs` out of the reach of its pods.
+    let is_for_binds = std::env::var_os("TORCHFS_MOUNT_FOR_BINDS").is_some();
+    if is_reader && !is_for_binds && args.read_only() != Some(true) {
         // Otherwise writes would fail only after write(2), which many programs do not notice.
         args.options.push(MountOption::ReadOnly(true));
         remark!(global, "this user has read-only access to the cluster, so the mount is read-only");
