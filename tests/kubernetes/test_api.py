@@ -46,6 +46,7 @@ def test_upgrades_and_new_installs_refuse_values_that_do_not_fit_the_data(kube):
 
     kube.run("helm", "uninstall", "idle", "--namespace=idle", "--wait")
     refuses("install", {"store.replicas": 6}, "install with store.replicas=7")
+    refuses("install", {"store.size": "1Ti"}, "install with that size")
     helm("install", {})
     assert secrets() == generated
 

@@ -6,9 +6,9 @@
 
 use crate::authority;
 use crate::config::MetaConfig;
+use crate::identity;
 use futures::future::join_all;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 use torchfs_protocol::meta::{MembersReply, MembersRequest, MetaStore};
 use torchfs_protocol::rpc::{self, Endpoint, Listener, MetaClient};
@@ -39,10 +39,8 @@ pub struct ObtainedAuthority {
 /// # Errors
 /// If the directory cannot be read.
 pub fn needs_authority(config: &MetaConfig) -> Result<bool> {
-    // A new file system has the first, and an interrupted start leaves the second.
-    let harmless = ["lost+found", authority::AUTHORITY_FILE_ASIDE];
-    let is_new = |paths: Vec<PathBuf>| paths.iter().all(|path| harmless.iter().any(|name| path.ends_with(name)));
-    Ok(!config.is_insecure && is_new(private_dir::list(&config.data)?))
+    let is_new = !config.data.exists() || private_dir::foreign_entry(&config.data, identity::is_leftover)?.is_none();
+    Ok(!config.is_insecure && is_new)
 }
 
 /// Creates or copies the authority. `others` are addresses of other metadata nodes. Returns `None` if those use no

@@ -25,6 +25,9 @@ const UNUSED_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// The name of the token of all administrators that have joined with the secret.
 const ADMIN_SECRET_NAME: &str = "admin-secret";
 
+/// Half of all tokens, so that a holder of the storage nodes' secret cannot use them up.
+const SECRET_STORE_TOKENS_MAX: usize = 2048;
+
 impl MetadataServer {
     /// See [`MetaService::join`](torchfs_protocol::rpc::MetaService::join).
     pub(crate) async fn issue_certificate(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
@@ -126,13 +129,20 @@ impl MetadataServer {
             return Err(Error::new(ErrorKind::Unavailable, message).into());
         }
         // A storage node chooses its id, and with that its token. It must not hide behind one of another role, or none.
-        let listed = state::security_state(&*self.state.view()?)?.tokens.into_iter().find(|listed| listed.id == token);
+        let tokens = state::security_state(&*self.state.view()?)?.tokens;
+        let of_stores = tokens.iter().filter(|listed| listed.grant == TokenGrant::Store).count();
+        let listed = tokens.into_iter().find(|listed| listed.id == token);
         if token == TokenId::NONE || listed.as_ref().is_some_and(|listed| listed.grant != grant_of(role)) {
             let remedy = if role == Role::Admin { "another secret" } else { "an empty data directory" };
             let message = format!("{role} cannot get token {token}, which has another use: try {remedy}");
             return Err(Error::new(ErrorKind::PermissionDenied, message).into());
         }
         if listed.is_none() {
+            if role != Role::Admin && of_stores >= SECRET_STORE_TOKENS_MAX {
+                let message =
+                    format!("the cluster has {of_stores} tokens of storage nodes, so the secret admits no more");
+                return Err(Error::new(ErrorKind::TooLarge, message + ": use `torchfs token create store`").into());
+            }
             let name = (role == Role::Admin && level >= FORMAT_LEVEL_SCOPES).then_some(ADMIN_SECRET_NAME);
             self.list_token(token, role, name).await?;
         }

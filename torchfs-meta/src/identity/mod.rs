@@ -13,6 +13,7 @@ use self::file::{FILE, MetaIdentity, aside};
 use crate::authority::{AUTHORITY_FILE, AUTHORITY_FILE_ASIDE};
 use crate::disk_reserve::DiskReserve;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -142,10 +143,14 @@ fn resume(identity: &mut MetaIdentity, place: DirectoryLocation, directory: &Pat
     is_restored
 }
 
+/// Whether a refused or interrupted first start can leave a file with this name.
+pub(crate) fn is_leftover(name: &OsStr) -> bool {
+    name == LOCK_FILE || name == aside().as_os_str() || name == AUTHORITY_FILE_ASIDE
+}
+
 fn refuse_foreign(directory: &Path) -> Result<()> {
-    // An interrupted first start leaves these files. A node that joins receives the authority before its first start.
-    let own = [Path::new(LOCK_FILE), &aside(), Path::new(AUTHORITY_FILE), Path::new(AUTHORITY_FILE_ASIDE)];
-    match foreign_entry(directory, |name| own.iter().any(|path| path.as_os_str() == name))? {
+    // A node that joins receives the authority before its first start.
+    match foreign_entry(directory, |name| is_leftover(name) || name == AUTHORITY_FILE)? {
         None => Ok(()),
         Some(name) => {
             let message = format!(

@@ -47,9 +47,12 @@
 {{- end -}}
 
 {{- range $component := list "meta" "store" -}}
-{{- with lookup "apps/v1" "StatefulSet" $namespace (printf "%s-%s" $name $component) -}}
 {{- $size := (index $.Values $component).size -}}
 {{- $earlierSize := include "torchfs.cluster.earlierLayout" $ | fromJson | dig (printf "%sSize" $component) $size -}}
+{{- if and $.Release.IsInstall (ne $size $earlierSize) -}}
+{{- fail (printf "%s.size is %s, but the volumes of the earlier install have %s: install with that size" $component $size $earlierSize) -}}
+{{- end -}}
+{{- with lookup "apps/v1" "StatefulSet" $namespace (printf "%s-%s" $name $component) -}}
 {{- if ne $size $earlierSize -}}
 {{- fail (printf "%s.size is %s, but the volumes have %s, and Kubernetes cannot change that in a StatefulSet: enlarge each claim, run `kubectl -n %s delete statefulset %s --cascade=orphan`, and upgrade again" $component $size $earlierSize $namespace .metadata.name) -}}
 {{- end -}}

@@ -91,6 +91,8 @@ fn secrets_admit_all_machines_and_a_wiped_first_node_founds_no_second_cluster() 
     (0..3).for_each(|number| cluster.kill_meta(number));
     fs::remove_dir_all(cluster.meta_dir(0)).expect("removes");
     fs::create_dir_all(cluster.meta_dir(0).join("lost+found")).expect("creates");
+    // A start that was refused leaves this.
+    fs::write(cluster.meta_dir(0).join("lock"), "").expect("creates");
     let (mut args, metrics) = (cluster.meta_args(0), cluster.store_metrics_addr(9));
     args.push(format!("--metrics={metrics}"));
     cluster.start_meta_with(0, &args);
