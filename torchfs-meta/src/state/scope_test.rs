@@ -6,7 +6,9 @@ use crate::kv::{Durability, Kv};
 use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::meta::{ContentChange, IfExists, MetaQuery, NewInode, NewKind};
-use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
+use torchfs_protocol::security::{
+    ClientAccess, NewToken, ScopeDirectory, SecurityOp, TokenDescription, TokenGrant, TokenRecord,
+};
 
 /// A cluster with `/team`, `/secret`, and a token that may write the former.
 struct Team {
@@ -62,6 +64,30 @@ fn replaced_content_of_a_file_that_was_linked_into_the_scope_stays_outside() {
     team.machine.run(MetaOp::DropVersions(vec![version])).expect("drops");
     let opened = query_in_scope(&team.machine.kv, Some(team.token), &MetaQuery::Open(version));
     assert_eq!(opened.expect_err("is foreign").kind(), ErrorKind::PermissionDenied);
+}
+
+#[test]
+fn a_revoked_token_gives_way_once_its_certificates_have_expired() {
+    const DAY: i64 = 24 * 3600;
+    let new = |id| {
+        let lifetime = Duration::from_secs(3650 * DAY as u64);
+        NewToken { id: TokenId(id), ..NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), lifetime).0 }
+    };
+    let (mut machine, mut batch) = (Machine::founded(), crate::kv::WriteBatch::default());
+    for token in (1..=4096).map(new) {
+        let mut record = TokenRecord::new(&token, time(100));
+        record.note_renewal(token.id, time(100)).expect("is valid");
+        batch.changes.push((keys::token(token.id), Some(tx::encode(&record).expect("encodes"))));
+    }
+    machine.kv.write(batch, Durability::Process).expect("writes");
+    machine.run(MetaOp::Security(SecurityOp::RevokeToken(TokenId(1)))).expect("revokes");
+    let mut create_on = |day: i64, id| {
+        machine.now = day * DAY;
+        machine.run(MetaOp::Security(SecurityOp::CreateToken(new(id)))).map(drop).map_err(|error| error.kind())
+    };
+    assert_eq!(create_on(366, 5000), Err(ErrorKind::TooLarge));
+    assert_eq!(create_on(368, 5000), Ok(()));
+    assert_eq!(create_on(368, 5001), Err(ErrorKind::TooLarge));
 }
 
 #[test]

@@ -7,16 +7,20 @@ use super::tx::{Tx, TxResult, decode, fail};
 use super::{inode, keys, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::BTreeSet;
+use std::time::Duration;
 use torchfs_protocol::meta::Timestamp;
 use torchfs_protocol::security::{
-    AuthorityPem, ClientAccess, NewToken, PublicKey, Role, SecurityOp, SecurityState, Subject, TokenDescription,
-    TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
+    AuthorityPem, ClientAccess, FORMAT_LEVEL_SCOPES, NewToken, PublicKey, Role, SecurityOp, SecurityState, Subject,
+    TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
 };
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{ErrorKind, Result};
 
 /// Maximum number of tokens. All of them are read when one is created, and listed for each storage node.
 const TOKENS_MAX: usize = 4096;
+
+/// A revoked token gives way to a new one this long after its last use. Its certificates have expired by then.
+const REVOKED_TOKEN_KEPT: Duration = Duration::from_secs(367 * 24 * 3600);
 
 /// Limits of the name and the scope of a token. Each request of its clients reads them.
 const NAME_CHARS_MAX: usize = 64;
@@ -122,7 +126,12 @@ fn create_token(tx: &mut Tx<'_>, now: Timestamp, token: &NewToken) -> TxResult<(
     if token.id == TokenId::NONE {
         return fail(ErrorKind::InvalidInput, format!("{} is not the id of a token", token.id));
     }
-    let (obsolete, known): (Vec<_>, Vec<_>) = tokens(tx)?.into_iter().partition(|(_, record)| record.is_obsolete(now));
+    let tokens = tokens(tx)?;
+    let needs_room = tokens.len() >= TOKENS_MAX && tx.format_level()? >= FORMAT_LEVEL_SCOPES;
+    let (obsolete, known): (Vec<_>, Vec<_>) = tokens.into_iter().partition(|(id, record)| {
+        let is_unused = || record.listed(*id).last_used.is_none_or(|used| now > used.plus(REVOKED_TOKEN_KEPT));
+        record.is_obsolete(now) || (needs_room && record.is_revoked() && is_unused())
+    });
     if known.iter().any(|(id, _)| *id == token.id) {
         return fail(ErrorKind::Exists, format!("there is already a token {}", token.id));
     }
