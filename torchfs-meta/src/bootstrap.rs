@@ -9,6 +9,7 @@ use crate::config::MetaConfig;
 use crate::identity;
 use futures::future::join_all;
 use std::collections::BTreeMap;
+use std::sync::Once;
 use std::time::Duration;
 use torchfs_protocol::meta::{MembersReply, MembersRequest, MetaStore};
 use torchfs_protocol::rpc::{self, Endpoint, Listener, MetaClient};
@@ -69,7 +70,7 @@ pub async fn obtain_authority(
 /// creates it instead if all others confirm that they have none. `on_wait` gets the reason of each failed attempt.
 ///
 /// # Errors
-/// `PermissionDenied` if the other nodes have another secret or none. Errors of the disk.
+/// `PermissionDenied` if a running cluster has another secret or none. Errors of the disk.
 #[doc(hidden)]
 pub async fn obtain_authority_with_secret(
     config: &MetaConfig,
@@ -80,7 +81,8 @@ pub async fn obtain_authority_with_secret(
 ) -> Result<CertificateAuthority> {
     // A directory that cannot be used must not wait for the other nodes first.
     private_dir::make_private(&config.data)?;
-    let attempt = || async { Box::pin(copy_or_create(config, secret, others)).await.inspect_err(&on_wait) };
+    let warning = Once::new();
+    let attempt = || async { Box::pin(copy_or_create(config, secret, others, &warning)).await.inspect_err(&on_wait) };
     let obtained = tokio::select! {
         obtained = retry("the other metadata nodes", attempt) => obtained?,
         never = rpc::confirm_no_authority(listener, config.id, secret) => match never {},
@@ -90,7 +92,12 @@ pub async fn obtain_authority_with_secret(
     Ok(obtained)
 }
 
-async fn copy_or_create(config: &MetaConfig, secret: &JoinSecret, others: &[String]) -> Result<CertificateAuthority> {
+async fn copy_or_create(
+    config: &MetaConfig,
+    secret: &JoinSecret,
+    others: &[String],
+    warning: &Once,
+) -> Result<CertificateAuthority> {
     let is_first = config.peers.keys().next() == Some(&config.id);
     match rpc::join_with_secret(others, secret, Role::Meta(config.id)).await {
         Err(error) if is_first && error.kind().is_transient() => {}
@@ -100,6 +107,11 @@ async fn copy_or_create(config: &MetaConfig, secret: &JoinSecret, others: &[Stri
     let failures = join_all(asked).await.into_iter().filter_map(Result::err);
     // A refusal says more than silence.
     match failures.min_by_key(|error| error.kind().is_transient()) {
+        // Either node may have the wrong secret, so this one waits until that is corrected.
+        Some(error) if error.kind() == ErrorKind::PermissionDenied => {
+            warning.call_once(|| tracing::warn!("waiting for the other metadata nodes: {error}"));
+            Err(error.with_kind(ErrorKind::Unavailable))
+        }
         Some(error) => Err(error),
         None => CertificateAuthority::create(ClusterId::random()),
     }

@@ -54,6 +54,8 @@ def test_a_job_uses_only_an_agent_of_its_cache_group(own):
             pid_of(agent_for())
         patch.setenv("TORCHFS_CACHE_GROUP", "")
         assert pid_of(agent_for()) == alone and not agent_for().stats().get("cache_group")
+    command("agent", "stop", "--cache-group", "job7")
+    assert pid_of(agent_for()) == alone
 
 
 def test_the_next_job_works_at_once_after_the_token_of_the_last_was_revoked(own, tmp_path):

@@ -256,7 +256,8 @@ impl StoreNode {
 fn token_needed(error: &Error) -> Error {
     let message = format!(
         "the cluster admits this storage node only with a token: run 'torchfs token create store' on a machine of an \
-         administrator, and pass its output to --join ({error})"
+         administrator, and pass its output to --join; or pass --store-secret FILE, if the metadata nodes have one \
+         ({error})"
     );
     Error::new(ErrorKind::PermissionDenied, message)
 }

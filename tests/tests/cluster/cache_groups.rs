@@ -221,7 +221,9 @@ impl<'a> AgentMachine<'a> {
 
 impl Drop for AgentMachine<'_> {
     fn drop(&mut self) {
-        run(&mut self.command("", &["agent", "stop"]));
+        for group in ["", GROUP] {
+            run(&mut self.command(group, &["agent", "stop"]));
+        }
     }
 }
 
@@ -258,7 +260,10 @@ fn the_agents_of_a_job_share_their_caches_and_others_open_no_port() {
     let text = String::from_utf8_lossy(&cluster.torchfs(["status"]).stdout).into_owned();
     assert!(text.lines().any(|line| line.split_whitespace().eq([GROUP, "2", "16.0", "MiB"])), "{text}");
 
-    let warm = |machine: &AgentMachine| drop(machine.json(GROUP, &["warm", "torchfs:///data"]));
+    let warm = |machine: &AgentMachine| {
+        let result = machine.json(GROUP, &["warm", "torchfs:///data"]);
+        assert!(result["bytes"].is_u64() && result["group_bytes"].is_u64(), "{result}");
+    };
     let filling = counting.sent_share(&dataset, || warm(&machines[0]));
     let later = counting.sent_share(&dataset, || {
         warm(&machines[1]);
@@ -272,6 +277,12 @@ fn the_agents_of_a_job_share_their_caches_and_others_open_no_port() {
     }
     let text = run(&mut machines[1].command(GROUP, &["stats", "torchfs://"])).ok();
     assert!(text.contains("cache group job7: 2 nodes") && text.contains(" from the group, "), "{text}");
+
+    // A job ends and sees only the agent of its own group.
+    run(&mut machines[0].command(GROUP, &["agent", "stop", "--cache-group", ""])).ok();
+    assert_eq!(stats(&machines[0])["name"], GROUP);
+    let refusal = run(&mut machines[0].command("", &["stats", "torchfs://"])).failed_with(exit::NOT_FOUND);
+    assert!(refusal.contains("TORCHFS_CACHE_GROUP=") && refusal.contains(GROUP), "{refusal}");
 }
 
 #[test]

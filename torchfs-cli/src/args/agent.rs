@@ -1,6 +1,6 @@
 //! The arguments of `torchfs agent`.
 
-use super::group::GroupArgs;
+use super::group::{GroupArgs, group_name};
 use super::units::{CacheSize, MemorySize, TimeSpan};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -52,6 +52,9 @@ pub enum AgentAction {
         /// End all agents of this user on this machine, also those of other jobs and clusters
         #[arg(long)]
         all: bool,
+        /// End the agent of this cache group; an empty name means none [default: TORCHFS_CACHE_GROUP]
+        #[arg(long, value_name = "NAME", value_parser = group_name, conflicts_with = "all")]
+        cache_group: Option<String>,
     },
     /// Run the agent in the foreground
     Run {

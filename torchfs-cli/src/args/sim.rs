@@ -74,7 +74,7 @@ pub struct SimArgs {
     pub machines: Option<usize>,
     /// Room that each machine takes from its cache for the group, in bytes or as a part of all files [default: half of
     /// the cache]
-    #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_files)]
+    #[arg(long, value_name = "SIZE", value_parser = group_size)]
     #[arg(requires = "machines", conflicts_with_all = ONE_MACHINE_ARGS)]
     pub group_size: Option<CacheSize>,
     /// Each machine reads all files, like the weights of a model. The defaults become --order sequential and
@@ -113,6 +113,14 @@ pub struct SimArgs {
     /// Also draw the hit rates as an SVG file
     #[arg(long, value_name = "FILE.svg", value_parser = values::svg_file())]
     pub plot: Option<PathBuf>,
+}
+
+fn group_size(text: &str) -> Result<CacheSize, String> {
+    match CacheSize::of_files(text)? {
+        // This refuses a number whose unit was forgotten.
+        CacheSize::Bytes(_) => CacheSize::of_cache(text),
+        part => Ok(part),
+    }
 }
 
 fn machine_count(text: &str) -> Result<usize, String> {

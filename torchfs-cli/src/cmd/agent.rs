@@ -58,7 +58,10 @@ pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -
     match args.action.unwrap_or(AgentAction::Status { json: false }) {
         AgentAction::Start { options, json } => stop.or_interrupted(Box::pin(start(global, &options, json))).await,
         AgentAction::Status { json } => stop.or_interrupted(status::status(json)).await,
-        AgentAction::Stop { all } => stop.or_interrupted(stop_agents(global, all)).await,
+        AgentAction::Stop { all, cache_group } => {
+            let group = cache_group.or_else(group_of_job).unwrap_or_default();
+            stop.or_interrupted(stop_agents(global, all, &group)).await
+        }
         AgentAction::Run { options, background_log } => {
             ignore_warning_signals()?;
             if background_log.is_some() {
@@ -129,7 +132,8 @@ impl RunningAgent {
         Ok(agents)
     }
 
-    /// The agents of the command's cluster. The one with the command's credentials and cache group is the last.
+    /// The agents of the command's cluster. Those of its cache group come last, and last of them the one with its
+    /// credentials.
     pub async fn of_cluster(global: &GlobalArgs) -> CommandResult<Vec<RunningAgent>> {
         let mut agents = RunningAgent::with_any_credentials(global).await?;
         let group = group_of_job();
@@ -138,6 +142,7 @@ impl RunningAgent {
         {
             agents.sort_by_key(|agent| agent.files == own);
         }
+        agents.sort_by_key(RunningAgent::is_in_group_of_job);
         Ok(agents)
     }
 
@@ -166,6 +171,21 @@ impl RunningAgent {
     pub async fn ensure(global: &GlobalArgs) -> CommandResult<RunningAgent> {
         let group = group_of_job();
         launch::ensure_running(global, &locate(global, group.as_deref()).await?.1, None).await
+    }
+
+    /// The name of its cache group; empty without one.
+    fn group(&self) -> &str {
+        self.info().settings.get(GROUP_VARIABLE).map_or("", String::as_str)
+    }
+
+    /// Whether it has the cache group of this command's environment, or neither has one.
+    pub fn is_in_group_of_job(&self) -> bool {
+        self.group() == group_of_job().unwrap_or_default()
+    }
+
+    /// The assignment that selects its cache group in a shell.
+    pub fn group_setting(&self) -> String {
+        format!("{GROUP_VARIABLE}={}", shell_quoted(self.group().as_bytes()))
     }
 
     fn info(&self) -> &AgentInfo {
@@ -246,14 +266,22 @@ fn unapplied_settings(options: &AgentOptions, agent: &RunningAgent) -> Vec<Strin
     shown_settings(options).into_iter().filter_map(warning).collect()
 }
 
-async fn stop_agents(global: &GlobalArgs, all: bool) -> CommandResult {
+/// `group` is empty for the agents without a cache group.
+async fn stop_agents(global: &GlobalArgs, all: bool, group: &str) -> CommandResult {
+    let mut spared: Vec<String> = Vec::new();
     let agents: Vec<_> = if all {
         RunningAgent::of_machine().await?.into_iter().map(|(_, found)| found).collect()
     } else {
-        RunningAgent::with_any_credentials(global).await?.into_iter().map(Ok).collect()
+        let mut found = RunningAgent::with_any_credentials(global).await?;
+        spared.extend(found.iter().filter(|agent| agent.group() != group).map(RunningAgent::group_setting));
+        found.retain(|agent| agent.group() == group);
+        found.into_iter().map(Ok).collect()
     };
-    if agents.is_empty() && !global.quiet {
+    if agents.is_empty() && spared.is_empty() && !global.quiet {
         note!("no agent runs");
+    }
+    for setting in spared {
+        remark!(global, "the agent with {setting} keeps running");
     }
     let mut results = BatchResult::new("agent");
     for agent in agents {

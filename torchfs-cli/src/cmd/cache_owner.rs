@@ -38,13 +38,17 @@ impl CacheOwner {
         }
     }
 
-    /// The agent of the command's cluster, if it runs.
+    /// The agent of the command's cluster and cache group, if it runs.
     pub async fn running_agent(global: &GlobalArgs) -> CommandResult<CacheOwner> {
         let agent = Box::pin(RunningAgent::of_cluster(global)).await?.pop().ok_or_else(|| {
             CommandError::new(Exit::NotFound, "no agent of this cluster runs")
                 .hint("Python starts one when it opens a torchfs:// URL, and it ends when it is idle")
-        });
-        Ok(CacheOwner::Agent(agent?.files.socket().to_owned()))
+        })?;
+        if !agent.is_in_group_of_job() {
+            let failure = CommandError::new(Exit::NotFound, "the agent of this cluster has another cache group");
+            return Err(failure.hint(format!("select it with {}", agent.group_setting())));
+        }
+        Ok(CacheOwner::Agent(agent.files.socket().to_owned()))
     }
 
     /// A path as programs use it.
@@ -81,8 +85,17 @@ pub async fn connect_agent(socket: &Path) -> CommandResult<AgentConnection> {
 }
 
 async fn agent_without_mount(global: &GlobalArgs) -> CommandResult<Option<CacheOwner>> {
+    if !mounted_directories()?.is_empty() {
+        return Ok(None);
+    }
     // The caller's error about mounts fits a user without an agent or a cluster.
-    Ok(if mounted_directories()?.is_empty() { CacheOwner::running_agent(global).await.ok() } else { None })
+    let Some(agent) = Box::pin(RunningAgent::of_cluster(global)).await.unwrap_or_default().pop() else {
+        return Ok(None);
+    };
+    if !agent.is_in_group_of_job() {
+        remark!(global, "this is the agent with {}", agent.group_setting());
+    }
+    Ok(Some(CacheOwner::Agent(agent.files.socket().to_owned())))
 }
 
 impl CachePath {

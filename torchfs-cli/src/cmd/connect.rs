@@ -1,14 +1,14 @@
 //! `torchfs connect`: gets access to a cluster, chooses the default cluster, and lists the known ones.
 
-use super::cannot_connect;
 use super::clusters::{metas, start, unreachable_hint};
+use super::{cannot_connect, load_secret};
 use crate::args::{ConnectArgs, ConnectTarget, GlobalArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::{self, json, table};
 use futures::future::join_all;
 use std::io::Write;
 use std::path::Path;
-use torchfs_core::security::{ClientAccess, ClusterContext, JoinSecret, JoinToken, Keyring, KnownCluster, Role};
+use torchfs_core::security::{ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role};
 use torchfs_core::{Client, admin, config, rpc};
 
 pub async fn run(global: &GlobalArgs, args: ConnectArgs) -> CommandResult {
@@ -44,7 +44,9 @@ async fn join(global: &GlobalArgs, keyring: &Keyring, token: Box<JoinToken>) -> 
 }
 
 async fn join_with_secret(global: &GlobalArgs, keyring: &Keyring, file: &Path) -> CommandResult {
-    let (secret, metadata_addrs) = (JoinSecret::load(file)?, metas(global)?);
+    let secret = load_secret("--admin-secret", file)?;
+    let hint = "a secret does not name its cluster: list the metadata nodes with --meta HOST:PORT,...";
+    let metadata_addrs = metas(global).map_err(|failure| failure.hint(hint))?;
     match rpc::join_with_secret(&metadata_addrs, &secret, Role::Admin).await {
         Ok((credentials, _)) => save(global, keyring, &KnownCluster { credentials, metadata_addrs }),
         Err(error) if error.kind().is_transient() => Err(CommandError::from(error).hint(unreachable_hint(global))),

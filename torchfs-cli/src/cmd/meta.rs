@@ -5,7 +5,7 @@ mod backup;
 mod members;
 
 use super::listen::listen;
-use super::{connect, make_files_private, metrics, readiness};
+use super::{connect, load_secret, make_files_private, metrics, readiness};
 use crate::args::{GlobalArgs, MetaAction, MetaArgs, MetaNodeArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::signal::StopSignals;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::time::Instant;
-use torchfs_core::security::{JoinSecret, JoinSecrets};
+use torchfs_core::security::JoinSecrets;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, MetaId, admin};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 
@@ -118,8 +118,8 @@ async fn serve(global: &GlobalArgs, args: MetaNodeArgs, stop: &mut StopSignals) 
 }
 
 fn load_secrets(args: &MetaNodeArgs) -> CommandResult<JoinSecrets> {
-    let admin = args.admin_secret.as_deref().map(JoinSecret::load).transpose()?;
-    let store = args.store_secret.as_deref().map(JoinSecret::load).transpose()?;
+    let admin = args.admin_secret.as_deref().map(|file| load_secret("--admin-secret", file)).transpose()?;
+    let store = args.store_secret.as_deref().map(|file| load_secret("--store-secret", file)).transpose()?;
     if admin.is_some() && admin == store {
         let failure = CommandError::usage("--admin-secret and --store-secret have the same secret");
         return Err(failure.hint("use two: otherwise each storage node could become an administrator"));

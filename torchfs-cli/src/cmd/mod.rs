@@ -74,7 +74,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::{Endpoint, PeerKind};
-use torchfs_core::security::Keyring;
+use torchfs_core::security::{JoinSecret, Keyring};
 use torchfs_core::{CacheGroupOptions, Client, Error, ErrorKind, IoContext};
 use tracing_subscriber::EnvFilter;
 
@@ -268,6 +268,9 @@ async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
     }
     let client = client.origin_access(global.origin_access.clone()).connect().await;
     let client = client.map_err(|error| cannot_connect(global, error))?;
+    if let Some(group) = client.cache_group_stats().filter(|group| group.nodes == 0) {
+        remark!(global, "torchfs: warning: the cache group {} has no nodes, so this reads from storage", group.name);
+    }
     *global.connected.lock() = Some(client.clone());
     Ok(client)
 }
@@ -275,6 +278,17 @@ async fn connect(global: &GlobalArgs) -> CommandResult<Client> {
 /// The settings of connections to nodes of the cluster.
 async fn endpoint(global: &GlobalArgs) -> CommandResult<Endpoint> {
     Ok(Endpoint::of_client(&metas(global)?, &Keyring::of_user()?, global.encryption).await?)
+}
+
+/// Reads the file of a flag. An argument that names no file may be the secret itself, so no error shows it.
+fn load_secret(flag: &str, file: &Path) -> CommandResult<JoinSecret> {
+    JoinSecret::load(file).map_err(|error| {
+        if file.exists() {
+            return CommandError::from(error);
+        }
+        CommandError::new(Exit::from(error.kind()), format!("{flag} expects a file, and this one cannot be opened"))
+            .hint("pass the path of the file with the secret, not its content")
+    })
 }
 
 /// The size of the disk that holds a directory, which need not exist yet.
@@ -302,9 +316,14 @@ fn make_files_private() {
 }
 
 fn cannot_connect(global: &GlobalArgs, error: Error) -> CommandError {
-    let kind = error.kind();
+    let (kind, os_error) = (error.kind(), error.os_error());
     let failure = CommandError::from(error);
     match kind {
+        // The port for a cache group is the only one that a client opens.
+        ErrorKind::Io if os_error == Some(libc::EADDRINUSE) => {
+            let failure = CommandError { exit: Exit::Exists, ..failure };
+            failure.hint("another process uses the port: choose another with --group-listen")
+        }
         ErrorKind::Unavailable | ErrorKind::Timeout => failure.hint(unreachable_hint(global)),
         ErrorKind::Protocol => failure.hint("check the addresses in --meta or TORCHFS_META"),
         ErrorKind::PermissionDenied => match Keyring::of_user() {

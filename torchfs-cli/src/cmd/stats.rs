@@ -185,7 +185,9 @@ fn sources_text(cache: &CacheStats, traffic: Option<TrafficStats>, group: Option
     match group.zip(traffic) {
         Some((group, traffic)) => {
             let (shared, stored) = (size_text(group.read_bytes), size_text(traffic.received_bytes));
-            format!("{cached} from the cache, {shared} from the group, {stored} from storage")
+            format!(
+                "{cached} from the cache, {shared} from the group, {stored} from storage (including fetches as a home)"
+            )
         }
         None => format!("{cached} from the cache, {} from storage", size_text(cache.storage_bytes)),
     }

@@ -1,13 +1,13 @@
 //! `torchfs store`: runs a storage node until a signal arrives.
 
 use super::listen::listen;
-use super::{disk_bytes, make_files_private, metas, metrics, readiness};
+use super::{disk_bytes, load_secret, make_files_private, metas, metrics, readiness};
 use crate::args::{GlobalArgs, StoreArgs};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::size_text;
 use crate::signal::StopSignals;
 use torchfs_core::Context;
-use torchfs_core::security::{JoinSecret, Keyring};
+use torchfs_core::security::Keyring;
 use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 use torchfs_store::{StoreConfig, StoreNode};
 
@@ -20,7 +20,7 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -
     if let Some(addr) = &args.advertise {
         crate::args::address(addr).map_err(|message| CommandError::usage(format!("--advertise: {message}")))?;
     }
-    let secret = args.store_secret.as_deref().map(JoinSecret::load).transpose()?;
+    let secret = args.store_secret.as_deref().map(|file| load_secret("--store-secret", file)).transpose()?;
     if let Some(addr) = &args.metrics {
         metrics::serve(addr).await?;
     }

@@ -65,11 +65,15 @@ async fn warm(
     let request = if args.check { ControlRequest::Check { path } } else { ControlRequest::Warm { path } };
     let fetched = fetch_into_cache(global, place, request, args.schedule.clone(), progress).await;
     let warmth = fetched.map_err(|failure| failure.context(&asked))?;
+    let in_group = if args.check { None } else { group_held_bytes(&owner, &warmth).await };
     let mut out = output::stdout();
-    if args.json {
-        json::write(&mut out, &warmth)?;
-    } else {
+    if !args.json {
         write_text(&mut out, shown, &warmth, None)?;
+    } else if let Some(held_bytes) = in_group {
+        let result = json::object! { #[serde(flatten)] coverage: &warmth, group_bytes: held_bytes };
+        json::write(&mut out, &result)?;
+    } else {
+        json::write(&mut out, &warmth)?;
     }
     out.flush()?;
     if !args.check {
@@ -84,7 +88,7 @@ async fn warm(
     if args.check {
         return check_result(&warmth);
     }
-    if let Some(held_bytes) = group_held_bytes(&owner, &warmth).await {
+    if let Some(held_bytes) = in_group {
         if !global.quiet {
             note!("{shown}: {} of {} are in the cache group", size_text(held_bytes), size_text(warmth.bytes));
         }
@@ -155,8 +159,19 @@ fn check_result(warmth: &CacheCoverage) -> CommandResult {
 
 /// The failure if not all files are cached.
 pub async fn check_complete(path: &str, owner: &CacheOwner, warmth: &CacheCoverage) -> CommandResult {
-    let cache = if warmth.left_out_files > 0 { cache_stats(owner).await } else { None };
-    coverage_result(path, owner, warmth, cache.map(|cache| cache.used_bytes))
+    let report = if warmth.left_out_files > 0 { Box::pin(super::stats::read(owner)).await.ok() } else { None };
+    let group_bytes =
+        report.as_ref().and_then(|report| report.cache_group.as_ref()).map_or(0, |group| group.size_bytes);
+    let used_bytes = report.and_then(|report| report.stats.cache).map(|cache| cache.used_bytes);
+    coverage_result(path, owner, warmth, used_bytes).map_err(|mut failure| {
+        if failure.exit == Exit::NoSpace && group_bytes > 0 {
+            let taken = size_text(group_bytes);
+            failure.hint = failure
+                .hint
+                .map(|hint| format!("{hint}; the cache group has taken {taken} of the cache size (--group-size)"));
+        }
+        failure
+    })
 }
 
 /// The state of a cache, for a hint. `None` if its owner does not tell.

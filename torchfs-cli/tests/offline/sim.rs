@@ -107,6 +107,7 @@ fn invalid_arguments_are_explained() {
         (&["--machines", "11", "--files", "10"], b"", 2, "11 machines cannot divide 10 files"),
         (&["--machines", "2", "--cache", "1GiB", "--group-size", "2GiB"], b"", 2, "taken from a cache of 1.00 GiB"),
         (&["--machines", "2", "--size", "1TiB"], b"", 2, "at most 64.0 TiB can be simulated"),
+        (&["--machines", "2", "--group-size", "90"], b"", 2, "less than a disk block"),
         (&["--machines", "2", "--ranks", "2"], b"", 2, "--ranks"),
         (&["--same-data"], b"", 2, "--machines"),
         (&["/no/such/trace"], b"", 3, "/no/such/trace"),

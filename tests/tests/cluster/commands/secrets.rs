@@ -39,6 +39,9 @@ fn a_metadata_node_without_a_secret_admits_nobody_with_one() {
     let refused = cluster.torchfs(["connect", "--admin-secret", file.to_str().expect("UTF-8")]);
     let refusal = refused.failed_with(exit::PERMISSION);
     assert!(refusal.contains("runs without --admin-secret"), "{refusal}");
+    let secret = "a".repeat(32);
+    let refusal = cluster.torchfs(["connect", "--admin-secret", secret.as_str()]).failed_with(exit::NOT_FOUND);
+    assert!(refusal.contains("expects a file") && !refusal.contains(&secret), "{refusal}");
 }
 
 #[test]

@@ -10,12 +10,16 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_trace::simulation::AnnouncementPolicy;
 use torchfs_trace::simulation::machines::{MachineSettings, MachinesEpochReport, simulate_machines};
 use torchfs_transfer::Progress;
 
 /// The default of `torchfs mount --cache-size`.
 const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
+
+/// Below this room of a node, the size of shards decides the result.
+const SMALL_ROOM_BYTES: u64 = 4 * SHARD_BYTES_MAX as u64;
 
 /// `sim --machines --json`.
 #[derive(Debug, Serialize)]
@@ -112,6 +116,11 @@ fn write_text(out: &mut impl Write, simulated: &MachinesJson) -> io::Result<()> 
             ]);
         }
         output::write_table(out, &table)?;
+        if (1..SMALL_ROOM_BYTES).contains(&run.group_size_bytes) {
+            let shard = size_text(SHARD_BYTES_MAX as u64);
+            writeln!(out, "\nA node keeps whole shards of up to {shard}, so {group} may hold few or none.")?;
+            writeln!(out, "Raise --group-size, or give the real dataset with --files and --size.")?;
+        }
     }
     writeln!(out, "\nBytes are those of all machines. What the group fetches for a reader counts for storage, too.")
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use torchfs_core::meta::{DirEntry, FileKind, QuotaUsage};
 use torchfs_core::namespace::TreeUsage;
-use torchfs_core::{Client, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
 
 /// Number of subdirectories, or of quotas, in a table.
 const ROWS_MAX: usize = 100;
@@ -43,6 +43,9 @@ fn link(key: &PageKey, path: &[u8], name: &[u8]) -> Html {
 /// The subdirectories among the next entries of a directory, the largest first, and the sum of the files.
 pub async fn directory(client: &Client, query: &PageQuery, key: &PageKey) -> Result<Html> {
     let attr = client.stat(query.path.bytes()).await?;
+    if attr.kind != FileKind::Directory {
+        return Err(Error::new(ErrorKind::NotDirectory, format!("{} is not a directory", query.path)));
+    }
     let mut pages = client.namespace().list(attr.ino).after(query.after.clone());
     let mut entries = pages.next_page().await?.map(|page| page.entries).unwrap_or_default();
     let is_directory = |entry: &DirEntry| entry.attr.kind == FileKind::Directory;
@@ -120,7 +123,7 @@ pub fn quotas(quotas: &[QuotaUsage], key: &PageKey) -> Html {
         0 => Html::default(),
         others => remark(&format!("and {others} more: `torchfs quota ls` lists all")),
     };
-    html!("{}{}", table(&["directory", "size", "files"], "<<<", rows), others)
+    html!("{}{}", table(&["directory", "size", "files and directories"], "<<<", rows), others)
 }
 
 fn limit_cell(used: u64, limit: Option<u64>, text: fn(u64) -> String) -> Html {
