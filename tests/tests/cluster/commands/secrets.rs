@@ -80,7 +80,8 @@ fn secrets_admit_all_machines_and_a_wiped_first_node_founds_no_second_cluster() 
     assert_eq!(tokens.iter().filter(|token| token["name"] == "admin-secret").count(), 1, "{listed}");
 
     // A restarted storage node is not ready until files are redundant again.
-    let content = Noise::new(1).bytes(1 << 20);
+    // A file of up to 1 MiB would have shards on only two of the nodes.
+    let content = Noise::new(1).bytes(2 << 20);
     fs::write(path("file"), &content).expect("writes");
     as_user(&user, &["put", &path("file"), "/file"]).ok();
     (0..2).for_each(|number| cluster.kill_store(number));
