@@ -105,6 +105,8 @@ driver:
     maxMemory: 8Gi
     cacheSize: 10Gi
     maxCacheSize: 100Gi
+    # Each mount is a pod, which displaces others on a node that has no room for it.
+    maxPerNode: 32
     # How long a mount pod that is deleted or drained waits for the pods that use it.
     terminationGracePeriodSeconds: 3600
   node:

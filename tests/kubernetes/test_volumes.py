@@ -16,7 +16,7 @@ def nothing_remains(kube, release):
     yield
     delete_pods(kube)
     wait_until("the end of all mounts", lambda: not release.pods("mount") and not kube.fuse_mounts())
-    wait_until("the removal of all caches", lambda: not kube.on_node("find", STATE, "-path", f"{STATE}/mounts/*"))
+    wait_until("the removal of all caches", lambda: not kube.on_node("find", STATE, "-regex", f"{STATE}/\\(mounts\\|trash\\)/.*"))
 
 
 def storage_class(name, **fields):
@@ -93,6 +93,7 @@ def test_a_claim_has_a_quota_that_grows_and_refused_writes_are_kept(kube, releas
     kube.apply(claim("small", "8Mi"))
     wait_until("the growth", lambda: kube.get("pvc", "small")["status"]["capacity"]["storage"] == "8Mi")
     kube.shell("writer", write.format("accepted", 2))
+    assert kube.shell("writer", "stat --file-system --format=%c /data") == "100000\n"
 
     delete_pods(kube)
     wait_for_event(kube, "node", f"writes to /volumes/{volume_name(kube, 'small')} were not stored")
@@ -102,6 +103,46 @@ def test_a_claim_has_a_quota_that_grows_and_refused_writes_are_kept(kube, releas
     (unsaved,) = json.loads(release.kubectl(*recover, "list", "--json"))
     release.kubectl(*recover, "put", unsaved["id"])
     assert release.torchfs_json("stat", f"/volumes/{volume_name(kube, 'small')}/refused")[0]["size"] == 2 << 20
+
+
+def test_unsaved_writes_do_not_fill_the_node(kube, release):
+    kube.apply(storage_class("tiny-cache", parameters={"cacheSize": "4Mi"}), claim("overrun", "1Mi", "tiny-cache"))
+    volumes = {"/data": claimed("overrun")}
+    for name in ["first", "second"]:
+        start_pod(kube, name, volumes)
+        refuses(kube, name, f"dd if=/dev/urandom of=/data/{name} bs=1M count=3 conv=fsync", "quota exceeded")
+        delete_pods(kube)
+    kube.apply(pod("third", volumes))
+    wait_for_event(kube, "third", "more than its cacheSize")
+    start_pod(kube, "onlooker", {"/data": {"persistentVolumeClaim": {"claimName": "overrun", "readOnly": True}}})
+    kept = re.findall(rf"{STATE}/unsaved/\S+", kube.events("third"))[-1]
+    release.kubectl("exec", f"daemonset/{release.name}-driver", "--", "sh", "-c", f"rm -r {kept}")
+    wait_until("the third pod", lambda: phase(kube, "third") == "Running")
+
+
+def test_a_volume_that_is_deleted_before_its_claim_leaves_nothing(kube, release):
+    kube.apply(claim("reversed", "1Gi"), claim("spared", "1Gi"))
+    name, spared = volume_name(kube, "reversed"), volume_name(kube, "spared")
+    kube.kubectl("patch", "pv", spared, "--patch", json.dumps({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}))
+    kube.kubectl("delete", "pv", name, spared, "--wait=false")
+    kube.kubectl("delete", "pvc", "reversed", "spared")
+    wait_until("the removal of both volumes", lambda: not re.search(f"{name}|{spared}", kube.kubectl("get", "pv")))
+    directories = release.torchfs("ls", "/volumes")
+    assert spared in directories and name not in directories + release.kubectl("get", "secrets")
+
+
+def test_a_node_has_a_limited_number_of_mounts(kube, release):
+    kube.apply(claim("one", "1Gi"), claim("two", "1Gi"))
+    release.upgrade({"driver.mount.maxPerNode": 1})
+    try:
+        start_pod(kube, "early", {"/data": claimed("one")})
+        kube.apply(pod("late", {"/data": claimed("two")}))
+        wait_for_event(kube, "late", "maxPerNode permits no more")
+        kube.kubectl("delete", "pod", "early")
+        wait_until("the waiting pod", lambda: phase(kube, "late") == "Running")
+    finally:
+        del release.values["driver.mount.maxPerNode"]
+        release.upgrade()
 
 
 def test_reclaim_policies_and_late_binding(kube, release):

@@ -58,8 +58,9 @@ impl KubernetesApi {
         body(send(request.body(object.to_string())).await?).await
     }
 
+    /// Merges maps, and lists like that of the finalizers.
     pub async fn patch(&self, path: &str, changes: &Value) -> Result<()> {
-        let request = self.request(Method::PATCH, path)?.header(CONTENT_TYPE, "application/merge-patch+json");
+        let request = self.request(Method::PATCH, path)?.header(CONTENT_TYPE, "application/strategic-merge-patch+json");
         send(request.body(changes.to_string())).await.map(drop)
     }
 

@@ -10,7 +10,7 @@ use crate::program::TorchfsProgram;
 use crate::settings::MountLimits;
 use admin_access::AdminAccess;
 use claim::{CLAIMS, VOLUMES, VolumeTask};
-use provisioner::{Provisioner, UNFINISHED_LABEL};
+use provisioner::{Provisioner, REMOVAL_CONTINUES, UNFINISHED_LABEL};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -104,6 +104,7 @@ impl ClaimController<'_> {
             };
             if let Err(error) = done {
                 self.api.warn(kind, &object["metadata"], reason, error.message()).await;
+                let pause = if error.code() == REMOVAL_CONTINUES { RETRY_PAUSE_MIN } else { pause };
                 self.retries.insert(uid, TaskRetry { at: Instant::now() + pause, pause });
             }
         }

@@ -144,7 +144,8 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     serde_json::from_slice(&fs::read(path).on("read", path)?).on("parse", path)
 }
 
-fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+/// The paths in a directory, which has none if it is missing.
+pub fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let found = if_present(fs::read_dir(directory)).on("list", directory)?;
     found.into_iter().flatten().map(|entry| Ok(entry.on("list", directory)?.path())).collect()
 }

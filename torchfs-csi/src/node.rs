@@ -5,12 +5,14 @@ mod messages;
 mod mount_pods;
 mod publisher;
 mod request;
+mod state;
 
 use crate::api::KubernetesApi;
 use crate::error::{FileContext, Result, if_present};
 use crate::settings::{DRIVER_NAME, MountLimits};
 use mount_pods::MountPods;
 use publisher::VolumePublisher;
+use state::NodeState;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::net::UnixListener;
@@ -31,6 +33,9 @@ pub struct NodeArgs {
     /// The directory for mounts and their caches, with the same path as on the node
     #[arg(long)]
     state_dir: PathBuf,
+    /// The most mounts that the node has at a time
+    #[arg(long)]
+    max_mounts: usize,
     /// The template of mount pods, as JSON
     #[arg(long, env = "MOUNT_POD")]
     mount_pod: String,
@@ -41,7 +46,7 @@ pub struct NodeArgs {
 pub async fn run(args: NodeArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let pods = MountPods::new(KubernetesApi::in_cluster()?, &args.node, &args.mount_pod)?;
-    let publisher = Arc::new(VolumePublisher::new(pods, args.meta, args.state_dir));
+    let publisher = Arc::new(VolumePublisher::new(pods, args.meta, NodeState::new(args.state_dir, args.max_mounts)));
     let (refusal, mut refusals) = tokio::sync::mpsc::channel(1);
     let service = grpc::NodeService { node: args.node, limits: args.limits, publisher: publisher.clone(), refusal };
 
@@ -53,6 +58,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let ended = tokio::select! {
         served = service.serve(listener) => served,
         never = publisher.repair_forever() => match never {},
+        never = publisher.empty_trash_forever() => match never {},
         Some(reason) = refusals.recv() => Err(Status::aborted(format!("the kubelet refuses the driver: {reason}"))),
         _ = terminate.recv() => Ok(()),
     };

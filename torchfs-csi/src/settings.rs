@@ -46,7 +46,7 @@ pub struct MountSettings {
     pub path: String,
     /// The limit of the mount pod.
     pub memory_bytes: u64,
-    cache_bytes: u64,
+    pub cache_bytes: u64,
     cache_group: Option<String>,
     options: Vec<String>,
 }

@@ -11,9 +11,13 @@ use tonic::Status;
 pub const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
 pub const VOLUMES: &str = "/api/v1/persistentvolumes";
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// Keeps a volume that was deleted before its claim, until its files are removed.
+pub const FINALIZER: &str = "csi.torchfs.io/delete-files";
 /// Kubernetes sets this on a claim when its volume is due. With WaitForFirstConsumer, that is when a pod needs it.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const DEFAULT_PARENT: &str = "/volumes";
+const BYTES_PER_FILE: u64 = 4 << 10;
+const FILES_OF_SMALL_CLAIMS: u64 = 100_000;
 
 #[derive(Debug, PartialEq)]
 pub enum VolumeTask<'a> {
@@ -26,6 +30,11 @@ pub enum VolumeTask<'a> {
     },
     Delete {
         volume: &'a Value,
+    },
+    /// The policy has changed, or a volume without a claim was deleted.
+    SetFinalizer {
+        volume: &'a Value,
+        is_needed: bool,
     },
     /// The controller was interrupted after it had created the volume.
     Finish {
@@ -63,11 +72,21 @@ impl<'a> VolumeTask<'a> {
                 false => VolumeTask::Abandon { secret },
             });
         }
-        let is_released = |volume: &&Value| {
-            volume["status"]["phase"] == "Released" && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-        };
-        tasks.extend(volumes.iter().filter(is_ours).filter(is_released).map(|volume| VolumeTask::Delete { volume }));
+        tasks.extend(volumes.iter().filter(is_ours).filter_map(Self::reclaim));
         tasks
+    }
+
+    /// A volume has the finalizer for as long as its files may still have to be deleted.
+    fn reclaim(volume: &'a Value) -> Option<Self> {
+        let (metadata, phase) = (&volume["metadata"], &volume["status"]["phase"]);
+        let deletes = volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
+        if deletes && phase == "Released" {
+            return Some(VolumeTask::Delete { volume });
+        }
+        let has_finalizer = elements(&metadata["finalizers"]).iter().any(|finalizer| finalizer == FINALIZER);
+        // Kubernetes accepts no new finalizer after a deletion.
+        let is_needed = deletes && (metadata["deletionTimestamp"].is_null() || (has_finalizer && phase == "Bound"));
+        (is_needed != has_finalizer).then_some(VolumeTask::SetFinalizer { volume, is_needed })
     }
 
     /// The kind and the object that get an event if the task fails, and the reason of that event.
@@ -76,6 +95,7 @@ impl<'a> VolumeTask<'a> {
             VolumeTask::Provision { claim } => ("PersistentVolumeClaim", claim, "ProvisioningFailed"),
             VolumeTask::Grow { claim, .. } => ("PersistentVolumeClaim", claim, "VolumeResizeFailed"),
             VolumeTask::Delete { volume } => ("PersistentVolume", volume, "VolumeFailedDelete"),
+            VolumeTask::SetFinalizer { volume, .. } => ("PersistentVolume", volume, "FinalizerFailed"),
             VolumeTask::Finish { secret } | VolumeTask::Abandon { secret } => ("Secret", secret, "CleanupFailed"),
         }
     }
@@ -131,6 +151,11 @@ pub fn requested_bytes(claim: &Value) -> Result<u64> {
     parse_bytes(text(&claim["spec"]["resources"]["requests"]["storage"])).map_err(Status::invalid_argument)
 }
 
+/// Empty files count no bytes, and would fill the metadata nodes.
+pub fn files_max(claim_bytes: u64) -> u64 {
+    FILES_OF_SMALL_CLAIMS.max(claim_bytes / BYTES_PER_FILE)
+}
+
 fn volume_name(claim: &Value) -> String {
     format!("pvc-{}", text(&claim["metadata"]["uid"]))
 }
@@ -150,8 +175,9 @@ mod tests {
     }
 
     fn volume(phase: &str, policy: &str) -> Value {
+        let finalizers = (policy == "Delete").then_some([FINALIZER]);
         json!({
-            "metadata": {"name": "pvc-1", "annotations": {PROVISIONED_BY: DRIVER_NAME}},
+            "metadata": {"name": "pvc-1", "annotations": {PROVISIONED_BY: DRIVER_NAME}, "finalizers": finalizers},
             "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "1"}},
             "status": {"phase": phase},
         })
@@ -177,6 +203,24 @@ mod tests {
         assert_eq!(own_directory("pvc-1", "/volumes/pvc-1"), Some("/volumes/pvc-1"));
         for path in ["/volumes", "/volumes/pvc-12", "/*/pvc-1", ""] {
             assert_eq!(own_directory("pvc-1", path), None);
+        }
+    }
+
+    #[test]
+    fn the_finalizer_stays_only_while_files_may_have_to_be_deleted() {
+        for (phase, earlier_policy, policy, is_deleted, change) in [
+            ("Bound", "Delete", "Delete", true, None),
+            ("Bound", "Retain", "Delete", false, Some(true)),
+            ("Bound", "Retain", "Delete", true, None),
+            ("Bound", "Delete", "Retain", false, Some(false)),
+            ("Released", "Delete", "Retain", true, Some(false)),
+            ("Available", "Delete", "Delete", true, Some(false)),
+        ] {
+            let mut volume = volume(phase, earlier_policy);
+            volume["spec"]["persistentVolumeReclaimPolicy"] = json!(policy);
+            volume["metadata"]["deletionTimestamp"] = json!(is_deleted.then_some("2026-01-01T00:00:00Z"));
+            let expected = change.map(|is_needed| VolumeTask::SetFinalizer { volume: &volume, is_needed });
+            assert_eq!(VolumeTask::reclaim(&volume), expected, "{volume}");
         }
     }
 

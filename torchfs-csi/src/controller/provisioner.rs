@@ -3,7 +3,9 @@
 //! The Secret of a volume is created first, and has a label until the volume exists. So nothing is left unnoticed if a
 //! claim is deleted halfway.
 
-use super::claim::{PROVISIONED_BY, VOLUMES, VolumePlan, VolumeTask, name, own_directory, requested_bytes};
+use super::claim::{
+    FINALIZER, PROVISIONED_BY, VOLUMES, VolumePlan, VolumeTask, files_max, name, own_directory, requested_bytes,
+};
 use crate::api::{KubernetesApi, elements, text};
 use crate::error::{Result, StatusContext};
 use crate::program::{TorchfsProgram, cluster_path};
@@ -14,6 +16,8 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 pub const UNFINISHED_LABEL: &str = "csi.torchfs.io/unfinished";
+/// The code of a removal that has run out of time, and is no failure.
+pub const REMOVAL_CONTINUES: Code = Code::Aborted;
 
 pub struct Provisioner<'a> {
     pub api: &'a KubernetesApi,
@@ -28,8 +32,10 @@ impl Provisioner<'_> {
             VolumeTask::Grow { claim, volume } => self.grow(claim, volume).await,
             VolumeTask::Delete { volume } => {
                 self.destroy(name(volume), volume_path(volume)).await?;
+                self.set_finalizer(volume, false).await?;
                 self.api.delete(&format!("{VOLUMES}/{}", name(volume))).await.map(drop)
             }
+            VolumeTask::SetFinalizer { volume, is_needed } => self.set_finalizer(volume, is_needed).await,
             VolumeTask::Finish { secret } => self.finish(name(secret)).await,
             VolumeTask::Abandon { secret } => {
                 let path = text(&secret["metadata"]["annotations"][PATH_ANNOTATION]);
@@ -77,8 +83,9 @@ impl Provisioner<'_> {
         // The kubelet passes only the first mode, and ReadOnlyMany there would forbid all writes.
         let mut modes = elements(&spec["accessModes"]).to_vec();
         modes.sort_by_key(|mode| mode == "ReadOnlyMany");
+        let finalizers = (class["reclaimPolicy"] == "Delete").then_some([FINALIZER]);
         let volume = json!({
-            "metadata": {"name": name, "annotations": {PROVISIONED_BY: DRIVER_NAME}},
+            "metadata": {"name": name, "annotations": {PROVISIONED_BY: DRIVER_NAME}, "finalizers": finalizers},
             "spec": {
                 "capacity": {"storage": spec["resources"]["requests"]["storage"]},
                 "accessModes": modes,
@@ -106,6 +113,11 @@ impl Provisioner<'_> {
         self.api.patch(&self.secret(name), &json!({"metadata": {"labels": {UNFINISHED_LABEL: null}}})).await
     }
 
+    async fn set_finalizer(&self, volume: &Value, is_needed: bool) -> Result<()> {
+        let change = if is_needed { "finalizers" } else { "$deleteFromPrimitiveList/finalizers" };
+        self.api.patch(&format!("{VOLUMES}/{}", name(volume)), &json!({"metadata": {change: [FINALIZER]}})).await
+    }
+
     /// Pods of every user can write to the directory, but not to its parents.
     async fn create_directory(&self, path: &str) -> Result<()> {
         let parent = &path[..path.rfind('/').unwrap_or_default().max(1)];
@@ -118,7 +130,8 @@ impl Provisioner<'_> {
     }
 
     async fn set_quota(&self, path: &str, bytes: u64) -> Result<()> {
-        let set = self.torchfs.run(&["quota", "set", &format!("--bytes={bytes}"), &cluster_path(path)]).await;
+        let (bytes, files) = (format!("--bytes={bytes}"), format!("--files={}", files_max(bytes)));
+        let set = self.torchfs.run(&["quota", "set", &bytes, &files, &cluster_path(path)]).await;
         set.map(drop).context(format!("cannot set the quota of {path}"))
     }
 
@@ -139,7 +152,10 @@ impl Provisioner<'_> {
         if let Some(path) = own_directory(name, path) {
             match self.torchfs.run(&["rm", "--recursive", "--force", &cluster_path(path)]).await {
                 Err(error) if error.code() == Code::DeadlineExceeded => {
-                    return Err(Status::deadline_exceeded(format!("{path} is not removed yet; the removal continues")));
+                    return Err(Status::new(
+                        REMOVAL_CONTINUES,
+                        format!("{path} is not removed yet; the removal continues"),
+                    ));
                 }
                 removed => removed.context(format!("cannot remove {path}"))?,
             };

@@ -4,8 +4,9 @@
 
 use super::mount_pods::MountPods;
 use super::request::PublishRequest;
+use super::state::NodeState;
 use crate::api::{elements, text};
-use crate::error::{FileContext, Result, StatusContext, if_present};
+use crate::error::{FileContext, Result, StatusContext};
 use crate::mount_directory::{BindTarget, MountDirectory, MountPhase};
 use crate::mount_table::{BindAccess, MountInfo, bind, remove_mountpoint};
 use crate::program::cluster_path;
@@ -13,9 +14,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -29,18 +30,18 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 pub struct VolumePublisher {
     pods: MountPods,
     meta: String,
-    state_dir: PathBuf,
+    state: NodeState,
     /// By the key of a mount. Its holder may change the mount.
     turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl VolumePublisher {
-    pub fn new(pods: MountPods, meta: String, state_dir: PathBuf) -> Self {
-        VolumePublisher { pods, meta, state_dir, turns: Mutex::default() }
+    pub fn new(pods: MountPods, meta: String, state: NodeState) -> Self {
+        VolumePublisher { pods, meta, state, turns: Mutex::default() }
     }
 
     pub async fn publish(&self, request: PublishRequest) -> Result<()> {
-        let directory = MountDirectory(self.state_dir.join("mounts").join(request.key()));
+        let directory = self.state.mount(&request.key());
         let target = &request.target.path;
         if let Some(earlier) = self.owner(target)? {
             // A running pod keeps its mount, also if its Secret or the defaults have changed.
@@ -55,11 +56,14 @@ impl VolumePublisher {
             let _turn = self.turn(&directory).lock_owned().await;
             // The pod of a mount without targets may have begun to end.
             self.stop_if_unused(&directory).await?;
-            directory.create(&request.settings)?;
+            self.state.admit(&directory, &request.settings)?;
             self.check(&directory, &request).await?;
             // Otherwise writes would fail only after write(2), which many programs do not notice.
             let is_reader = directory.program(&self.meta).has_read_only_access().await?;
             let access = if is_reader { BindAccess::ReadOnly } else { request.target.access };
+            if access == BindAccess::ReadWrite {
+                self.state.check_unsaved(&directory).await?;
+            }
             fs::create_dir_all(target).on("create", target)?;
             directory.add_target(&BindTarget { path: target.clone(), access })?;
         }
@@ -76,16 +80,15 @@ impl VolumePublisher {
 
     /// Brings back mounts that were killed, and finishes what interrupted calls have begun.
     pub async fn repair_forever(&self) -> Infallible {
-        loop {
-            if let Err(error) = self.repair_all().await {
-                tracing::warn!("{}", error.message());
-            }
-            sleep(REPAIR_INTERVAL).await;
-        }
+        repeat(|| self.repair_all()).await
+    }
+
+    pub async fn empty_trash_forever(&self) -> Infallible {
+        repeat(|| self.state.empty_trash()).await
     }
 
     async fn repair_all(&self) -> Result<()> {
-        let repairs = self.directories()?.into_iter().map(|directory| async move {
+        let repairs = self.state.mounts()?.into_iter().map(|directory| async move {
             let Ok(_turn) = self.turn(&directory).try_lock_owned() else { return Ok(()) };
             self.repair(&directory).await.context(directory.0.display())
         });
@@ -167,40 +170,25 @@ impl VolumePublisher {
         if self.pods.delete(directory).await? || directory.is_in(MountPhase::Running)? {
             return Ok(false);
         }
-        // This must succeed first, or the removal below would enter the file system.
+        // This must succeed first, or emptying the trash would enter the file system.
         remove_mountpoint(&directory.mountpoint())?;
         let cache = directory.cache();
         let list = ["recover", "--cache-dir", &cache.to_string_lossy(), "list"];
         let is_stored = !cache.exists()
             || directory.program(&self.meta).json(&list).await.is_ok_and(|writes| elements(&writes).is_empty());
         if is_stored {
-            remove_tree(&directory.0).await?;
+            self.state.discard(directory, &directory.0)?;
         } else {
-            self.keep_unsaved(directory).await?;
+            let (path, kept) = (directory.settings()?.path, self.state.keep_unsaved(directory)?);
+            let message =
+                format!("writes to {path} were not stored; `torchfs recover` finds them in {}", kept.display());
+            self.pods.warn("UnsavedWrites", &message).await;
         }
         Ok(true)
     }
 
-    /// Moves writes that the cluster did not take, and their credentials, out of the way of the next mount.
-    async fn keep_unsaved(&self, directory: &MountDirectory) -> Result<()> {
-        for cached in ["files", "cache-group"] {
-            remove_tree(&directory.cache().join(cached)).await?;
-        }
-        let (parent, path) = (self.state_dir.join("unsaved"), directory.settings()?.path);
-        let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let kept = parent.join(format!("{}-{seconds}", directory.key()));
-        fs::create_dir_all(&parent).and_then(|()| fs::rename(&directory.0, &kept)).on("create", &kept)?;
-        let message = format!("writes to {path} were not stored; `torchfs recover` finds them in {}", kept.display());
-        self.pods.warn("UnsavedWrites", &message).await;
-        Ok(())
-    }
-
-    fn directories(&self) -> Result<Vec<MountDirectory>> {
-        MountDirectory::list(&self.state_dir.join("mounts"))
-    }
-
     fn owner(&self, target: &Path) -> Result<Option<MountDirectory>> {
-        Ok(self.directories()?.into_iter().find(|directory| directory.has_target(target)))
+        Ok(self.state.mounts()?.into_iter().find(|directory| directory.has_target(target)))
     }
 
     fn turn(&self, directory: &MountDirectory) -> Arc<tokio::sync::Mutex<()>> {
@@ -212,6 +200,11 @@ impl VolumePublisher {
     }
 }
 
-async fn remove_tree(path: &Path) -> Result<()> {
-    if_present(tokio::fs::remove_dir_all(path).await).on("remove", path).map(drop)
+async fn repeat<F: Future<Output = Result<()>>>(step: impl Fn() -> F) -> Infallible {
+    loop {
+        if let Err(error) = step().await {
+            tracing::warn!("{}", error.message());
+        }
+        sleep(REPAIR_INTERVAL).await;
+    }
 }

@@ -55,6 +55,7 @@ spec:
             - node
             - --registry-dir=/registry
             - {{ printf "--state-dir=%s" (clean $values.stateDir) | quote }}
+            - --max-mounts={{ int $values.mount.maxPerNode }}
             {{- include "torchfs.driver.limitFlags" . | nindent 12 }}
           env:
             - {name: TORCHFS_META, value: {{ include "torchfs.metaAddresses" . | quote }}}
