@@ -102,8 +102,8 @@ def wait_until(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.2)
 
 
-def start_cluster(stack: ExitStack, work: Path) -> Path:
-    """Starts a cluster with files, quotas and a mount. Returns the mountpoint."""
+def start_cluster(stack: ExitStack, work: Path, mountpoint: Path) -> None:
+    """Starts a cluster with files, quotas and a mount."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         # The nodes take consecutive ports, below those that the kernel hands out.
         port = 10_000 + free.getsockname()[1] % 2000 * 10
@@ -117,11 +117,9 @@ def start_cluster(stack: ExitStack, work: Path) -> Path:
     torchfs("put", "-r", *(work / "source").iterdir(), "/")
     wait_until("quotas can be set", lambda: succeeds("quota", "set", "/checkpoints", "--bytes", "256M"))
     torchfs("quota", "set", "/teams/vision", "/teams/language", "--bytes", "25M", "--files", "100")
-    mountpoint = work / "mnt"
-    mountpoint.mkdir()
+    mountpoint.mkdir(exist_ok=True)
     start(stack, "mount", mountpoint, "--cache-dir", work / "cache", "--cache-size", "96M", "--cache-group", "job7")
     wait_until("the mount serves", (mountpoint / "datasets").exists)
-    return mountpoint
 
 
 def read_epochs(mountpoint: Path, name: str, epochs: int, files: int) -> None:
@@ -181,10 +179,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--screenshot", type=Path, help="save the page as this PNG file")
     parser.add_argument("--dark", action="store_true", help="take the screenshot in dark colours")
+    parser.add_argument("--mountpoint", type=Path, help="an empty directory, which the page names; default: a temporary one")
     args = parser.parse_args()
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="torchfs-")))
-        mountpoint = start_cluster(stack, work)
+        mountpoint = (args.mountpoint or work / "mnt").resolve()
+        start_cluster(stack, work, mountpoint)
         read_epochs(mountpoint, "train", epochs=6, files=DATASET["datasets/images"][0])
         output = start(stack, "web", "--listen", "127.0.0.1:0", mountpoint).stdout
         assert output and select.select([output], [], [], DEADLINE_SECONDS)[0], "torchfs web prints no address"
