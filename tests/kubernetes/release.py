@@ -26,8 +26,8 @@ class Release:
     def install(self, values=None):
         return self.helm("install", "--create-namespace", values=values)
 
-    def upgrade(self, values=None):
-        return self.helm("upgrade", values=values)
+    def upgrade(self, values=None, flags=()):
+        return self.helm("upgrade", *flags, values=values)
 
     def uninstall(self):
         self.kube.run("helm", "uninstall", self.name, "--namespace", self.namespace, "--wait", timeout=400)

@@ -43,6 +43,9 @@ def test_upgrades_and_new_installs_refuse_values_that_do_not_fit_the_data(kube):
     refuses("upgrade", {"cluster.erasureCode": "2+1"}, r"was created with 4\+2")
     refuses("upgrade", {"store.size": "1Ti"}, "--cascade=orphan")
     helm("upgrade", {})
+    # This upgrade records eight storage pods, and fails before it adds one.
+    kube.kubectl("scale", "statefulset/idle-torchfs-store", "--namespace=idle", "--replicas=6")
+    refuses("upgrade", {"store.replicas": 8}, "conflict")
 
     kube.run("helm", "uninstall", "idle", "--namespace=idle", "--wait")
     refuses("install", {"store.replicas": 6}, "install with store.replicas=7")

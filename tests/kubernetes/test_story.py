@@ -165,7 +165,8 @@ def test_an_alert_fires_and_clears(kube, release):
         try:
             wait_until("the alert", is_firing)
         finally:
-            release.kubectl("scale", "statefulset/torchfs-store", "--replicas=6")
+            # Helm takes the number of replicas back from kubectl.
+            release.upgrade(flags=["--force-conflicts"])
         wait_until("the end of the alert", lambda: not is_firing())
 
 
@@ -175,7 +176,8 @@ def test_scaling_adds_storage_and_drains_it_again(kube, release, dataset):
 
     release.upgrade({"store.replicas": 7})
     start_pod(kube, "writer", {"/data": claimed("data")})
-    kube.shell("writer", "mkdir /data/copies; cp /data/samples/1? /data/copies")
+    # Copies would share the shards of their originals.
+    kube.shell("writer", "for number in $(seq 10); do head -c 1M /dev/urandom > /data/new-$number; done")
     wait_until("shards on the new node", lambda: stores()["torchfs-store-6"]["shards"])
     delete_pods(kube)
 

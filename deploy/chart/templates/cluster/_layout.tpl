@@ -3,10 +3,17 @@
 {{ lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-layout" (include "torchfs.fullname" .)) | dig "data" dict | toJson }}
 {{- end }}
 
-{{/* The number of storage pods so far, or 0. It includes those that `kubectl scale` has added. */}}
+{{/* The number of storage pods so far, or 0. It includes those that `kubectl scale` has added, but not those that a failed
+upgrade has only recorded. */}}
 {{- define "torchfs.cluster.earlierStoreReplicas" -}}
-{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" (include "torchfs.fullname" .)) -}}
-{{ max (dig "spec" "replicas" 0 $set) (include "torchfs.cluster.earlierLayout" . | fromJson | dig "storeReplicas" 0 | int) }}
+{{- $name := printf "%s-store" (include "torchfs.fullname" .) -}}
+{{- $count := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int -}}
+{{- range untilStep $count (include "torchfs.cluster.earlierLayout" . | fromJson | dig "storeReplicas" 0 | int) 1 -}}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) -}}
+{{- $count = add1 . -}}
+{{- end -}}
+{{- end -}}
+{{ $count }}
 {{- end }}
 
 {{/* The names of the storage pods that this upgrade removes, separated by spaces. */}}
