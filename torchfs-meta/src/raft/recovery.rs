@@ -79,8 +79,8 @@ pub(super) fn decide(directories: &BTreeMap<MetaId, DirectoryReport>, is_damage_
 /// Instructions for the operator if a cluster of `nodes` cannot elect a leader, even if all silent nodes come back.
 pub(super) fn advice(nodes: usize, directories: &BTreeMap<MetaId, DirectoryReport>) -> Option<String> {
     let lost = || directories.iter().filter(|(_, one)| !one.is_voter);
-    // Nodes without data or damage wait for each other to found a cluster.
-    let is_new = directories.values().all(|one| one.damage.is_none() && one.log_end.is_none());
+    // Nodes without data or damage wait for each other to found a cluster. Entry 0 only names its members.
+    let is_new = directories.values().all(|one| one.damage.is_none() && one.log_end.is_none_or(|end| end.index == 0));
     if is_new || (nodes - lost().count()) * 2 > nodes {
         return None;
     }
@@ -167,6 +167,7 @@ mod tests {
     fn nodes_that_wait_for_others_to_found_a_cluster_get_no_advice() {
         let new: BTreeMap<_, _> = cluster([empty(), empty(), empty()]).into_iter().take(2).collect();
         assert_eq!(advice(3, &new), None);
+        assert_eq!(advice(3, &cluster([voter(0), empty(), empty()])), None, "the first has begun");
         assert_eq!(advice(3, &cluster([voter(9), voter(9), damaged(5)])), None, "two are enough");
         assert!(advice(3, &cluster([empty(), empty(), voter(9)])).is_some());
     }

@@ -73,7 +73,7 @@ fn a_revoked_token_gives_way_once_its_certificates_have_expired() {
         let lifetime = Duration::from_secs(3650 * DAY as u64);
         NewToken { id: TokenId(id), ..NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), lifetime).0 }
     };
-    let (mut machine, mut batch) = (Machine::founded(), crate::kv::WriteBatch::default());
+    let (mut machine, mut batch) = (Machine::founded(), WriteBatch::default());
     for token in (1..=4096).map(new) {
         let mut record = TokenRecord::new(&token, time(100));
         record.note_renewal(token.id, time(100)).expect("is valid");

@@ -38,6 +38,7 @@ const TAKEOVER_DEADLINE: Duration = NODE_EXPIRY.saturating_add(POLL_INTERVAL);
 ///
 /// # Errors
 /// `InvalidInput` for an invalid name.
+#[doc(hidden)]
 pub async fn connect_group(meta: Arc<MetaClient>, name: &str) -> Result<Arc<dyn GroupLink>> {
     check_group_name(name)?;
     let (list, clients, own, wake) = Default::default();
@@ -62,6 +63,7 @@ pub async fn connect_group(meta: Arc<MetaClient>, name: &str) -> Result<Arc<dyn 
 ///
 /// # Errors
 /// If no leader answers.
+#[doc(hidden)]
 pub async fn cache_groups(meta: &MetaClient) -> Result<Vec<CacheGroupInfo>> {
     match meta.ask_groups(&|| GroupsRequest::List).await? {
         Some(GroupsReply::List(groups)) => Ok(groups),
