@@ -205,7 +205,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("cases", nargs="*", metavar="CASE")
     parser.add_argument("--machines", type=int, default=16, help="number of machines that load the model (default 16)")
     parser.add_argument("--model", type=int, default=64, metavar="MIB", help="size of the model (default 64)")
-    parser.add_argument("--storage-rate", type=float, default=2, metavar="MB", help="of each storage node (default 2)")
+    parser.add_argument("--storage-rate", type=float, default=1, metavar="MB", help="of each storage node (default 1)")
     parser.add_argument("--machine-rate", type=float, default=50, metavar="MB", help="of each machine (default 50)")
     parser.add_argument("--files", type=int, default=4800, help="number of files of an epoch (default 4800)")
     parser.add_argument("--binary", type=Path, default=release, help="the torchfs to run")
