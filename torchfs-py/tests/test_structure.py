@@ -54,8 +54,6 @@ def test_imports_follow_the_docstrings_of_the_subpackages():
 
 def test_modules_form_no_cycle():
     graph = {module: set(imports_of(path)) for module, path in FILES.items()}
-    # The only exception: `find_mount` imports the subclass of `Mount` when it gets a URL.
-    graph["mount"].remove("agent_mount")
     TopologicalSorter(graph).prepare()
 
 

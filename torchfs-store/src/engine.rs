@@ -1,6 +1,5 @@
 //! [`StorageEngine`]: the disk of a storage node, with its identity and its shards.
 
-use crate::disk::{Registration, StoreIdentity};
 use async_trait::async_trait;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use torchfs_core::disk_monitor::DiskMonitor;
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::meta::NodeLoad;
 use torchfs_core::shard::ShardStore;
-use torchfs_core::{Result, ShardId};
+use torchfs_core::{ClusterId, NodeId, NodeUuid, Result, ShardId};
 
 /// Stores the shards of one node, and what the node must remember.
 #[async_trait]
@@ -93,6 +92,38 @@ pub trait StorageEngine: ShardStore {
     /// Waits for running requests, refuses new ones and unlocks the data directory. If the disk hangs, the directory
     /// stays locked until the running requests end, because a write may still reach the disk.
     async fn close(&self);
+}
+
+/// The identity of a storage node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreIdentity {
+    /// Random id, drawn when the data directory is created.
+    pub uuid: NodeUuid,
+    /// Set by the first registration.
+    pub registration: Option<Registration>,
+}
+
+/// The node's number in a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Registration {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The node's number.
+    pub node: NodeId,
+}
+
+impl StoreIdentity {
+    /// Creates the identity of a new data directory.
+    #[must_use]
+    pub fn new() -> Self {
+        StoreIdentity { uuid: NodeUuid::random(), registration: None }
+    }
+}
+
+impl Default for StoreIdentity {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 /// Like [`StorageEngine::read_hash`], and also `None` if the disk works but does not return this shard. So one such file

@@ -1,7 +1,6 @@
 //! [`NodeRegistrar`]: the registration of a storage node with the metadata cluster.
 
-use crate::disk::Registration;
-use crate::engine::StorageEngine;
+use crate::engine::{Registration, StorageEngine};
 use crate::inventory;
 use std::future::Future;
 use std::sync::Arc;

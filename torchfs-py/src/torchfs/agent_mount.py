@@ -13,8 +13,8 @@ from typing import Any
 
 from torchfs._client.agent import Agent, path_column
 from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
+from torchfs._client.control_files import Mount
 from torchfs._client.urls import PREFIX
-from torchfs.mount import Mount
 
 _LINES_AT_ONCE = 4096
 

@@ -10,7 +10,8 @@
 //! ```
 //! Successive stripes share a directory, so one fsync of a directory serves many puts, and sorted names are sorted ids.
 
-use super::identity::{IDENTITY_FILE, IDENTITY_TEMP, Registration, StoreIdentity};
+use super::identity::{IDENTITY_FILE, IDENTITY_TEMP};
+use crate::engine::{Registration, StoreIdentity};
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

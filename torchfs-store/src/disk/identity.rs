@@ -2,6 +2,7 @@
 //!
 //! It is text, so that operators can read it. The last line is a checksum, so that damage is detected.
 
+use crate::engine::{Registration, StoreIdentity};
 use std::fs;
 use std::path::Path;
 use torchfs_core::private_dir::replace_file;
@@ -16,31 +17,7 @@ pub const IDENTITY_FILE: &str = "torchfs-store.id";
 /// Name of the identity file while it is written.
 pub const IDENTITY_TEMP: &str = "torchfs-store.id.tmp";
 
-/// The identity of a storage node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreIdentity {
-    /// Random id, drawn when the data directory is created.
-    pub uuid: NodeUuid,
-    /// Set by the first registration.
-    pub registration: Option<Registration>,
-}
-
-/// The node's number in a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Registration {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The node's number.
-    pub node: NodeId,
-}
-
 impl StoreIdentity {
-    /// Creates the identity of a new data directory.
-    #[must_use]
-    pub fn new() -> Self {
-        StoreIdentity { uuid: NodeUuid::random(), registration: None }
-    }
-
     /// Encodes the text of the identity file.
     fn encode(&self) -> String {
         let mut text = format!("torchfs-store {DATA_DIR_FORMAT}\nuuid {}\n", self.uuid);
@@ -87,12 +64,6 @@ impl StoreIdentity {
     /// I/O errors.
     pub fn save(&self, data_dir: &Path) -> Result<()> {
         replace_file(&data_dir.join(IDENTITY_FILE), &data_dir.join(IDENTITY_TEMP), self.encode().as_bytes())
-    }
-}
-
-impl Default for StoreIdentity {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

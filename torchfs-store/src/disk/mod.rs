@@ -23,7 +23,7 @@ mod space;
 mod store_test;
 mod write;
 
-pub use identity::{Registration, StoreIdentity};
+pub use crate::engine::{Registration, StoreIdentity};
 pub use space::{Capacity, SpaceUsage};
 
 use crate::disk::damage::DamagedShards;

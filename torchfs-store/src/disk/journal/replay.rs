@@ -7,7 +7,7 @@ use super::segment::Segment;
 use crate::disk::data_dir::{DataDir, StripeGroup, create_dir};
 use crate::disk::file::{self, ShardIdentity};
 use crate::disk::format::{HEADER_BYTES, ShardHeader};
-use crate::disk::identity::StoreIdentity;
+use crate::engine::StoreIdentity;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::Path;

@@ -1,0 +1,116 @@
+"""`Mount`: access to a mount through the hidden directory `.torchfs` at its root. The TorchFS repository describes its files in
+docs/schedule.md (`schedule`) and docs/stats.md (`stats`, `version`)."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Union
+
+PathLike = Union[str, "os.PathLike[str]"]
+
+# Lines per write. This limits a write to some hundred KiB for any length of the order.
+_LINES_PER_WRITE = 16384
+
+# Explanations of errno values for orders.
+_REASONS = {errno.EROFS: "`remount,ro` made the mount read-only, and it accepts no orders: unmount it, then mount it with `-o ro`"}
+
+
+class Mount:
+    """The TorchFS mount at `point`. Only `find_mount` checks that it exists."""
+
+    def __init__(self, point: PathLike) -> None:
+        self.point = os.path.realpath(point)
+
+    def __fspath__(self) -> str:
+        return self.point
+
+    def __repr__(self) -> str:
+        return f"Mount({self.point!r})"
+
+    def announce(self, header: dict[str, Any], lines: Iterable[str]) -> None:
+        """Announces the order of an epoch, with one file per line.
+
+        Raises OSError with the mount's reason if it does not accept the order.
+        """
+        try:
+            # The mount reads the order at close, which reports errors.
+            os.close(self._write(header, lines))
+        except OSError as error:
+            raise self._explained(error) from error
+
+    def _announce_open(self, header: dict[str, Any], lines: Iterable[str]) -> int:
+        """Like `announce`, but returns the open descriptor, for orders that last until it is closed."""
+        descriptor = None
+        try:
+            descriptor = self._write(header, lines)
+            os.fsync(descriptor)
+        except OSError as error:
+            if descriptor is not None:
+                _close_quietly(descriptor)
+            raise self._explained(error) from error
+        return descriptor
+
+    def announced(self) -> dict[str, Any]:
+        """The announced orders as reported by the mount. Empty if it does not answer."""
+        try:
+            with open(self._file("schedule"), encoding="utf-8") as file:
+                report = json.load(file)
+        except (OSError, ValueError):
+            return {}
+        return report if isinstance(report, dict) else {}
+
+    def forget(self) -> None:
+        """Withdraws all orders of the current user. Root withdraws those of all users."""
+        descriptor = self._open()
+        try:
+            # An empty text works, too, but only some time after close: until then, more text could follow.
+            _write_all(descriptor, b"\n")
+        finally:
+            os.close(descriptor)
+
+    def stats(self) -> dict[str, Any]:
+        """The counters of the mount since it was mounted."""
+        with open(self._file("stats"), encoding="utf-8") as file:
+            return json.load(file)
+
+    def _file(self, name: str) -> str:
+        return os.path.join(self.point, ".torchfs", name)
+
+    def _open(self) -> int:
+        # Without O_CREAT, so that no file is created outside of a mount or on an older one.
+        return os.open(self._file("schedule"), os.O_WRONLY | os.O_TRUNC)
+
+    def _explained(self, error: OSError) -> OSError:
+        # The mount explains EINVAL in words. Other errno values have no explanation there.
+        reason = self.announced().get("error") if error.errno == errno.EINVAL else _REASONS.get(error.errno)
+        return OSError(error.errno, reason or error.strerror, self._file("schedule"))
+
+    def _write(self, header: dict[str, Any], lines: Iterable[str]) -> int:
+        remaining = iter(lines)
+        descriptor = self._open()
+        try:
+            some = [json.dumps(header)]
+            while some:
+                _write_all(descriptor, ("\n".join(some) + "\n").encode())
+                some = list(islice(remaining, _LINES_PER_WRITE))
+        except BaseException:
+            _close_quietly(descriptor)
+            raise
+        return descriptor
+
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(descriptor, view) :]
+
+
+def _close_quietly(descriptor: int) -> None:
+    """Closes a file after another error, which is the one to report."""
+    with suppress(OSError):
+        os.close(descriptor)
