@@ -24,6 +24,9 @@ Header = dict[str, Any]
 # Stands for the handle of the latest `open` or `create`.
 HANDLE = "HANDLE"
 
+# Stands for the digest of the latest `list_files`.
+DIGEST = "DIGEST"
+
 # The values of these fields are the same in each run.
 CONSTANTS = {"errno", "index", "mode", "more", "protocol", "queued", "size", "target"}
 
@@ -82,6 +85,27 @@ REQUESTS: list[tuple[Header, bytes]] = [
     ({"op": "orders"}, b""),
     ({"op": "announce"}, b'{"name": "records"}\n'),
     ({"op": "control"}, b'{"do": "warm", "path": "data"}\n'),
+    ({"op": "read", "count": 1, "versions": True}, struct.pack("<3Q", 1, 1, 5) + b"/data/a"),
+    ({"op": "create", "path": "/data/log", "append": True}, b""),
+    ({"op": "write", "handle": HANDLE}, b"a line"),
+    ({"op": "commit", "handles": [HANDLE], "gather": True}, b""),
+    ({"op": "commit", "handles": []}, b""),
+    ({"op": "list_files", "path": "/data"}, b""),
+    (
+        {
+            "op": "announce_indices", "name": "indices", "epoch": 0, "path": "/data", "digest": DIGEST, "count": 2,
+            "workers": 2, "batch_size": 4, "begins": True, "until": "close",
+        },
+        struct.pack("<2I", 1, 0),
+    ),
+    ({"op": "create_snapshot", "path": "/data", "label": "v1", "exist_ok": True}, b""),
+    ({"op": "find_snapshots", "paths": ["/data@v1/a", "/data", "/missing"]}, b""),
+    ({"op": "snapshot_digest", "path": "/data@v1"}, b""),
+    ({"op": "list_snapshots"}, b""),
+    ({"op": "diff_snapshot", "path": "/data@v1", "to": "/write-back"}, b""),
+    ({"op": "restore_snapshot", "path": "/data@v1", "to": "/write-back"}, b""),
+    ({"op": "restore_snapshot", "path": "/data@v1", "to": "/write-back", "force": True}, b""),
+    ({"op": "remove_snapshot", "path": "/data@v1"}, b""),
     ({"op": "stop"}, b""),
 ]
 
@@ -91,11 +115,11 @@ class AgentClient:
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.stream = connection, connection.makefile("rb")
-        self.handle = 0
+        self.handle, self.digest = 0, ""
 
     def exchange(self, request: Header, payload: str) -> tuple[set[str], str]:
         """The fields and the payload of an answer. Of several answers, the last one counts, with the entries of all."""
-        header = json.dumps(request).replace(f'"{HANDLE}"', str(self.handle)).encode()
+        header = json.dumps(request).replace(f'"{HANDLE}"', str(self.handle)).replace(DIGEST, self.digest).encode()
         self.connection.sendall(struct.pack("<II", len(header), len(payload)) + header + payload.encode("latin-1"))
         entries = set()
         while True:
@@ -103,7 +127,7 @@ class AgentClient:
             if request["op"] == "list":
                 entries |= {f".entries[]={entry_text(entry)}" for entry in answer.pop("entries", ())}
             if not answer.get("more"):
-                self.handle = answer.get("handle", self.handle)
+                self.handle, self.digest = answer.get("handle", self.handle), answer.get("digest", self.digest)
                 return {*entries, *fields(answer), *constants(answer)}, content.decode("latin-1")
 
     def receive(self, length_layout: str) -> bytes:

@@ -147,6 +147,19 @@ def observe_agent(cluster: Cluster, observer: Observer) -> None:
         cluster.run("agent", "stop")
 
 
+def observe_group(cluster: Cluster, observer: Observer) -> None:
+    if not observer.is_recording and "stats of a cache group" not in observer.expected:
+        return
+    group = ["env", "TORCHFS_CACHE_GROUP=job", f"TORCHFS_CACHE_DIR={cluster.directory / 'group-cache'}"]
+    try:
+        observer.observe("warm of a cache group", lambda: cluster.json("warm", "torchfs:///data", wrapper=group))
+        observer.observe("stats of a cache group", lambda: cluster.json("stats", "torchfs://", wrapper=group))
+        observer.command("status", when="of a cache group")
+    finally:
+        cluster.run("agent", "stop", wrapper=group)
+    observer.command("sim --files 20 --machines 2")
+
+
 def observe_mount(cluster: Cluster, observer: Observer) -> None:
     point, trace = cluster.mountpoint, cluster.directory / "trace"
     (point / ".torchfs/schedule").write_text('{"epoch": 0}\ndata/a\ndata/b\ndata/a\ndata/missing\n')
@@ -209,6 +222,7 @@ def main(program: str, *lists: str) -> None:
         observe_snapshots(cluster, observer)
         observe_sources(cluster, observer)
         observe_agent(cluster, observer)
+        observe_group(cluster, observer)
         cluster.mount()
         observe_mount(cluster, observer)
         observe_failures(cluster, observer)

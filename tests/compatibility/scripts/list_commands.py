@@ -44,7 +44,7 @@ MOUNT_OPTIONS = """rw allow_other noallow_other exec noexec remount hard soft ti
     max_read=4096 blksize=4096 defaults auto noauto user nouser users owner group nofail _netdev dev nodev suid nosuid async
     dirsync atime noatime relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime iversion
     noiversion silent loud default_permissions passthrough nopassthrough awake noawake x-systemd.automount
-    read_buffers=64M instance_credentials"""
+    read_buffers=64M instance_credentials memory=512M cache_group=job group_size=1G group_listen=127.0.0.1:7300"""
 
 # What the help does not list.
 HIDDEN = ["ls -A", "meta rm 1", "mount /a --fake", "mount /a --serve-background"]
@@ -52,6 +52,7 @@ HIDDEN += [f"mount /a -o {','.join(MOUNT_OPTIONS.split())}", "policy set /a --ec
 HIDDEN += [f"policy set /a --write-back{value}" for value in ["=true", "=yes", "=false", "=no", " on", " off"]]
 HIDDEN += ["sync /a /b --endpoint-url 1", "agent run --background-log /a"]
 HIDDEN += ["snapshot /a v1", "snapshot /a@v1", "quota set /a --bytes none --files none"]
+HIDDEN += ["snapshot list", "snapshot remove /a@v1", "snapshot delete /a@v1"]
 
 # Required arguments that the usage line does not spell out.
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}

@@ -54,7 +54,8 @@ def main() -> None:
         for name in sorted(filter(is_public, set(defined_names(module)))):
             value = getattr(module, name)
             describe(module.__name__, name, value)
-            if inspect.isclass(value) and value.__module__ == module.__name__:
+            # A class of a private module is listed where it is exported.
+            if inspect.isclass(value) and (value.__module__ == module.__name__ or value.__module__.startswith("torchfs._")):
                 for member in sorted(filter(is_public, vars(value))):
                     describe(module.__name__, f"{name}.{member}", getattr(value, member))
                 # A metaclass hides the parameters of the class.

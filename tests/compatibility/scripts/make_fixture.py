@@ -16,9 +16,6 @@ from pathlib import Path
 
 from processes import Cluster, wait_until
 
-# upgrade.rs serves the same address.
-ORIGIN_ADDR = "127.252.0.1:7300"
-
 KINDS = {stat.S_IFREG: "File", stat.S_IFDIR: "Directory", stat.S_IFLNK: "Symlink", stat.S_IFIFO: "Fifo"}
 
 
@@ -116,6 +113,30 @@ def write_shared_and_queued_files(cluster: Cluster) -> None:
     subprocess.run(["sync", cluster.mountpoint / "queued"], check=True)
 
 
+def write_team_files(cluster: Cluster) -> None:
+    """A quota, a snapshot that its source has left behind, and a token with a scope."""
+    team = cluster.mountpoint / "team"
+    team.mkdir()
+    cluster.run("quota", "set", "/team", "--bytes", "1M", "--files", "10")
+    for name in ["kept", "changed", "removed"]:
+        (team / name).write_bytes(content(name, 3000))
+    cluster.run("snapshot", "/team", "v1")
+    (team / "changed").write_text("after the snapshot")
+    (team / "removed").unlink()
+    cluster.run("token", "create", "client", "--name", "team", "--write", "/team", "--read", "/data", "--days", "3650")
+
+
+def fill_group_cache(cluster: Cluster) -> None:
+    group = ["env", "TORCHFS_CACHE_GROUP=job", f"TORCHFS_CACHE_DIR={cluster.directory / 'group-cache'}"]
+    cluster.run("warm", "torchfs:///wide", wrapper=group)
+    cluster.run("agent", "stop", wrapper=group)
+
+
+def origin_addr(stem: str) -> str:
+    """upgrade.rs serves the same address. It has the format level in it, so that tests of releases can run together."""
+    return f"127.252.0.{Path(stem).name.split('-')[1]}:7300"
+
+
 def main(program: str, stem: str) -> None:
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary)
@@ -124,13 +145,15 @@ def main(program: str, stem: str) -> None:
             cluster.mount("-o", "soft,timeo=2")
             write_files(cluster)
             write_shared_and_queued_files(cluster)
+            write_team_files(cluster)
+            fill_group_cache(cluster)
             cluster.run("pin", cluster.mountpoint / "data/images")
             cluster.run("warm", cluster.mountpoint / "data/large.bin")
             # Listed while it is closed: a mount shows times of open files that it has not stored.
             (cluster.mountpoint / "scratch/unsaved").touch()
             Path(f"{stem}.txt").write_text(listing(cluster.mountpoint))
             # Not in the list, which would have fetched it.
-            cluster.run("import", "--lazy", cluster.start_origin(ORIGIN_ADDR), "/lazy")
+            cluster.run("import", "--lazy", cluster.start_origin(origin_addr(stem)), "/lazy")
             with contextlib.suppress(OSError), open(cluster.mountpoint / "scratch/unsaved", "a") as unsaved:
                 cluster.kill(*(f"store-{number}" for number in range(4)))
                 unsaved.write("not stored anywhere" * 1000)
@@ -139,7 +162,7 @@ def main(program: str, stem: str) -> None:
             # The next token that is created decodes this one, and forgets it if its certificates have expired.
             cluster.run("connect", cluster.run("token", "create", "client", "--read-only").strip())
         # Certificates of nodes and users expire after a year. The authority issues new ones at the next start.
-        left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount"]
+        left_out = ["./credentials", "./store-*/credentials.pem", "./*.log", "./mount", "./agent"]
         options = [f"--exclude={pattern}" for pattern in left_out]
         subprocess.run(["tar", "--sort=name", *options, "-czSf", f"{stem}.tar.gz", "-C", directory, "."], check=True)
 

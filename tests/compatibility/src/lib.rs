@@ -10,3 +10,7 @@ mod release_0_1 {
 mod release_0_2 {
     include!("../babc8cd3/rust.rs");
 }
+
+mod release_0_3 {
+    include!("../8caee39a/rust.rs");
+}

@@ -6,6 +6,7 @@
 
 use crate::quotas::assert_usage_equals_a_walk;
 use futures::TryStreamExt;
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -42,8 +43,13 @@ const RELEASE_0_2: RecordedRelease = RecordedRelease {
     unsaved_name: "",
 };
 
-/// As in `make_fixture.py`.
-const ORIGIN_ADDR: &str = "127.252.0.1:7300";
+/// Also has a quota, a snapshot, a token with a scope, and the shards of a cache group in `group-cache`.
+const RELEASE_0_3: RecordedRelease = RecordedRelease {
+    archive: "format-9-8caee39a.tar.gz",
+    listing: include_str!("../../fixtures/format-9-8caee39a.txt"),
+    cached_files: 29,
+    unsaved_name: "",
+};
 
 fn script(name: &str) -> Command {
     let mut python = Command::new("python3");
@@ -130,9 +136,46 @@ async fn everything_that_0_1_stored_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier"]
 async fn everything_that_0_2_stored_is_there() {
-    let mut cluster = cluster(RELEASE_0_2.archive);
-    let mut origin = script("origin.py").arg(ORIGIN_ADDR).stdout(Stdio::piped()).spawn().expect("starts");
+    assert_release_with_origin_is_whole(&RELEASE_0_2, "127.252.0.1:7300").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_that_0_3_stored_is_there() {
+    let cluster = assert_release_with_origin_is_whole(&RELEASE_0_3, "127.252.0.9:7300").await;
+    let json =
+        |command: &mut Command| -> Value { serde_json::from_str(&run(command.arg("--json")).ok()).expect("JSON") };
+    let list = |what: &str| json(&mut cluster.command([what, "ls"]));
+    let quota = json!({"path": "/team", "bytes": 3018, "files": 2, "quota_bytes": 1 << 20, "quota_files": 10});
+    assert_eq!(list("quota"), json!([quota]));
+    let snapshot = &list("snapshot")["snapshots"][0];
+    assert!(snapshot["path"] == "/team@v1" && snapshot["state"] == "ready" && snapshot["files"] == 3, "{snapshot}");
+    cluster.torchfs(["rm", "/team@v1/kept"]).failed_with(exit::PERMISSION);
+    let tokens = list("token");
+    let team = tokens["tokens"].as_array().expect("a list").iter().find(|token| token["name"] == "team");
+    let scope = team.expect("the token is there")["scope"].as_array().expect("a list");
+    let mut scope: Vec<_> = scope.iter().map(|part| (part["path"].as_str(), part["writable"].as_bool())).collect();
+    scope.sort_unstable();
+    assert_eq!(scope, [(Some("/data"), Some(false)), (Some("/team"), Some(true))]);
+
+    let agent_dir = tempfile::tempdir_in("/tmp").expect("a directory");
+    let in_group = |args: &[&str]| {
+        let mut command = cluster.command(args);
+        command.env("TORCHFS_AGENT_DIR", agent_dir.path()).env("TORCHFS_CACHE_GROUP", "job");
+        command.env("TORCHFS_CACHE_DIR", cluster.dir().join("group-cache"));
+        command
+    };
+    json(&mut in_group(&["agent", "start", "--idle", "1m"]));
+    let stats = json(&mut in_group(&["stats", "torchfs://"]));
+    run(&mut in_group(&["agent", "stop"])).ok();
+    assert!(stats["cache_group"]["held_bytes"].as_u64() >= Some(200_000), "{stats}");
+}
+
+/// `origin_addr` is where the release has imported its lazy file from. Each has its own, because tests run beside each other.
+async fn assert_release_with_origin_is_whole(release: &RecordedRelease, origin_addr: &str) -> Cluster {
+    let mut cluster = cluster(release.archive);
+    let mut origin = script("origin.py").arg(origin_addr).stdout(Stdio::piped()).spawn().expect("starts");
     let listens = origin.stdout.as_mut().expect("a pipe").read_exact(&mut [0]);
     let lazy = cluster.torchfs(["cat", "/lazy/object"]);
     origin.kill().and_then(|()| origin.wait()).expect("ends");
@@ -140,9 +183,10 @@ async fn everything_that_0_2_stored_is_there() {
     assert_eq!(lazy.ok(), "at its origin");
     cluster.torchfs(["rm", "-r", "/lazy"]).ok();
 
-    assert_release_is_whole(&mut cluster, &RELEASE_0_2).await;
+    assert_release_is_whole(&mut cluster, release).await;
     let policy = cluster.torchfs(["policy", "get", "/queued"]).ok();
     assert!(policy.contains("write-back is on"), "{policy}");
+    cluster
 }
 
 async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedRelease) {
@@ -162,7 +206,7 @@ async fn assert_release_is_whole(cluster: &mut Cluster, release: &RecordedReleas
 #[ignore = "long tier"]
 fn the_caches_of_the_releases_have_their_files_and_pins() {
     if fuse_or_skip() {
-        [RELEASE_0_1, RELEASE_0_2].iter().for_each(assert_cache_is_whole);
+        [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3].iter().for_each(assert_cache_is_whole);
     }
 }
 
@@ -181,7 +225,7 @@ fn assert_cache_is_whole(release: &RecordedRelease) {
     );
     wait_until("the pin covers the images", || {
         let pins = run(cluster.command(["pin", "--list", "--json"]).arg(mount.path())).ok();
-        let pins: serde_json::Value = serde_json::from_str(&pins).expect("JSON");
+        let pins: Value = serde_json::from_str(&pins).expect("JSON");
         pins[0]["path"].as_str().is_some_and(|path| path.ends_with("data/images")) && pins[0]["cached_files"] == 11
     });
 }
@@ -190,7 +234,12 @@ fn assert_cache_is_whole(release: &RecordedRelease) {
 #[ignore = "long tier"]
 fn the_json_fields_of_the_releases_are_there() {
     if fuse_or_skip() {
-        run(script("json_fields.py").arg(binary()).args(["d3f96c7/json.txt", "babc8cd3/json.txt"])).ok();
+        run(script("json_fields.py").arg(binary()).args([
+            "d3f96c7/json.txt",
+            "babc8cd3/json.txt",
+            "8caee39a/json.txt",
+        ]))
+        .ok();
     }
 }
 
