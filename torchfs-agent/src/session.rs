@@ -6,6 +6,7 @@ use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState};
 use crate::{names, orders, reads, snapshots, writes};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rustix::io::Errno;
 use std::io;
 use std::sync::Arc;
@@ -42,26 +43,28 @@ struct AgentSession {
 }
 
 /// Serves a connection until it ends. Then closes its handles and withdraws the orders that end with it.
-pub async fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connection: u64) {
-    let credentials = socket.peer_cred();
-    let mut stream = FrameStream::new(socket);
-    let send_buffer = agent.socket_pool.try_reserve(SEND_BUFFER_BYTES).inspect(|_| stream.enlarge_send_buffer());
-    let Some(credentials) = credentials.ok().filter(|peer| peer.uid() == agent.client.owner().0) else {
-        // The peer may be gone already.
-        stream.answer(RequestError::new(Errno::ACCESS, "this agent belongs to another user").header()).await.ok();
-        return;
-    };
-    let client = agent.client.with_creator((credentials.uid(), credentials.gid()), agent.client.umask());
-    let peer = AgentPeer { orders: agent.schedule.open(orders::USER), agent, connection, client };
-    let process = credentials.pid().unwrap_or(0).cast_unsigned();
-    let mut session = AgentSession { peer, stream, process, has_greeted: false };
-    if let Err(error) = session.run().await {
-        tracing::debug!(%error, process, "a connection has ended within a request");
-    }
-    let AgentPeer { agent, orders, .. } = session.peer;
-    drop((session.stream, send_buffer));
-    let handles = agent.handles.remove_of_connection(connection);
-    tokio::join!(agent.close(handles), agent.schedule.withdraw_with(&agent.client, &orders));
+pub fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connection: u64) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let credentials = socket.peer_cred();
+        let mut stream = FrameStream::new(socket);
+        let send_buffer = agent.socket_pool.try_reserve(SEND_BUFFER_BYTES).inspect(|_| stream.enlarge_send_buffer());
+        let Some(credentials) = credentials.ok().filter(|peer| peer.uid() == agent.client.owner().0) else {
+            // The peer may be gone already.
+            stream.answer(RequestError::new(Errno::ACCESS, "this agent belongs to another user").header()).await.ok();
+            return;
+        };
+        let client = agent.client.with_creator((credentials.uid(), credentials.gid()), agent.client.umask());
+        let peer = AgentPeer { orders: agent.schedule.open(orders::USER), agent, connection, client };
+        let process = credentials.pid().unwrap_or(0).cast_unsigned();
+        let mut session = AgentSession { peer, stream, process, has_greeted: false };
+        if let Err(error) = session.run().await {
+            tracing::debug!(%error, process, "a connection has ended within a request");
+        }
+        let AgentPeer { agent, orders, .. } = session.peer;
+        drop((session.stream, send_buffer));
+        let handles = agent.handles.remove_of_connection(connection);
+        tokio::join!(agent.close(handles), agent.schedule.withdraw_with(&agent.client, &orders));
+    })
 }
 
 impl AgentSession {

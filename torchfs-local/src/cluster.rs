@@ -3,7 +3,7 @@
 //! Nodes are numbered from 1, like their directories: `meta-1`, `store-1`.
 
 use crate::layout::{BoundLayout, ClusterLayout, listen};
-use futures::future::{join_all, try_join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -68,7 +68,7 @@ impl LocalCluster {
         ClusterLayout::is_in(data)
     }
 
-    pub(crate) async fn start(
+    pub(crate) fn start(
         bound: BoundLayout,
         data: PathBuf,
         store_capacity: Capacity,
@@ -76,29 +76,31 @@ impl LocalCluster {
         placement: Arc<dyn PlacementPolicy>,
         access: ClusterAccess,
         temporary: Option<TempDir>,
-    ) -> Result<LocalCluster> {
-        let keyring = Keyring::at(data.join("credentials"));
-        let cluster = LocalCluster {
-            metas: Mutex::new(bound.layout.metas.iter().map(|_| None).collect()),
-            stores: Mutex::new(bound.layout.stores.iter().map(|_| None).collect()),
-            layout: bound.layout,
-            data,
-            store_capacity,
-            meta_settings,
-            placement,
-            access,
-            keyring,
-            _temporary: temporary,
-        };
-        // All at once: a metadata node may be ready only when it reaches the others.
-        let metas = (1..).zip(bound.metas).map(|(number, listener)| cluster.run_meta(number, listener));
-        try_join_all(metas).await?;
-        cluster.save_credentials()?;
-        // One after the other: each node registers and gets the next node number, which then matches its directory.
-        for (number, listener) in (1..).zip(bound.stores) {
-            cluster.run_store(number, listener).await?;
-        }
-        Ok(cluster)
+    ) -> BoxFuture<'static, Result<LocalCluster>> {
+        Box::pin(async move {
+            let keyring = Keyring::at(data.join("credentials"));
+            let cluster = LocalCluster {
+                metas: Mutex::new(bound.layout.metas.iter().map(|_| None).collect()),
+                stores: Mutex::new(bound.layout.stores.iter().map(|_| None).collect()),
+                layout: bound.layout,
+                data,
+                store_capacity,
+                meta_settings,
+                placement,
+                access,
+                keyring,
+                _temporary: temporary,
+            };
+            // All at once: a metadata node may be ready only when it reaches the others.
+            let metas = (1..).zip(bound.metas).map(|(number, listener)| cluster.run_meta(number, listener));
+            try_join_all(metas).await?;
+            cluster.save_credentials()?;
+            // One after the other: each node registers and gets the next node number, which then matches its directory.
+            for (number, listener) in (1..).zip(bound.stores) {
+                cluster.run_store(number, listener).await?;
+            }
+            Ok(cluster)
+        })
     }
 
     /// Saves administrator's credentials, unless the cluster has no certificates yet.
@@ -270,45 +272,49 @@ impl LocalCluster {
         Ok(())
     }
 
-    async fn run_meta(&self, number: usize, listener: TcpListener) -> Result<()> {
-        let peers = (1..).map(MetaId).zip(self.meta_addrs()).collect();
-        let data = self.data.join(format!("meta-{number}"));
-        let config = MetaConfig {
-            id: MetaId(number as u64),
-            peers,
-            data,
-            profile: self.layout.profile,
-            accept_damage: false,
-            authority: self.access.authority.clone(),
-            is_insecure: self.access.is_insecure,
-            encryption: self.access.encryption,
-        };
-        let name = format!("start meta-{number}");
-        let starting = MetaNode::start_with_placement(config, self.meta_settings, self.placement.clone(), listener);
-        let node = in_time(starting).await.context(|| name)?;
-        *slot(&mut self.metas.lock(), "meta", number)? = Some(node);
-        Ok(())
+    fn run_meta(&self, number: usize, listener: TcpListener) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let peers = (1..).map(MetaId).zip(self.meta_addrs()).collect();
+            let data = self.data.join(format!("meta-{number}"));
+            let config = MetaConfig {
+                id: MetaId(number as u64),
+                peers,
+                data,
+                profile: self.layout.profile,
+                accept_damage: false,
+                authority: self.access.authority.clone(),
+                is_insecure: self.access.is_insecure,
+                encryption: self.access.encryption,
+            };
+            let name = format!("start meta-{number}");
+            let starting = MetaNode::start_with_placement(config, self.meta_settings, self.placement.clone(), listener);
+            let node = in_time(starting).await.context(|| name)?;
+            *slot(&mut self.metas.lock(), "meta", number)? = Some(node);
+            Ok(())
+        })
     }
 
-    async fn run_store(&self, number: usize, listener: TcpListener) -> Result<()> {
-        let config = StoreConfig {
-            metas: self.meta_addrs(),
-            data: self.data.join(format!("store-{number}")),
-            capacity: self.store_capacity,
-            // Each node gets a host of its own, so that placement spreads over all of them.
-            domain: format!("host=store-{number}").parse()?,
-            advertise: None,
-            // All nodes share one directory, so the disk of a single node cannot be missing.
-            replaces_node: true,
-            token: None,
-            keyring: self.keyring.clone(),
-            encryption: self.access.encryption,
-            background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
-        };
-        let name = format!("start store-{number}");
-        let node = in_time(StoreNode::start(config, listener)).await.context(|| name)?;
-        *slot(&mut self.stores.lock(), "store", number)? = Some(node);
-        Ok(())
+    fn run_store(&self, number: usize, listener: TcpListener) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let config = StoreConfig {
+                metas: self.meta_addrs(),
+                data: self.data.join(format!("store-{number}")),
+                capacity: self.store_capacity,
+                // Each node gets a host of its own, so that placement spreads over all of them.
+                domain: format!("host=store-{number}").parse()?,
+                advertise: None,
+                // All nodes share one directory, so the disk of a single node cannot be missing.
+                replaces_node: true,
+                token: None,
+                keyring: self.keyring.clone(),
+                encryption: self.access.encryption,
+                background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
+            };
+            let name = format!("start store-{number}");
+            let node = in_time(StoreNode::start(config, listener)).await.context(|| name)?;
+            *slot(&mut self.stores.lock(), "store", number)? = Some(node);
+            Ok(())
+        })
     }
 }
 

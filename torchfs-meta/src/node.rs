@@ -15,6 +15,7 @@ use crate::settings::MetaSettings;
 use crate::space_reclaimer::SpaceReclaimer;
 use crate::{damaged_log, gauges};
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -106,7 +107,8 @@ impl MetaNode {
         placement: Arc<dyn PlacementPolicy>,
         listener: impl Listener,
     ) -> Result<MetaNode> {
-        MetaNode::launch(Arc::new(FjallEngine), config, settings, placement, JoinSecrets::default(), listener).await
+        MetaNode::launch(Arc::new(FjallEngine), config, settings, placement, JoinSecrets::default(), Box::new(listener))
+            .await
     }
 
     /// As [`MetaNode::start_with`]. The node also admits machines that know one of these secrets.
@@ -120,7 +122,8 @@ impl MetaNode {
         secrets: JoinSecrets,
         listener: impl Listener,
     ) -> Result<MetaNode> {
-        MetaNode::launch(Arc::new(FjallEngine), config, settings, Arc::new(LeastLoaded), secrets, listener).await
+        MetaNode::launch(Arc::new(FjallEngine), config, settings, Arc::new(LeastLoaded), secrets, Box::new(listener))
+            .await
     }
 
     /// As [`MetaNode::start_with`], with the log and the state in another key-value store.
@@ -133,81 +136,86 @@ impl MetaNode {
         settings: MetaSettings,
         listener: impl Listener,
     ) -> Result<MetaNode> {
-        MetaNode::launch(engine, config, settings, Arc::new(LeastLoaded), JoinSecrets::default(), listener).await
+        MetaNode::launch(engine, config, settings, Arc::new(LeastLoaded), JoinSecrets::default(), Box::new(listener))
+            .await
     }
 
-    async fn launch(
+    fn launch(
         engine: Arc<dyn KvEngine>,
         config: MetaConfig,
         settings: MetaSettings,
         placement: Arc<dyn PlacementPolicy>,
         secrets: JoinSecrets,
-        listener: impl Listener,
-    ) -> Result<MetaNode> {
-        config.profile.checked()?;
-        let addr = listener.local_addr().io(|| "look up the port of a metadata node")?;
-        let stores = open(engine, &config).await?;
-        let OpenedDirectory { log, state, closing, damage, files, directory_lock, .. } = stores;
-        let (incarnations, security, damaged_log_end) = (stores.incarnations, stores.security, stores.damaged_log_end);
-        let endpoint = security.endpoint();
-        let peers =
-            RaftPeers::new(config.id, config.peers.clone(), state.clone(), incarnations.clone(), endpoint.clone());
-        let (alarm, peers) = (peers.alarm(), Arc::new(peers));
-        let (expected_cluster, log_end) = (ExpectedCluster::default(), log.end());
-        let own = OwnDirectory {
-            incarnations: incarnations.clone(),
-            log_end,
-            damaged_log_end,
-            expected_cluster: expected_cluster.clone(),
-        };
-        let reports = NodeReports::new(DiskReserve::new(&config.data), own, settings.format_level);
-        let started =
-            Consensus::start(config.id, peers, log, state.clone(), incarnations, reports, settings.compaction).await;
-        let consensus = match started {
-            Ok(consensus) => consensus,
-            Err(error) => return Err(damage.explain(error).await),
-        };
-        let server =
-            MetadataServer::new(consensus.clone(), state.clone(), settings, security.clone(), secrets, placement);
-        let server = Arc::new(server);
+        listener: Box<dyn Listener>,
+    ) -> BoxFuture<'static, Result<MetaNode>> {
+        Box::pin(async move {
+            config.profile.checked()?;
+            let addr = listener.local_addr().io(|| "look up the port of a metadata node")?;
+            let stores = open(engine, &config).await?;
+            let OpenedDirectory { log, state, closing, damage, files, directory_lock, .. } = stores;
+            let (incarnations, security, damaged_log_end) =
+                (stores.incarnations, stores.security, stores.damaged_log_end);
+            let endpoint = security.endpoint();
+            let peers =
+                RaftPeers::new(config.id, config.peers.clone(), state.clone(), incarnations.clone(), endpoint.clone());
+            let (alarm, peers) = (peers.alarm(), Arc::new(peers));
+            let (expected_cluster, log_end) = (ExpectedCluster::default(), log.end());
+            let own = OwnDirectory {
+                incarnations: incarnations.clone(),
+                log_end,
+                damaged_log_end,
+                expected_cluster: expected_cluster.clone(),
+            };
+            let reports = NodeReports::new(DiskReserve::new(&config.data), own, settings.format_level);
+            let started =
+                Consensus::start(config.id, peers, log, state.clone(), incarnations, reports, settings.compaction)
+                    .await;
+            let consensus = match started {
+                Ok(consensus) => consensus,
+                Err(error) => return Err(damage.explain(error).await),
+            };
+            let server =
+                MetadataServer::new(consensus.clone(), state.clone(), settings, security.clone(), secrets, placement);
+            let server = Arc::new(server);
 
-        let stop = CancellationToken::new();
-        let (end_sender, end) = watch::channel(None);
-        let mut tasks = JoinSet::new();
-        let rpc_server = Server::new(endpoint)
-            .expected(expected_cluster)
-            .plain_peers(security.plain_peers().clone())
-            .meta(server.clone())
-            .raft(consensus.service());
-        tasks.spawn(rpc_server.run(listener, stop.clone()));
-        let disk = Arc::new(DiskMonitor::new(&config.data, PROBE_DEADLINE));
-        let (reporting, advising, monitoring) = (consensus.clone(), consensus.clone(), disk.clone());
-        let trimming = consensus.clone();
-        let leader_tasks = LeaderTasks::new(server.clone(), config.profile);
-        let reclaimer = SpaceReclaimer::new(consensus.clone(), files);
-        tasks.spawn(until(&stop, async move { security.run().await }));
-        tasks.spawn(until(&stop, async move { leader_tasks.run().await }));
-        tasks.spawn(until(&stop, server.clone().work_on_snapshots()));
-        tasks.spawn(until(&stop, async move { reporting.collect_reports().await }));
-        tasks.spawn(until(&stop, async move { trimming.trim_log(settings.compaction.keep).await }));
-        tasks.spawn(until(&stop, async move { reclaimer.run().await }));
-        tasks.spawn(until(&stop, async move { advising.log_advice().await }));
-        tasks.spawn(until(&stop, gauges::update(consensus.clone(), state.clone())));
-        tasks.spawn(until(&stop, gauges::update_health(server.clone())));
-        tasks.spawn(until(&stop, async move { monitoring.run().await }));
-        let supervisor = NodeSupervisor {
-            consensus,
-            disk,
-            founders: config.peers,
-            join: JoinOptions { is_damage_accepted: config.accept_damage, founding_delay: settings.founding_delay },
-            alarm,
-            damage,
-            directory: config.data,
-            stop: stop.clone(),
-            end: end_sender,
-        };
-        tasks.spawn(supervisor.run());
-        Ok(MetaNode { addr, server, stop, end, tasks, closing, directory_lock })
+            let stop = CancellationToken::new();
+            let (end_sender, end) = watch::channel(None);
+            let mut tasks = JoinSet::new();
+            let rpc_server = Server::new(endpoint)
+                .expected(expected_cluster)
+                .plain_peers(security.plain_peers().clone())
+                .meta(server.clone())
+                .raft(consensus.service());
+            tasks.spawn(rpc_server.run(listener, stop.clone()).boxed());
+            let disk = Arc::new(DiskMonitor::new(&config.data, PROBE_DEADLINE));
+            let (reporting, advising, monitoring) = (consensus.clone(), consensus.clone(), disk.clone());
+            let trimming = consensus.clone();
+            let leader_tasks = LeaderTasks::new(server.clone(), config.profile);
+            let reclaimer = SpaceReclaimer::new(consensus.clone(), files);
+            tasks.spawn(until(&stop, async move { security.run().await }));
+            tasks.spawn(until(&stop, async move { leader_tasks.run().await }));
+            tasks.spawn(until(&stop, server.clone().work_on_snapshots()));
+            tasks.spawn(until(&stop, async move { reporting.collect_reports().await }));
+            tasks.spawn(until(&stop, async move { trimming.trim_log(settings.compaction.keep).await }));
+            tasks.spawn(until(&stop, async move { reclaimer.run().await }));
+            tasks.spawn(until(&stop, async move { advising.log_advice().await }));
+            tasks.spawn(until(&stop, gauges::update(consensus.clone(), state.clone())));
+            tasks.spawn(until(&stop, gauges::update_health(server.clone())));
+            tasks.spawn(until(&stop, async move { monitoring.run().await }));
+            let supervisor = NodeSupervisor {
+                consensus,
+                disk,
+                founders: config.peers,
+                join: JoinOptions { is_damage_accepted: config.accept_damage, founding_delay: settings.founding_delay },
+                alarm,
+                damage,
+                directory: config.data,
+                stop: stop.clone(),
+                end: end_sender,
+            };
+            tasks.spawn(supervisor.run().boxed());
+            Ok(MetaNode { addr, server, stop, end, tasks, closing, directory_lock })
+        })
     }
 
     /// The address that the node listens on.
@@ -280,39 +288,45 @@ impl MetaNode {
     }
 
     /// Stops serving, leaves Raft, writes everything to disk and unlocks the data directory.
-    pub async fn shutdown(mut self) {
-        self.stop.cancel();
-        let ended = async { while self.tasks.join_next().await.is_some() {} };
-        if timeout(SHUTDOWN_DEADLINE, ended).await.is_err() {
-            warn!("the tasks of a metadata node do not end; they are aborted");
-            self.tasks.abort_all();
-        }
-        if timeout(SHUTDOWN_DEADLINE, self.server.consensus.shutdown()).await.is_err() {
-            warn!("Raft does not stop");
-        }
-        let state = self.server.state.clone();
-        let synced = spawn_blocking(move || state.sync());
-        if let Ok(Ok(Err(error))) = timeout(SHUTDOWN_DEADLINE, synced).await {
-            // Nothing is lost, because the log has all changes.
-            warn!(%error, "cannot synchronise the state");
-        }
-        let MetaNode { server, tasks, closing, directory_lock, .. } = self;
-        drop((server, tasks));
-        let closed = async {
-            while !closing.iter().all(ClosedSignal::is_closed) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+    pub async fn shutdown(self) {
+        self.shutdown_boxed().await;
+    }
+
+    fn shutdown_boxed(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.stop.cancel();
+            let ended = async { while self.tasks.join_next().await.is_some() {} };
+            if timeout(SHUTDOWN_DEADLINE, ended).await.is_err() {
+                warn!("the tasks of a metadata node do not end; they are aborted");
+                self.tasks.abort_all();
             }
-        };
-        if timeout(SHUTDOWN_DEADLINE, closed).await.is_err() {
-            warn!("the stores of a metadata node stay open");
-        }
-        drop(directory_lock);
+            if timeout(SHUTDOWN_DEADLINE, self.server.consensus.shutdown()).await.is_err() {
+                warn!("Raft does not stop");
+            }
+            let state = self.server.state.clone();
+            let synced = spawn_blocking(move || state.sync());
+            if let Ok(Ok(Err(error))) = timeout(SHUTDOWN_DEADLINE, synced).await {
+                // Nothing is lost, because the log has all changes.
+                warn!(%error, "cannot synchronise the state");
+            }
+            let MetaNode { server, tasks, closing, directory_lock, .. } = self;
+            drop((server, tasks));
+            let closed = async {
+                while !closing.iter().all(ClosedSignal::is_closed) {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+            };
+            if timeout(SHUTDOWN_DEADLINE, closed).await.is_err() {
+                warn!("the stores of a metadata node stay open");
+            }
+            drop(directory_lock);
+        })
     }
 }
 
 /// Runs a task of the node until the node stops.
-fn until<F: Future>(stop: &CancellationToken, task: F) -> impl Future<Output = ()> + use<F> {
-    stop.clone().run_until_cancelled_owned(task).map(drop)
+fn until(stop: &CancellationToken, task: impl Future + Send + 'static) -> BoxFuture<'static, ()> {
+    stop.clone().run_until_cancelled_owned(task.map(drop).boxed()).map(drop).boxed()
 }
 
 async fn open(engine: Arc<dyn KvEngine>, config: &MetaConfig) -> Result<OpenedDirectory> {

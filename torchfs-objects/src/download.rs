@@ -5,6 +5,7 @@ use crate::object_info::ObjectInfo;
 use crate::provider::{self, ObjectProvider, content_length, content_range, is_chunked, is_partial, stated_size};
 use crate::transport::{HttpAnswer, RetryBudget, next_chunk};
 use bytes::{Buf, Bytes};
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
 use std::ops::Range;
 use std::sync::Arc;
@@ -54,25 +55,29 @@ impl ObjectDownload {
     }
 
     /// Returns the next `length` bytes, or all that remain.
-    pub(crate) async fn read(&mut self, length: u64) -> Result<Bytes> {
-        let length = length.min(self.range.end - self.range.start) as usize;
-        let mut bytes = Vec::new();
-        bytes.try_reserve_exact(length).map_err(|error| Error::caused(ErrorKind::TooLarge, "read an object", error))?;
-        while bytes.len() < length {
-            let mut body = match self.body.take() {
-                Some(body) => body,
-                None => self.request().await.map_err(|error| self.describe(error))?,
-            };
-            match self.receive(&mut body, &mut bytes, length).await {
-                Ok(()) => self.body = (!self.range.is_empty()).then_some(body),
-                Err(error) if error.kind().is_transient() => {
-                    drop(body);
-                    self.budget.pause(error).await.map_err(|error| self.describe(error))?;
+    pub(crate) fn read(&mut self, length: u64) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let length = length.min(self.range.end - self.range.start) as usize;
+            let mut bytes = Vec::new();
+            bytes
+                .try_reserve_exact(length)
+                .map_err(|error| Error::caused(ErrorKind::TooLarge, "read an object", error))?;
+            while bytes.len() < length {
+                let mut body = match self.body.take() {
+                    Some(body) => body,
+                    None => self.request().await.map_err(|error| self.describe(error))?,
+                };
+                match self.receive(&mut body, &mut bytes, length).await {
+                    Ok(()) => self.body = (!self.range.is_empty()).then_some(body),
+                    Err(error) if error.kind().is_transient() => {
+                        drop(body);
+                        self.budget.pause(error).await.map_err(|error| self.describe(error))?;
+                    }
+                    Err(error) => return Err(self.describe(error)),
                 }
-                Err(error) => return Err(self.describe(error)),
             }
-        }
-        Ok(bytes.into())
+            Ok(bytes.into())
+        })
     }
 
     async fn request(&mut self) -> Result<DownloadBody> {

@@ -4,9 +4,12 @@
 //! reproducible order.
 
 use crate::error::{Error, ErrorKind, Result};
+use std::any::Any;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::task::JoinHandle;
+
+type BoxedWork<T> = Box<dyn FnOnce() -> T + Send>;
 
 /// Whether blocking work gets no threads.
 static USES_TASKS: AtomicBool = AtomicBool::new(false);
@@ -22,14 +25,23 @@ pub fn use_tasks() {
 /// # Errors
 /// Errors of the work; `Cancelled` if the runtime shuts down.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match spawn_blocking(work).await {
-        Ok(result) => result,
+    // Each type of task costs kilobytes of code, so all callers share one.
+    match spawn_erased(Box::new(move || Box::new(work()))).await {
+        Ok(result) => *result.downcast().expect("the work has returned this type"),
         Err(error) => Err(Error::caused(ErrorKind::Cancelled, "work on a local file was cancelled", error)),
     }
 }
 
 /// As [`tokio::task::spawn_blocking`].
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    spawn_boxed(Box::new(work))
+}
+
+fn spawn_erased(work: BoxedWork<Box<dyn Any + Send>>) -> JoinHandle<Box<dyn Any + Send>> {
+    spawn_boxed(work)
+}
+
+fn spawn_boxed<T: Send + 'static>(work: BoxedWork<T>) -> JoinHandle<T> {
     match USES_TASKS.load(Ordering::Relaxed) {
         true => tokio::spawn(async move { work() }),
         false => tokio::task::spawn_blocking(work),

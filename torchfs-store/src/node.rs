@@ -12,6 +12,7 @@ use crate::engine::StorageEngine;
 use crate::membership::{NodeRegistrar, retry_transient};
 use crate::readiness::ReadinessCheck;
 use crate::{heartbeat, inventory};
+use futures::future::BoxFuture;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use tokio::net::UdpSocket;
@@ -58,7 +59,7 @@ impl StoreNode {
     /// - `InvalidInput` if other machines cannot reach the node at its address
     /// - `Protocol` if the metadata addresses are not TorchFS of this version
     pub async fn start(config: StoreConfig, listener: impl Listener) -> Result<Self> {
-        Box::pin(Self::start_with_secret(config, None, listener)).await
+        Self::connect_and_join(config, None, Box::new(listener)).await
     }
 
     /// Like [`StoreNode::start`]. A node without a certificate and without a token joins with the secret.
@@ -71,36 +72,46 @@ impl StoreNode {
         secret: Option<JoinSecret>,
         listener: impl Listener,
     ) -> Result<Self> {
-        let saved = SavedAddrs::in_file(config.data.join(METADATA_NODES_FILE), config.metas.clone());
-        let read = saved.clone();
-        let config = StoreConfig { metas: blocking(move || read.for_start()).await?, ..config };
-        let addr = advertised(&config, &listener).await?;
-        let store = open(&config).await?;
-        let certificate = NodeCertificate::obtain(&config, secret.as_ref(), &*store).await?;
-        let known = store.identity().registration.map(|registration| registration.cluster);
-        let metas = &config.metas;
-        let introduction = Introduction::new(PeerInfo::new(PeerKind::Store(store.identity().uuid)));
-        let connect = |endpoint: Endpoint| {
-            let endpoint = endpoint.following_security(certificate.security()).introducing(introduction.clone());
-            retry_transient("connect to metadata", move || MetaClient::connect(metas.clone(), endpoint.clone()))
-        };
-        let meta = match connect(known.map_or_else(Endpoint::default, Endpoint::of_cluster)).await {
-            // The certificate is of the data directory's cluster, so the other cluster remains unknown.
-            Err(error) if error.kind() == ErrorKind::WrongCluster && certificate.uses_tls() => {
-                let directory = store.root().display();
-                return Err(error.context(format!("data directory {directory} is of another cluster")));
-            }
-            // `check_cluster` below returns an error that names both clusters.
-            Err(error) if error.kind() == ErrorKind::WrongCluster => connect(Endpoint::default()).await?,
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(token_needed(&error)),
-            connected => connected?,
-        };
-        check_cluster(&*store, meta.cluster())?;
-        let meta = Arc::new(meta);
-        let members = meta.follow_members(saved).await;
-        let node = Self::join(meta.clone(), store, addr, config, certificate.renewed_at(meta), listener).await?;
-        node.tasks.spawn(node.stop.clone().run_until_cancelled_owned(members));
-        Ok(node)
+        Self::connect_and_join(config, secret, Box::new(listener)).await
+    }
+
+    fn connect_and_join(
+        config: StoreConfig,
+        secret: Option<JoinSecret>,
+        listener: Box<dyn Listener>,
+    ) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let saved = SavedAddrs::in_file(config.data.join(METADATA_NODES_FILE), config.metas.clone());
+            let read = saved.clone();
+            let config = StoreConfig { metas: blocking(move || read.for_start()).await?, ..config };
+            let addr = advertised(&config, &listener).await?;
+            let store = open(&config).await?;
+            let certificate = NodeCertificate::obtain(&config, secret.as_ref(), &*store).await?;
+            let known = store.identity().registration.map(|registration| registration.cluster);
+            let metas = &config.metas;
+            let introduction = Introduction::new(PeerInfo::new(PeerKind::Store(store.identity().uuid)));
+            let connect = |endpoint: Endpoint| {
+                let endpoint = endpoint.following_security(certificate.security()).introducing(introduction.clone());
+                retry_transient("connect to metadata", move || MetaClient::connect(metas.clone(), endpoint.clone()))
+            };
+            let meta = match connect(known.map_or_else(Endpoint::default, Endpoint::of_cluster)).await {
+                // The certificate is of the data directory's cluster, so the other cluster remains unknown.
+                Err(error) if error.kind() == ErrorKind::WrongCluster && certificate.uses_tls() => {
+                    let directory = store.root().display();
+                    return Err(error.context(format!("data directory {directory} is of another cluster")));
+                }
+                // `check_cluster` below returns an error that names both clusters.
+                Err(error) if error.kind() == ErrorKind::WrongCluster => connect(Endpoint::default()).await?,
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(token_needed(&error)),
+                connected => connected?,
+            };
+            check_cluster(&*store, meta.cluster())?;
+            let meta = Arc::new(meta);
+            let members = meta.follow_members(saved).await;
+            let node = Self::join(meta.clone(), store, addr, config, certificate.renewed_at(meta), listener).await?;
+            node.tasks.spawn(node.stop.clone().run_until_cancelled_owned(members));
+            Ok(node)
+        })
     }
 
     /// Like [`StoreNode::start`], with an existing connection to metadata. `config.metas` is not used.
@@ -126,30 +137,32 @@ impl StoreNode {
         let map = retry_transient("ask metadata for the cluster map", || session.map()).await?;
         check_cluster(&*store, map.cluster)?;
         let certificate = NodeCertificate::none(&*store);
-        Self::join(meta, store, addr, config, certificate, listener).await
+        Self::join(meta, store, addr, config, certificate, Box::new(listener)).await
     }
 
-    async fn join(
+    fn join(
         meta: Arc<dyn MetaStore>,
         store: Arc<dyn StorageEngine>,
         addr: String,
         config: StoreConfig,
         certificate: NodeCertificate,
-        listener: impl Listener,
-    ) -> Result<Self> {
-        let (meta, domain, number) = (MetaSession::new(meta), config.domain, watch::Sender::new(NodeId(0)));
-        let rate = config.background_bytes_per_second;
-        let membership = NodeRegistrar { meta, store, addr, domain, number };
-        if !config.replaces_node {
-            match membership.store.identity().registration {
-                Some(registration) => membership.refuse_lost_shards(registration.node).await?,
-                None => membership.refuse_empty_directory_of_known_node().await?,
+        listener: Box<dyn Listener>,
+    ) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let (meta, domain, number) = (MetaSession::new(meta), config.domain, watch::Sender::new(NodeId(0)));
+            let rate = config.background_bytes_per_second;
+            let membership = NodeRegistrar { meta, store, addr, domain, number };
+            if !config.replaces_node {
+                match membership.store.identity().registration {
+                    Some(registration) => membership.refuse_lost_shards(registration.node).await?,
+                    None => membership.refuse_empty_directory_of_known_node().await?,
+                }
             }
-        }
-        certificate.learn_rules(&membership.meta).await;
-        let registration = membership.register_at_start().await?;
-        info!(node = %registration.node, cluster = %registration.cluster, addr = membership.addr, "storage node is up");
-        Ok(Self::serve(membership, registration, certificate, rate, listener))
+            certificate.learn_rules(&membership.meta).await;
+            let registration = membership.register_at_start().await?;
+            info!(node = %registration.node, cluster = %registration.cluster, addr = membership.addr, "storage node is up");
+            Ok(Self::serve(membership, registration, certificate, rate, listener))
+        })
     }
 
     fn serve(
@@ -157,7 +170,7 @@ impl StoreNode {
         registration: Registration,
         certificate: NodeCertificate,
         background_bytes_per_second: u64,
-        listener: impl Listener,
+        listener: Box<dyn Listener>,
     ) -> Self {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (fail, failure) = watch::channel(None);
@@ -180,16 +193,17 @@ impl StoreNode {
         let server = server.scrub(background.control.clone());
         tasks.spawn(server.run(listener, stop.child_token()));
 
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_collecting()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_repairing()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_claiming()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(background.clone().keep_scrubbing()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(check_headers(store.clone())));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(certificate.keep_current(meta.clone())));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(inventory::run(store.clone(), meta)));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(store.disk().clone().run()));
+        let spawn = |task: BoxFuture<'static, ()>| drop(tasks.spawn(stop.clone().run_until_cancelled_owned(task)));
+        spawn(Box::pin(background.clone().keep_collecting()));
+        spawn(Box::pin(background.clone().keep_repairing()));
+        spawn(Box::pin(background.clone().keep_claiming()));
+        spawn(Box::pin(background.clone().keep_scrubbing()));
+        spawn(Box::pin(check_headers(store.clone())));
+        spawn(Box::pin(certificate.keep_current(meta.clone())));
+        spawn(Box::pin(inventory::run(store.clone(), meta)));
+        spawn(Box::pin(store.disk().clone().run()));
         let ended = stop.clone();
-        tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
+        spawn(Box::pin(async move {
             let error = heartbeat::run(membership, horizon).await;
             fail.send_replace(Some(error));
             // A node that cannot continue must not appear alive.

@@ -11,6 +11,7 @@ pub use change::{TreeChange, TreeChangeKind};
 use crate::options::Progress;
 use crate::tasks::joined;
 use comparison::{EntryPair, are_listed_equal, compare_group};
+use futures::future::BoxFuture;
 use side::{DiffEntry, DiffSide};
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -52,20 +53,31 @@ pub async fn diff_trees(
     new: impl AsRef<[u8]>,
     progress: Arc<Progress>,
 ) -> Result<TreeDiff> {
-    let (old_path, new_path) = (RemotePath::new(old.as_ref()), RemotePath::new(new.as_ref()));
-    let (old, new) = (directory(client, &old_path).await?, directory(client, &new_path).await?);
-    // Snapshots share the inodes of unchanged files, so few extents are needed. Listings are shorter without them.
-    let has_extents = !(old.is_frozen() && new.is_frozen());
-    let (old_root, new_root) = (DiffEntry::of_root(old.clone())?, DiffEntry::of_root(new.clone())?);
-    Ok(TreeDiff {
-        client: client.clone(),
-        progress,
-        old: DiffSide::start(client.namespace(), old, old_path, has_extents),
-        new: DiffSide::start(client.namespace(), new, new_path, has_extents),
-        group: vec![EntryPair { path: PathBuf::new(), old: Some(old_root), new: Some(new_root) }],
-        comparisons: VecDeque::new(),
-        ready: VecDeque::new(),
-        failure: None,
+    diff_trees_boxed(client, old.as_ref(), new.as_ref(), progress).await
+}
+
+fn diff_trees_boxed<'a>(
+    client: &'a Client,
+    old: &'a [u8],
+    new: &'a [u8],
+    progress: Arc<Progress>,
+) -> BoxFuture<'a, Result<TreeDiff>> {
+    Box::pin(async move {
+        let (old_path, new_path) = (RemotePath::new(old), RemotePath::new(new));
+        let (old, new) = (directory(client, &old_path).await?, directory(client, &new_path).await?);
+        // Snapshots share the inodes of unchanged files, so few extents are needed. Listings are shorter without them.
+        let has_extents = !(old.is_frozen() && new.is_frozen());
+        let (old_root, new_root) = (DiffEntry::of_root(old.clone())?, DiffEntry::of_root(new.clone())?);
+        Ok(TreeDiff {
+            client: client.clone(),
+            progress,
+            old: DiffSide::start(client.namespace(), old, old_path, has_extents),
+            new: DiffSide::start(client.namespace(), new, new_path, has_extents),
+            group: vec![EntryPair { path: PathBuf::new(), old: Some(old_root), new: Some(new_root) }],
+            comparisons: VecDeque::new(),
+            ready: VecDeque::new(),
+            failure: None,
+        })
     })
 }
 

@@ -20,6 +20,7 @@ use crate::sync::local_target::{
 use crate::tasks::{blocking, bytes_in_flight, joined};
 use crate::walk::LocalEntry;
 use crate::xattr::{self, Xattrs};
+use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -56,54 +57,65 @@ pub async fn get_tree(
     target: &Path,
     options: TreeOptions,
 ) -> Result<TreeReport> {
-    let source = source.as_ref();
-    let shown = || String::from_utf8_lossy(source).into_owned();
-    let resolved = match options.source_link {
-        SourceLink::Copy => client.namespace().resolve_no_follow(source).await,
-        SourceLink::Follow => client.namespace().resolve(source).await,
-    };
-    let resolved = resolved.context(shown)?;
-    let attr = resolved.attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{}: no such file", shown())))?;
-    let target = target.to_owned();
-    let (tree, target) = blocking(move || (LocalTree::new(&target).map(Arc::new), target)).await?;
-    let mut get = TreeDownload::new(client, tree?, options);
-    get.is_frozen = attr.is_frozen();
-    if attr.kind == FileKind::Directory {
-        let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await.context(shown)?;
-        let xattrs = xattrs.into_values().flatten().collect();
-        let (ino, cluster) = (attr.ino, client.namespace().cluster_id().await?);
-        let metadata =
-            FileMetadata { attr: get.copied_attr(attr), xattrs, existing_permissions: get.existing_permissions() };
-        let tree = Arc::clone(&get.tree);
-        let made = blocking(move || {
-            let made = create_directory(&tree, target.clone(), metadata);
-            (made, tree.open_directory(&target).ok().and_then(|directory| inode_on_mount(&directory, cluster)))
-        });
-        let (made, existing_target) = made.await?;
-        if existing_target == Some(ino) {
-            return Err(into_itself());
+    get_tree_boxed(client, source.as_ref(), target, options).await
+}
+
+fn get_tree_boxed<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a Path,
+    options: TreeOptions,
+) -> BoxFuture<'a, Result<TreeReport>> {
+    Box::pin(async move {
+        let shown = || String::from_utf8_lossy(source).into_owned();
+        let resolved = match options.source_link {
+            SourceLink::Copy => client.namespace().resolve_no_follow(source).await,
+            SourceLink::Follow => client.namespace().resolve(source).await,
+        };
+        let resolved = resolved.context(shown)?;
+        let attr =
+            resolved.attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{}: no such file", shown())))?;
+        let target = target.to_owned();
+        let (tree, target) = blocking(move || (LocalTree::new(&target).map(Arc::new), target)).await?;
+        let mut get = TreeDownload::new(client, tree?, options);
+        get.is_frozen = attr.is_frozen();
+        if attr.kind == FileKind::Directory {
+            let xattrs = xattr::fetch(client.namespace(), std::iter::once(&attr)).await.context(shown)?;
+            let xattrs = xattrs.into_values().flatten().collect();
+            let (ino, cluster) = (attr.ino, client.namespace().cluster_id().await?);
+            let metadata =
+                FileMetadata { attr: get.copied_attr(attr), xattrs, existing_permissions: get.existing_permissions() };
+            let tree = Arc::clone(&get.tree);
+            let made = blocking(move || {
+                let made = create_directory(&tree, target.clone(), metadata);
+                (made, tree.open_directory(&target).ok().and_then(|directory| inode_on_mount(&directory, cluster)))
+            });
+            let (made, existing_target) = made.await?;
+            if existing_target == Some(ino) {
+                return Err(into_itself());
+            }
+            get.existing_target = existing_target;
+            match made {
+                // Without the top directory nothing else can be created.
+                CreatedEntry::Other(_, Err(error)) => return Err(error),
+                made => get.record_created(made)?,
+            }
+        } else {
+            let tree = Arc::clone(&get.tree);
+            let (is_directory, target) = blocking(move || (tree.open_directory(&target).is_ok(), target)).await?;
+            if is_directory {
+                return Err(Error::new(
+                    ErrorKind::IsDirectory,
+                    format!("{}: a directory with this name exists", target.display()),
+                ));
+            }
+            let page = list_one(client.namespace(), attr).await.context(shown)?;
+            let path = |_: &Name| target.clone();
+            get.add_page(path, page)?;
         }
-        get.existing_target = existing_target;
-        match made {
-            // Without the top directory nothing else can be created.
-            CreatedEntry::Other(_, Err(error)) => return Err(error),
-            made => get.record_created(made)?,
-        }
-    } else {
-        let tree = Arc::clone(&get.tree);
-        let (is_directory, target) = blocking(move || (tree.open_directory(&target).is_ok(), target)).await?;
-        if is_directory {
-            return Err(Error::new(
-                ErrorKind::IsDirectory,
-                format!("{}: a directory with this name exists", target.display()),
-            ));
-        }
-        let page = list_one(client.namespace(), attr).await.context(shown)?;
-        let path = |_: &Name| target.clone();
-        get.add_page(path, page)?;
-    }
-    get.run().await?;
-    Ok(get.report)
+        get.run().await?;
+        Ok(get.report)
+    })
 }
 
 async fn list(

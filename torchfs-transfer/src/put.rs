@@ -12,6 +12,7 @@ use crate::source_walk::{Destination, SourceWalk};
 use crate::stream::store;
 use crate::tasks::{blocking, joined, stripes_in_flight};
 use crate::walk::{EntryContent, SharedContent, Slot, SourceEntry, SourceTree, WalkEvent};
+use futures::future::BoxFuture;
 use std::collections::{HashMap, VecDeque};
 use std::fs::Metadata;
 use std::ops::Range;
@@ -60,27 +61,39 @@ pub async fn put_tree(
     target: impl AsRef<[u8]>,
     options: TreeOptions,
 ) -> Result<TreeReport> {
-    let _retained = client.retain_uncommitted();
-    let (source, link) = (source.to_owned(), options.source_link);
-    let (source, found) = blocking(move || resolve_source(source, link)).await??;
-    let destination = Destination::find(client.namespace(), target.as_ref(), found.is_dir()).await?;
-    let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
-    let is_file = found.is_file();
-    let SourceWalk { source, mut found, task } = SourceWalk::start(client, source, &destination, None).await?;
-    let upload = Box::pin(async move {
-        let mut upload = TreeUpload::new(client, profile, Some(source), &destination, options);
-        if is_file && let Some(file) = found.recv().await {
-            let bytes = local_data_bytes(&file);
-            if bytes >= ROOM_CHECK_BYTES_MIN {
-                check_room(client.namespace(), &destination, bytes).await?;
+    put_tree_boxed(client, source, target.as_ref(), options).await
+}
+
+fn put_tree_boxed<'a>(
+    client: &'a Client,
+    source: &'a Path,
+    target: &'a [u8],
+    options: TreeOptions,
+) -> BoxFuture<'a, Result<TreeReport>> {
+    Box::pin(async move {
+        let _retained = client.retain_uncommitted();
+        let (source, link) = (source.to_owned(), options.source_link);
+        let (source, found) = blocking(move || resolve_source(source, link)).await??;
+        let destination = Destination::find(client.namespace(), target, found.is_dir()).await?;
+        let (profile, _) =
+            client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
+        let is_file = found.is_file();
+        let SourceWalk { source, mut found, task } = SourceWalk::start(client, source, &destination, None).await?;
+        let upload = Box::pin(async move {
+            let mut upload = TreeUpload::new(client, profile, Some(source), &destination, options);
+            if is_file && let Some(file) = found.recv().await {
+                let bytes = local_data_bytes(&file);
+                if bytes >= ROOM_CHECK_BYTES_MIN {
+                    check_room(client.namespace(), &destination, bytes).await?;
+                }
+                upload.add_found(file);
             }
-            upload.add_found(file);
-        }
-        upload.run(found).await
-    });
-    let report = upload.await;
-    joined(task.await)?;
-    report
+            upload.run(found).await
+        });
+        let report = upload.await;
+        joined(task.await)?;
+        report
+    })
 }
 
 /// The bytes of a local file without its holes.

@@ -22,6 +22,7 @@ use crate::walk::{LocalEntry, SourceTree, WalkEvent, describe_entries};
 use crate::xattr;
 use cluster_target::ClusterTarget;
 use directory_reader::EntryWithXattrs;
+use futures::future::BoxFuture;
 use local_target::LocalTarget;
 use options::SyncOptions;
 use report::{SyncReport, frozen_target};
@@ -50,19 +51,30 @@ pub async fn sync_to_cluster(
     target: impl AsRef<[u8]>,
     options: SyncOptions,
 ) -> Result<SyncReport> {
-    let _retained = client.retain_uncommitted();
-    let source = source.to_owned();
-    let (source, opened) = blocking(move || open_directory(&source)).await??;
-    let root = ClusterRoot::open(client, target.as_ref(), &options).await?;
-    if let Some(ino) = root.destination.existing_target {
-        check_separate(client.namespace(), opened, ino).await?;
-    }
-    let exclusions = Some(options.exclusions.clone());
-    let SourceWalk { source: tree, found, task } =
-        SourceWalk::start(client, source.clone(), &root.destination, exclusions).await?;
-    let report = root.update(client, &options, source, Some(tree), found).await;
-    joined(task.await)?;
-    report
+    sync_to_cluster_boxed(client, source, target.as_ref(), options).await
+}
+
+fn sync_to_cluster_boxed<'a>(
+    client: &'a Client,
+    source: &'a Path,
+    target: &'a [u8],
+    options: SyncOptions,
+) -> BoxFuture<'a, Result<SyncReport>> {
+    Box::pin(async move {
+        let _retained = client.retain_uncommitted();
+        let source = source.to_owned();
+        let (source, opened) = blocking(move || open_directory(&source)).await??;
+        let root = ClusterRoot::open(client, target, &options).await?;
+        if let Some(ino) = root.destination.existing_target {
+            check_separate(client.namespace(), opened, ino).await?;
+        }
+        let exclusions = Some(options.exclusions.clone());
+        let SourceWalk { source: tree, found, task } =
+            SourceWalk::start(client, source.clone(), &root.destination, exclusions).await?;
+        let report = root.update(client, &options, source, Some(tree), found).await;
+        joined(task.await)?;
+        report
+    })
 }
 
 /// Makes the directory `target` equal to the directory `source` of the same cluster. Creates it with its parents if
@@ -80,29 +92,40 @@ pub async fn sync_within_cluster(
     target: impl AsRef<[u8]>,
     options: SyncOptions,
 ) -> Result<SyncReport> {
-    let (namespace, source, target) = (client.namespace(), RemotePath::new(source.as_ref()), target.as_ref());
-    let attr = checked_directory(client.stat(source.bytes()).await?, source.bytes())?;
-    let nested = || Error::new(ErrorKind::InvalidInput, NESTED);
-    // A refused target must not be created in the source first.
-    let nearest = nearest_directory(client, RemotePath::new(target)).await?;
-    if is_within(namespace, nearest, attr.ino).await? {
-        return Err(nested());
-    }
-    let root = ClusterRoot::open(client, target, &options).await?;
-    if let Some(ino) = root.destination.existing_target
-        && !attr.is_frozen()
-        && (is_within(namespace, ino, attr.ino).await? || is_within(namespace, attr.ino, ino).await?)
-    {
-        return Err(nested());
-    }
-    let (sender, found) = mpsc::channel(FOUND_MAX);
-    let walk =
-        ClusterWalker::new(client, &source, &options.exclusions, sender).walk(attr, root.destination.name.clone());
-    let update = root.update(client, &options, path_buf(&source), None, found);
-    let (walked, updated) = tokio::join!(Box::pin(walk), Box::pin(update));
-    // If the update fails, the walk is cancelled.
-    let report = updated?;
-    walked.map(|()| report)
+    sync_within_cluster_boxed(client, source.as_ref(), target.as_ref(), options).await
+}
+
+fn sync_within_cluster_boxed<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a [u8],
+    options: SyncOptions,
+) -> BoxFuture<'a, Result<SyncReport>> {
+    Box::pin(async move {
+        let (namespace, source, target) = (client.namespace(), RemotePath::new(source), target);
+        let attr = checked_directory(client.stat(source.bytes()).await?, source.bytes())?;
+        let nested = || Error::new(ErrorKind::InvalidInput, NESTED);
+        // A refused target must not be created in the source first.
+        let nearest = nearest_directory(client, RemotePath::new(target)).await?;
+        if is_within(namespace, nearest, attr.ino).await? {
+            return Err(nested());
+        }
+        let root = ClusterRoot::open(client, target, &options).await?;
+        if let Some(ino) = root.destination.existing_target
+            && !attr.is_frozen()
+            && (is_within(namespace, ino, attr.ino).await? || is_within(namespace, attr.ino, ino).await?)
+        {
+            return Err(nested());
+        }
+        let (sender, found) = mpsc::channel(FOUND_MAX);
+        let walk =
+            ClusterWalker::new(client, &source, &options.exclusions, sender).walk(attr, root.destination.name.clone());
+        let update = root.update(client, &options, path_buf(&source), None, found);
+        let (walked, updated) = tokio::join!(Box::pin(walk), Box::pin(update));
+        // If the update fails, the walk is cancelled.
+        let report = updated?;
+        walked.map(|()| report)
+    })
 }
 
 /// Makes a local directory equal to the directory `source` in the cluster. Creates it with its parents if necessary.
@@ -118,24 +141,35 @@ pub async fn sync_from_cluster(
     target: &Path,
     options: SyncOptions,
 ) -> Result<SyncReport> {
-    let attr = checked_directory(client.stat(&source).await?, source.as_ref())?;
-    let (target, is_dry_run) = (target.to_owned(), options.is_dry_run);
-    let LocalRoot { tree, path, name, entry, opened } =
-        blocking(move || LocalRoot::open(&target, is_dry_run)).await??;
-    if let Some(opened) = opened {
-        check_separate(client.namespace(), opened, attr.ino).await?;
-    }
-    let parent = path.parent().map(Path::to_owned).unwrap_or_default();
-    let mut download = TreeDownload::new(client, Arc::clone(&tree), options.copy.clone());
-    download.is_frozen = attr.is_frozen();
-    download.target = Some(LocalTarget::new(client, tree, path.clone(), options));
-    let root = DirEntry { name, attr, target: None, extents: Vec::new() };
-    let listing = Listing { entries: vec![root], stripes: Vec::new(), more: false };
-    let page = PageWithXattrs::complete(client.namespace(), listing).await?;
-    download.add_listed(parent, page, entry)?;
-    Box::pin(download.run()).await?;
-    let report = download.target.take().map(|target| target.report).unwrap_or_default();
-    Ok(report.with_copied(download.report, is_dry_run, &path))
+    sync_from_cluster_boxed(client, source.as_ref(), target, options).await
+}
+
+fn sync_from_cluster_boxed<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a Path,
+    options: SyncOptions,
+) -> BoxFuture<'a, Result<SyncReport>> {
+    Box::pin(async move {
+        let attr = checked_directory(client.stat(&source).await?, source)?;
+        let (target, is_dry_run) = (target.to_owned(), options.is_dry_run);
+        let LocalRoot { tree, path, name, entry, opened } =
+            blocking(move || LocalRoot::open(&target, is_dry_run)).await??;
+        if let Some(opened) = opened {
+            check_separate(client.namespace(), opened, attr.ino).await?;
+        }
+        let parent = path.parent().map(Path::to_owned).unwrap_or_default();
+        let mut download = TreeDownload::new(client, Arc::clone(&tree), options.copy.clone());
+        download.is_frozen = attr.is_frozen();
+        download.target = Some(LocalTarget::new(client, tree, path.clone(), options));
+        let root = DirEntry { name, attr, target: None, extents: Vec::new() };
+        let listing = Listing { entries: vec![root], stripes: Vec::new(), more: false };
+        let page = PageWithXattrs::complete(client.namespace(), listing).await?;
+        download.add_listed(parent, page, entry)?;
+        Box::pin(download.run()).await?;
+        let report = download.target.take().map(|target| target.report).unwrap_or_default();
+        Ok(report.with_copied(download.report, is_dry_run, &path))
+    })
 }
 
 fn checked_directory(attr: Attr, path: &[u8]) -> Result<Attr> {

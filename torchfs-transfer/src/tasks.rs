@@ -21,6 +21,8 @@ pub fn stripes_in_flight(client: &Client, profile: Profile) -> usize {
 
 /// Runs file I/O on a blocking thread.
 pub async fn blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    // Callers with the same result share one type of task.
+    let run: Box<dyn FnOnce() -> T + Send> = Box::new(run);
     joined(tokio::task::spawn_blocking(run).await)
 }
 

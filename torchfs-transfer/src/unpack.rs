@@ -26,6 +26,7 @@ mod zip_index;
 use crate::op_queue::is_of_the_cluster;
 use crate::tasks::{blocking, joined};
 use extraction::Extraction;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use group::{GroupSender, MemberGroup};
 use options::{ArchiveSource, UnpackOptions};
@@ -71,31 +72,43 @@ pub async fn unpack(
     target: impl AsRef<[u8]>,
     options: UnpackOptions,
 ) -> Result<UnpackReport> {
-    let (_retained, target) = (client.retain_uncommitted(), target.as_ref());
-    let directories = match options.is_separate {
-        true => directory_names(archives)?,
-        false => vec![Vec::new(); archives.len()],
-    };
-    let profile = target_profile(client, target).await?;
-    let sizes: Vec<_> = archives.iter().map(|archive| size_of_archive(client, archive)).collect();
-    let sizes: Vec<u64> = stream::iter(sizes).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
-    options.progress.bytes_total.fetch_add(sizes.iter().sum(), Relaxed);
-    let mut extraction = Extraction::new(client, target, profile, &options);
-    let (mut waiting, mut readers) = (archives.iter().zip(directories), VecDeque::new());
-    for (number, archive) in archives.iter().enumerate() {
-        for (archive, directory) in waiting.by_ref().take(ARCHIVES_AT_ONCE - readers.len()) {
-            let (sender, groups) = GroupSender::new(client, profile, directory, options.clone());
-            let (client, archive) = (client.clone(), archive.clone());
-            readers.push_back((groups, tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender))));
+    unpack_boxed(client, archives, target.as_ref(), options).await
+}
+
+fn unpack_boxed<'a>(
+    client: &'a Client,
+    archives: &'a [ArchiveSource],
+    target: &'a [u8],
+    options: UnpackOptions,
+) -> BoxFuture<'a, Result<UnpackReport>> {
+    Box::pin(async move {
+        let (_retained, target) = (client.retain_uncommitted(), target);
+        let directories = match options.is_separate {
+            true => directory_names(archives)?,
+            false => vec![Vec::new(); archives.len()],
+        };
+        let profile = target_profile(client, target).await?;
+        let sizes: Vec<_> = archives.iter().map(|archive| size_of_archive(client, archive)).collect();
+        let sizes: Vec<u64> = stream::iter(sizes).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
+        options.progress.bytes_total.fetch_add(sizes.iter().sum(), Relaxed);
+        let mut extraction = Extraction::new(client, target, profile, &options);
+        let (mut waiting, mut readers) = (archives.iter().zip(directories), VecDeque::new());
+        for (number, archive) in archives.iter().enumerate() {
+            for (archive, directory) in waiting.by_ref().take(ARCHIVES_AT_ONCE - readers.len()) {
+                let (sender, groups) = GroupSender::new(client, profile, directory, options.clone());
+                let (client, archive) = (client.clone(), archive.clone());
+                readers
+                    .push_back((groups, tokio::task::spawn_blocking(move || reader::read(&client, &archive, sender))));
+            }
+            let (groups, reader) = readers.pop_front().expect("each archive has a reader");
+            extraction.begin_archive(number);
+            match extract(&mut extraction, groups, reader).await {
+                Err(error) if ends_all(error.kind()) => return Err(error.context(archive)),
+                ended => extraction.end_archive(ended).await?,
+            }
         }
-        let (groups, reader) = readers.pop_front().expect("each archive has a reader");
-        extraction.begin_archive(number);
-        match extract(&mut extraction, groups, reader).await {
-            Err(error) if ends_all(error.kind()) => return Err(error.context(archive)),
-            ended => extraction.end_archive(ended).await?,
-        }
-    }
-    Ok(extraction.into_report())
+        Ok(extraction.into_report())
+    })
 }
 
 /// Creates the members of one archive. Its reader ends when `groups` is dropped.

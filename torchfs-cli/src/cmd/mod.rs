@@ -249,7 +249,7 @@ fn check_stdin() -> CommandResult {
 
 /// Runs blocking work on a thread of its own.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> CommandResult<T> + Send + 'static) -> CommandResult<T> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = torchfs_core::blocking::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(CommandError::from(std::io::Error::other(error))))
 }
 

@@ -13,7 +13,7 @@ use crate::rpc::{Endpoint, StoreClient};
 use crate::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
 use crate::shard::ShardStore;
 use crate::text::printable;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,41 +30,47 @@ const REASON_DEADLINE: Duration = Duration::from_secs(1);
 /// # Errors
 /// `Unavailable` if metadata does not answer.
 pub async fn health(client: &Client) -> Result<HealthReport> {
-    let endpoint = client.endpoint()?;
-    let (status, health, mut peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
-    if peers.has_tokens() {
-        peers.set_descriptions(if_known(client.meta().token_descriptions()).await.unwrap_or_default());
-    }
-    let leader = status.metas.iter().find(|meta| meta.id == status.leader);
-    let findings = HealthFindings {
-        profile: match &health {
-            Some(health) => health.profile,
-            None => client.profile("/").await?,
-        },
-        reasons_down: reasons_down(&status, &endpoint).await,
-        bad_shards: match status.bad_shards {
-            0 => Vec::new(),
-            _ => if_known(client.meta().bad_shards()).await.unwrap_or_default(),
-        },
-        security: if_known(client.meta().security()).await,
-        repair: repair_status::find(client).await,
-        restored: if_known(members::find(client)).await.and_then(|(_, restored)| restored),
-        loss: match (&health, leader) {
-            // A client with a scope cannot read the stripes of others, so the verdict of metadata stands.
-            (Some(health), Some(leader)) if health.storage.lost_stripes > 0 && !client.is_scoped() => {
-                Box::pin(loss::check(client, &endpoint, &leader.addr)).await?
-            }
-            _ => None,
-        },
-        retained: retained_totals(client).await,
-        origins: if_known(client.meta().origin_totals()).await,
-        holders: if_known(client.meta().delegation_holders()).await,
-        cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
-        status,
-        health,
-        peers,
-    };
-    Ok(findings.into())
+    health_boxed(client).await
+}
+
+fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
+    Box::pin(async move {
+        let endpoint = client.endpoint()?;
+        let (status, health, mut peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
+        if peers.has_tokens() {
+            peers.set_descriptions(if_known(client.meta().token_descriptions()).await.unwrap_or_default());
+        }
+        let leader = status.metas.iter().find(|meta| meta.id == status.leader);
+        let findings = HealthFindings {
+            profile: match &health {
+                Some(health) => health.profile,
+                None => client.profile("/").await?,
+            },
+            reasons_down: reasons_down(&status, &endpoint).await,
+            bad_shards: match status.bad_shards {
+                0 => Vec::new(),
+                _ => if_known(client.meta().bad_shards()).await.unwrap_or_default(),
+            },
+            security: if_known(client.meta().security()).await,
+            repair: repair_status::find(client).await,
+            restored: if_known(members::find(client)).await.and_then(|(_, restored)| restored),
+            loss: match (&health, leader) {
+                // A client with a scope cannot read the stripes of others, so the verdict of metadata stands.
+                (Some(health), Some(leader)) if health.storage.lost_stripes > 0 && !client.is_scoped() => {
+                    Box::pin(loss::check(client, &endpoint, &leader.addr)).await?
+                }
+                _ => None,
+            },
+            retained: retained_totals(client).await,
+            origins: if_known(client.meta().origin_totals()).await,
+            holders: if_known(client.meta().delegation_holders()).await,
+            cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
+            status,
+            health,
+            peers,
+        };
+        Ok(findings.into())
+    })
 }
 
 /// The number and size of the earlier versions. `None` if metadata does not tell within three seconds.

@@ -11,6 +11,7 @@ use super::{ByteSource, CHUNK_BYTES, Cache, READAHEAD_BYTES_DEFAULT, SMALL_FILE_
 use crate::error::{Error, ErrorKind, Result};
 use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::pin;
@@ -63,15 +64,17 @@ pub(super) struct Reading<'a> {
 impl Reading<'_> {
     /// # Errors
     /// What the source reports. A failure of the cache is not an error.
-    pub async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let (mut out, mut has_waited) = (Vec::new(), false);
-        for part in cut(range, PART_BYTES) {
-            has_waited |= self.read_part(part, &mut out).await?;
-        }
-        if let Some(shared) = self.shared {
-            if has_waited { &shared.counters.misses } else { &shared.counters.hits }.add(1);
-        }
-        Ok(if out.len() == 1 { out.swap_remove(0) } else { out.concat().into() })
+    pub fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let (mut out, mut has_waited) = (Vec::new(), false);
+            for part in cut(range, PART_BYTES) {
+                has_waited |= self.read_part(part, &mut out).await?;
+            }
+            if let Some(shared) = self.shared {
+                if has_waited { &shared.counters.misses } else { &shared.counters.hits }.add(1);
+            }
+            Ok(if out.len() == 1 { out.swap_remove(0) } else { out.concat().into() })
+        })
     }
 
     /// Returns whether it waited for storage.

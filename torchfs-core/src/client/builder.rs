@@ -28,6 +28,7 @@ use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
 use crate::shard::ShardStores;
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
+use futures::future::BoxFuture;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 use torchfs_objects::Access;
@@ -204,35 +205,41 @@ impl ClientBuilder {
     /// - `Protocol` if the peer is not TorchFS
     /// - `Unavailable` if no node answers or no leader is found within the deadline
     /// - `NotFound` or `NotDirectory` for [`ClientBuilder::directory`]
-    pub async fn connect(mut self) -> Result<Client> {
-        // Wrong options fail before the cluster is awaited.
-        self.home_bytes()?;
-        let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
-        let logged = Once::new();
-        let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
-        let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
-        let connect = || async {
-            let connected = credentials.connect(introduction.clone()).await;
-            connected.inspect_err(|error| {
-                if self.patience.repeats_after(error) {
-                    logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
-                }
-            })
-        };
-        let meta = self.patience.repeat(WaitCause::Metadata, connect).await;
-        let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
-        if logged.is_completed() {
-            tracing::warn!("the cluster answers now");
-        }
-        let meta = Arc::new(meta.with_patience(self.patience.clone()));
-        let connection = ClusterConnection::start(meta.clone(), credentials).await;
-        let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
-        if let Some(group) = self.group.as_ref().filter(|_| self.group_link.is_none()) {
-            let link = Box::pin(connect_group(meta.clone(), &group.name)).await;
-            let link = link.context(|| format!("join the cache group {}", group.name))?;
-            self.group_link = Some(link);
-        }
-        self.build(meta, stores, Some(connection)).await
+    pub async fn connect(self) -> Result<Client> {
+        self.connect_boxed().await
+    }
+
+    fn connect_boxed(mut self) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            // Wrong options fail before the cluster is awaited.
+            self.home_bytes()?;
+            let introduction = (!self.is_unlisted).then(|| introduction(self.kind.take()));
+            let logged = Once::new();
+            let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
+            let credentials = ClientCredentials::new(self.metas.clone(), keyring, self.encryption);
+            let connect = || async {
+                let connected = credentials.connect(introduction.clone()).await;
+                connected.inspect_err(|error| {
+                    if self.patience.repeats_after(error) {
+                        logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
+                    }
+                })
+            };
+            let meta = self.patience.repeat(WaitCause::Metadata, connect).await;
+            let meta = meta.context(|| format!("connect to {}", self.metas.join(", ")))?;
+            if logged.is_completed() {
+                tracing::warn!("the cluster answers now");
+            }
+            let meta = Arc::new(meta.with_patience(self.patience.clone()));
+            let connection = ClusterConnection::start(meta.clone(), credentials).await;
+            let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
+            if let Some(group) = self.group.as_ref().filter(|_| self.group_link.is_none()) {
+                let link = Box::pin(connect_group(meta.clone(), &group.name)).await;
+                let link = link.context(|| format!("join the cache group {}", group.name))?;
+                self.group_link = Some(link);
+            }
+            self.build(meta, stores, Some(connection)).await
+        })
     }
 
     /// Builds a client over the given stores instead of a network, for tests, simulations and other back ends.
@@ -249,90 +256,92 @@ impl ClientBuilder {
         self.group.as_ref().map_or(Ok(0), |group| group.home_bytes(cache_bytes))
     }
 
-    async fn build(
+    fn build(
         self,
         meta: Arc<dyn MetaStore>,
         stores: Arc<dyn ShardStores>,
         connection: Option<ClusterConnection>,
-    ) -> Result<Client> {
-        let home_bytes = self.home_bytes()?;
-        let requests = Arc::new(RequestCounters::of_client());
-        let (meta, root) = match &self.directory {
-            Some(path) => {
-                let directory = Subdirectory::open(meta, path).await.context(|| shown(path))?;
-                let ino = directory.ino();
-                (Arc::new(directory) as Arc<dyn MetaStore>, ino)
-            }
-            None => (meta, InodeId::ROOT),
-        };
-        let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
-        let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
-        let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
-        let memory = if home_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
-        namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
-        limit_receive_buffers(memory.share_bytes(MemoryUse::ReceiveBuffers) as usize);
-        let chosen = self.read_buffer_bytes.or(self.cache.as_ref().and_then(|cache| cache.read_buffer_bytes));
-        let read_buffer_bytes = chosen.unwrap_or(memory.share_bytes(MemoryUse::ReadBuffers));
-        let stripes = StripeIo::within(memory, namespace.session().clone(), stores);
-        let catalogs = Arc::<Catalogs>::default();
-        let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
-        let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy, memory);
-        let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
-        let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let (cache, recovery, pins) = match self.cache {
-            Some(cache) => {
-                let cache = cache.read_buffer_bytes(read_buffer_bytes);
-                let (cache, recovery, pins) = open_cache(cache, home_bytes, namespace.cluster_id().await?).await?;
-                (Some(cache), Some(Arc::new(recovery)), pins)
-            }
-            None => (None, None, Vec::new()),
-        };
-        let group = match (self.group, self.group_link) {
-            (Some(options), Some(link)) => {
-                Some(Box::pin(CacheGroup::join(options, link, home_bytes, cache.as_ref(), &stripes, memory)).await?)
-            }
-            (Some(_), None) => return Err(Error::new(ErrorKind::Unsupported, "a cache group requires a network")),
-            (None, _) => None,
-        };
-        let content =
-            RangeReader::new(namespace.clone(), stripes.clone(), origins, group.as_ref().map(CacheGroup::reader));
-        let staging = Staging::open(cache.clone(), memory.share_bytes(MemoryUse::Staging)).await;
-        let without_cache = || ReadBuffers::new(read_buffer_bytes);
-        let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
-        let read_buffers = cache.as_ref().map_or_else(without_cache, Cache::read_buffers);
-        let umask = self.umask.unwrap_or(UMASK_DEFAULT) & 0o777;
-        let caches_metadata = !self.is_without_metadata_cache;
-        let pins = cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
-        let inner = Arc::new_cyclic(|client| Inner {
-            orders: Orders::start(
-                &content,
-                cache.as_ref(),
-                read_buffers.clone(),
+    ) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            let home_bytes = self.home_bytes()?;
+            let requests = Arc::new(RequestCounters::of_client());
+            let (meta, root) = match &self.directory {
+                Some(path) => {
+                    let directory = Subdirectory::open(meta, path).await.context(|| shown(path))?;
+                    let ino = directory.ino();
+                    (Arc::new(directory) as Arc<dyn MetaStore>, ino)
+                }
+                None => (meta, InodeId::ROOT),
+            };
+            let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
+            let namespace = Namespace::new(meta, self.patience.limit().unwrap_or(META_DEADLINE));
+            let stores = Arc::new(Observed { requests: requests.clone(), inner: stores });
+            let memory = if home_bytes > 0 { self.memory.for_cache_node() } else { self.memory };
+            namespace.limit_cache(memory.share_bytes(MemoryUse::Metadata) as usize);
+            limit_receive_buffers(memory.share_bytes(MemoryUse::ReceiveBuffers) as usize);
+            let chosen = self.read_buffer_bytes.or(self.cache.as_ref().and_then(|cache| cache.read_buffer_bytes));
+            let read_buffer_bytes = chosen.unwrap_or(memory.share_bytes(MemoryUse::ReadBuffers));
+            let stripes = StripeIo::within(memory, namespace.session().clone(), stores);
+            let catalogs = Arc::<Catalogs>::default();
+            let fill_policy = connection.as_ref().map_or(FillPolicy::Store, ClusterConnection::fill_policy);
+            let (origins, fetched) = OriginParts::new(namespace.clone(), self.origin_access, fill_policy, memory);
+            let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
+            let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+            let (cache, recovery, pins) = match self.cache {
+                Some(cache) => {
+                    let cache = cache.read_buffer_bytes(read_buffer_bytes);
+                    let (cache, recovery, pins) = open_cache(cache, home_bytes, namespace.cluster_id().await?).await?;
+                    (Some(cache), Some(Arc::new(recovery)), pins)
+                }
+                None => (None, None, Vec::new()),
+            };
+            let group = match (self.group, self.group_link) {
+                (Some(options), Some(link)) => {
+                    Some(Box::pin(CacheGroup::join(options, link, home_bytes, cache.as_ref(), &stripes, memory)).await?)
+                }
+                (Some(_), None) => return Err(Error::new(ErrorKind::Unsupported, "a cache group requires a network")),
+                (None, _) => None,
+            };
+            let content =
+                RangeReader::new(namespace.clone(), stripes.clone(), origins, group.as_ref().map(CacheGroup::reader));
+            let staging = Staging::open(cache.clone(), memory.share_bytes(MemoryUse::Staging)).await;
+            let without_cache = || ReadBuffers::new(read_buffer_bytes);
+            let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
+            let read_buffers = cache.as_ref().map_or_else(without_cache, Cache::read_buffers);
+            let umask = self.umask.unwrap_or(UMASK_DEFAULT) & 0o777;
+            let caches_metadata = !self.is_without_metadata_cache;
+            let pins = cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
+            let inner = Arc::new_cyclic(|client| Inner {
+                orders: Orders::start(
+                    &content,
+                    cache.as_ref(),
+                    read_buffers.clone(),
+                    memory,
+                    catalogs,
+                    pins,
+                    caches_metadata,
+                ),
+                writing: Writing::new(stripes.clone(), staging, memory),
+                namespace,
+                content,
+                root,
+                stripes,
+                creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
                 memory,
-                catalogs,
-                pins,
-                caches_metadata,
-            ),
-            writing: Writing::new(stripes.clone(), staging, memory),
-            namespace,
-            content,
-            root,
-            stripes,
-            creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
-            memory,
-            read_buffers,
-            open: SerialMutex::default(),
-            filler,
-            cache,
-            group,
-            recovery,
-            requests,
-            patience: self.patience,
-            queue: OnceLock::new(),
-            reporter: OpenFileReporter::start(client.clone(), interval),
-            connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
-        });
-        Ok(Client::of(inner))
+                read_buffers,
+                open: SerialMutex::default(),
+                filler,
+                cache,
+                group,
+                recovery,
+                requests,
+                patience: self.patience,
+                queue: OnceLock::new(),
+                reporter: OpenFileReporter::start(client.clone(), interval),
+                connection: connection.map(|connection| connection.reporting_writes_of(client.clone())),
+            });
+            Ok(Client::of(inner))
+        })
     }
 }
 

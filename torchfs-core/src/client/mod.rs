@@ -81,6 +81,7 @@ use crate::stripe::StripeIo;
 use connection::ClusterConnection;
 use files::reporter::OpenFileReporter;
 use files::table::OpenFiles;
+use futures::future::BoxFuture;
 use lazy::filler::Filler;
 use orders::Orders;
 use recovery::store::RecoveryStore;
@@ -187,15 +188,21 @@ impl Client {
     /// writes. Takes at most `deadline`. Call it before the process ends; otherwise the cluster reclaims that space
     /// after a day. A commit that still refers to such a stripe fails with `Stale`.
     pub async fn release_uncommitted(&self, deadline: Duration) {
-        let began = tokio::time::Instant::now();
-        let left = || deadline.saturating_sub(began.elapsed());
-        if tokio::time::timeout(deadline, self.drain_queue()).await.is_err() {
-            return;
-        }
-        // The stripes of the filler are about to be committed.
-        if let Ok(_idle) = tokio::time::timeout(left(), self.inner.filler.hold()).await {
-            self.inner.stripes.release_uncommitted(left()).await;
-        }
+        self.release_uncommitted_boxed(deadline).await;
+    }
+
+    fn release_uncommitted_boxed(&self, deadline: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let began = tokio::time::Instant::now();
+            let left = || deadline.saturating_sub(began.elapsed());
+            if tokio::time::timeout(deadline, self.drain_queue()).await.is_err() {
+                return;
+            }
+            // The stripes of the filler are about to be committed.
+            if let Ok(_idle) = tokio::time::timeout(left(), self.inner.filler.hold()).await {
+                self.inner.stripes.release_uncommitted(left()).await;
+            }
+        })
     }
 
     /// The directory of the cache, if there is one. It is the configured directory or, if other clients use that too, a

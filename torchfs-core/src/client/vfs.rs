@@ -9,6 +9,7 @@ use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::{Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, RenameMode};
 use crate::namespace::LockTable;
 use crate::policy::DataFile;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -176,14 +177,14 @@ impl Client {
 
     #[doc(hidden)]
     #[deprecated = "use `client.vfs().create_inode`"]
-    pub async fn create_inode(
+    pub fn create_inode(
         &self,
         parent: InodeId,
         name: Name,
         inode: NewInode,
         if_exists: IfExists,
-    ) -> Result<File> {
-        self.vfs().create_inode(parent, name, inode, if_exists).await
+    ) -> BoxFuture<'_, Result<File>> {
+        Box::pin(async move { self.vfs().create_inode(parent, name, inode, if_exists).await })
     }
 
     #[doc(hidden)]
@@ -200,8 +201,10 @@ impl Client {
 
     #[doc(hidden)]
     #[deprecated = "use `client.vfs().name_removed`"]
-    pub async fn name_removed(&self, ino: InodeId) {
-        self.vfs().name_removed(ino).await;
+    pub fn name_removed(&self, ino: InodeId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.vfs().name_removed(ino).await;
+        })
     }
 
     #[doc(hidden)]

@@ -308,23 +308,26 @@ enum FetchPurpose {
 
 impl PartFetcher {
     /// Fetches bytes of a part, unless some client has stored it since it was located.
-    async fn fetch(&self, part: &OriginPart, wanted: Range<u64>) -> Result<PartContent> {
-        let object = self.objects.find(part.object).await?;
-        // The record of an object is deleted when its last part is stored.
-        let is_only_part = |object: &OriginObject| object.size == part.bytes();
-        if !object.as_ref().is_some_and(is_only_part)
-            && let Some(stored) = self.find_stored(part).await?
-        {
-            part.file.stored.lock().insert(part.range.start, stored.clone());
-            return Ok(PartContent::Stored(stored.slice(wanted)));
-        }
-        let object = object.ok_or_else(|| Error::new(ErrorKind::Stale, "the file was replaced while it was read"))?;
-        self.table.lock().fetched_at = Some(Instant::now());
-        let bytes = self.objects.read(&object, wanted).await?;
-        let mut table = self.table.lock();
-        table.stats.fetches += 1;
-        table.stats.fetched_bytes += bytes.len() as u64;
-        Ok(PartContent::Fetched(bytes))
+    fn fetch<'a>(&'a self, part: &'a OriginPart, wanted: Range<u64>) -> BoxFuture<'a, Result<PartContent>> {
+        Box::pin(async move {
+            let object = self.objects.find(part.object).await?;
+            // The record of an object is deleted when its last part is stored.
+            let is_only_part = |object: &OriginObject| object.size == part.bytes();
+            if !object.as_ref().is_some_and(is_only_part)
+                && let Some(stored) = self.find_stored(part).await?
+            {
+                part.file.stored.lock().insert(part.range.start, stored.clone());
+                return Ok(PartContent::Stored(stored.slice(wanted)));
+            }
+            let object =
+                object.ok_or_else(|| Error::new(ErrorKind::Stale, "the file was replaced while it was read"))?;
+            self.table.lock().fetched_at = Some(Instant::now());
+            let bytes = self.objects.read(&object, wanted).await?;
+            let mut table = self.table.lock();
+            table.stats.fetches += 1;
+            table.stats.fetched_bytes += bytes.len() as u64;
+            Ok(PartContent::Fetched(bytes))
+        })
     }
 
     /// The place of a part in the cluster, if its file still has the same version.

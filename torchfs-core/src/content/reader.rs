@@ -134,11 +134,17 @@ impl RangeReader {
 
     /// Reads one range. Returns its bytes without a copy, in the pieces in which they have arrived.
     pub async fn read_pieces(&self, range: FileRange) -> Result<Vec<Bytes>> {
-        let (key, offsets) = (range.key, range.offsets());
-        match self.fetch_pieces(range).await {
-            Err(error) => Ok(vec![Box::pin(self.read_moved(key, offsets, error)).await?]),
-            pieces => pieces,
-        }
+        self.read_pieces_boxed(range).await
+    }
+
+    fn read_pieces_boxed(&self, range: FileRange) -> BoxFuture<'_, Result<Vec<Bytes>>> {
+        Box::pin(async move {
+            let (key, offsets) = (range.key, range.offsets());
+            match self.fetch_pieces(range).await {
+                Err(error) => Ok(vec![Box::pin(self.read_moved(key, offsets, error)).await?]),
+                pieces => pieces,
+            }
+        })
     }
 
     /// Reads ranges of any number of files with few requests per node. The answers are in the order of `ranges`.
@@ -177,16 +183,18 @@ impl RangeReader {
     }
 
     /// Reads a range from the locations that it has.
-    async fn fetch(&self, range: FileRange) -> Result<Bytes> {
-        if let [(part, Location::Stripe { stripe, at })] = &range.parts[..] {
-            let range = stripe_range(part, *at);
-            return match self.usable_group() {
-                Some(group) => group.read(StripeRead { stripe: stripe.clone(), range }, self.intent).await,
-                None => self.stripes.read(stripe, range).await,
-            };
-        }
-        let answer = self.fetch_each(vec![range]).boxed().next().await;
-        answer.expect("each range gets an answer").1
+    fn fetch(&self, range: FileRange) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            if let [(part, Location::Stripe { stripe, at })] = &range.parts[..] {
+                let range = stripe_range(part, *at);
+                return match self.usable_group() {
+                    Some(group) => group.read(StripeRead { stripe: stripe.clone(), range }, self.intent).await,
+                    None => self.stripes.read(stripe, range).await,
+                };
+            }
+            let answer = self.fetch_each(vec![range]).boxed().next().await;
+            answer.expect("each range gets an answer").1
+        })
     }
 
     async fn fetch_pieces(&self, range: FileRange) -> Result<Vec<Bytes>> {

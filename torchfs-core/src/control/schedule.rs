@@ -11,6 +11,7 @@ use crate::client::{AnnouncedOrder, Client, EpochOrder, IndexOrder, RecordOrder}
 use crate::policy::OrderName;
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -365,11 +366,17 @@ async fn begin_epoch(client: &Client, name: OrderName, epoch: u64) {
     tokio::task::spawn_blocking(move || client.begin_epoch(&name, epoch)).await.ok();
 }
 
-async fn announce_for(client: &Client, user: &UserCredentials, order: EpochOrder) -> Result<AnnouncedOrder> {
-    client.announce(order.readable_by(user.clone())).await.map_err(|error| match error.kind() {
-        // `NotFound` would seem to refer to the control file.
-        ErrorKind::NotFound => Error::new(ErrorKind::InvalidInput, error.to_string()),
-        _ => error,
+fn announce_for<'a>(
+    client: &'a Client,
+    user: &'a UserCredentials,
+    order: EpochOrder,
+) -> BoxFuture<'a, Result<AnnouncedOrder>> {
+    Box::pin(async move {
+        client.announce(order.readable_by(user.clone())).await.map_err(|error| match error.kind() {
+            // `NotFound` would seem to refer to the control file.
+            ErrorKind::NotFound => Error::new(ErrorKind::InvalidInput, error.to_string()),
+            _ => error,
+        })
     })
 }
 

@@ -5,6 +5,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, AttrChange, IfExists, MetaOp, Name, NewInode, OpReply, RenameMode, SessionLayer};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
 
 /// Accepts changes before metadata has them.
@@ -36,12 +37,18 @@ impl Namespace {
 
     /// Queues an operation, or [applies](crate::meta::MetaSession::apply) it.
     pub async fn apply(&self, op: MetaOp) -> Result<OpReply> {
-        if let Some(queue) = self.queue()
-            && let Some(reply) = queue.accept(&op).await
-        {
-            return Ok(reply);
-        }
-        self.session().apply(op).await
+        self.apply_boxed(op).await
+    }
+
+    fn apply_boxed(&self, op: MetaOp) -> BoxFuture<'_, Result<OpReply>> {
+        Box::pin(async move {
+            if let Some(queue) = self.queue()
+                && let Some(reply) = queue.accept(&op).await
+            {
+                return Ok(reply);
+            }
+            self.session().apply(op).await
+        })
     }
 
     /// As [`Namespace::apply`], for operations that answer with an inode.

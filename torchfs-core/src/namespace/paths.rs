@@ -6,6 +6,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, FileKind, Name, Resolved};
 use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
+use futures::future::BoxFuture;
 use std::borrow::Cow;
 
 /// What happens to a symbolic link at the end of a path.
@@ -36,10 +37,12 @@ impl Namespace {
     ///
     /// # Errors
     /// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists.
-    pub(crate) async fn find(&self, reader: &UserCredentials, path: &[u8]) -> Result<Attr> {
-        let Resolved { name, attr, .. } = self.resolve_names(&plain(path), TrailingLink::Follow, reader).await?;
-        let name = || name.as_ref().map(Name::to_string).unwrap_or_default();
-        attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no '{}'", name())))
+    pub(crate) fn find<'a>(&'a self, reader: &'a UserCredentials, path: &'a [u8]) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let Resolved { name, attr, .. } = self.resolve_names(&plain(path), TrailingLink::Follow, reader).await?;
+            let name = || name.as_ref().map(Name::to_string).unwrap_or_default();
+            attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no '{}'", name())))
+        })
     }
 
     /// A lease covers names, but no whole paths. Metadata refuses a path that is too long.
@@ -48,49 +51,56 @@ impl Namespace {
     }
 
     /// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
-    async fn resolve_names(&self, path: &[u8], last_link: TrailingLink, reader: &UserCredentials) -> Result<Resolved> {
-        let (root, mut way) = (self.attr(InodeId::ROOT).await?, Vec::<(Name, Attr)>::new());
-        let (mut rest, mut links) = (reversed_components(path), 0);
-        while let Some(component) = rest.pop() {
-            if is_idle(&component) {
-                continue;
-            }
-            let directory = way.last().map_or(&root, |(_, attr)| attr);
-            if !reader.may_search(directory) {
-                return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
-            }
-            if component == b".." {
-                way.pop();
-                continue;
-            }
-            let name = Name::new(component)?;
-            let found = match self.lookup(directory.ino, name.clone()).await {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                Err(_) if rest.iter().all(|component| is_idle(component)) => {
-                    return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });
+    fn resolve_names<'a>(
+        &'a self,
+        path: &'a [u8],
+        last_link: TrailingLink,
+        reader: &'a UserCredentials,
+    ) -> BoxFuture<'a, Result<Resolved>> {
+        Box::pin(async move {
+            let (root, mut way) = (self.attr(InodeId::ROOT).await?, Vec::<(Name, Attr)>::new());
+            let (mut rest, mut links) = (reversed_components(path), 0);
+            while let Some(component) = rest.pop() {
+                if is_idle(&component) {
+                    continue;
                 }
-                Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
-                Ok(found) => found,
-            };
-            if found.kind == FileKind::Symlink && (last_link == TrailingLink::Follow || !rest.is_empty()) {
-                links += 1;
-                if links > LINKS_FOLLOWED_MAX {
-                    let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");
-                    return Err(Error::new(ErrorKind::SymlinkLoop, message));
+                let directory = way.last().map_or(&root, |(_, attr)| attr);
+                if !reader.may_search(directory) {
+                    return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
                 }
-                let target = self.read_link(found.ino).await?;
-                if target.starts_with(b"/") {
-                    way.clear();
+                if component == b".." {
+                    way.pop();
+                    continue;
                 }
-                rest.extend(reversed_components(&target));
-            } else if found.kind == FileKind::Directory || rest.is_empty() {
-                way.push((name, found));
-            } else {
-                return Err(Error::new(ErrorKind::NotDirectory, format!("'{name}' is not a directory")));
+                let name = Name::new(component)?;
+                let found = match self.lookup(directory.ino, name.clone()).await {
+                    Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                    Err(_) if rest.iter().all(|component| is_idle(component)) => {
+                        return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });
+                    }
+                    Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
+                    Ok(found) => found,
+                };
+                if found.kind == FileKind::Symlink && (last_link == TrailingLink::Follow || !rest.is_empty()) {
+                    links += 1;
+                    if links > LINKS_FOLLOWED_MAX {
+                        let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");
+                        return Err(Error::new(ErrorKind::SymlinkLoop, message));
+                    }
+                    let target = self.read_link(found.ino).await?;
+                    if target.starts_with(b"/") {
+                        way.clear();
+                    }
+                    rest.extend(reversed_components(&target));
+                } else if found.kind == FileKind::Directory || rest.is_empty() {
+                    way.push((name, found));
+                } else {
+                    return Err(Error::new(ErrorKind::NotDirectory, format!("'{name}' is not a directory")));
+                }
             }
-        }
-        let (name, attr) = way.pop().map_or((None, root), |(name, attr)| (Some(name), attr));
-        Ok(Resolved { parent: way.last().map_or(InodeId::ROOT, |(_, parent)| parent.ino), name, attr: Some(attr) })
+            let (name, attr) = way.pop().map_or((None, root), |(name, attr)| (Some(name), attr));
+            Ok(Resolved { parent: way.last().map_or(InodeId::ROOT, |(_, parent)| parent.ino), name, attr: Some(attr) })
+        })
     }
 }
 

@@ -6,7 +6,7 @@ use crate::ids::InodeId;
 use crate::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use crate::remote_path::RemotePath;
 use crate::settings::LIST_ENTRIES_MAX;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use std::collections::VecDeque;
 
 /// Concurrent listings: enough to hide the round trip, few enough to leave capacity of the leader to others.
@@ -137,40 +137,44 @@ impl TreePages {
 
     /// Returns the next page, or a directory that cannot be listed. The walk goes on after that. Of the subdirectories on
     /// this page, it enters only those that `enters` accepts.
-    pub async fn next_page_entering(
-        &mut self,
-        enters: &(dyn Fn(&RemotePath, &Attr) -> bool + Sync),
-    ) -> Option<Result<TreePage, (RemotePath, Error)>> {
-        loop {
-            if self.waiting.front().is_none_or(|next| next.after.is_none()) {
-                self.below.drain(..).rev().for_each(|below| self.waiting.push_front(below));
-            }
-            if self.waiting.front()?.answer.is_none() {
-                self.fetch().await;
-            }
-            let WaitingPage { ino, directory, depth, answer, .. } = self.waiting.pop_front()?;
-            self.answered -= 1;
-            let listing = match answer? {
-                Ok(listing) => listing,
-                Err(error) if error.kind() == ErrorKind::NotFound && depth > 1 => continue,
-                Err(error) => return Some(Err((directory, error))),
-            };
-            for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
-                let below = WaitingPage::first(entry.attr.ino, directory.join(entry.name.as_bytes()), depth + 1);
-                if depth < self.max_depth && enters(&below.directory, &entry.attr) {
-                    if self.is_depth_first { self.below.push(below) } else { self.waiting.push_back(below) }
+    pub fn next_page_entering<'a>(
+        &'a mut self,
+        enters: &'a (dyn Fn(&RemotePath, &Attr) -> bool + Sync),
+    ) -> BoxFuture<'a, Option<Result<TreePage, (RemotePath, Error)>>> {
+        Box::pin(async move {
+            loop {
+                if self.waiting.front().is_none_or(|next| next.after.is_none()) {
+                    self.below.drain(..).rev().for_each(|below| self.waiting.push_front(below));
                 }
+                if self.waiting.front()?.answer.is_none() {
+                    self.fetch().await;
+                }
+                let WaitingPage { ino, directory, depth, answer, .. } = self.waiting.pop_front()?;
+                self.answered -= 1;
+                let listing = match answer? {
+                    Ok(listing) => listing,
+                    Err(error) if error.kind() == ErrorKind::NotFound && depth > 1 => continue,
+                    Err(error) => return Some(Err((directory, error))),
+                };
+                for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
+                    let below = WaitingPage::first(entry.attr.ino, directory.join(entry.name.as_bytes()), depth + 1);
+                    if depth < self.max_depth && enters(&below.directory, &entry.attr) {
+                        if self.is_depth_first { self.below.push(below) } else { self.waiting.push_back(below) }
+                    }
+                }
+                if let Some(last) = listing.entries.last().filter(|_| listing.more) {
+                    let next = WaitingPage {
+                        after: Some(last.name.clone()),
+                        ..WaitingPage::first(ino, directory.clone(), depth)
+                    };
+                    // Level by level, large directories take turns, so that they are listed at the same time.
+                    let is_ahead = |page: &&WaitingPage| page.answer.is_some() || page.after.is_some();
+                    let turn = if self.is_depth_first { 0 } else { self.waiting.iter().take_while(is_ahead).count() };
+                    self.waiting.insert(turn, next);
+                }
+                return Some(Ok(TreePage { ino, directory, depth, listing }));
             }
-            if let Some(last) = listing.entries.last().filter(|_| listing.more) {
-                let next =
-                    WaitingPage { after: Some(last.name.clone()), ..WaitingPage::first(ino, directory.clone(), depth) };
-                // Level by level, large directories take turns, so that they are listed at the same time.
-                let is_ahead = |page: &&WaitingPage| page.answer.is_some() || page.after.is_some();
-                let turn = if self.is_depth_first { 0 } else { self.waiting.iter().take_while(is_ahead).count() };
-                self.waiting.insert(turn, next);
-            }
-            return Some(Ok(TreePage { ino, directory, depth, listing }));
-        }
+        })
     }
 
     /// Enters a subdirectory of a page that [`TreePages::next_page_entering`] has left out, in a walk by levels.

@@ -17,6 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{ShardRange, Stripe};
 use crate::settings::BLOCK_BYTES;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -38,28 +39,36 @@ impl StripeIo {
     }
 
     /// [`StripeIo::read`] without a copy: returns the bytes in the pieces in which they have arrived.
-    pub(crate) async fn read_pieces(&self, stripe: &Arc<Stripe>, range: Range<u32>) -> Result<Vec<Bytes>> {
-        let stripe = self.shared.relocated.locate(stripe);
-        check_range(&stripe, &range)?;
-        if range.is_empty() {
-            return Ok(Vec::new());
-        }
-        let failed = match self.read_shard_ranges(&stripe, stripe.shape.covering(range.clone())).await {
-            Ok(pieces) => return Ok(pieces),
-            Err(failed) => failed,
-        };
-        let may_have_moved =
-            matches!(failed.error.kind(), ErrorKind::Unavailable | ErrorKind::DataLoss | ErrorKind::PermissionDenied);
-        let moved = if may_have_moved { self.look_up_nodes(&stripe).await } else { None };
-        let Some(moved) = moved else {
-            return self.read_damaged(&stripe, stripe.shape.covering(range), failed).await;
-        };
-        check_range(&moved, &range)?;
-        let wanted = moved.shape.covering(range);
-        match self.read_shard_ranges(&moved, wanted.clone()).await {
-            Ok(pieces) => Ok(pieces),
-            Err(failed) => self.read_damaged(&moved, wanted, failed).await,
-        }
+    pub(crate) fn read_pieces<'a>(
+        &'a self,
+        stripe: &'a Arc<Stripe>,
+        range: Range<u32>,
+    ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+        Box::pin(async move {
+            let stripe = self.shared.relocated.locate(stripe);
+            check_range(&stripe, &range)?;
+            if range.is_empty() {
+                return Ok(Vec::new());
+            }
+            let failed = match self.read_shard_ranges(&stripe, stripe.shape.covering(range.clone())).await {
+                Ok(pieces) => return Ok(pieces),
+                Err(failed) => failed,
+            };
+            let may_have_moved = matches!(
+                failed.error.kind(),
+                ErrorKind::Unavailable | ErrorKind::DataLoss | ErrorKind::PermissionDenied
+            );
+            let moved = if may_have_moved { self.look_up_nodes(&stripe).await } else { None };
+            let Some(moved) = moved else {
+                return self.read_damaged(&stripe, stripe.shape.covering(range), failed).await;
+            };
+            check_range(&moved, &range)?;
+            let wanted = moved.shape.covering(range);
+            match self.read_shard_ranges(&moved, wanted.clone()).await {
+                Ok(pieces) => Ok(pieces),
+                Err(failed) => self.read_damaged(&moved, wanted, failed).await,
+            }
+        })
     }
 
     /// Asks metadata for the nodes of a stripe. `None` if they are the same as before.
@@ -91,16 +100,18 @@ impl StripeIo {
 
     /// Reads ranges of shards from the nodes that `stripe` names, and returns their pieces in order. The stripe record
     /// must be valid.
-    pub(super) async fn read_shard_ranges(
-        &self,
-        stripe: &Arc<Stripe>,
+    pub(super) fn read_shard_ranges<'a>(
+        &'a self,
+        stripe: &'a Arc<Stripe>,
         wanted: Vec<ShardRange>,
-    ) -> Result<Vec<Bytes>, FailedRead> {
-        let bytes = wanted.iter().map(|piece| piece.range.len() as u64).sum();
-        let Some(position) = self.shared.reads.position_for(bytes) else {
-            return StripeRangeRead::new(&self.shared, stripe, wanted, None).run().await;
-        };
-        run_as_task(self.clone().read_rows(stripe.clone(), wanted, position)).await?
+    ) -> BoxFuture<'a, Result<Vec<Bytes>, FailedRead>> {
+        Box::pin(async move {
+            let bytes = wanted.iter().map(|piece| piece.range.len() as u64).sum();
+            let Some(position) = self.shared.reads.position_for(bytes) else {
+                return StripeRangeRead::new(&self.shared, stripe, wanted, None).run().await;
+            };
+            run_as_task(self.clone().read_rows(stripe.clone(), wanted, position)).await?
+        })
     }
 
     async fn read_rows(

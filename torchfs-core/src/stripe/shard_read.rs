@@ -7,6 +7,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::integrity::ShardHash;
 use crate::layout::{ShardRange, Stripe};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -50,19 +51,21 @@ impl StripeIo {
         self.check_range(stripe, index, 0..shard_len(stripe, index)?).await
     }
 
-    async fn check_range(&self, stripe: &Stripe, index: u8, range: Range<u32>) -> Result<()> {
-        let Some(node) = stripe.nodes[usize::from(index)] else {
-            let message = format!("shard {} is on no node", stripe.shard(index.into()));
-            return Err(Error::new(ErrorKind::NotFound, message));
-        };
-        let (read, stores) = (BlockRead::new(stripe, index.into(), &range), self.shared.stores.clone());
-        let slot = self.shared.reads.slot(node, read.range.len() as u64, Some(&self.shared.reads.position()));
-        let check = run_as_task(async move {
-            slot.admitted().await;
-            slot.send();
-            slot.run(read.run(&stores, node)).await.map(drop)
-        });
-        check.await?
+    fn check_range<'a>(&'a self, stripe: &'a Stripe, index: u8, range: Range<u32>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(node) = stripe.nodes[usize::from(index)] else {
+                let message = format!("shard {} is on no node", stripe.shard(index.into()));
+                return Err(Error::new(ErrorKind::NotFound, message));
+            };
+            let (read, stores) = (BlockRead::new(stripe, index.into(), &range), self.shared.stores.clone());
+            let slot = self.shared.reads.slot(node, read.range.len() as u64, Some(&self.shared.reads.position()));
+            let check = run_as_task(async move {
+                slot.admitted().await;
+                slot.send();
+                slot.run(read.run(&stores, node)).await.map(drop)
+            });
+            check.await?
+        })
     }
 }
 

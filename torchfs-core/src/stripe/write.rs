@@ -15,6 +15,7 @@ use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::{Allocate, Allocation, NodeState};
 use crate::settings::HEARTBEAT_INTERVAL;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -104,47 +105,55 @@ impl StripeIo {
     /// # Errors
     /// See [`StripeIo::write`].
     pub async fn write_pieces(&self, shape: StripeShape, pieces: Vec<Bytes>) -> Result<Stripe> {
-        let shape = shape.checked()?;
-        let given: usize = pieces.iter().map(Bytes::len).sum();
-        if given != shape.data_bytes as usize {
-            let message = format!("{given} bytes for a stripe of {}", shape.data_bytes);
-            return Err(Error::new(ErrorKind::InvalidInput, message));
-        }
-        let _under_way = self.shared.writes.under_way.token();
-        let began = Instant::now();
-        let coding = offload(given, move || encode_stripe(shape, &pieces));
-        let (mut spread, shards) = tokio::join!(self.spread(shape), coding);
-        let (shards, mut pauses) = (shards??, Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX));
-        let mut full_attempts = 0;
-        loop {
-            let is_allocated = spread.is_ok();
-            let written = match spread {
-                Ok((id, spread)) => {
-                    Box::pin(StripeWrite::new(&self.shared, id, shape, shards.clone(), spread).run()).await
-                }
-                Err(error) => Err(error),
-            };
-            match written {
-                Ok(stripe) => {
-                    self.shared.meta.uncommitted().add(&stripe);
-                    return Ok(stripe);
-                }
-                // The leader frees space if it is asked again, once it knows that the nodes are full.
-                Err(error)
-                    if error.kind() == ErrorKind::NoSpace && is_allocated && full_attempts < FULL_RETRIES_MAX =>
-                {
-                    full_attempts += 1;
-                    self.shared.writes.allocations.forget();
-                    tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-                }
-                Err(error) if error.kind() != ErrorKind::Unavailable || began.elapsed() >= retry_deadline(&error) => {
-                    return Err(error);
-                }
-                Err(error) => tracing::debug!(%error, "retrying to write a stripe"),
+        self.write_pieces_boxed(shape, pieces).await
+    }
+
+    fn write_pieces_boxed(&self, shape: StripeShape, pieces: Vec<Bytes>) -> BoxFuture<'_, Result<Stripe>> {
+        Box::pin(async move {
+            let shape = shape.checked()?;
+            let given: usize = pieces.iter().map(Bytes::len).sum();
+            if given != shape.data_bytes as usize {
+                let message = format!("{given} bytes for a stripe of {}", shape.data_bytes);
+                return Err(Error::new(ErrorKind::InvalidInput, message));
             }
-            tokio::time::sleep(pauses.next_pause()).await;
-            spread = self.spread(shape).await;
-        }
+            let _under_way = self.shared.writes.under_way.token();
+            let began = Instant::now();
+            let coding = offload(given, move || encode_stripe(shape, &pieces));
+            let (mut spread, shards) = tokio::join!(self.spread(shape), coding);
+            let (shards, mut pauses) = (shards??, Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX));
+            let mut full_attempts = 0;
+            loop {
+                let is_allocated = spread.is_ok();
+                let written = match spread {
+                    Ok((id, spread)) => {
+                        Box::pin(StripeWrite::new(&self.shared, id, shape, shards.clone(), spread).run()).await
+                    }
+                    Err(error) => Err(error),
+                };
+                match written {
+                    Ok(stripe) => {
+                        self.shared.meta.uncommitted().add(&stripe);
+                        return Ok(stripe);
+                    }
+                    // The leader frees space if it is asked again, once it knows that the nodes are full.
+                    Err(error)
+                        if error.kind() == ErrorKind::NoSpace && is_allocated && full_attempts < FULL_RETRIES_MAX =>
+                    {
+                        full_attempts += 1;
+                        self.shared.writes.allocations.forget();
+                        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                    }
+                    Err(error)
+                        if error.kind() != ErrorKind::Unavailable || began.elapsed() >= retry_deadline(&error) =>
+                    {
+                        return Err(error);
+                    }
+                    Err(error) => tracing::debug!(%error, "retrying to write a stripe"),
+                }
+                tokio::time::sleep(pauses.next_pause()).await;
+                spread = self.spread(shape).await;
+            }
+        })
     }
 
     /// Whether bytes have moved to or from any storage node during the last `time`.

@@ -9,6 +9,7 @@ use crate::fs::kernel_cache::PermissionCheck;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::Volume;
 use fuser::{Errno, INodeNo};
+use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::panic::{self, AssertUnwindSafe};
@@ -40,12 +41,24 @@ impl Adapter {
         R: Reply<T>,
         W: Future<Output = Result<T>> + Send + 'static,
     {
-        let (call, pending) = (request.record, self.begin_record(request));
+        let pending = self.begin_record(request);
         // Boxed at once: the future has kilobytes, and each layer around it would copy them.
-        let (volume, work) = (self.volume.clone(), Box::pin(work(self.volume.clone(), self.ino(INodeNo(call.ino.0)))));
+        let work = Box::pin(work(self.volume.clone(), self.ino(INodeNo(request.record.ino.0))));
+        self.run(request, pending, reply, work);
+    }
+
+    /// All requests with the same kind of reply share this code.
+    fn run<T: Send + 'static, R: Reply<T>>(
+        &self,
+        request: KernelRequest,
+        pending: Option<PendingRecord>,
+        reply: R,
+        work: BoxFuture<'static, Result<T>>,
+    ) {
+        let (call, volume) = (request.record, self.volume.clone());
         let (caller, exits, interrupts) = (Caller(call.thread), self.exits.clone(), self.interrupts.clone());
         let began = Instant::now();
-        let mut task = Box::pin(async move {
+        let mut task: BoxFuture<'static, ()> = Box::pin(async move {
             let mut work = pin!(measured(async {
                 waiting_for(WaitCause::Metadata, volume.client.wait()).await;
                 work.await.map_err(|error| logged_errno(call.op.name(), &error))

@@ -11,6 +11,7 @@ use crate::object_info::ObjectInfo;
 use crate::object_url::ObjectUrl;
 use crate::transport::{Answered, HttpAnswer, HttpTransport, RetryBudget, header, http_time, next_chunk};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::header::{ACCEPT_ENCODING, IF_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use object_store::client::HttpRequest;
@@ -95,40 +96,47 @@ pub(crate) async fn label(provider: &dyn ObjectProvider, key: &str) -> Result<Op
 }
 
 /// Returns the headers and the size of an object.
-pub(crate) async fn object_headers(provider: &dyn ObjectProvider, key: &str) -> Result<(HeaderMap, u64)> {
-    let (transport, budget) = (provider.transport(), &mut RetryBudget::new());
-    let mut request = provider.object_request(key, None).await?;
-    *request.method_mut() = Method::HEAD;
-    // Some web servers answer HEAD with 404, or with a length of 0, and GET with the file.
-    let is_reliable = provider.web().is_none();
-    let mut may_have_content = true;
-    match send_for_object(transport, &mut request, None, budget).await? {
-        Ok(answer) => match stated_size(&answer.response) {
-            Some(0) if transport.follows_redirects => may_have_content = false,
-            Some(size) => return Ok((answer.response.headers().clone(), size)),
-            None => (),
-        },
-        Err(refusal) if refusal.status == StatusCode::NOT_FOUND && is_reliable => return Err(transport.error(&refusal)),
-        // Signed URLs allow only GET, and only the answer to a GET has the reason of a refusal.
-        Err(_) => (),
-    }
-    *request.method_mut() = Method::GET;
-    if may_have_content {
-        request.headers_mut().insert(RANGE, HeaderValue::from_static("bytes=0-0"));
+pub(crate) fn object_headers<'a>(
+    provider: &'a dyn ObjectProvider,
+    key: &'a str,
+) -> BoxFuture<'a, Result<(HeaderMap, u64)>> {
+    Box::pin(async move {
+        let (transport, budget) = (provider.transport(), &mut RetryBudget::new());
+        let mut request = provider.object_request(key, None).await?;
+        *request.method_mut() = Method::HEAD;
+        // Some web servers answer HEAD with 404, or with a length of 0, and GET with the file.
+        let is_reliable = provider.web().is_none();
+        let mut may_have_content = true;
         match send_for_object(transport, &mut request, None, budget).await? {
-            Ok(answer) if !is_partial(&answer.response) || stated_size(&answer.response).is_some() => {
-                return measure(answer.response).await;
-            }
-            Err(refusal) if refusal.status != StatusCode::RANGE_NOT_SATISFIABLE => {
+            Ok(answer) => match stated_size(&answer.response) {
+                Some(0) if transport.follows_redirects => may_have_content = false,
+                Some(size) => return Ok((answer.response.headers().clone(), size)),
+                None => (),
+            },
+            Err(refusal) if refusal.status == StatusCode::NOT_FOUND && is_reliable => {
                 return Err(transport.error(&refusal));
             }
-            // The object is empty, or the server does not know its size.
-            _ => drop(request.headers_mut().remove(RANGE)),
+            // Signed URLs allow only GET, and only the answer to a GET has the reason of a refusal.
+            Err(_) => (),
         }
-    }
-    let answer = send_for_object(transport, &mut request, None, budget).await?;
-    let answer = answer.map_err(|refusal| transport.error(&refusal))?;
-    measure(answer.response).await
+        *request.method_mut() = Method::GET;
+        if may_have_content {
+            request.headers_mut().insert(RANGE, HeaderValue::from_static("bytes=0-0"));
+            match send_for_object(transport, &mut request, None, budget).await? {
+                Ok(answer) if !is_partial(&answer.response) || stated_size(&answer.response).is_some() => {
+                    return measure(answer.response).await;
+                }
+                Err(refusal) if refusal.status != StatusCode::RANGE_NOT_SATISFIABLE => {
+                    return Err(transport.error(&refusal));
+                }
+                // The object is empty, or the server does not know its size.
+                _ => drop(request.headers_mut().remove(RANGE)),
+            }
+        }
+        let answer = send_for_object(transport, &mut request, None, budget).await?;
+        let answer = answer.map_err(|refusal| transport.error(&refusal))?;
+        measure(answer.response).await
+    })
 }
 
 /// Sends a request for the stored bytes of an object. If a server or proxy has compressed them only because the request

@@ -21,6 +21,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use connections::read_body;
 use cookies::RedirectCookies;
+use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use object_store::client::{HttpRequest, HttpRequestBody};
 use outage::OutageWatch;
@@ -139,28 +140,30 @@ impl HttpTransport {
     }
 
     /// Sends a request until it succeeds or is refused for good, and reads the whole answer.
-    pub(crate) async fn fetch(&self, request: &HttpRequest) -> Result<Answered<(HeaderMap, Bytes)>> {
-        let mut budget = RetryBudget::new();
-        loop {
-            let mut answer = match self.send(request, &mut budget).await? {
-                Ok(answer) => answer,
-                Err(refusal) => return Ok(Err(refusal)),
-            };
-            let body = read_body(&mut answer.response, DOCUMENT_BYTES_MAX).await;
-            let headers = std::mem::take(answer.response.headers_mut());
-            drop(answer);
-            // S3 sends status 200 before it joins the parts of an upload, and may then fail.
-            let late_refusal = |body: &Bytes| {
-                let refusal =
-                    (request.method() == Method::POST).then(|| HttpRefusal::new(StatusCode::OK, &headers, body));
-                refusal.filter(|refusal| !refusal.code.is_empty())
-            };
-            match body.and_then(|body| late_refusal(&body).map_or(Ok(body), |refusal| Err(self.error(&refusal)))) {
-                Ok(body) => return Ok(Ok((headers, body))),
-                Err(error) if error.kind().is_transient() => budget.pause(error).await?,
-                Err(error) => return Err(error),
+    pub(crate) fn fetch<'a>(&'a self, request: &'a HttpRequest) -> BoxFuture<'a, Result<Answered<(HeaderMap, Bytes)>>> {
+        Box::pin(async move {
+            let mut budget = RetryBudget::new();
+            loop {
+                let mut answer = match self.send(request, &mut budget).await? {
+                    Ok(answer) => answer,
+                    Err(refusal) => return Ok(Err(refusal)),
+                };
+                let body = read_body(&mut answer.response, DOCUMENT_BYTES_MAX).await;
+                let headers = std::mem::take(answer.response.headers_mut());
+                drop(answer);
+                // S3 sends status 200 before it joins the parts of an upload, and may then fail.
+                let late_refusal = |body: &Bytes| {
+                    let refusal =
+                        (request.method() == Method::POST).then(|| HttpRefusal::new(StatusCode::OK, &headers, body));
+                    refusal.filter(|refusal| !refusal.code.is_empty())
+                };
+                match body.and_then(|body| late_refusal(&body).map_or(Ok(body), |refusal| Err(self.error(&refusal)))) {
+                    Ok(body) => return Ok(Ok((headers, body))),
+                    Err(error) if error.kind().is_transient() => budget.pause(error).await?,
+                    Err(error) => return Err(error),
+                }
             }
-        }
+        })
     }
 
     /// Like `fetch`, with a refusal as an error.
@@ -183,50 +186,52 @@ impl HttpTransport {
         result
     }
 
-    async fn send_to(
-        &self,
-        server: &ServerState,
-        request: &HttpRequest,
-        budget: &mut RetryBudget,
-    ) -> Result<Answered<HttpAnswer>> {
-        // Some web servers fail only for HEAD, so the caller continues with GET.
-        let is_probe = self.signer.is_none() && request.method() == Method::HEAD;
-        let mut corrections = 0;
-        loop {
-            let permit = self.acquire(server, budget).await?;
-            let generation = self.signer.as_ref().map_or(0, |signer| signer.renewal().generation());
-            let signed = match &self.signer {
-                Some(signer) => signer.sign(request.clone()).await,
-                None => Ok(request.clone()),
-            };
-            let outcome = match signed {
-                Ok(signed) => Box::pin(self.attempt(server, signed)).await,
-                Err(error) if corrections < 2 && self.renew(&error, generation).await => {
-                    corrections += 1;
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            let next_attempt = match outcome {
-                Ok(Ok(response)) => {
-                    permit.record_success();
-                    server.successes.fetch_add(1, Ordering::Relaxed);
-                    return Ok(Ok(HttpAnswer { response, permit: Some(permit) }));
-                }
-                Ok(Err(refusal)) if is_probe && !refusal.is_throttling() => return Ok(Err(refusal)),
-                Ok(Err(refusal)) if self.error(&refusal).kind().is_transient() => {
-                    self.after_overload(server, &refusal, &permit, budget)?
-                }
-                Ok(Err(refusal)) if corrections < 2 && self.correct(&refusal, generation).await? => {
-                    corrections += 1;
-                    continue;
-                }
-                Ok(Err(refusal)) => return Ok(Err(refusal)),
-                Err(error) => self.after_failure(server, error.context(origin(request.uri())), &permit, budget)?,
-            };
-            drop(permit);
-            tokio::time::sleep_until(next_attempt).await;
-        }
+    fn send_to<'a>(
+        &'a self,
+        server: &'a ServerState,
+        request: &'a HttpRequest,
+        budget: &'a mut RetryBudget,
+    ) -> BoxFuture<'a, Result<Answered<HttpAnswer>>> {
+        Box::pin(async move {
+            // Some web servers fail only for HEAD, so the caller continues with GET.
+            let is_probe = self.signer.is_none() && request.method() == Method::HEAD;
+            let mut corrections = 0;
+            loop {
+                let permit = self.acquire(server, budget).await?;
+                let generation = self.signer.as_ref().map_or(0, |signer| signer.renewal().generation());
+                let signed = match &self.signer {
+                    Some(signer) => signer.sign(request.clone()).await,
+                    None => Ok(request.clone()),
+                };
+                let outcome = match signed {
+                    Ok(signed) => Box::pin(self.attempt(server, signed)).await,
+                    Err(error) if corrections < 2 && self.renew(&error, generation).await => {
+                        corrections += 1;
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+                let next_attempt = match outcome {
+                    Ok(Ok(response)) => {
+                        permit.record_success();
+                        server.successes.fetch_add(1, Ordering::Relaxed);
+                        return Ok(Ok(HttpAnswer { response, permit: Some(permit) }));
+                    }
+                    Ok(Err(refusal)) if is_probe && !refusal.is_throttling() => return Ok(Err(refusal)),
+                    Ok(Err(refusal)) if self.error(&refusal).kind().is_transient() => {
+                        self.after_overload(server, &refusal, &permit, budget)?
+                    }
+                    Ok(Err(refusal)) if corrections < 2 && self.correct(&refusal, generation).await? => {
+                        corrections += 1;
+                        continue;
+                    }
+                    Ok(Err(refusal)) => return Ok(Err(refusal)),
+                    Err(error) => self.after_failure(server, error.context(origin(request.uri())), &permit, budget)?,
+                };
+                drop(permit);
+                tokio::time::sleep_until(next_attempt).await;
+            }
+        })
     }
 
     /// Corrects the region or the credentials after a refusal. Returns whether another attempt may succeed.

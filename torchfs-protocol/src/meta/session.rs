@@ -17,6 +17,7 @@ use crate::layout::Profile;
 use crate::security::{SecurityOp, SecurityState};
 use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE};
 use crate::waits::{WaitCause, waiting_for};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -86,27 +87,31 @@ impl RequestSender {
         }
     }
 
-    async fn send_now(&self, op: MetaRequest) -> Result<ExtendedResponse> {
-        let (sequence, answered_below) = {
-            let mut numbers = self.numbers.lock();
-            numbers.last += 1;
-            let sequence = numbers.last;
-            numbers.open.insert(sequence);
-            (sequence, numbers.open.first().copied().unwrap_or(sequence))
-        };
-        let _open = OpenRequest { sender: self, sequence };
-        let request = RequestId { client: self.client, sequence };
-        self.cache.apply(Command { request, answered_below, op }).await
+    fn send_now(&self, op: MetaRequest) -> BoxFuture<'_, Result<ExtendedResponse>> {
+        Box::pin(async move {
+            let (sequence, answered_below) = {
+                let mut numbers = self.numbers.lock();
+                numbers.last += 1;
+                let sequence = numbers.last;
+                numbers.open.insert(sequence);
+                (sequence, numbers.open.first().copied().unwrap_or(sequence))
+            };
+            let _open = OpenRequest { sender: self, sequence };
+            let request = RequestId { client: self.client, sequence };
+            self.cache.apply(Command { request, answered_below, op }).await
+        })
     }
 
     async fn send_single(&self, op: MetaOp) -> Result<OpReply> {
         self.send(op.into()).await?.into_base().into_single()
     }
 
-    async fn send_batch(&self, mut ops: Vec<MetaOp>) -> Result<Vec<Result<OpReply>>> {
-        let count = ops.len();
-        remove_repeated_hashes(&mut ops);
-        self.send(MetaRequest::Batch(ops)).await?.into_base().into_batch(count)
+    fn send_batch(&self, mut ops: Vec<MetaOp>) -> BoxFuture<'_, Result<Vec<Result<OpReply>>>> {
+        Box::pin(async move {
+            let count = ops.len();
+            remove_repeated_hashes(&mut ops);
+            self.send(MetaRequest::Batch(ops)).await?.into_base().into_batch(count)
+        })
     }
 
     async fn send_group(&self, mut ops: Vec<MetaOp>) -> Vec<Result<OpReply>> {
@@ -172,13 +177,19 @@ impl MetaSession {
     /// # Errors
     /// The error of the operation.
     pub async fn apply(&self, op: MetaOp) -> Result<OpReply> {
-        let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
-        let answer = waiting_for(WaitCause::Metadata, async {
-            if op.rules().is_batched { self.gather.ask(op).await } else { self.sender.send_single(op).await }
-        });
-        let answer = answer.await;
-        commit_guard.answered(std::slice::from_ref(&answer));
-        answer
+        self.apply_boxed(op).await
+    }
+
+    fn apply_boxed(&self, op: MetaOp) -> BoxFuture<'_, Result<OpReply>> {
+        Box::pin(async move {
+            let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
+            let answer = waiting_for(WaitCause::Metadata, async {
+                if op.rules().is_batched { self.gather.ask(op).await } else { self.sender.send_single(op).await }
+            });
+            let answer = answer.await;
+            commit_guard.answered(std::slice::from_ref(&answer));
+            answer
+        })
     }
 
     /// As [`MetaSession::apply`], for operations with an answer of their own. They are neither queued nor batched.

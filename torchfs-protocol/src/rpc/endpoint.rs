@@ -13,6 +13,7 @@ use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::security::{
     self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TokenId, TransportMode,
 };
+use futures::future::BoxFuture;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,27 +160,29 @@ impl Endpoint {
     ///
     /// # Errors
     /// As [`socket::connect`], [`handshake::greet`] and [`security::explain`].
-    pub(super) async fn connect(
-        &self,
-        addr: &str,
+    pub(super) fn connect<'a>(
+        &'a self,
+        addr: &'a str,
         service: WireService,
         node: Option<(NodeId, NodeUuid)>,
-        progress: &ConnectionProgress,
-    ) -> Result<(SecureStream, Greeted)> {
-        let security = Arc::clone(&self.security.borrow());
-        let expected = PeerIdentity { cluster: self.cluster(), node: node.map(|(number, _)| number) };
-        if let Some(tls) = &security.tls {
-            let stream = socket::connect(addr, service.connect_deadline()).await?;
-            match connect_tls(stream, addr, service, tls, expected, node.map(|(_, uuid)| uuid), progress).await {
-                connected if service == WireService::Cache => return connected,
-                // Releases without TLS close the connection.
-                Err(error) if security.allows_plain && error.kind() == ErrorKind::Unavailable => {}
-                connected => return connected,
+        progress: &'a ConnectionProgress,
+    ) -> BoxFuture<'a, Result<(SecureStream, Greeted)>> {
+        Box::pin(async move {
+            let security = Arc::clone(&self.security.borrow());
+            let expected = PeerIdentity { cluster: self.cluster(), node: node.map(|(number, _)| number) };
+            if let Some(tls) = &security.tls {
+                let stream = socket::connect(addr, service.connect_deadline()).await?;
+                match connect_tls(stream, addr, service, tls, expected, node.map(|(_, uuid)| uuid), progress).await {
+                    connected if service == WireService::Cache => return connected,
+                    // Releases without TLS close the connection.
+                    Err(error) if security.allows_plain && error.kind() == ErrorKind::Unavailable => {}
+                    connected => return connected,
+                }
             }
-        }
-        let mut stream = socket::connect(addr, service.connect_deadline()).await?;
-        let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
-        Ok((SecureStream::Left(stream), greeted))
+            let mut stream = socket::connect(addr, service.connect_deadline()).await?;
+            let greeted = handshake::greet(&mut stream, addr, service, expected).await?;
+            Ok((SecureStream::Left(stream), greeted))
+        })
     }
 
     /// Greets a client that has connected to the services `offered` by this server. Returns `None` if the client is

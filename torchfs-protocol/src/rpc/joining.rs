@@ -11,6 +11,7 @@ use crate::security::{
 };
 use crate::settings::{CONNECT_DEADLINE, META_DEADLINE};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::collections::VecDeque;
 
@@ -45,16 +46,18 @@ pub async fn renew(addrs: &[String], endpoint: &Endpoint, role: Role) -> Result<
     request(addrs, endpoint, role, None).await
 }
 
-async fn request(
-    addrs: &[String],
-    endpoint: &Endpoint,
+fn request<'a>(
+    addrs: &'a [String],
+    endpoint: &'a Endpoint,
     role: Role,
-    token: Option<&JoinToken>,
-) -> Result<(TlsCredentials, Option<String>)> {
-    let key = PendingKey::generate()?;
-    let request = JoinRequest { role, key: key.public_key(), token: token.map(|token| (token.id, token.secret)) };
-    let reply = ask_leader(addrs, endpoint, &request).await?;
-    Ok((key.certified(reply.certificate, &reply.authority)?, reply.authority_pem))
+    token: Option<&'a JoinToken>,
+) -> BoxFuture<'a, Result<(TlsCredentials, Option<String>)>> {
+    Box::pin(async move {
+        let key = PendingKey::generate()?;
+        let request = JoinRequest { role, key: key.public_key(), token: token.map(|token| (token.id, token.secret)) };
+        let reply = ask_leader(addrs, endpoint, &request).await?;
+        Ok((key.certified(reply.certificate, &reply.authority)?, reply.authority_pem))
+    })
 }
 
 /// Asks the nodes in turn, and those that they name as leader.

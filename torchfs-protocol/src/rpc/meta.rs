@@ -33,7 +33,7 @@ use crate::waits::WaitCause;
 use async_trait::async_trait;
 use attempt_failures::AttemptFailures;
 use cluster_search::find_cluster;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -128,27 +128,33 @@ impl MetaClient {
     /// Within about five seconds. `InvalidInput` for an invalid address. Otherwise the errors of all addresses, as
     /// `Unavailable` unless all have the same kind.
     pub async fn connect(addrs: Vec<String>, endpoint: Endpoint) -> Result<MetaClient> {
-        if addrs.is_empty() {
-            return Err(Error::new(ErrorKind::InvalidInput, "the address of a metadata node is missing"));
-        }
-        addrs.iter().try_for_each(|addr| socket::check_addr(addr))?;
-        let (known, watch) = watch::channel(endpoint.cluster());
-        let endpoint = endpoint.with_cluster(watch);
-        let node = |addr| Arc::new(Connection::new(addr, Service::Meta, endpoint.clone()));
-        let all: Vec<Arc<NodeConnection>> = addrs.into_iter().map(node).collect();
-        let (next, cluster) = find_cluster(&all).await?;
-        known.send_replace(Some(cluster));
-        let client = MetaClient {
-            cluster,
-            endpoint,
-            nodes: Mutex::new(NodeConnections { all, next }),
-            patience: Patience::default(),
-            hash_support: HashSupport::default(),
-            format_level: AtomicU32::new(0),
-            member_query: member_addrs::MemberQuery::default(),
-        };
-        client.supports_hashes().await;
-        Ok(client)
+        Self::connect_boxed(addrs, endpoint).await
+    }
+
+    fn connect_boxed(addrs: Vec<String>, endpoint: Endpoint) -> BoxFuture<'static, Result<MetaClient>> {
+        Box::pin(async move {
+            if addrs.is_empty() {
+                return Err(Error::new(ErrorKind::InvalidInput, "the address of a metadata node is missing"));
+            }
+            addrs.iter().try_for_each(|addr| socket::check_addr(addr))?;
+            let (known, watch) = watch::channel(endpoint.cluster());
+            let endpoint = endpoint.with_cluster(watch);
+            let node = |addr| Arc::new(Connection::new(addr, Service::Meta, endpoint.clone()));
+            let all: Vec<Arc<NodeConnection>> = addrs.into_iter().map(node).collect();
+            let (next, cluster) = find_cluster(&all).await?;
+            known.send_replace(Some(cluster));
+            let client = MetaClient {
+                cluster,
+                endpoint,
+                nodes: Mutex::new(NodeConnections { all, next }),
+                patience: Patience::default(),
+                hash_support: HashSupport::default(),
+                format_level: AtomicU32::new(0),
+                member_query: member_addrs::MemberQuery::default(),
+            };
+            client.supports_hashes().await;
+            Ok(client)
+        })
     }
 
     /// Whether the cluster stores the hashes of shards.
@@ -163,9 +169,11 @@ impl MetaClient {
     }
 
     /// Asks one node once.
-    async fn probe_format_level(&self) -> Option<u32> {
-        let answer = self.target().call(|| MetaMessage::Base(MetaRpcRequest::FormatLevel {}), PROBE_DEADLINE).await;
-        format_level_in(answer.ok()?)
+    fn probe_format_level(&self) -> BoxFuture<'_, Option<u32>> {
+        Box::pin(async move {
+            let answer = self.target().call(|| MetaMessage::Base(MetaRpcRequest::FormatLevel {}), PROBE_DEADLINE).await;
+            format_level_in(answer.ok()?)
+        })
     }
 
     /// Refuses an extended operation or query below its format level. A node of an earlier release cannot decode it, and

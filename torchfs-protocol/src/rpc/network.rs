@@ -51,6 +51,17 @@ pub trait Listener: Send + Sync + 'static {
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
+#[async_trait]
+impl Listener for Box<dyn Listener> {
+    async fn accept(&self) -> io::Result<Box<dyn Socket>> {
+        (**self).accept().await
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        (**self).local_addr()
+    }
+}
+
 /// Opens connections to other processes.
 #[async_trait]
 pub trait Dialer: Debug + Send + Sync + 'static {

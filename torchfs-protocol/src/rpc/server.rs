@@ -30,6 +30,7 @@ use crate::observe::{ANSWERED_REQUESTS, Observed};
 use crate::security::{Role, TokenId};
 use crate::shard::{ScrubControl, ShardStore};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::io;
 use std::pin::pin;
@@ -152,31 +153,38 @@ impl Server {
     /// Serves until `stop` fires. Then none of its tasks is left and the port is free. Requests in progress are aborted
     /// as in a crash.
     pub async fn run(self, listener: impl Listener, stop: CancellationToken) {
-        if self.limits.connections < CONNECTIONS_MAX {
-            tracing::info!(
-                "the limit on open files permits {} connections instead of {CONNECTIONS_MAX}: `ulimit -Hn` shows it",
-                self.limits.connections
-            );
-        }
-        let tasks = Tasks {
-            tracker: TaskTracker::new(),
-            stop: stop.child_token(),
-            requests: RequestLimiter::new(self.limits.requests, self.limits.request_bytes),
-            urgent: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
-            urgent_of_nodes: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
-            responses: ResponseBudget::new(self.limits.response_bytes, self.limits.connection_response_bytes),
-        };
-        // Also stops all tasks if this future is dropped.
-        let _stop_on_drop = tasks.stop.clone().drop_guard();
-        let limiter = ConnectionLimiter::new(self.limits);
-        let served = async { tokio::join!(self.accept(&listener, &limiter, &tasks), limiter.disconnect_stalled()) };
-        stop.run_until_cancelled(served).await;
-        drop(listener);
-        tasks.tracker.close();
-        tasks.tracker.wait().await;
+        self.run_on(Box::new(listener), stop).await;
     }
 
-    async fn accept(&self, listener: &impl Listener, limiter: &Arc<ConnectionLimiter>, tasks: &Tasks) {
+    fn run_on(self, listener: Box<dyn Listener>, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            if self.limits.connections < CONNECTIONS_MAX {
+                tracing::info!(
+                    "the limit on open files permits {} connections instead of {CONNECTIONS_MAX}: `ulimit -Hn` shows it",
+                    self.limits.connections
+                );
+            }
+            let tasks = Tasks {
+                tracker: TaskTracker::new(),
+                stop: stop.child_token(),
+                requests: RequestLimiter::new(self.limits.requests, self.limits.request_bytes),
+                urgent: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
+                urgent_of_nodes: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
+                responses: ResponseBudget::new(self.limits.response_bytes, self.limits.connection_response_bytes),
+            };
+            // Also stops all tasks if this future is dropped.
+            let _stop_on_drop = tasks.stop.clone().drop_guard();
+            let limiter = ConnectionLimiter::new(self.limits);
+            let served =
+                async { tokio::join!(self.accept(&*listener, &limiter, &tasks), limiter.disconnect_stalled()) };
+            stop.run_until_cancelled(served).await;
+            drop(listener);
+            tasks.tracker.close();
+            tasks.tracker.wait().await;
+        })
+    }
+
+    async fn accept(&self, listener: &dyn Listener, limiter: &Arc<ConnectionLimiter>, tasks: &Tasks) {
         loop {
             let Ok(stream) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;

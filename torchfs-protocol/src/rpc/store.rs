@@ -14,6 +14,7 @@ use crate::metrics::InstanceCounter;
 use crate::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_BYTES_MAX, SHARD_DEADLINE};
 use crate::shard::{KeyedRead, ScrubControl, ScrubRequest, ScrubStatus, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -88,7 +89,11 @@ impl StoreClient {
     /// `Unavailable` if the node cannot be reached or failed a moment ago, `Protocol` if it is no storage node,
     /// `WrongCluster` if it belongs to another cluster.
     pub async fn connect(&self) -> Result<()> {
-        self.connection.connect().await.map(drop)
+        self.connect_boxed().await
+    }
+
+    fn connect_boxed(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.connection.connect().await.map(drop) })
     }
 
     /// When bytes last moved to or from the node.

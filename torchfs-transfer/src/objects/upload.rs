@@ -14,7 +14,7 @@ use crate::sync::options::SyncOptions;
 use crate::sync::report::PlannedAction;
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,59 +38,63 @@ const COMPARED_BYTES_MAX: u64 = 8 << 20;
 ///
 /// # Errors
 /// See [`sync_to_objects`](crate::sync_to_objects).
-pub async fn upload_tree(
-    client: &Client,
-    source: &[u8],
-    target: &ObjectTarget,
-    options: &SyncOptions,
-) -> Result<ObjectReport> {
-    check_options(options)?;
-    let attr = client.stat(source).await?;
-    if attr.kind != FileKind::Directory {
-        return Err(Error::new(
-            ErrorKind::NotDirectory,
-            format!("{}: is not a directory", String::from_utf8_lossy(source)),
-        ));
-    }
-    let listing = target.source().list();
-    let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
-    let writer = ObjectWriter {
-        is_dry_run: options.is_dry_run,
-        ..ObjectWriter::new(client, source, target, &options.copy.progress)
-    };
-    let upload = ObjectUpload {
-        options,
-        is_frozen: attr.is_frozen(),
-        writer: Arc::new(writer),
-        tasks: TaskWindow::new(),
-        group: Vec::new(),
-        group_bytes: 0,
-        failures: FailureStreak::default(),
-        report: ObjectReport::default(),
-    };
-    upload.run(comparison).await
+pub fn upload_tree<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a ObjectTarget,
+    options: &'a SyncOptions,
+) -> BoxFuture<'a, Result<ObjectReport>> {
+    Box::pin(async move {
+        check_options(options)?;
+        let attr = client.stat(source).await?;
+        if attr.kind != FileKind::Directory {
+            return Err(Error::new(
+                ErrorKind::NotDirectory,
+                format!("{}: is not a directory", String::from_utf8_lossy(source)),
+            ));
+        }
+        let listing = target.source().list();
+        let comparison = ListingComparison::new(client.namespace(), Some(attr.ino), listing, &options.exclusions);
+        let writer = ObjectWriter {
+            is_dry_run: options.is_dry_run,
+            ..ObjectWriter::new(client, source, target, &options.copy.progress)
+        };
+        let upload = ObjectUpload {
+            options,
+            is_frozen: attr.is_frozen(),
+            writer: Arc::new(writer),
+            tasks: TaskWindow::new(),
+            group: Vec::new(),
+            group_bytes: 0,
+            failures: FailureStreak::default(),
+            report: ObjectReport::default(),
+        };
+        upload.run(comparison).await
+    })
 }
 
 /// Writes the file `source` as the object `key`.
 ///
 /// # Errors
 /// See [`get_object`](crate::get_object).
-pub async fn upload_file(
-    client: &Client,
-    source: &[u8],
-    target: &ObjectTarget,
-    key: &str,
-    progress: &Arc<Progress>,
-) -> Result<()> {
-    let attr = client.stat(source).await?;
-    if attr.kind != FileKind::File {
-        let kind = if attr.kind == FileKind::Directory { ErrorKind::IsDirectory } else { ErrorKind::InvalidInput };
-        return Err(Error::new(kind, format!("{}: is not a regular file", String::from_utf8_lossy(source))));
-    }
-    let content = client.content().open(attr.ino).await?;
-    let writer = ObjectWriter::new(client, source, target, progress);
-    writer.count_found(&content);
-    writer.write_in_parts(key, &content).await
+pub fn upload_file<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a ObjectTarget,
+    key: &'a str,
+    progress: &'a Arc<Progress>,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let attr = client.stat(source).await?;
+        if attr.kind != FileKind::File {
+            let kind = if attr.kind == FileKind::Directory { ErrorKind::IsDirectory } else { ErrorKind::InvalidInput };
+            return Err(Error::new(kind, format!("{}: is not a regular file", String::from_utf8_lossy(source))));
+        }
+        let content = client.content().open(attr.ino).await?;
+        let writer = ObjectWriter::new(client, source, target, progress);
+        writer.count_found(&content);
+        writer.write_in_parts(key, &content).await
+    })
 }
 
 /// A regular file, and the object with its key.

@@ -20,6 +20,7 @@ use crate::policy::DataFile;
 use crate::waits::note_read;
 use bytes::Bytes;
 use file::{BatchFile, LOOKUPS_AT_A_TIME};
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use reader::{EntrySource, LocatedEntry};
 use resolver::BatchResolver;
@@ -90,37 +91,44 @@ impl Client {
 
     /// As [`Client::read_batch`], for batches of any size: the result knows all lengths, and returns the bytes in parts.
     pub async fn open_batch(&self, entries: &[BatchEntry<'_>]) -> BatchReader {
-        note_read();
-        let (mut numbers, mut paths) = (FxHashMap::default(), Vec::new());
-        let mut number_of = |path| {
-            *numbers.entry(path).or_insert_with(|| {
-                paths.push(path);
-                paths.len() - 1
-            })
-        };
-        let numbers: Vec<usize> = entries.iter().map(|entry| number_of(entry.path)).collect();
-        let files = self.find_sources(&paths).await;
-        if let Some(cache) = &self.inner.cache {
-            cache.note_traffic(self.traffic());
-        }
-        let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
-            let file = files[number].clone()?;
-            if entry.expected.is_some_and(|expected| expected != file.file) {
-                return Err(Error::new(ErrorKind::Stale, "the file has another version now")).context(|| file.shown());
-            }
-            let range = within(file.file.bytes, entry.offset, entry.len);
-            Ok(LocatedEntry { file, range, source: EntrySource::Range })
-        };
-        let mut located: Vec<Result<LocatedEntry>> = entries.iter().zip(numbers).map(locate).collect();
-        let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
-        for (entry, expected) in located.iter_mut().flatten().zip(self.inner.orders.records.take(&reads)) {
-            entry.source = match expected {
-                ExpectedRead::Prefetched(record) => EntrySource::Record(record),
-                ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
-                ExpectedRead::Unexpected | ExpectedRead::Unfetched => EntrySource::Range,
+        self.open_batch_boxed(entries).await
+    }
+
+    fn open_batch_boxed<'a>(&'a self, entries: &'a [BatchEntry<'_>]) -> BoxFuture<'a, BatchReader> {
+        Box::pin(async move {
+            note_read();
+            let (mut numbers, mut paths) = (FxHashMap::default(), Vec::new());
+            let mut number_of = |path| {
+                *numbers.entry(path).or_insert_with(|| {
+                    paths.push(path);
+                    paths.len() - 1
+                })
             };
-        }
-        BatchReader::new(self.clone(), located)
+            let numbers: Vec<usize> = entries.iter().map(|entry| number_of(entry.path)).collect();
+            let files = self.find_sources(&paths).await;
+            if let Some(cache) = &self.inner.cache {
+                cache.note_traffic(self.traffic());
+            }
+            let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
+                let file = files[number].clone()?;
+                if entry.expected.is_some_and(|expected| expected != file.file) {
+                    return Err(Error::new(ErrorKind::Stale, "the file has another version now"))
+                        .context(|| file.shown());
+                }
+                let range = within(file.file.bytes, entry.offset, entry.len);
+                Ok(LocatedEntry { file, range, source: EntrySource::Range })
+            };
+            let mut located: Vec<Result<LocatedEntry>> = entries.iter().zip(numbers).map(locate).collect();
+            let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
+            for (entry, expected) in located.iter_mut().flatten().zip(self.inner.orders.records.take(&reads)) {
+                entry.source = match expected {
+                    ExpectedRead::Prefetched(record) => EntrySource::Record(record),
+                    ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
+                    ExpectedRead::Unexpected | ExpectedRead::Unfetched => EntrySource::Range,
+                };
+            }
+            BatchReader::new(self.clone(), located)
+        })
     }
 
     /// Resolves paths from the listings of datasets, and the others from metadata.
@@ -135,25 +143,27 @@ impl Client {
         listed.into_iter().filter_map(|file| file.map(|file| Ok(Arc::new(file))).or_else(|| others.next())).collect()
     }
 
-    async fn look_up_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
-        // While metadata does not answer, each path would wait for its own deadline.
-        let outage = OnceLock::<Error>::new();
-        let resolver = BatchResolver::new(self.namespace(), paths);
-        let find = |path| {
-            let (outage, resolver) = (&outage, &resolver);
-            async move {
-                let found = match outage.get() {
-                    Some(error) => Err(error.clone()),
-                    None => self.find_source(resolver, path).await,
-                };
-                if let Some(error) = found.as_ref().err().filter(|error| error.kind().is_transient()) {
-                    outage.get_or_init(|| error.clone());
+    fn look_up_sources<'a>(&'a self, paths: &'a [&[u8]]) -> BoxFuture<'a, Vec<Result<Arc<BatchFile>>>> {
+        Box::pin(async move {
+            // While metadata does not answer, each path would wait for its own deadline.
+            let outage = OnceLock::<Error>::new();
+            let resolver = BatchResolver::new(self.namespace(), paths);
+            let find = |path| {
+                let (outage, resolver) = (&outage, &resolver);
+                async move {
+                    let found = match outage.get() {
+                        Some(error) => Err(error.clone()),
+                        None => self.find_source(resolver, path).await,
+                    };
+                    if let Some(error) = found.as_ref().err().filter(|error| error.kind().is_transient()) {
+                        outage.get_or_init(|| error.clone());
+                    }
+                    found.context(|| shown(path))
                 }
-                found.context(|| shown(path))
-            }
-        };
-        let finding: Vec<_> = paths.iter().map(|&path| find(path).boxed()).collect();
-        stream::iter(finding).buffered(LOOKUPS_AT_A_TIME).collect().await
+            };
+            let finding: Vec<_> = paths.iter().map(|&path| find(path).boxed()).collect();
+            stream::iter(finding).buffered(LOOKUPS_AT_A_TIME).collect().await
+        })
     }
 
     async fn find_source(&self, resolver: &BatchResolver<'_>, path: &[u8]) -> Result<Arc<BatchFile>> {

@@ -83,33 +83,39 @@ impl File {
     /// # Errors
     /// See [`File::commit`].
     pub async fn commit_changes(&self) -> Result<Option<Attr>> {
-        let turn = self.open.commit_turn.acquire().await;
-        let _turn = turn.map_err(|error| Error::caused(ErrorKind::Cancelled, "wait for another commit", error))?;
-        {
-            let mut state = self.open.state();
-            state.reported_changes = state.changes;
-            state.quota_refusal = None;
-            if let Some(lost) = &state.lost {
-                return Err(lost.clone());
-            }
-        }
-        if !self.open.state().is_dirty() {
-            self.client.vfs().sync_inode(self.ino()).await?;
-            return Ok(self.merge_periodic_commits().await);
-        }
-        let is_all_new = self.open.state().change.keep == Some(0);
-        let committed = self.commit_once(CommitTrigger::Request).await;
-        match &committed {
-            Ok(_) => self.discard_recovery_copy(is_all_new).await,
-            Err(error) => {
-                self.open.state().last_commit = LastCommit::Failed;
-                self.save_for_recovery(error).await;
-                if !error.kind().is_transient() {
-                    Box::pin(self.open.send_deferred(self.client.namespace())).await;
+        self.commit_changes_boxed().await
+    }
+
+    fn commit_changes_boxed(&self) -> BoxFuture<'_, Result<Option<Attr>>> {
+        Box::pin(async move {
+            let turn = self.open.commit_turn.acquire().await;
+            let _turn = turn.map_err(|error| Error::caused(ErrorKind::Cancelled, "wait for another commit", error))?;
+            {
+                let mut state = self.open.state();
+                state.reported_changes = state.changes;
+                state.quota_refusal = None;
+                if let Some(lost) = &state.lost {
+                    return Err(lost.clone());
                 }
             }
-        }
-        committed.map(Some)
+            if !self.open.state().is_dirty() {
+                self.client.vfs().sync_inode(self.ino()).await?;
+                return Ok(self.merge_periodic_commits().await);
+            }
+            let is_all_new = self.open.state().change.keep == Some(0);
+            let committed = self.commit_once(CommitTrigger::Request).await;
+            match &committed {
+                Ok(_) => self.discard_recovery_copy(is_all_new).await,
+                Err(error) => {
+                    self.open.state().last_commit = LastCommit::Failed;
+                    self.save_for_recovery(error).await;
+                    if !error.kind().is_transient() {
+                        Box::pin(self.open.send_deferred(self.client.namespace())).await;
+                    }
+                }
+            }
+            committed.map(Some)
+        })
     }
 
     /// Runs a periodic commit. If it fails, all data stays staged for the next commit. `committed` is called before

@@ -28,6 +28,7 @@ use crate::policy::DataFile;
 use crate::settings::FILE_BYTES_MAX;
 use crate::waits::note_read;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use shared::{OpenLock, SharedFile};
 use std::sync::{Arc, OnceLock};
@@ -122,9 +123,15 @@ impl File {
     /// `NoSpace` if other data fills the disk of the staging directory, `FileTooLarge`, `NotPermitted` if the file was opened for reading.
     /// Also fails for a second after each [periodic commit](Client::commit_appended_every) that exceeded a quota.
     pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
-        // Otherwise a writer that never closes its file could fill the cluster.
-        self.open.state().report_quota_refusal()?;
-        self.write_mapped(offset, data).await
+        self.write_at_boxed(offset, data).await
+    }
+
+    fn write_at_boxed(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // Otherwise a writer that never closes its file could fill the cluster.
+            self.open.state().report_quota_refusal()?;
+            self.write_mapped(offset, data).await
+        })
     }
 
     /// [`File::write_at`] for mapped pages, whose errors reach no program. It does not report periodic commits.
@@ -132,9 +139,11 @@ impl File {
     /// # Errors
     /// The other errors of [`File::write_at`].
     #[doc(hidden)]
-    pub async fn write_mapped(&self, offset: u64, data: Bytes) -> Result<()> {
-        self.check_change(offset.checked_add(data.len() as u64))?;
-        self.stage(offset, data).await
+    pub fn write_mapped(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.check_change(offset.checked_add(data.len() as u64))?;
+            self.stage(offset, data).await
+        })
     }
 
     /// Records that written bytes are lost: the kernel drops pages of a memory mapping that it cannot write back. A

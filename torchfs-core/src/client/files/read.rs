@@ -33,32 +33,39 @@ impl File {
     /// # Errors
     /// `Unavailable`, `DataLoss` or `Timeout`. It never returns wrong bytes.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes> {
-        note_read();
-        // Reads the newest version that this client knows. If that fails, asks metadata for a newer one.
-        let attempt = || async move {
-            loop {
-                let (base, parts) = {
-                    let state = self.open.state();
-                    let end = state.size().min(offset.saturating_add(len as u64));
-                    (state.latest.clone(), split(&state, offset..end))
-                };
-                let read = match &parts[..] {
-                    [part] => self.read_part(&base, part).await,
-                    parts => {
-                        let reads: Vec<BoxFuture<'_, Result<Bytes>>> =
-                            parts.iter().map(|part| self.read_part(&base, part).boxed()).collect();
-                        let pieces = stream::iter(reads).buffered(PIECES_AT_A_TIME).try_collect::<Vec<Bytes>>().await;
-                        pieces.map(|pieces| pieces.concat().into())
+        self.read_at_boxed(offset, len).await
+    }
+
+    fn read_at_boxed(&self, offset: u64, len: usize) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            note_read();
+            // Reads the newest version that this client knows. If that fails, asks metadata for a newer one.
+            let attempt = || async move {
+                loop {
+                    let (base, parts) = {
+                        let state = self.open.state();
+                        let end = state.size().min(offset.saturating_add(len as u64));
+                        (state.latest.clone(), split(&state, offset..end))
+                    };
+                    let read = match &parts[..] {
+                        [part] => self.read_part(&base, part).await,
+                        parts => {
+                            let reads: Vec<BoxFuture<'_, Result<Bytes>>> =
+                                parts.iter().map(|part| self.read_part(&base, part).boxed()).collect();
+                            let pieces =
+                                stream::iter(reads).buffered(PIECES_AT_A_TIME).try_collect::<Vec<Bytes>>().await;
+                            pieces.map(|pieces| pieces.concat().into())
+                        }
+                    };
+                    if read.is_ok() || !self.is_outdated(&base).await {
+                        return read;
                     }
-                };
-                if read.is_ok() || !self.is_outdated(&base).await {
-                    return read;
                 }
-            }
-        };
-        let bytes = self.client.inner.patience.repeat(WaitCause::Storage, attempt).await?;
-        self.client.stripes().note_used(bytes.len() as u64);
-        Ok(bytes)
+            };
+            let bytes = self.client.inner.patience.repeat(WaitCause::Storage, attempt).await?;
+            self.client.stripes().note_used(bytes.len() as u64);
+            Ok(bytes)
+        })
     }
 
     /// Reads written bytes from where they are staged, committed ones from the cache or from storage.

@@ -8,6 +8,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{Attr, FileKind};
 use crate::namespace::refuse_frozen;
+use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
@@ -58,25 +59,27 @@ impl Client {
     }
 
     /// Without a mode, the file gets all that it allows.
-    async fn open_in_mode(&self, ino: InodeId, mode: Option<OpenMode>) -> Result<File> {
-        // Taken before the request: otherwise a commit of this client could begin and end during it without notice.
-        let known = self.open_files().get(ino);
-        let base = Arc::new(self.content().open(ino).await?);
-        match base.attr.kind {
-            FileKind::File => {}
-            FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
-            _ => return Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
-        }
-        let mode = mode.unwrap_or(if base.attr.is_frozen() { OpenMode::Read } else { OpenMode::ReadWrite });
-        if mode != OpenMode::Read {
-            refuse_frozen(&base.attr)?;
-        }
-        if base.attr.nlink == 0 {
-            self.inner.reporter.note_unlinked(ino);
-        }
-        let open = known.unwrap_or_else(|| self.open_files().get_or_insert(&base));
-        open.state().update_latest(&base);
-        Ok(File::new(self.clone(), open, mode))
+    fn open_in_mode(&self, ino: InodeId, mode: Option<OpenMode>) -> BoxFuture<'_, Result<File>> {
+        Box::pin(async move {
+            // Taken before the request: otherwise a commit of this client could begin and end during it without notice.
+            let known = self.open_files().get(ino);
+            let base = Arc::new(self.content().open(ino).await?);
+            match base.attr.kind {
+                FileKind::File => {}
+                FileKind::Directory => return Err(Error::new(ErrorKind::IsDirectory, "this is a directory")),
+                _ => return Err(Error::new(ErrorKind::InvalidInput, "not a regular file")),
+            }
+            let mode = mode.unwrap_or(if base.attr.is_frozen() { OpenMode::Read } else { OpenMode::ReadWrite });
+            if mode != OpenMode::Read {
+                refuse_frozen(&base.attr)?;
+            }
+            if base.attr.nlink == 0 {
+                self.inner.reporter.note_unlinked(ino);
+            }
+            let open = known.unwrap_or_else(|| self.open_files().get_or_insert(&base));
+            open.state().update_latest(&base);
+            Ok(File::new(self.clone(), open, mode))
+        })
     }
 
     /// Moves all opens of an inode in this client to the newest version, and returns its attributes. Returns `None` if

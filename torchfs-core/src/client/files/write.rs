@@ -14,6 +14,7 @@ use crate::settings::SHARD_BYTES_MAX;
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
 
 /// Writes are staged in pieces of at most this size, so that the space of a long write is released gradually.
@@ -157,48 +158,56 @@ impl StripeUpload {
 ///
 /// # Errors
 /// If staged bytes cannot be read; otherwise see [`StripeIo::write`].
-pub(in crate::client) async fn store(stripes: &StripeIo, profile: Profile, pieces: &[FilePiece]) -> Result<Stripe> {
-    let shape = StripeShape::for_content(profile, pieces.iter().map(FilePiece::len).sum());
-    let shard_bytes = u64::from(shape.shard_bytes);
-    // Blocks that are whole shards are sent as they are. The pieces between them are copied.
-    let (mut buffers, mut copy_from, mut at) = (Vec::new(), 0, 0);
-    for (index, piece) in pieces.iter().enumerate() {
-        if piece.len() == shard_bytes
-            && at % shard_bytes == 0
-            && let PieceSource::Staged { block, .. } | PieceSource::Sending { block, .. } = &piece.source
-            && block.len() as u64 == shard_bytes
-            && let Some(shard) = block.share()
-        {
-            buffers.extend([gather(stripes, &pieces[copy_from..index]).await?, shard]);
-            copy_from = index + 1;
+pub(in crate::client) fn store<'a>(
+    stripes: &'a StripeIo,
+    profile: Profile,
+    pieces: &'a [FilePiece],
+) -> BoxFuture<'a, Result<Stripe>> {
+    Box::pin(async move {
+        let shape = StripeShape::for_content(profile, pieces.iter().map(FilePiece::len).sum());
+        let shard_bytes = u64::from(shape.shard_bytes);
+        // Blocks that are whole shards are sent as they are. The pieces between them are copied.
+        let (mut buffers, mut copy_from, mut at) = (Vec::new(), 0, 0);
+        for (index, piece) in pieces.iter().enumerate() {
+            if piece.len() == shard_bytes
+                && at % shard_bytes == 0
+                && let PieceSource::Staged { block, .. } | PieceSource::Sending { block, .. } = &piece.source
+                && block.len() as u64 == shard_bytes
+                && let Some(shard) = block.share()
+            {
+                buffers.extend([gather(stripes, &pieces[copy_from..index]).await?, shard]);
+                copy_from = index + 1;
+            }
+            at += piece.len();
         }
-        at += piece.len();
-    }
-    buffers.push(gather(stripes, &pieces[copy_from..]).await?);
-    stripes.write_pieces(shape, buffers).await
+        buffers.push(gather(stripes, &pieces[copy_from..]).await?);
+        stripes.write_pieces(shape, buffers).await
+    })
 }
 
 /// The concatenated bytes of pieces.
 ///
 /// # Errors
 /// If staged bytes cannot be read, or bytes that were already sent cannot be fetched.
-pub(in crate::client) async fn gather(stripes: &StripeIo, pieces: &[FilePiece]) -> Result<Bytes> {
-    let total: u64 = pieces.iter().map(FilePiece::len).sum();
-    let mut out = BytesMut::with_capacity(total as usize);
-    let mut staged: Vec<FilePiece> = Vec::new();
-    for piece in pieces {
-        match &piece.source {
-            PieceSource::Staged { .. } | PieceSource::Sending { .. } => staged.push(piece.clone()),
-            PieceSource::Sent { stripe, at, .. } => {
-                out = append_staged(out, std::mem::take(&mut staged)).await?;
-                out.extend_from_slice(&stripes.read(stripe, *at..*at + piece.len() as u32).await?);
-            }
-            PieceSource::Hole { .. } => {
-                return Err(Error::new(ErrorKind::InvalidInput, "a hole has no bytes to store"));
+pub(in crate::client) fn gather<'a>(stripes: &'a StripeIo, pieces: &'a [FilePiece]) -> BoxFuture<'a, Result<Bytes>> {
+    Box::pin(async move {
+        let total: u64 = pieces.iter().map(FilePiece::len).sum();
+        let mut out = BytesMut::with_capacity(total as usize);
+        let mut staged: Vec<FilePiece> = Vec::new();
+        for piece in pieces {
+            match &piece.source {
+                PieceSource::Staged { .. } | PieceSource::Sending { .. } => staged.push(piece.clone()),
+                PieceSource::Sent { stripe, at, .. } => {
+                    out = append_staged(out, std::mem::take(&mut staged)).await?;
+                    out.extend_from_slice(&stripes.read(stripe, *at..*at + piece.len() as u32).await?);
+                }
+                PieceSource::Hole { .. } => {
+                    return Err(Error::new(ErrorKind::InvalidInput, "a hole has no bytes to store"));
+                }
             }
         }
-    }
-    Ok(append_staged(out, staged).await?.freeze())
+        Ok(append_staged(out, staged).await?.freeze())
+    })
 }
 
 async fn append_staged(mut out: BytesMut, pieces: Vec<FilePiece>) -> Result<BytesMut> {

@@ -212,39 +212,44 @@ impl Catalog {
 
     /// Whether the directories and a sample of the files are unchanged. Changes of other files are noticed when they
     /// are opened.
-    pub async fn is_current(&self, namespace: &Namespace) -> bool {
-        if self.is_outdated.load(Ordering::Relaxed) {
-            return false;
-        }
-        let paths = self.scope.paths();
-        let (named, below) = self.directories.split_at(paths.len());
-        let mut asked: Vec<BoxFuture<'static, bool>> = Vec::new();
-        for (path, &directory) in paths.into_iter().zip(named) {
-            let (namespace, path, reader) = (namespace.clone(), path.to_owned(), self.reader.clone());
-            let is_same =
-                async move { namespace.find(&reader, &path).await.is_ok_and(|attr| Folder::from(&attr) == directory) };
-            asked.push(is_same.boxed());
-        }
-        for &directory in below {
-            let namespace = namespace.clone();
-            let is_same =
-                async move { namespace.attr(directory.ino).await.is_ok_and(|attr| Folder::from(&attr) == directory) };
-            asked.push(is_same.boxed());
-        }
-        let files = self.dataset.files();
-        for &file in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
-            let namespace = namespace.clone();
-            let is_same =
-                async move { namespace.attr(file.key.ino).await.is_ok_and(|attr| attr.version == file.key.version) };
-            asked.push(is_same.boxed());
-        }
-        let mut same = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
-        while let Some(same) = same.next().await {
-            if !same {
+    pub fn is_current<'a>(&'a self, namespace: &'a Namespace) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            if self.is_outdated.load(Ordering::Relaxed) {
                 return false;
             }
-        }
-        true
+            let paths = self.scope.paths();
+            let (named, below) = self.directories.split_at(paths.len());
+            let mut asked: Vec<BoxFuture<'static, bool>> = Vec::new();
+            for (path, &directory) in paths.into_iter().zip(named) {
+                let (namespace, path, reader) = (namespace.clone(), path.to_owned(), self.reader.clone());
+                let is_same = async move {
+                    namespace.find(&reader, &path).await.is_ok_and(|attr| Folder::from(&attr) == directory)
+                };
+                asked.push(is_same.boxed());
+            }
+            for &directory in below {
+                let namespace = namespace.clone();
+                let is_same = async move {
+                    namespace.attr(directory.ino).await.is_ok_and(|attr| Folder::from(&attr) == directory)
+                };
+                asked.push(is_same.boxed());
+            }
+            let files = self.dataset.files();
+            for &file in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
+                let namespace = namespace.clone();
+                let is_same = async move {
+                    namespace.attr(file.key.ino).await.is_ok_and(|attr| attr.version == file.key.version)
+                };
+                asked.push(is_same.boxed());
+            }
+            let mut same = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
+            while let Some(same) = same.next().await {
+                if !same {
+                    return false;
+                }
+            }
+            true
+        })
     }
 }
 
@@ -280,17 +285,24 @@ impl Catalogs {
     ///
     /// # Errors
     /// See [`Catalogs::get`].
-    pub async fn anew(&self, namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
-        let catalog = Arc::new(listing::list(namespace, scope, reader).await?);
-        let mut known = self.known();
-        known.retain(|before| before.reader != *reader || !catalog.scope.covers(&before.scope));
-        known.push_back(catalog.clone());
-        let too_many =
-            |known: &VecDeque<Arc<Catalog>>| known.iter().map(|catalog| catalog.len()).sum::<usize>() > ENTRIES_MAX;
-        while known.len() > 1 && (known.len() > CATALOGS_MAX || too_many(&known)) {
-            known.pop_front();
-        }
-        Ok(catalog)
+    pub fn anew<'a>(
+        &'a self,
+        namespace: &'a Namespace,
+        scope: Scope,
+        reader: &'a UserCredentials,
+    ) -> BoxFuture<'a, Result<Arc<Catalog>>> {
+        Box::pin(async move {
+            let catalog = Arc::new(listing::list(namespace, scope, reader).await?);
+            let mut known = self.known();
+            known.retain(|before| before.reader != *reader || !catalog.scope.covers(&before.scope));
+            known.push_back(catalog.clone());
+            let too_many =
+                |known: &VecDeque<Arc<Catalog>>| known.iter().map(|catalog| catalog.len()).sum::<usize>() > ENTRIES_MAX;
+            while known.len() > 1 && (known.len() > CATALOGS_MAX || too_many(&known)) {
+                known.pop_front();
+            }
+            Ok(catalog)
+        })
     }
 
     /// The location of this version of a small file, if a catalog contains it.

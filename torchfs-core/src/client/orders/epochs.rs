@@ -12,6 +12,7 @@ use crate::namespace::{plain, shown};
 use crate::policy::prefetch::PREDICTED_EPOCHS;
 use crate::policy::{ENTRIES_MAX, EpochProgress, OrderName, Schedule};
 use crate::waits::note_announced;
+use futures::future::BoxFuture;
 use rustc_hash::FxHashSet;
 use std::borrow::Cow;
 
@@ -355,35 +356,41 @@ impl Client {
     /// - `TooLarge` for more than [`ENTRIES_MAX`] entries or files
     /// - other errors of metadata
     pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
-        let without =
-            || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
-        let cache = self.inner.cache.clone().ok_or_else(without)?;
-        note_announced();
-        order.check()?;
-        if self.inner.orders.caches_metadata {
-            self.namespace().cache_metadata().await;
-        }
-        let (order, scope) = blocking(move || {
-            let scope = order.scope();
-            Ok((order, scope))
-        })
-        .await?;
-        let catalog = self.inner.orders.catalogs.get(self.namespace(), scope, &order.reader).await?;
-        let client = self.clone();
-        blocking(move || {
-            let (announced, schedule) = order.resolve(&catalog)?;
-            match &order.name {
-                Some(name) => {
-                    let records = &client.inner.orders.records;
-                    catalog.adopt_dataset_id(records.dataset_id(name, order.epoch, false, catalog.dataset().id()));
-                    cache.announce_named(name, schedule)?;
-                    records.forget_from(name, order.epoch);
-                }
-                None => cache.announce(schedule)?,
+        self.announce_boxed(order).await
+    }
+
+    fn announce_boxed(&self, order: EpochOrder) -> BoxFuture<'_, Result<AnnouncedOrder>> {
+        Box::pin(async move {
+            let without =
+                || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
+            let cache = self.inner.cache.clone().ok_or_else(without)?;
+            note_announced();
+            order.check()?;
+            if self.inner.orders.caches_metadata {
+                self.namespace().cache_metadata().await;
             }
-            Ok(announced)
+            let (order, scope) = blocking(move || {
+                let scope = order.scope();
+                Ok((order, scope))
+            })
+            .await?;
+            let catalog = self.inner.orders.catalogs.get(self.namespace(), scope, &order.reader).await?;
+            let client = self.clone();
+            blocking(move || {
+                let (announced, schedule) = order.resolve(&catalog)?;
+                match &order.name {
+                    Some(name) => {
+                        let records = &client.inner.orders.records;
+                        catalog.adopt_dataset_id(records.dataset_id(name, order.epoch, false, catalog.dataset().id()));
+                        cache.announce_named(name, schedule)?;
+                        records.forget_from(name, order.epoch);
+                    }
+                    None => cache.announce(schedule)?,
+                }
+                Ok(announced)
+            })
+            .await
         })
-        .await
     }
 
     /// Progress of each epoch that was announced without a name, by number. A finished epoch is removed when the next

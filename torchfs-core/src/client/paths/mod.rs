@@ -21,6 +21,7 @@ use crate::meta::{
 use crate::namespace::{TreePages, shown};
 use crate::remote_path::RemotePath;
 use crate::settings::DIRECTORY_DEPTH_MAX;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use removal::{Disposal, TreeRemoval, check_removable};
@@ -320,21 +321,23 @@ impl Client {
         Ok((attr, resolved))
     }
 
-    async fn make(&self, path: &[u8], kind: NewKind, if_exists: IfExists) -> Result<Attr> {
-        // mkdir(2) does not create a directory at the target of a link. An existing directory may be behind a link.
-        let resolved = self.namespace().resolve_no_follow(path).await?;
-        let Some(found) = resolved.attr else {
-            let taken = || Error::new(ErrorKind::Exists, "this is the root directory");
-            let name = resolved.name.ok_or_else(taken)?;
-            return self.namespace().create(resolved.parent, name, self.new_inode(kind), if_exists).await;
-        };
-        if if_exists == IfExists::Keep {
-            let found = if found.kind == FileKind::Symlink { self.existing(path).await? } else { found };
-            if found.kind == kind.kind() {
-                return Ok(found);
+    fn make<'a>(&'a self, path: &'a [u8], kind: NewKind, if_exists: IfExists) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            // mkdir(2) does not create a directory at the target of a link. An existing directory may be behind a link.
+            let resolved = self.namespace().resolve_no_follow(path).await?;
+            let Some(found) = resolved.attr else {
+                let taken = || Error::new(ErrorKind::Exists, "this is the root directory");
+                let name = resolved.name.ok_or_else(taken)?;
+                return self.namespace().create(resolved.parent, name, self.new_inode(kind), if_exists).await;
+            };
+            if if_exists == IfExists::Keep {
+                let found = if found.kind == FileKind::Symlink { self.existing(path).await? } else { found };
+                if found.kind == kind.kind() {
+                    return Ok(found);
+                }
             }
-        }
-        Err(Error::new(ErrorKind::Exists, "the name is taken"))
+            Err(Error::new(ErrorKind::Exists, "the name is taken"))
+        })
     }
 
     /// A new inode with this client's owner and the permissions that its umask leaves.

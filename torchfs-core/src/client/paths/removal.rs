@@ -11,6 +11,7 @@ use crate::meta::{Attr, DirEntry, FileKind, MetaOp, Name, OpReply};
 use crate::namespace::{TreePage, TreePages, refuse_frozen};
 use crate::remote_path::RemotePath;
 use crate::settings::BATCH_OPS_MAX;
+use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -109,29 +110,31 @@ impl TreeRemoval<'_> {
     }
 
     /// Applies operations in their order. Returns how many have succeeded.
-    async fn apply(&mut self, ops: Vec<(RemotePath, MetaOp)>) -> Result<u64> {
-        if self.disposal == Disposal::DryRun {
-            return Ok(ops.len() as u64);
-        }
-        let mut removed = 0;
-        for batch in ops.chunks(BATCH_OPS_MAX) {
-            let replies = self.client.namespace().batch(batch.iter().map(|(_, op)| op.clone()).collect()).await?;
-            let files = replies.iter().flatten().filter_map(OpReply::attr);
-            let files: Vec<InodeId> =
-                files.filter(|attr| attr.kind != FileKind::Directory).map(|attr| attr.ino).collect();
-            for &ino in &files {
-                self.client.vfs().name_removed(ino).await;
+    fn apply(&mut self, ops: Vec<(RemotePath, MetaOp)>) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            if self.disposal == Disposal::DryRun {
+                return Ok(ops.len() as u64);
             }
-            self.client.dispose(files, self.disposal).await?;
-            for ((path, _), reply) in batch.iter().zip(replies) {
-                match reply {
-                    Ok(_) => removed += 1,
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(error) => (self.on_failure)(relative(path), error)?,
+            let mut removed = 0;
+            for batch in ops.chunks(BATCH_OPS_MAX) {
+                let replies = self.client.namespace().batch(batch.iter().map(|(_, op)| op.clone()).collect()).await?;
+                let files = replies.iter().flatten().filter_map(OpReply::attr);
+                let files: Vec<InodeId> =
+                    files.filter(|attr| attr.kind != FileKind::Directory).map(|attr| attr.ino).collect();
+                for &ino in &files {
+                    self.client.vfs().name_removed(ino).await;
+                }
+                self.client.dispose(files, self.disposal).await?;
+                for ((path, _), reply) in batch.iter().zip(replies) {
+                    match reply {
+                        Ok(_) => removed += 1,
+                        Err(error) if error.kind() == ErrorKind::NotFound => {}
+                        Err(error) => (self.on_failure)(relative(path), error)?,
+                    }
                 }
             }
-        }
-        Ok(removed)
+            Ok(removed)
+        })
     }
 }
 

@@ -6,6 +6,7 @@ use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{AddedOp, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, ExtendedOp, ExtendedResponse, RESERVED_INODES};
 use crate::settings::META_ATTEMPT_DEADLINE;
+use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
@@ -28,9 +29,11 @@ pub(super) enum GrantRequest {
 pub(super) type PendingGrant = (GrantRequest, oneshot::Sender<bool>);
 
 impl ChangeQueue {
-    pub(super) async fn request(&self, request: GrantRequest) -> bool {
-        let (sender, answer) = oneshot::channel();
-        self.grant_requests.send((request, sender)).await.is_ok() && answer.await.unwrap_or(false)
+    pub(super) fn request(&self, request: GrantRequest) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let (sender, answer) = oneshot::channel();
+            self.grant_requests.send((request, sender)).await.is_ok() && answer.await.unwrap_or(false)
+        })
     }
 
     pub(super) async fn grant_continually(&self, mut requests: mpsc::Receiver<PendingGrant>) -> Infallible {

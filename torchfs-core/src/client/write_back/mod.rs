@@ -38,6 +38,7 @@ use crate::patience::Patience;
 use crate::stripe::StripeIo;
 use crate::waits::{WaitCause, waiting_for};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use granter::{GrantRequest, PendingGrant};
 use parking_lot::Mutex;
 use predict::{FirstContent, Obstacle};
@@ -207,15 +208,20 @@ impl ChangeQueue {
     }
 
     /// Commits the queue up to one of its sequences. It takes at most the client's patience for each.
-    async fn wait_for(&self, choose: fn(&mut VecDeque<QueuedSequence>) -> Option<&mut QueuedSequence>) -> Result<()> {
-        let view = {
-            let mut state = self.state.lock();
-            let Some(sequence) = choose(&mut state.sequences) else { return Ok(()) };
-            sequence.is_awaited = true;
-            sequence.view.clone()
-        };
-        self.commit_needed.notify_one();
-        waiting_for(WaitCause::Metadata, view.outcome.wait()).await.clone()
+    fn wait_for(
+        &self,
+        choose: fn(&mut VecDeque<QueuedSequence>) -> Option<&mut QueuedSequence>,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let view = {
+                let mut state = self.state.lock();
+                let Some(sequence) = choose(&mut state.sequences) else { return Ok(()) };
+                sequence.is_awaited = true;
+                sequence.view.clone()
+            };
+            self.commit_needed.notify_one();
+            waiting_for(WaitCause::Metadata, view.outcome.wait()).await.clone()
+        })
     }
 
     /// Commits all changes that are queued now.
@@ -315,8 +321,14 @@ impl Client {
     /// That includes the queues that earlier clients of the directory have saved or [lost](super::UnsavedWrite::is_lost).
     /// Without a cache directory they are lost, and this call reports it once. While the error lasts, all changes fail.
     pub async fn sync(&self) -> Result<()> {
-        let Some(queue) = self.queue() else { return Ok(()) };
-        Box::pin(queue.sync()).await
+        self.sync_boxed().await
+    }
+
+    fn sync_boxed(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(queue) = self.queue() else { return Ok(()) };
+            Box::pin(queue.sync()).await
+        })
     }
 
     /// The write-back queue; `None` unless it is [allowed](Client::allow_write_back).

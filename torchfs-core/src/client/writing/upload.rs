@@ -14,6 +14,7 @@ use crate::namespace::{refuse_frozen, shown};
 use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::content_bytes_per_stripe;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 
 /// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
@@ -93,33 +94,35 @@ impl Client {
         self.begin_upload(path, options).await.context(|| shown(path))
     }
 
-    async fn begin_upload(&self, path: &[u8], options: UploadOptions) -> Result<Upload> {
-        let mut nearest = split_path(path)?.0;
-        let (mut resolved, mut is_path) = (self.namespace().resolve(path).await, true);
-        // New directories inherit the profile of the nearest one that exists.
-        while options.makes_parents && resolved.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            (resolved, is_path) = (self.namespace().resolve(nearest).await, false);
-            let Some(slash) = nearest.iter().rposition(|&byte| byte == b'/') else { break };
-            nearest = &nearest[..slash];
-        }
-        let resolved = resolved?;
-        match &resolved.attr {
-            Some(attr) => refuse_frozen(attr)?,
-            // Without a cache this is a request, so only a path that may name a snapshot pays for it. The commit
-            // refuses the others.
-            None if self.namespace().has_cached_names(path) || path.contains(&b'@') => {
-                refuse_frozen(&self.namespace().attr(resolved.parent).await?)?;
+    fn begin_upload<'a>(&'a self, path: &'a [u8], options: UploadOptions) -> BoxFuture<'a, Result<Upload>> {
+        Box::pin(async move {
+            let mut nearest = split_path(path)?.0;
+            let (mut resolved, mut is_path) = (self.namespace().resolve(path).await, true);
+            // New directories inherit the profile of the nearest one that exists.
+            while options.makes_parents && resolved.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                (resolved, is_path) = (self.namespace().resolve(nearest).await, false);
+                let Some(slash) = nearest.iter().rposition(|&byte| byte == b'/') else { break };
+                nearest = &nearest[..slash];
             }
-            None => {}
-        }
-        let existing = resolved.attr.filter(|_| is_path);
-        match existing.as_ref().map(|attr| attr.kind) {
-            Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),
-            Some(FileKind::Directory) => return Err(is_directory()),
-            _ => {}
-        }
-        let (profile, _) = self.namespace().profile(resolved.parent).await?;
-        Ok(Upload { has_existed: existing.is_some(), ..Upload::new(self, path.to_vec(), options, profile) })
+            let resolved = resolved?;
+            match &resolved.attr {
+                Some(attr) => refuse_frozen(attr)?,
+                // Without a cache this is a request, so only a path that may name a snapshot pays for it. The commit
+                // refuses the others.
+                None if self.namespace().has_cached_names(path) || path.contains(&b'@') => {
+                    refuse_frozen(&self.namespace().attr(resolved.parent).await?)?;
+                }
+                None => {}
+            }
+            let existing = resolved.attr.filter(|_| is_path);
+            match existing.as_ref().map(|attr| attr.kind) {
+                Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),
+                Some(FileKind::Directory) => return Err(is_directory()),
+                _ => {}
+            }
+            let (profile, _) = self.namespace().profile(resolved.parent).await?;
+            Ok(Upload { has_existed: existing.is_some(), ..Upload::new(self, path.to_vec(), options, profile) })
+        })
     }
 }
 

@@ -26,6 +26,7 @@ use crate::waits::{WaitCause, waiting_for};
 use answer_part::Moment;
 use answers::AnswerCache;
 use directory_readahead::DirectoryReadahead;
+use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, OnceLock, Weak};
@@ -276,26 +277,33 @@ impl MetaCache {
             }
             state.seen.map(|_| state.answers.now())
         };
-        let Some(asked) = asked else { return waiting_for(WaitCause::Metadata, self.ask(query)).await };
-        let answer = waiting_for(WaitCause::Metadata, async {
-            tokio::select! {
-                biased;
-                answer = self.ask(query.clone()) => Ok(answer),
-                answer = self.recall_in_silence(&query) => Err(answer),
+        self.fetch(query, asked).await
+    }
+
+    /// Asks the store. The cache learns the answer if it has followed all changes since `asked`.
+    fn fetch(self: &Arc<Self>, query: MetaQuery, asked: Option<Moment>) -> BoxFuture<'_, Result<QueryReply>> {
+        Box::pin(async move {
+            let Some(asked) = asked else { return waiting_for(WaitCause::Metadata, self.ask(query)).await };
+            let answer = waiting_for(WaitCause::Metadata, async {
+                tokio::select! {
+                    biased;
+                    answer = self.ask(query.clone()) => Ok(answer),
+                    answer = self.recall_in_silence(&query) => Err(answer),
+                }
+            });
+            let answer = match answer.await {
+                Ok(answer) => answer,
+                Err(recalled) => return recalled,
+            };
+            let mut state = self.state.lock();
+            if let MetaQuery::Lookup { parent, name } = &query
+                && let Some(page) = state.page_ahead(*parent, name, &answer)
+            {
+                self.list_ahead(&mut state, *parent, page);
             }
-        });
-        let answer = match answer.await {
-            Ok(answer) => answer,
-            Err(recalled) => return recalled,
-        };
-        let mut state = self.state.lock();
-        if let MetaQuery::Lookup { parent, name } = &query
-            && let Some(page) = state.page_ahead(*parent, name, &answer)
-        {
-            self.list_ahead(&mut state, *parent, page);
-        }
-        state.answers.learn(asked, query, &answer);
-        answer
+            state.answers.learn(asked, query, &answer);
+            answer
+        })
     }
 
     /// Waits until the leader is silent and the cache has an answer. Never returns if it has none.

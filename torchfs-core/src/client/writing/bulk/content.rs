@@ -6,6 +6,7 @@ use crate::layout::{Extent, Profile, Stripe, StripeShape};
 use crate::meta::{ContentChange, SetTime, Timestamp};
 use crate::stripe::{PackedFile, PackedStripe, StripeIo};
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
 use std::ops::Range;
 
 /// Ranges of a file, and their bytes one after the other.
@@ -123,15 +124,21 @@ pub async fn write_parts<T>(
 ///
 /// # Errors
 /// See [`StripeIo::write`].
-pub async fn write_packed(stripes: &StripeIo, shape: StripeShape, mut contents: Vec<(u32, Bytes)>) -> Result<Stripe> {
-    contents.sort_unstable_by_key(|(offset, _)| *offset);
-    let (mut pieces, mut end) = (Vec::with_capacity(contents.len()), 0);
-    for (offset, content) in contents.into_iter().chain([(shape.data_bytes, Bytes::new())]) {
-        pieces.extend((offset > end).then(|| BytesMut::zeroed((offset - end) as usize).freeze()));
-        end = offset + content.len() as u32;
-        pieces.push(content);
-    }
-    stripes.write_pieces(shape, pieces).await
+pub fn write_packed(
+    stripes: &StripeIo,
+    shape: StripeShape,
+    mut contents: Vec<(u32, Bytes)>,
+) -> BoxFuture<'_, Result<Stripe>> {
+    Box::pin(async move {
+        contents.sort_unstable_by_key(|(offset, _)| *offset);
+        let (mut pieces, mut end) = (Vec::with_capacity(contents.len()), 0);
+        for (offset, content) in contents.into_iter().chain([(shape.data_bytes, Bytes::new())]) {
+            pieces.extend((offset > end).then(|| BytesMut::zeroed((offset - end) as usize).freeze()));
+            end = offset + content.len() as u32;
+            pieces.push(content);
+        }
+        stripes.write_pieces(shape, pieces).await
+    })
 }
 
 #[cfg(test)]

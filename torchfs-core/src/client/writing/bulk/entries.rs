@@ -5,7 +5,7 @@ use crate::ids::InodeId;
 use crate::meta::{AddedOp, Attr, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
 use crate::namespace::Namespace;
 use crate::settings::BATCH_OPS_MAX;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, TryStreamExt, stream};
 
 /// Batches in flight.
@@ -110,44 +110,46 @@ async fn create_batch(namespace: &Namespace, entries: &[EntryCreation]) -> Resul
 }
 
 /// Both operations of a replacement are in one batch, so an interruption leaves no temporary name.
-async fn send(namespace: &Namespace, entries: &[EntryCreation]) -> Result<Vec<Result<Attr>>> {
-    let (mut ops, mut cleanups) = (Vec::new(), Vec::new());
-    for EntryCreation { op, occupant } in entries {
-        let mut cleanup = None;
-        match occupant {
-            NameOccupant::Nothing => ops.push(op.clone()),
-            NameOccupant::EmptyDirectory => {
-                let (parent, name, op) = with_name(op, None);
-                ops.extend([MetaOp::Rmdir { parent, name }, op]);
+fn send<'a>(namespace: &'a Namespace, entries: &'a [EntryCreation]) -> BoxFuture<'a, Result<Vec<Result<Attr>>>> {
+    Box::pin(async move {
+        let (mut ops, mut cleanups) = (Vec::new(), Vec::new());
+        for EntryCreation { op, occupant } in entries {
+            let mut cleanup = None;
+            match occupant {
+                NameOccupant::Nothing => ops.push(op.clone()),
+                NameOccupant::EmptyDirectory => {
+                    let (parent, name, op) = with_name(op, None);
+                    ops.extend([MetaOp::Rmdir { parent, name }, op]);
+                }
+                NameOccupant::FileOrLink => {
+                    let (name, mode) =
+                        (Name::new(format!(".torchfs-{:016x}", rand::random::<u64>()))?, RenameMode::Replace);
+                    let (parent, new_name, op) = with_name(op, Some(&name));
+                    cleanup = Some(MetaOp::Unlink { parent, name: name.clone() });
+                    ops.extend([op, MetaOp::Rename { parent, name, new_parent: parent, new_name, mode }]);
+                }
             }
-            NameOccupant::FileOrLink => {
-                let (name, mode) =
-                    (Name::new(format!(".torchfs-{:016x}", rand::random::<u64>()))?, RenameMode::Replace);
-                let (parent, new_name, op) = with_name(op, Some(&name));
-                cleanup = Some(MetaOp::Unlink { parent, name: name.clone() });
-                ops.extend([op, MetaOp::Rename { parent, name, new_parent: parent, new_name, mode }]);
+            cleanups.push(cleanup);
+        }
+        let mut replies = namespace.batch(ops).await?.into_iter();
+        let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not answer with the new entries");
+        let (mut results, mut unlinks) = (Vec::with_capacity(entries.len()), Vec::new());
+        for (entry, cleanup) in entries.iter().zip(cleanups) {
+            let mut reply = replies.next().ok_or_else(unexpected)?;
+            if entry.occupant != NameOccupant::Nothing {
+                let second = replies.next().ok_or_else(unexpected)?;
+                unlinks.extend(cleanup.filter(|_| reply.is_ok() && second.is_err()));
+                // A directory that is gone already is no obstacle.
+                reply = if second.is_ok() { second } else { reply.and(second) };
             }
+            results.push(reply.and_then(|reply| reply.attr().cloned().ok_or_else(unexpected)));
         }
-        cleanups.push(cleanup);
-    }
-    let mut replies = namespace.batch(ops).await?.into_iter();
-    let unexpected = || Error::new(ErrorKind::Protocol, "metadata did not answer with the new entries");
-    let (mut results, mut unlinks) = (Vec::with_capacity(entries.len()), Vec::new());
-    for (entry, cleanup) in entries.iter().zip(cleanups) {
-        let mut reply = replies.next().ok_or_else(unexpected)?;
-        if entry.occupant != NameOccupant::Nothing {
-            let second = replies.next().ok_or_else(unexpected)?;
-            unlinks.extend(cleanup.filter(|_| reply.is_ok() && second.is_err()));
-            // A directory that is gone already is no obstacle.
-            reply = if second.is_ok() { second } else { reply.and(second) };
+        if !unlinks.is_empty() {
+            // If one fails too, only the error of its rename is reported.
+            namespace.batch(unlinks).await?;
         }
-        results.push(reply.and_then(|reply| reply.attr().cloned().ok_or_else(unexpected)));
-    }
-    if !unlinks.is_empty() {
-        // If one fails too, only the error of its rename is reported.
-        namespace.batch(unlinks).await?;
-    }
-    Ok(results)
+        Ok(results)
+    })
 }
 
 /// The directory and the name that an operation creates, and that operation. It gets the other name, if there is one, and

@@ -13,7 +13,7 @@ use crate::settings::BATCH_OPS_MAX;
 use crate::stripe::content_bytes_per_stripe;
 use crate::waits::WaitCause;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt, stream};
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -61,20 +61,26 @@ impl Client {
     }
 
     /// The directory of each path with its profile, and the name in it.
-    async fn find_directories(&self, paths: Vec<(&[u8], UploadOptions)>) -> Vec<Result<(InodeId, Profile, Name)>> {
-        let mut distinct = FxHashSet::default();
-        for (path, options) in &paths {
-            distinct.extend(split_path(path).map(|(directory, _)| (directory, options.makes_parents)));
-        }
-        let find = |(path, is_made)| async move { ((path, is_made), self.find_directory(path, is_made).await) }.boxed();
-        let finding: Vec<_> = distinct.into_iter().map(find).collect();
-        let found: FxHashMap<_, _> = stream::iter(finding).buffer_unordered(REQUESTS_AT_A_TIME).collect().await;
-        let locate = |path, options: UploadOptions| {
-            let (directory, name) = split_path(path)?;
-            let (parent, profile) = found[&(directory, options.makes_parents)].clone()?;
-            Ok((parent, profile, Name::new(name)?))
-        };
-        paths.into_iter().map(|(path, options)| Context::context(locate(path, options), || shown(path))).collect()
+    fn find_directories<'a>(
+        &'a self,
+        paths: Vec<(&'a [u8], UploadOptions)>,
+    ) -> BoxFuture<'a, Vec<Result<(InodeId, Profile, Name)>>> {
+        Box::pin(async move {
+            let mut distinct = FxHashSet::default();
+            for (path, options) in &paths {
+                distinct.extend(split_path(path).map(|(directory, _)| (directory, options.makes_parents)));
+            }
+            let find =
+                |(path, is_made)| async move { ((path, is_made), self.find_directory(path, is_made).await) }.boxed();
+            let finding: Vec<_> = distinct.into_iter().map(find).collect();
+            let found: FxHashMap<_, _> = stream::iter(finding).buffer_unordered(REQUESTS_AT_A_TIME).collect().await;
+            let locate = |path, options: UploadOptions| {
+                let (directory, name) = split_path(path)?;
+                let (parent, profile) = found[&(directory, options.makes_parents)].clone()?;
+                Ok((parent, profile, Name::new(name)?))
+            };
+            paths.into_iter().map(|(path, options)| Context::context(locate(path, options), || shown(path))).collect()
+        })
     }
 
     async fn find_directory(&self, path: &[u8], is_made: bool) -> Result<(InodeId, Profile)> {
@@ -87,31 +93,33 @@ impl Client {
         }
     }
 
-    async fn commit_in_groups(&self, uploads: Vec<Result<StoredUpload>>) -> Vec<Result<Attr>> {
-        // Many files share their stripes and requests anyway.
-        if let [Ok((upload, parent, name))] = &uploads[..]
-            && upload.is_small()
-            && upload.check().is_ok()
-            && let Some(attr) = self.queue_file((*parent, name.clone()), upload.new_inode(), &upload.buffered).await
-        {
-            return vec![Ok(attr)];
-        }
-        let mut results = Vec::with_capacity(uploads.len());
-        let storing: Vec<_> = group(uploads).into_iter().map(|group| self.store_group(group).boxed()).collect();
-        let (sender, mut stored) = tokio::sync::mpsc::channel(1);
-        let store = async move {
-            let mut storing = stream::iter(storing).buffered(GROUPS_AT_A_TIME);
-            while let Some(group) = storing.next().await {
-                sender.send(group).await.ok();
+    fn commit_in_groups(&self, uploads: Vec<Result<StoredUpload>>) -> BoxFuture<'_, Vec<Result<Attr>>> {
+        Box::pin(async move {
+            // Many files share their stripes and requests anyway.
+            if let [Ok((upload, parent, name))] = &uploads[..]
+                && upload.is_small()
+                && upload.check().is_ok()
+                && let Some(attr) = self.queue_file((*parent, name.clone()), upload.new_inode(), &upload.buffered).await
+            {
+                return vec![Ok(attr)];
             }
-        };
-        let commit = async {
-            while let Some(group) = stored.recv().await {
-                results.extend(self.commit_group(group).await);
-            }
-        };
-        tokio::join!(store, commit);
-        results
+            let mut results = Vec::with_capacity(uploads.len());
+            let storing: Vec<_> = group(uploads).into_iter().map(|group| self.store_group(group).boxed()).collect();
+            let (sender, mut stored) = tokio::sync::mpsc::channel(1);
+            let store = async move {
+                let mut storing = stream::iter(storing).buffered(GROUPS_AT_A_TIME);
+                while let Some(group) = storing.next().await {
+                    sender.send(group).await.ok();
+                }
+            };
+            let commit = async {
+                while let Some(group) = stored.recv().await {
+                    results.extend(self.commit_group(group).await);
+                }
+            };
+            tokio::join!(store, commit);
+            results
+        })
     }
 
     /// Stores what the uploads have buffered.
@@ -210,9 +218,11 @@ impl Upload {
         committed.context(|| shown(&self.path))
     }
 
-    pub(super) async fn change_existing(&self) -> Result<Attr> {
-        let changed = commit_at_path(self).await?;
-        Ok(self.merge_appends(changed).await)
+    pub(super) fn change_existing(&self) -> BoxFuture<'_, Result<Attr>> {
+        Box::pin(async move {
+            let changed = commit_at_path(self).await?;
+            Ok(self.merge_appends(changed).await)
+        })
     }
 
     /// The change that writes the content from this offset of the file on. A copy may end with a hole.
