@@ -47,7 +47,7 @@ JOB_SECTIONS = {
 }
 SECTIONS = {
     **JOB_SECTIONS,
-    "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 420),
+    "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 1800),
     "large": Section("a cold large file on a mount, in turns with SeaweedFS", 1800),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
@@ -69,7 +69,7 @@ def arguments() -> argparse.Namespace:
         "  BASELINE=old/target/release/torchfs BASELINE_PACKAGE=old/torchfs-py/src benches/run loaders scale\n\n"
         "environment:\n"
         "  TORCHFS           the program to measure; default: cargo builds it\n"
-        "  BASELINE          another torchfs, which `loaders`, `scale`, `large` and `writes` measure too\n"
+        "  BASELINE          another torchfs, which `loaders`, `scale`, `mounts`, `large` and `writes` measure too\n"
         "  BASELINE_PACKAGE  the directory that contains its Python package, for `loaders` and `scale`\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"

@@ -9,7 +9,10 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 
+from options import parse_flags
+from runs import Figures, alternate, column, ratios, with_spread
 from systems import LocalDisk, SeaweedFS, TorchFS
 from work import (
     MB,
@@ -71,16 +74,31 @@ def reading(system: LocalDisk, images: list[str]) -> Iterator[tuple[str, float]]
 
 
 def measure(title: str, start: Callable[[], LocalDisk], images: list[str]) -> Column:
-    column = Column(title)
+    measured = Column(title)
     try:
         with contextlib.closing(start()) as system:
-            column.title = system.name
-            column.rates.update(writing(system))
-            column.rates.update(reading(system, images))
-        column.is_complete = True
+            measured.title = system.name
+            measured.rates.update(writing(system))
+            measured.rates.update(reading(system, images))
+        measured.is_complete = True
     except Exception:
         traceback.print_exc()
-    return column
+    return measured
+
+
+def compare_with_baseline(baseline: str, images: list[str]) -> None:
+    """Two versions differ less than two runs do, so they take turns."""
+
+    def run(program: str | None) -> Figures:
+        with contextlib.closing(TorchFS(program)) as system:
+            return dict([*writing(system), *reading(system, images)])
+
+    flags = parse_flags()
+    ours, theirs = alternate(flags, "mounts", {"TorchFS": partial(run, None), "baseline": partial(run, baseline)}).values()
+    print(f"\nRuns of each: {flags.runs}.\n")
+    print_head("work", "TorchFS", "baseline", "TorchFS / baseline")
+    for work in ours[0]:
+        print_row(work, *map(with_spread, (column(ours, work), column(theirs, work), ratios(ours, theirs, work))))
 
 
 def main() -> None:
@@ -92,12 +110,14 @@ def main() -> None:
     peer = measure("SeaweedFS", lambda: SeaweedFS(weed), images)
     ours = measure("TorchFS", TorchFS, images)
     columns = [ours, peer, local]
-    print_head("work", *(column.title for column in columns), "TorchFS / SeaweedFS")
-    for work in max((column.rates for column in columns), key=len):
-        cells = [f"{column.rates[work]:,.0f}" if work in column.rates else "failed" for column in columns]
+    print_head("work", *(each.title for each in columns), "TorchFS / SeaweedFS")
+    for work in max((each.rates for each in columns), key=len):
+        cells = [f"{each.rates[work]:,.0f}" if work in each.rates else "failed" for each in columns]
         is_compared = work in ours.rates and work in peer.rates
         print_row(work, *cells, ratio(ours.rates[work], peer.rates[work]) if is_compared else "")
-    sys.exit(0 if all(column.is_complete for column in columns) else 1)
+    if baseline := os.environ.get("BASELINE"):
+        compare_with_baseline(baseline, images)
+    sys.exit(0 if all(each.is_complete for each in columns) else 1)
 
 
 if __name__ == "__main__":
