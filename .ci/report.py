@@ -1,4 +1,4 @@
-"""Prints the end of the gate's output: the slowest tests, then each failure with its reason, in less than 100 lines.
+"""Prints the end of the gate's output: the seconds of each module, the slow tests, then each failure with its reason.
 
 Usage: report.py DIRECTORY PART...
 
@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import re
 import sys
+import textwrap
+from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
 
-SLOWEST = 15
+SLOW_SECONDS = 30
+LINE_CHARACTERS = 160
 FAILURE_LINES_MAX = 75
 REASON_CHARACTERS_MAX = 400
 
@@ -27,6 +30,9 @@ class TestResult:
     name: str
     seconds: float
     reason: str | None
+    # A program of tests and its first level of modules, or a Python file. Doc tests have none, and no time.
+    program: str = ""
+    module: str = ""
 
 
 def one_line(text: str) -> str:
@@ -39,7 +45,12 @@ def rust_reason(output: str) -> str:
 
 
 def junit_result(case: ElementTree.Element) -> TestResult:
-    result = TestResult(f"{case.get('classname')} {case.get('name')}", float(case.get("time", 0)), None)
+    program, name = case.get("classname", ""), case.get("name", "")
+    result = TestResult(f"{program} {name}", float(case.get("time", 0)), None)
+    if program.startswith("torchfs-"):
+        result.program, result.module = program, name.partition("::")[0] if "::" in name else "(root)"
+    else:
+        result.program, result.module = "python", (program or name).removeprefix("tests.").partition(".")[0]
     for failure in [*case.findall("failure"), *case.findall("error")]:
         output = case.findtext("system-err", "") + case.findtext("system-out", "")
         # Only nextest gives a type, such as a timeout. Its message lacks the text of a panic.
@@ -79,10 +90,23 @@ def part_results(directory: Path, part: str) -> list[TestResult]:
     return results
 
 
+def print_modules(results: list[TestResult]) -> None:
+    programs: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+    for result in results:
+        if result.program:
+            programs[result.program][result.module] += result.seconds
+    print("Seconds of each module. Tests run beside each other, so the sum is more than the time of the gate:")
+    for program, modules in sorted(programs.items(), key=lambda item: -sum(item[1].values())):
+        times = " ".join(f"{name}={seconds:.0f}" for name, seconds in sorted(modules.items(), key=lambda item: -item[1]))
+        print(textwrap.fill(f"{sum(modules.values()):6.0f} s  {program}: {times}", LINE_CHARACTERS, subsequent_indent=" " * 12))
+
+
 def main(directory: Path, parts: list[str]) -> int:
     results = [result for part in parts for result in part_results(directory, part)]
-    print(f"The slowest tests; {directory} has all times and logs:")
-    for result in sorted(results, key=lambda result: -result.seconds)[:SLOWEST]:
+    print_modules(results)
+    slow = [result for result in results if result.seconds > SLOW_SECONDS]
+    print(f"Tests over {SLOW_SECONDS} s: {len(slow)}. {directory} has all times and logs.")
+    for result in sorted(slow, key=lambda result: -result.seconds):
         print(f"{result.seconds:6.0f} s  {result.name}")
     failures = [f"FAILED {result.name}: {result.reason}" for result in results if result.reason is not None]
     per_line = len(failures) // FAILURE_LINES_MAX + 1

@@ -45,7 +45,9 @@ COVERING = [
 def rounds():
     """Kind, fault, write-back and seed. By default each fault, and each kind in both modes."""
     if seeds := int(os.environ.get("TORCHFS_JOB_CHAOS_SEEDS", "0")):
-        return list(itertools.product(KINDS, FAULTS, [True, False], range(seeds)))
+        # Shuffled, so that a run with a time limit has all kinds.
+        jobs = list(itertools.product(KINDS, FAULTS, [True, False], range(seeds)))
+        return random.sample(jobs, len(jobs))
     assert {fault for _, fault, _ in COVERING} == set(FAULTS)
     assert {(kind, write_back) for kind, _, write_back in COVERING} == set(itertools.product(KINDS, [True, False]))
     return [(*job, 0) for job in COVERING]

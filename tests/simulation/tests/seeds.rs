@@ -1,7 +1,9 @@
-//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number. `TORCHFS_WRITE_BACK_SEEDS` and
-//! `TORCHFS_SNAPSHOT_SEEDS` set the number or the range of those with write-back, and with snapshots.
+//! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number or range.
+//! `TORCHFS_WRITE_BACK_SEEDS` and `TORCHFS_SNAPSHOT_SEEDS` do that for those with write-back, and with snapshots.
 
-use std::ops::RangeInclusive;
+mod search;
+
+use search::chosen_seeds;
 use std::process::{Command, Output};
 use std::sync::Mutex;
 
@@ -14,7 +16,7 @@ const ALL_SEEDS: u64 = 4;
 const WRITE_BACK_TURN: u64 = 4;
 const WRITE_BACK_TURNS_MAX: u64 = 12;
 
-const MANY_WRITE_BACK_SEEDS: u64 = 200;
+const MANY_WRITE_BACK_SEEDS: usize = 200;
 
 /// What the seeds with write-back must exercise. Two seeds suffice for the first two. One seed of thirty
 /// has the last, so it takes [`MANY_WRITE_BACK_SEEDS`].
@@ -44,22 +46,15 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// The first and the last seed that a variable of the environment asks for.
-fn chosen_seeds(variable: &str, usual_count: u64) -> [u64; 2] {
-    let seeds = std::env::var(variable).unwrap_or_else(|_| usual_count.to_string());
-    let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
-    [first, last].map(|seed| seed.parse().expect("COUNT or FIRST-LAST"))
-}
-
-/// Runs the seeds on all cores. Returns what they have printed.
-fn assert_invariants_hold(seeds: RangeInclusive<u64>, arguments: &[&str]) -> String {
-    let printed = Mutex::new(String::new());
+/// Runs the seeds on all cores. Returns what each has printed.
+fn assert_invariants_hold(seeds: impl Iterator<Item = u64> + Send, arguments: &[&str]) -> Vec<String> {
+    let printed = Mutex::new(Vec::new());
     let (seeds, failures) = (Mutex::new(seeds), Mutex::new(Vec::new()));
     let next_seed = || seeds.lock().expect("no thread panics").next();
     let work = || {
         while let Some(seed) = next_seed() {
             let output = simulate(seed, arguments);
-            printed.lock().expect("no thread panics").push_str(&String::from_utf8_lossy(&output.stdout));
+            printed.lock().expect("no thread panics").push(String::from_utf8_lossy(&output.stdout).into_owned());
             if !output.status.success() {
                 println!("{}", text(&output));
                 failures.lock().expect("no thread panics").push(seed);
@@ -71,7 +66,9 @@ fn assert_invariants_hold(seeds: RangeInclusive<u64>, arguments: &[&str]) -> Str
     let failures = failures.into_inner().expect("no thread panics");
     let command = format!("cargo run -p torchfs-simulation -- --seed N {}", arguments.join(" "));
     assert!(failures.is_empty(), "run again: {}, with N of {failures:?}", command.trim_end());
-    printed.into_inner().expect("no thread panics")
+    let printed = printed.into_inner().expect("no thread panics");
+    println!("{} seeds have passed", printed.len());
+    printed
 }
 
 /// Adds up one of the totals that seeds have printed.
@@ -91,8 +88,7 @@ fn assert_exercised(printed: &str, exercised: usize) {
 
 #[test]
 fn no_seed_violates_an_invariant() {
-    let count = std::env::var("TORCHFS_SIMULATION_SEEDS").map_or(QUICK_SEEDS, |count| count.parse().expect("a number"));
-    assert_invariants_hold(1..=count, &[]);
+    assert_invariants_hold(chosen_seeds("TORCHFS_SIMULATION_SEEDS", QUICK_SEEDS), &[]);
 }
 
 #[test]
@@ -103,10 +99,9 @@ fn no_further_seed_violates_an_invariant() {
 
 #[test]
 fn no_seed_violates_an_invariant_of_write_back() {
-    let [first, last] = chosen_seeds("TORCHFS_WRITE_BACK_SEEDS", QUICK_SEEDS);
-    let are_many = last + 1 >= first + MANY_WRITE_BACK_SEEDS;
-    let printed = assert_invariants_hold(first..=last, &["--write-back"]);
-    assert_exercised(&printed, if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
+    let printed = assert_invariants_hold(chosen_seeds("TORCHFS_WRITE_BACK_SEEDS", QUICK_SEEDS), &["--write-back"]);
+    let are_many = printed.len() >= MANY_WRITE_BACK_SEEDS;
+    assert_exercised(&printed.concat(), if are_many { WRITE_BACK_TOTALS.len() } else { 2 });
 }
 
 /// Each change of the code changes what a seed does. So the test runs as many seeds as its totals need.
@@ -116,7 +111,7 @@ fn no_further_seed_violates_an_invariant_of_write_back() {
     let (mut printed, required) = (String::new(), &WRITE_BACK_TOTALS[..WRITE_BACK_TOTALS.len() - 1]);
     for turn in 0..WRITE_BACK_TURNS_MAX {
         let first = QUICK_SEEDS + 1 + turn * WRITE_BACK_TURN;
-        printed += &assert_invariants_hold(first..=first + WRITE_BACK_TURN - 1, &["--write-back"]);
+        printed += &assert_invariants_hold(first..=first + WRITE_BACK_TURN - 1, &["--write-back"]).concat();
         if required.iter().all(|name| total(&printed, name) > 0) {
             break;
         }
@@ -134,12 +129,12 @@ fn a_planted_bug_is_found_with_write_back() {
 /// Each seed has crashes of the leader during a build and during a removal, or it fails.
 #[test]
 fn no_seed_violates_an_invariant_of_snapshots() {
-    let [first, last] = chosen_seeds("TORCHFS_SNAPSHOT_SEEDS", SNAPSHOT_SEEDS);
-    let printed = assert_invariants_hold(first..=last, &["--snapshots"]);
+    let printed = assert_invariants_hold(chosen_seeds("TORCHFS_SNAPSHOT_SEEDS", SNAPSHOT_SEEDS), &["--snapshots"]);
+    let (seeds, printed) = (printed.len() as u64, printed.concat());
     for name in ["CrashInCopy", "CrashInRemoval"] {
         let total = total(&printed, name);
         println!("{name}: {total}");
-        assert!(total > last - first, "a seed lacks {name}:\n{printed}");
+        assert!(total >= seeds, "a seed lacks {name}:\n{printed}");
     }
 }
 

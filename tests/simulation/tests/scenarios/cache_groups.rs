@@ -285,10 +285,7 @@ async fn read_under_faults(seed: u64) {
 #[test]
 #[ignore = "long tier"]
 fn all_reads_end_with_the_right_bytes_while_cache_nodes_and_leaders_fail() {
-    let seeds = std::env::var("TORCHFS_GROUP_SEEDS").unwrap_or_else(|_| "1".to_owned());
-    let (first, last) = seeds.split_once('-').unwrap_or(("1", seeds.as_str()));
-    let number = |text: &str| text.parse::<u64>().expect("TORCHFS_GROUP_SEEDS is a number, or FIRST-LAST");
-    for seed in number(first)..=number(last) {
+    for seed in crate::search::chosen_seeds("TORCHFS_GROUP_SEEDS", 1) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.expect("a runtime").block_on(Box::pin(read_under_faults(seed)));
     }

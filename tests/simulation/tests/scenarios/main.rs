@@ -13,6 +13,8 @@ mod lock_expiry;
 mod members;
 mod network;
 mod restore;
+#[path = "../search/mod.rs"]
+mod search;
 mod security;
 mod training;
 mod wiped;
