@@ -234,34 +234,35 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         (AgentOp::Stat, Some(path)) => drop(agent.appends.commit_file(&path.0).await),
         _ => {}
     }
-    match request.op {
-        AgentOp::Open => reads::open(peer, request).await,
-        AgentOp::Close => writes::close(agent, request).await,
-        AgentOp::Stat => names::stat(client, request).await,
-        AgentOp::Mkdir => names::mkdir(client, request).await,
-        AgentOp::Rename => names::rename(client, request).await,
-        AgentOp::Remove => names::remove(client, request).await,
-        AgentOp::Rmdir => names::rmdir(client, request).await,
-        AgentOp::Touch => names::touch(client, request).await,
-        AgentOp::Copy => Box::pin(writes::copy(peer, request)).await,
-        AgentOp::CopyFiles => Box::pin(writes::copy_files(peer, request)).await,
-        AgentOp::CreateCopy => Box::pin(writes::create_copy(peer, request)).await,
-        AgentOp::Create => writes::create(peer, request).await,
-        AgentOp::Write => writes::write(agent, request, payload).await,
-        AgentOp::Seal => writes::seal(agent, request).await,
-        AgentOp::Commit => Box::pin(writes::commit(peer, request)).await,
-        AgentOp::Put => Box::pin(writes::put(peer, request, payload)).await,
-        AgentOp::Sync => Box::pin(writes::sync(agent)).await,
-        AgentOp::Announce => Box::pin(orders::announce(peer, payload)).await,
-        AgentOp::AnnounceRecords => Box::pin(orders::announce_records(peer, request, payload)).await,
-        AgentOp::AnnounceIndices => Box::pin(orders::announce_indices(peer, request, payload)).await,
-        AgentOp::Orders => Ok(orders::orders(agent)),
-        AgentOp::Stats => Ok(orders::stats(agent)),
-        AgentOp::Stop => Ok(done()),
+    let work: BoxFuture<'_, RequestResult> = match request.op {
+        AgentOp::Open => Box::pin(reads::open(peer, request)),
+        AgentOp::Close => Box::pin(writes::close(agent, request)),
+        AgentOp::Stat => Box::pin(names::stat(client, request)),
+        AgentOp::Mkdir => Box::pin(names::mkdir(client, request)),
+        AgentOp::Rename => Box::pin(names::rename(client, request)),
+        AgentOp::Remove => Box::pin(names::remove(client, request)),
+        AgentOp::Rmdir => Box::pin(names::rmdir(client, request)),
+        AgentOp::Touch => Box::pin(names::touch(client, request)),
+        AgentOp::Copy => Box::pin(writes::copy(peer, request)),
+        AgentOp::CopyFiles => Box::pin(writes::copy_files(peer, request)),
+        AgentOp::CreateCopy => Box::pin(writes::create_copy(peer, request)),
+        AgentOp::Create => Box::pin(writes::create(peer, request)),
+        AgentOp::Write => Box::pin(writes::write(agent, request, payload)),
+        AgentOp::Seal => Box::pin(writes::seal(agent, request)),
+        AgentOp::Commit => Box::pin(writes::commit(peer, request)),
+        AgentOp::Put => Box::pin(writes::put(peer, request, payload)),
+        AgentOp::Sync => Box::pin(writes::sync(agent)),
+        AgentOp::Announce => Box::pin(orders::announce(peer, payload)),
+        AgentOp::AnnounceRecords => Box::pin(orders::announce_records(peer, request, payload)),
+        AgentOp::AnnounceIndices => Box::pin(orders::announce_indices(peer, request, payload)),
+        AgentOp::Orders => return Ok(orders::orders(agent)),
+        AgentOp::Stats => return Ok(orders::stats(agent)),
+        AgentOp::Stop => return Ok(done()),
         // `answer` executes the other known requests. The Python package recognises this message.
         _ => {
             let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);
-            Err(RequestError::new(Errno::OPNOTSUPP, message))
+            return Err(RequestError::new(Errno::OPNOTSUPP, message));
         }
-    }
+    };
+    work.await
 }

@@ -1,6 +1,8 @@
 //! SIGINT and SIGTERM stop a command. A signal that arrives between two waits is found by the next one.
 
 use crate::exit::{CommandError, CommandResult, Exit};
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use torchfs_core::IoContext;
 
@@ -41,11 +43,17 @@ impl StopSignals {
     ///
     /// # Errors
     /// Those of `work`, and [`Exit::Interrupted`].
-    pub fn or_interrupted(&mut self, work: impl Future<Output = CommandResult>) -> impl Future<Output = CommandResult> {
-        // The futures of commands are large.
-        let work = Box::pin(work);
-        async { self.before(work).await.unwrap_or_else(|| Err(CommandError::silent(Exit::Interrupted))) }
+    pub fn or_interrupted<'a>(
+        &'a mut self,
+        work: impl Future<Output = CommandResult> + 'a,
+    ) -> LocalBoxFuture<'a, CommandResult> {
+        let work: LocalBoxFuture<'a, CommandResult> = Box::pin(work);
+        Box::pin(self.before(work).map(or_interruption))
     }
+}
+
+fn or_interruption(outcome: Option<CommandResult>) -> CommandResult {
+    outcome.unwrap_or_else(|| Err(CommandError::silent(Exit::Interrupted)))
 }
 
 /// Keeps this process alive when a scheduler warns all processes of a job, or when their terminal is closed.

@@ -4,6 +4,7 @@
 use crate::tasks::joined;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::sync::LazyLock;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::content::{FileRange, RangeReader};
 use torchfs_core::{Client, InodeId, Result};
@@ -11,7 +12,8 @@ use torchfs_core::{Client, InodeId, Result};
 /// Most extents that are fetched at a time, however short they are.
 const EXTENTS_AHEAD_MAX: usize = 64;
 
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+/// Allocated at its first use, because an array would take its size in the program.
+static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; 1 << 20].into());
 
 /// Reads the content of a file from its beginning to its end, without a cache.
 #[derive(Debug)]
@@ -60,7 +62,7 @@ impl ContentReader {
             if self.offset < data_at {
                 let len = (data_at - self.offset).min(ZEROS.len() as u64);
                 self.offset += len;
-                return Ok(Some(Bytes::from_static(&ZEROS[..len as usize])));
+                return Ok(Some(ZEROS.slice(..len as usize)));
             }
             let Some((range, fetch)) = self.fetches.front_mut() else { break };
             match joined(fetch.await).and_then(|pieces| pieces) {

@@ -65,6 +65,7 @@ use crate::exit::{CommandError, CommandResult, Exit};
 use crate::log::{self, StderrLog};
 use crate::signal::StopSignals;
 use clusters::{metas, program, unreachable_hint};
+use futures::future::{LocalBoxFuture, ready};
 use mount::LogFile;
 use rustix::fs::{FileType, Mode, OFlags, major, minor};
 use std::io::IsTerminal;
@@ -109,7 +110,7 @@ async fn run_to_end(cli: Cli) -> CommandResult {
     // With a handler, a write beyond `ulimit -f` fails instead of ending the process. The handler outlives its stream.
     drop(signal(SignalKind::from_raw(libc::SIGXFSZ)).io(|| "install a handler for SIGXFSZ")?);
     let (mut stop, connected) = (StopSignals::listen()?, cli.global.connected.clone());
-    let outcome = Box::pin(dispatch(cli, &mut stop)).await;
+    let outcome = dispatch(cli.command, &cli.global, &mut stop).await;
     let client = connected.lock().take();
     if let Some(client) = client {
         let is_interrupted = outcome.as_ref().is_err_and(|failure| failure.exit == Exit::Interrupted);
@@ -127,64 +128,68 @@ async fn finish_filling(client: &Client, deadline: Duration) {
     }
 }
 
-async fn dispatch(cli: Cli, stop: &mut StopSignals) -> CommandResult {
-    let global = &cli.global;
-    match cli.command {
+/// Boxed, because one function with the code of all commands takes very long to compile.
+fn dispatch<'a>(
+    command: CliCommand,
+    global: &'a GlobalArgs,
+    stop: &'a mut StopSignals,
+) -> LocalBoxFuture<'a, CommandResult> {
+    match command {
         // These handle signals themselves.
-        CliCommand::Up(args) => up::run(global, args, stop).await,
-        CliCommand::Meta(args) => meta::run(global, args, stop).await,
-        CliCommand::Store(args) => store::run(global, args, stop).await,
-        CliCommand::Mount(args) => mount::run(global, args, stop).await,
-        CliCommand::Agent(args) => agent::run(global, args, stop).await,
-        CliCommand::Demo(args) => demo::run(global, args, stop).await,
-        CliCommand::Put(args) => put::run(global, args, stop).await,
-        CliCommand::Get(args) => {
+        CliCommand::Up(args) => Box::pin(up::run(global, args, stop)),
+        CliCommand::Meta(args) => Box::pin(meta::run(global, args, stop)),
+        CliCommand::Store(args) => Box::pin(store::run(global, args, stop)),
+        CliCommand::Mount(args) => Box::pin(mount::run(global, args, stop)),
+        CliCommand::Agent(args) => Box::pin(agent::run(global, args, stop)),
+        CliCommand::Demo(args) => Box::pin(demo::run(global, args, stop)),
+        CliCommand::Put(args) => Box::pin(put::run(global, args, stop)),
+        CliCommand::Get(args) => Box::pin(async move {
             let read_group = args.cache_group.clone().filter(|name| !name.is_empty());
             let global = &GlobalArgs { read_group, ..global.clone() };
             match get::target_url(&args)? {
                 Some(url) => get_objects::run(global, &args, &url, stop).await,
                 None => get::run(global, args, stop).await,
             }
-        }
-        CliCommand::Cp(args) => cp::run(global, args, stop).await,
-        CliCommand::Sync(args) => sync::run(global, args, stop).await,
-        CliCommand::Unpack(args) => unpack::run(global, args, stop).await,
-        CliCommand::Import(args) => import::run(global, args, stop).await,
-        CliCommand::Rm(args) => rm::run(global, args, stop).await,
-        CliCommand::Snapshot(args) => Box::pin(snapshot::run(global, args, stop)).await,
-        CliCommand::Warm(args) => warm::run(global, args, stop).await,
-        CliCommand::Web(args) => web::run(global, args, stop).await,
-        CliCommand::Trace(args) => trace::run(global, args, stop).await,
-        CliCommand::Completions(args) => completions::run(args),
+        }),
+        CliCommand::Cp(args) => Box::pin(cp::run(global, args, stop)),
+        CliCommand::Sync(args) => Box::pin(sync::run(global, args, stop)),
+        CliCommand::Unpack(args) => Box::pin(unpack::run(global, args, stop)),
+        CliCommand::Import(args) => Box::pin(import::run(global, args, stop)),
+        CliCommand::Rm(args) => Box::pin(rm::run(global, args, stop)),
+        CliCommand::Snapshot(args) => Box::pin(snapshot::run(global, args, stop)),
+        CliCommand::Warm(args) => Box::pin(warm::run(global, args, stop)),
+        CliCommand::Web(args) => Box::pin(web::run(global, args, stop)),
+        CliCommand::Trace(args) => Box::pin(trace::run(global, args, stop)),
+        CliCommand::Completions(args) => Box::pin(ready(completions::run(args))),
         // A signal drops these.
-        CliCommand::Umount(args) => stop.or_interrupted(umount::run(args)).await,
-        CliCommand::Sim(args) => stop.or_interrupted(sim::run(global, *args)).await,
-        CliCommand::Recover(args) => stop.or_interrupted(recover::run(global, args)).await,
-        CliCommand::Stats(args) => stop.or_interrupted(stats::run(global, args)).await,
-        CliCommand::Pin(args) => stop.or_interrupted(pin::run(global, args)).await,
-        CliCommand::Unpin(args) => stop.or_interrupted(pin::unpin(global, args)).await,
-        CliCommand::Ls(args) => stop.or_interrupted(ls::run(global, args)).await,
-        CliCommand::Cat(args) => stop.or_interrupted(cat::run(global, args)).await,
-        CliCommand::Stat(args) => stop.or_interrupted(stat::run(global, args)).await,
-        CliCommand::Mkdir(args) => stop.or_interrupted(mkdir::run(global, args)).await,
-        CliCommand::Mv(args) => stop.or_interrupted(mv::run(global, args)).await,
-        CliCommand::Versions(args) => stop.or_interrupted(versions::run(global, args)).await,
-        CliCommand::Undelete(args) => stop.or_interrupted(undelete::run(global, args)).await,
-        CliCommand::Du(args) => stop.or_interrupted(du::run(global, args)).await,
-        CliCommand::Df(args) => stop.or_interrupted(df::run(global, args)).await,
-        CliCommand::Ln(args) => stop.or_interrupted(ln::run(global, args)).await,
-        CliCommand::Status(args) => stop.or_interrupted(status::run(global, args)).await,
-        CliCommand::Node(args) => stop.or_interrupted(node::run(global, args)).await,
-        CliCommand::Repair(args) => stop.or_interrupted(repair::run(global, args)).await,
-        CliCommand::Fsck(args) => stop.or_interrupted(fsck::run(global, args)).await,
-        CliCommand::Scrub(args) => stop.or_interrupted(scrub::run(global, args)).await,
-        CliCommand::Rebalance(args) => stop.or_interrupted(rebalance::run(global, args)).await,
-        CliCommand::Compact(args) => stop.or_interrupted(compact::run(global, args)).await,
-        CliCommand::Token(args) => stop.or_interrupted(token::run(global, args)).await,
-        CliCommand::Connect(args) => stop.or_interrupted(connect::run(global, args)).await,
-        CliCommand::Tls(args) => stop.or_interrupted(tls::run(global, args)).await,
-        CliCommand::Policy(args) => stop.or_interrupted(policy::run(global, args)).await,
-        CliCommand::Quota(args) => stop.or_interrupted(quota::run(global, args)).await,
+        CliCommand::Umount(args) => stop.or_interrupted(umount::run(args)),
+        CliCommand::Sim(args) => stop.or_interrupted(sim::run(global, *args)),
+        CliCommand::Recover(args) => stop.or_interrupted(recover::run(global, args)),
+        CliCommand::Stats(args) => stop.or_interrupted(stats::run(global, args)),
+        CliCommand::Pin(args) => stop.or_interrupted(pin::run(global, args)),
+        CliCommand::Unpin(args) => stop.or_interrupted(pin::unpin(global, args)),
+        CliCommand::Ls(args) => stop.or_interrupted(ls::run(global, args)),
+        CliCommand::Cat(args) => stop.or_interrupted(cat::run(global, args)),
+        CliCommand::Stat(args) => stop.or_interrupted(stat::run(global, args)),
+        CliCommand::Mkdir(args) => stop.or_interrupted(mkdir::run(global, args)),
+        CliCommand::Mv(args) => stop.or_interrupted(mv::run(global, args)),
+        CliCommand::Versions(args) => stop.or_interrupted(versions::run(global, args)),
+        CliCommand::Undelete(args) => stop.or_interrupted(undelete::run(global, args)),
+        CliCommand::Du(args) => stop.or_interrupted(du::run(global, args)),
+        CliCommand::Df(args) => stop.or_interrupted(df::run(global, args)),
+        CliCommand::Ln(args) => stop.or_interrupted(ln::run(global, args)),
+        CliCommand::Status(args) => stop.or_interrupted(status::run(global, args)),
+        CliCommand::Node(args) => stop.or_interrupted(node::run(global, args)),
+        CliCommand::Repair(args) => stop.or_interrupted(repair::run(global, args)),
+        CliCommand::Fsck(args) => stop.or_interrupted(fsck::run(global, args)),
+        CliCommand::Scrub(args) => stop.or_interrupted(scrub::run(global, args)),
+        CliCommand::Rebalance(args) => stop.or_interrupted(rebalance::run(global, args)),
+        CliCommand::Compact(args) => stop.or_interrupted(compact::run(global, args)),
+        CliCommand::Token(args) => stop.or_interrupted(token::run(global, args)),
+        CliCommand::Connect(args) => stop.or_interrupted(connect::run(global, args)),
+        CliCommand::Tls(args) => stop.or_interrupted(tls::run(global, args)),
+        CliCommand::Policy(args) => stop.or_interrupted(policy::run(global, args)),
+        CliCommand::Quota(args) => stop.or_interrupted(quota::run(global, args)),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::layout::Stripe;
 use crate::meta::StripeCondition;
 use crate::progress::Progress;
 use crate::settings::BLOCK_BYTES;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -138,9 +138,15 @@ pub(super) async fn present_records(client: &Client, ids: Vec<StripeId>, listed:
 
 /// Replaces the verdict `Lost` of metadata, which knows bad shards but not their blocks, by [`condition_by_blocks`].
 /// `listed` is as for [`present_records`].
-pub(super) async fn confirm_loss(client: &Client, stripe: StripeId, listed: &[Stripe]) -> Result<StripeCondition> {
-    Ok(match present_records(client, vec![stripe], listed).await?.pop() {
-        Some(record) => condition_by_blocks(client, &record).await,
-        None => StripeCondition::Deleted,
+pub(super) fn confirm_loss<'a>(
+    client: &'a Client,
+    stripe: StripeId,
+    listed: &'a [Stripe],
+) -> BoxFuture<'a, Result<StripeCondition>> {
+    Box::pin(async move {
+        Ok(match present_records(client, vec![stripe], listed).await?.pop() {
+            Some(record) => condition_by_blocks(client, &record).await,
+            None => StripeCondition::Deleted,
+        })
     })
 }

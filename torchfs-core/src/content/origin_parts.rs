@@ -270,33 +270,35 @@ impl OriginParts {
     }
 
     /// Waits for memory, and starts to fetch a part unless it is pending.
-    async fn begin(&self, part: &OriginPart, purpose: FetchPurpose) -> PendingPart {
-        let memory = self.memory.clone().acquire_many_owned(part.bytes().max(PART_BYTES_MIN) as u32);
-        let memory = memory.await.expect("the semaphore is never closed");
-        let mut table = self.shared.table.lock();
-        if let Some(pending) = table.pending.get(&key_of(part)) {
-            return pending.clone();
-        }
-        let ((content, fetched), (stored, committed)) = (oneshot::channel(), oneshot::channel());
-        let pending = PendingPart { content: shared_result(fetched), stored: shared_result(committed) };
-        table.pending.insert(key_of(part), pending.clone());
-        drop(table);
-        let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), _memory: memory };
-        let (shared, part, is_requested) = (self.shared.clone(), part.clone(), purpose == FetchPurpose::Fill);
-        let mut fetches = self.fetches.lock();
-        while fetches.try_join_next().is_some() {}
-        fetches.spawn(async move {
-            let fetched = shared.fetch(&part, part.range.clone()).await;
-            if let Ok(PartContent::Fetched(bytes)) = &fetched {
-                let unstored = UnstoredPart { part, bytes: bytes.clone(), is_requested, slot, stored };
-                shared.queue.send(FillMessage::Part(unstored)).ok();
-            } else {
-                drop(slot);
-                stored.send(fetched.clone().map(drop)).ok();
+    fn begin<'a>(&'a self, part: &'a OriginPart, purpose: FetchPurpose) -> BoxFuture<'a, PendingPart> {
+        Box::pin(async move {
+            let memory = self.memory.clone().acquire_many_owned(part.bytes().max(PART_BYTES_MIN) as u32);
+            let memory = memory.await.expect("the semaphore is never closed");
+            let mut table = self.shared.table.lock();
+            if let Some(pending) = table.pending.get(&key_of(part)) {
+                return pending.clone();
             }
-            content.send(fetched).ok();
-        });
-        pending
+            let ((content, fetched), (stored, committed)) = (oneshot::channel(), oneshot::channel());
+            let pending = PendingPart { content: shared_result(fetched), stored: shared_result(committed) };
+            table.pending.insert(key_of(part), pending.clone());
+            drop(table);
+            let slot = PartSlot { table: self.shared.table.clone(), key: key_of(part), _memory: memory };
+            let (shared, part, is_requested) = (self.shared.clone(), part.clone(), purpose == FetchPurpose::Fill);
+            let mut fetches = self.fetches.lock();
+            while fetches.try_join_next().is_some() {}
+            fetches.spawn(async move {
+                let fetched = shared.fetch(&part, part.range.clone()).await;
+                if let Ok(PartContent::Fetched(bytes)) = &fetched {
+                    let unstored = UnstoredPart { part, bytes: bytes.clone(), is_requested, slot, stored };
+                    shared.queue.send(FillMessage::Part(unstored)).ok();
+                } else {
+                    drop(slot);
+                    stored.send(fetched.clone().map(drop)).ok();
+                }
+                content.send(fetched).ok();
+            });
+            pending
+        })
     }
 }
 

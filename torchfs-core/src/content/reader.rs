@@ -149,9 +149,15 @@ impl RangeReader {
 
     /// Reads ranges of any number of files with few requests per node. The answers are in the order of `ranges`.
     pub async fn read_many(&self, ranges: Vec<FileRange>) -> Vec<Result<Bytes>> {
-        let mut answers: Vec<(usize, Result<Bytes>)> = self.read_each(ranges).collect().await;
-        answers.sort_unstable_by_key(|(number, _)| *number);
-        answers.into_iter().map(|(_, answer)| answer).collect()
+        self.read_many_boxed(ranges).await
+    }
+
+    fn read_many_boxed(&self, ranges: Vec<FileRange>) -> BoxFuture<'_, Vec<Result<Bytes>>> {
+        Box::pin(async move {
+            let mut answers: Vec<(usize, Result<Bytes>)> = self.read_each(ranges).collect().await;
+            answers.sort_unstable_by_key(|(number, _)| *number);
+            answers.into_iter().map(|(_, answer)| answer).collect()
+        })
     }
 
     /// As [`RangeReader::read_many`], but returns each answer as soon as it is complete, with the index of its range.

@@ -228,25 +228,32 @@ impl ScheduleFile {
         }
     }
 
-    async fn execute(&self, client: &Client, request: OrderRequest, open: &OrderInput) -> Result<()> {
-        if let Some(name) = request.name.clone() {
-            return self.announce_named(client, name, request, open).await;
-        }
-        let user = &open.user;
-        let Some(order) = request.order else {
-            self.forget(client, user);
-            self.named.withdraw_all(client, user).await;
-            return Ok(());
-        };
-        check_skipped(user, next_epoch(client, None), order.epoch())?;
-        self.check_replaced(client, user, order.epoch())?;
-        let announced = announce_for(client, user, order).await?;
-        let mut orders = lock(&self.orders);
-        orders.announced.insert(announced.epoch, (user.uid, announced));
-        while orders.announced.len() > EPOCHS_MAX {
-            orders.announced.pop_first();
-        }
-        Ok(())
+    fn execute<'a>(
+        &'a self,
+        client: &'a Client,
+        request: OrderRequest,
+        open: &'a OrderInput,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if let Some(name) = request.name.clone() {
+                return self.announce_named(client, name, request, open).await;
+            }
+            let user = &open.user;
+            let Some(order) = request.order else {
+                self.forget(client, user);
+                self.named.withdraw_all(client, user).await;
+                return Ok(());
+            };
+            check_skipped(user, next_epoch(client, None), order.epoch())?;
+            self.check_replaced(client, user, order.epoch())?;
+            let announced = announce_for(client, user, order).await?;
+            let mut orders = lock(&self.orders);
+            orders.announced.insert(announced.epoch, (user.uid, announced));
+            while orders.announced.len() > EPOCHS_MAX {
+                orders.announced.pop_first();
+            }
+            Ok(())
+        })
     }
 
     async fn announce_named(

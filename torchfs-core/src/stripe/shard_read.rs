@@ -18,19 +18,25 @@ impl StripeIo {
     /// As [`StripeIo::read`]. `InvalidInput` if the stripe has no such shard, `Corrupt` if the restored shard does not
     /// match its hash.
     pub async fn read_shard(&self, stripe: &Arc<Stripe>, index: u8) -> Result<Bytes> {
-        let len = shard_len(stripe, index)?;
-        let wanted = vec![ShardRange { index, range: 0..len }];
-        let pieces = match self.read_shard_ranges(stripe, wanted.clone()).await {
-            Ok(pieces) => pieces,
-            Err(failed) => self.read_damaged(stripe, wanted, failed).await?,
-        };
-        let shard = join(pieces).await?;
-        let (hash, bytes) = (stripe.hash(index.into()), shard.clone());
-        if offload(shard.len(), move || hash.is_some_and(|hash| hash != ShardHash::of(&bytes))).await? {
-            let message = format!("shard {} was restored with other bytes", stripe.shard(index.into()));
-            return Err(Error::new(ErrorKind::Corrupt, message));
-        }
-        Ok(shard)
+        self.read_shard_boxed(stripe, index).await
+    }
+
+    fn read_shard_boxed<'a>(&'a self, stripe: &'a Arc<Stripe>, index: u8) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            let len = shard_len(stripe, index)?;
+            let wanted = vec![ShardRange { index, range: 0..len }];
+            let pieces = match self.read_shard_ranges(stripe, wanted.clone()).await {
+                Ok(pieces) => pieces,
+                Err(failed) => self.read_damaged(stripe, wanted, failed).await?,
+            };
+            let shard = join(pieces).await?;
+            let (hash, bytes) = (stripe.hash(index.into()), shard.clone());
+            if offload(shard.len(), move || hash.is_some_and(|hash| hash != ShardHash::of(&bytes))).await? {
+                let message = format!("shard {} was restored with other bytes", stripe.shard(index.into()));
+                return Err(Error::new(ErrorKind::Corrupt, message));
+            }
+            Ok(shard)
+        })
     }
 
     /// Checks that the node of a shard has it: reads the byte `at`, and verifies it. The node checks its whole block.

@@ -7,6 +7,7 @@ use super::report::NodeReport;
 use super::snapshot::SnapshotFile;
 use super::{LogId, StateStore, TypeConfig, Vote, decode, encode};
 use crate::identity::{Incarnations, Introduction, PeerMatch};
+use futures::future::BoxFuture;
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::BasicNode;
@@ -279,35 +280,37 @@ impl RaftPeers {
         self.exchange(&client, peer, PeerRequest::Start, TLS_CHECK_DEADLINE).await.map(drop)
     }
 
-    async fn exchange(
-        &self,
-        client: &RaftClient,
+    fn exchange<'a>(
+        &'a self,
+        client: &'a RaftClient,
         target: MetaId,
         request: PeerRequest,
         deadline: Duration,
-    ) -> Result<PeerResponse> {
-        let (is_greeting, to_start) = (request.is_greeting(), self.incarnations.start_of(target));
-        match to_start {
-            None if !is_greeting => {
+    ) -> BoxFuture<'a, Result<PeerResponse>> {
+        Box::pin(async move {
+            let (is_greeting, to_start) = (request.is_greeting(), self.incarnations.start_of(target));
+            match to_start {
+                None if !is_greeting => {
+                    return Err(Error::new(
+                        ErrorKind::Unavailable,
+                        format!("metadata node {target} has not been greeted yet"),
+                    ));
+                }
+                Some(start) if request.needs_level() => self.levels.check(target, start)?,
+                _ => {}
+            }
+            let from_start = self.incarnations.start();
+            let envelope = encode(&Envelope { to: target, to_start, from: self.id, from_start, request })?;
+            let answer = client.call(Payload::from(envelope), deadline).await;
+            self.note_outcome(target, answer.as_ref().err());
+            if !is_greeting && self.incarnations.start_of(target) != to_start {
                 return Err(Error::new(
                     ErrorKind::Unavailable,
-                    format!("metadata node {target} has not been greeted yet"),
+                    format!("metadata node {target} was restarted in the meantime"),
                 ));
             }
-            Some(start) if request.needs_level() => self.levels.check(target, start)?,
-            _ => {}
-        }
-        let from_start = self.incarnations.start();
-        let envelope = encode(&Envelope { to: target, to_start, from: self.id, from_start, request })?;
-        let answer = client.call(Payload::from(envelope), deadline).await;
-        self.note_outcome(target, answer.as_ref().err());
-        if !is_greeting && self.incarnations.start_of(target) != to_start {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("metadata node {target} was restarted in the meantime"),
-            ));
-        }
-        decode(&answer?, "a peer's answer").map_err(|error: Error| error.with_kind(ErrorKind::Protocol))
+            decode(&answer?, "a peer's answer").map_err(|error: Error| error.with_kind(ErrorKind::Protocol))
+        })
     }
 
     fn client(&self, target: u64, addr: &str, channel: Channel) -> Arc<RaftClient> {

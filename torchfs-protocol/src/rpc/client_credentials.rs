@@ -5,6 +5,7 @@ use crate::error::Result;
 use crate::ids::ClusterId;
 use crate::security::{Encryption, Keyring, KnownCluster, SavedAddrs, TlsConfig, TlsCredentials};
 use crate::settings::CONNECT_DEADLINE;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -49,17 +50,25 @@ impl ClientCredentials {
     /// # Errors
     /// As [`ClientCredentials::endpoint`] and [`MetaClient::connect`].
     pub async fn connect(&self, introduction: Option<Introduction>) -> Result<MetaClient> {
-        let endpoint = self.endpoint().await?.introducing(introduction);
-        let error = match MetaClient::connect(self.addrs.clone(), endpoint.clone()).await {
-            Err(error) if error.kind().is_transient() => error,
-            connected => return connected,
-        };
-        let Some((cluster, addrs)) = self.keyring.moved_cluster(&self.addrs)? else { return Err(error) };
-        let endpoint = endpoint.with_cluster(watch::channel(Some(cluster)).1);
-        let Ok(client) = MetaClient::connect(addrs.clone(), endpoint).await else { return Err(error) };
-        let (given, used) = (self.addrs.join(","), addrs.join(","));
-        tracing::warn!("no metadata node answers at {given}; using {used}, which are those of the same cluster now");
-        Ok(client)
+        self.connect_boxed(introduction).await
+    }
+
+    fn connect_boxed(&self, introduction: Option<Introduction>) -> BoxFuture<'_, Result<MetaClient>> {
+        Box::pin(async move {
+            let endpoint = self.endpoint().await?.introducing(introduction);
+            let error = match MetaClient::connect(self.addrs.clone(), endpoint.clone()).await {
+                Err(error) if error.kind().is_transient() => error,
+                connected => return connected,
+            };
+            let Some((cluster, addrs)) = self.keyring.moved_cluster(&self.addrs)? else { return Err(error) };
+            let endpoint = endpoint.with_cluster(watch::channel(Some(cluster)).1);
+            let Ok(client) = MetaClient::connect(addrs.clone(), endpoint).await else { return Err(error) };
+            let (given, used) = (self.addrs.join(","), addrs.join(","));
+            tracing::warn!(
+                "no metadata node answers at {given}; using {used}, which are those of the same cluster now"
+            );
+            Ok(client)
+        })
     }
 
     /// Where this client saves the addresses of the metadata nodes.
@@ -87,11 +96,13 @@ impl ClientCredentials {
     }
 
     /// A failure is only logged, because the old certificate is valid for some months more.
-    async fn check(&self) {
-        let updated = timeout(CONNECT_DEADLINE, self.update()).await.unwrap_or(Ok(()));
-        if let Err(error) = updated {
-            tracing::warn!("cannot renew the credentials in {}: {error}", self.keyring.directory().display());
-        }
+    fn check(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let updated = timeout(CONNECT_DEADLINE, self.update()).await.unwrap_or(Ok(()));
+            if let Err(error) = updated {
+                tracing::warn!("cannot renew the credentials in {}: {error}", self.keyring.directory().display());
+            }
+        })
     }
 
     /// Uses the credentials in the keyring, and renews them if they are old.

@@ -10,6 +10,7 @@ use crate::ids::MetaId;
 use crate::security::{JoinSecret, SecretProof};
 use crate::settings::CONNECT_DEADLINE;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::convert::Infallible;
 use std::io;
@@ -31,24 +32,26 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// # Errors
 /// `PermissionDenied` if it has another secret or id, `Unavailable` if it does not confirm.
 #[doc(hidden)]
-pub async fn require_no_authority(addr: &str, node: MetaId, secret: &JoinSecret) -> Result<()> {
-    let nonce: [u8; 32] = rand::random();
-    let (question, expected) = secret.founding_proofs(node, &nonce);
-    let mut stream = socket::connect(addr, CONNECT_DEADLINE).await?;
-    let asking = async {
-        stream.write_all(&[&MAGIC[..], &nonce[..], &question.0[..]].concat()).await?;
-        read_magic(&mut stream).await?;
-        read_value(&mut stream).await
-    };
-    let Ok(Ok(answer)) = timeout(CONNECT_DEADLINE, asking).await else {
-        let message = format!("{addr} does not confirm that it is a new metadata node with --admin-secret");
-        return Err(Error::new(ErrorKind::Unavailable, message));
-    };
-    if SecretProof(answer) == expected {
-        return Ok(());
-    }
-    let message = format!("{addr} has another --admin-secret, or is not metadata node {node}");
-    Err(Error::new(ErrorKind::PermissionDenied, message))
+pub fn require_no_authority<'a>(addr: &'a str, node: MetaId, secret: &'a JoinSecret) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let nonce: [u8; 32] = rand::random();
+        let (question, expected) = secret.founding_proofs(node, &nonce);
+        let mut stream = socket::connect(addr, CONNECT_DEADLINE).await?;
+        let asking = async {
+            stream.write_all(&[&MAGIC[..], &nonce[..], &question.0[..]].concat()).await?;
+            read_magic(&mut stream).await?;
+            read_value(&mut stream).await
+        };
+        let Ok(Ok(answer)) = timeout(CONNECT_DEADLINE, asking).await else {
+            let message = format!("{addr} does not confirm that it is a new metadata node with --admin-secret");
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        };
+        if SecretProof(answer) == expected {
+            return Ok(());
+        }
+        let message = format!("{addr} has another --admin-secret, or is not metadata node {node}");
+        Err(Error::new(ErrorKind::PermissionDenied, message))
+    })
 }
 
 /// Confirms that this node has no authority, until dropped. Other connections are closed, so their clients try again.

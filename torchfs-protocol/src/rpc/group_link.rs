@@ -14,6 +14,7 @@ use crate::group::{CacheGroupInfo, CacheNode, CacheNodeId, CacheNodeService, Gro
 use crate::metrics::{GROUP_RECEIVED_BYTES, InstanceCounter};
 use access::CacheNodeAccess;
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use node_list::CacheNodeList;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,24 +40,26 @@ const TAKEOVER_DEADLINE: Duration = NODE_EXPIRY.saturating_add(POLL_INTERVAL);
 /// # Errors
 /// `InvalidInput` for an invalid name.
 #[doc(hidden)]
-pub async fn connect_group(meta: Arc<MetaClient>, name: &str) -> Result<Arc<dyn GroupLink>> {
-    check_group_name(name)?;
-    let (list, clients, own, wake) = Default::default();
-    let follower = Arc::new(GroupFollower { meta, name: name.to_owned(), list, clients, own, wake });
-    let (stop, (first_poll, polled)) = (CancellationToken::new(), oneshot::channel());
-    let link = NetworkGroupLink {
-        follower: follower.clone(),
-        received_bytes: Arc::new(InstanceCounter::new(&GROUP_RECEIVED_BYTES)),
-        server: Mutex::default(),
-        _stop_on_drop: stop.clone().drop_guard(),
-    };
-    // It outlives the link by `LEAVE_DEADLINE` at most.
-    tokio::spawn(async move {
-        stop.run_until_cancelled(follower.keep_polling(first_poll)).await;
-        follower.leave().await;
-    });
-    timeout(START_DEADLINE, polled).await.ok();
-    Ok(Arc::new(link))
+pub fn connect_group(meta: Arc<MetaClient>, name: &str) -> BoxFuture<'_, Result<Arc<dyn GroupLink>>> {
+    Box::pin(async move {
+        check_group_name(name)?;
+        let (list, clients, own, wake) = Default::default();
+        let follower = Arc::new(GroupFollower { meta, name: name.to_owned(), list, clients, own, wake });
+        let (stop, (first_poll, polled)) = (CancellationToken::new(), oneshot::channel());
+        let link = NetworkGroupLink {
+            follower: follower.clone(),
+            received_bytes: Arc::new(InstanceCounter::new(&GROUP_RECEIVED_BYTES)),
+            server: Mutex::default(),
+            _stop_on_drop: stop.clone().drop_guard(),
+        };
+        // It outlives the link by `LEAVE_DEADLINE` at most.
+        tokio::spawn(async move {
+            stop.run_until_cancelled(follower.keep_polling(first_poll)).await;
+            follower.leave().await;
+        });
+        timeout(START_DEADLINE, polled).await.ok();
+        Ok(Arc::new(link) as Arc<dyn GroupLink>)
+    })
 }
 
 /// Returns all cache groups that this client may see. A leader of an earlier release has none.
@@ -64,12 +67,14 @@ pub async fn connect_group(meta: Arc<MetaClient>, name: &str) -> Result<Arc<dyn 
 /// # Errors
 /// If no leader answers.
 #[doc(hidden)]
-pub async fn cache_groups(meta: &MetaClient) -> Result<Vec<CacheGroupInfo>> {
-    match meta.ask_groups(&|| GroupsRequest::List).await? {
-        Some(GroupsReply::List(groups)) => Ok(groups),
-        Some(_) => Err(mismatch("the metadata leader")),
-        None => Ok(Vec::new()),
-    }
+pub fn cache_groups(meta: &MetaClient) -> BoxFuture<'_, Result<Vec<CacheGroupInfo>>> {
+    Box::pin(async move {
+        match meta.ask_groups(&|| GroupsRequest::List).await? {
+            Some(GroupsReply::List(groups)) => Ok(groups),
+            Some(_) => Err(mismatch("the metadata leader")),
+            None => Ok(Vec::new()),
+        }
+    })
 }
 
 #[derive(Debug)]

@@ -105,8 +105,14 @@ pub async fn are_outdated(credentials: &TlsCredentials, addrs: &[String]) -> boo
 /// # Errors
 /// `Protocol` if the node uses no certificates, `Unavailable` if it does not answer.
 pub async fn authority_at(addr: &str) -> Result<AuthorityCertificates> {
-    let mut stream = socket::connect(addr, CONNECT_DEADLINE).await?;
-    AuthorityCertificates::from_der(&request_authority(&mut stream, addr).await?)
+    authority_at_boxed(addr).await
+}
+
+fn authority_at_boxed(addr: &str) -> BoxFuture<'_, Result<AuthorityCertificates>> {
+    Box::pin(async move {
+        let mut stream = socket::connect(addr, CONNECT_DEADLINE).await?;
+        AuthorityCertificates::from_der(&request_authority(&mut stream, addr).await?)
+    })
 }
 
 impl Endpoint {

@@ -6,6 +6,7 @@ use super::handshake::Greeted;
 use super::peers::{ClientAccount, Introduction, PeerReport};
 use super::{Endpoint, MetaRpcRequest, MetaRpcResponse, Service, mismatch};
 use crate::error::Result;
+use futures::future::BoxFuture;
 use std::time::Duration;
 
 /// Deadline for the answer of a metadata node.
@@ -18,20 +19,26 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// If the node does not answer.
 #[doc(hidden)]
 pub async fn peer_report_of(addr: &str, endpoint: &Endpoint) -> Result<Option<PeerReport>> {
-    let endpoint = endpoint.clone().introducing(None::<Introduction>);
-    let connection = Connection::<MetaMessage, MetaReply>::new(addr.to_owned(), Service::Meta, endpoint);
-    if !connection.knows_peers().await? {
-        return Ok(None);
-    }
-    let make = |node: Greeted| match node.is_extended {
-        true => Ok(MetaMessage::New(ExtendedRpcRequest::Peers)),
-        false => Ok(MetaMessage::Base(MetaRpcRequest::Peers {})),
-    };
-    match connection.call_as_greeted(make, DEADLINE).await? {
-        MetaReply::New(ExtendedRpcResponse::Peers(report)) => Ok(Some(report)),
-        MetaReply::Base(MetaRpcResponse::Peers(list)) => {
-            Ok(Some(PeerReport { accounts: vec![ClientAccount::default(); list.clients.len()], list }))
+    peer_report_of_boxed(addr, endpoint).await
+}
+
+fn peer_report_of_boxed<'a>(addr: &'a str, endpoint: &'a Endpoint) -> BoxFuture<'a, Result<Option<PeerReport>>> {
+    Box::pin(async move {
+        let endpoint = endpoint.clone().introducing(None::<Introduction>);
+        let connection = Connection::<MetaMessage, MetaReply>::new(addr.to_owned(), Service::Meta, endpoint);
+        if !connection.knows_peers().await? {
+            return Ok(None);
         }
-        _ => Err(mismatch(addr)),
-    }
+        let make = |node: Greeted| match node.is_extended {
+            true => Ok(MetaMessage::New(ExtendedRpcRequest::Peers)),
+            false => Ok(MetaMessage::Base(MetaRpcRequest::Peers {})),
+        };
+        match connection.call_as_greeted(make, DEADLINE).await? {
+            MetaReply::New(ExtendedRpcResponse::Peers(report)) => Ok(Some(report)),
+            MetaReply::Base(MetaRpcResponse::Peers(list)) => {
+                Ok(Some(PeerReport { accounts: vec![ClientAccount::default(); list.clients.len()], list }))
+            }
+            _ => Err(mismatch(addr)),
+        }
+    })
 }

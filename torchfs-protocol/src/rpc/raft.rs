@@ -6,6 +6,7 @@ use super::request_handler::RequestHandler;
 use super::{Endpoint, Payload, RaftRpcRequest, RaftRpcResponse, Service};
 use crate::error::Result;
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,9 +38,15 @@ impl RaftClient {
     /// `Timeout` at the deadline. `Unavailable`, at once, if the node cannot be reached or failed a moment ago. The
     /// node's own error.
     pub async fn call(&self, request: Payload, deadline: Duration) -> Result<Payload> {
-        match self.connection.call(|| RaftRpcRequest::Exchange { request: request.clone() }, deadline).await? {
-            RaftRpcResponse::Exchange(answer) => answer,
-        }
+        self.call_boxed(request, deadline).await
+    }
+
+    fn call_boxed(&self, request: Payload, deadline: Duration) -> BoxFuture<'_, Result<Payload>> {
+        Box::pin(async move {
+            match self.connection.call(|| RaftRpcRequest::Exchange { request: request.clone() }, deadline).await? {
+                RaftRpcResponse::Exchange(answer) => answer,
+            }
+        })
     }
 }
 

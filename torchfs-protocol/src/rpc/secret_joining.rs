@@ -8,6 +8,7 @@ use super::{Endpoint, MetaFault, Service, mismatch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::security::{JoinSecret, PendingKey, Role, TlsConfig, TlsCredentials};
 use crate::settings::META_DEADLINE;
+use futures::future::BoxFuture;
 
 /// Joins the cluster at these addresses. Returns the new credentials. A metadata node also gets the authority's key as
 /// text.
@@ -16,30 +17,32 @@ use crate::settings::META_DEADLINE;
 /// `PermissionDenied` if the metadata nodes have another secret or none, `Unsupported` if their release knows no secrets,
 /// `Unavailable` if none of them answers or leads.
 #[doc(hidden)]
-pub async fn join_with_secret(
-    addrs: &[String],
-    secret: &JoinSecret,
+pub fn join_with_secret<'a>(
+    addrs: &'a [String],
+    secret: &'a JoinSecret,
     role: Role,
-) -> Result<(TlsCredentials, Option<String>)> {
-    let mut failure: Option<Error> = None;
-    for addr in addrs {
-        let mut answer = Box::pin(ask(addr, secret, role)).await;
-        // Nothing proves a hint, so only one is followed.
-        if let Err(MetaFault::NotLeader(Some(hint))) = &answer {
-            let leader = hint.addr.clone();
-            answer = Box::pin(ask(&leader, secret, role)).await;
+) -> BoxFuture<'a, Result<(TlsCredentials, Option<String>)>> {
+    Box::pin(async move {
+        let mut failure: Option<Error> = None;
+        for addr in addrs {
+            let mut answer = Box::pin(ask(addr, secret, role)).await;
+            // Nothing proves a hint, so only one is followed.
+            if let Err(MetaFault::NotLeader(Some(hint))) = &answer {
+                let leader = hint.addr.clone();
+                answer = Box::pin(ask(&leader, secret, role)).await;
+            }
+            let error = match answer {
+                Ok(joined) => return Ok(joined),
+                Err(MetaFault::NotLeader(_)) => Error::new(ErrorKind::Unavailable, "no metadata node leads"),
+                Err(MetaFault::Failed(error)) => error,
+            };
+            // The nodes differ while a secret or the release is changed, so all are asked. A refusal says more than silence.
+            if failure.as_ref().is_none_or(|earlier| earlier.kind().is_transient()) {
+                failure = Some(error);
+            }
         }
-        let error = match answer {
-            Ok(joined) => return Ok(joined),
-            Err(MetaFault::NotLeader(_)) => Error::new(ErrorKind::Unavailable, "no metadata node leads"),
-            Err(MetaFault::Failed(error)) => error,
-        };
-        // The nodes differ while a secret or the release is changed, so all are asked. A refusal says more than silence.
-        if failure.as_ref().is_none_or(|earlier| earlier.kind().is_transient()) {
-            failure = Some(error);
-        }
-    }
-    Err(failure.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no metadata node is known")))
+        Err(failure.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no metadata node is known")))
+    })
 }
 
 async fn ask(addr: &str, secret: &JoinSecret, role: Role) -> Result<(TlsCredentials, Option<String>), MetaFault> {

@@ -5,6 +5,7 @@ use super::resolver::resolve;
 use crate::address::split_addr;
 use crate::error::{Error, ErrorKind, Result};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::io;
 use std::net::SocketAddr;
@@ -33,20 +34,24 @@ pub fn is_loopback(addr: &str) -> bool {
 ///
 /// # Errors
 /// `InvalidInput` for an invalid address, `Unavailable` if no address answers. Both name the address.
-pub(super) async fn connect(addr: &str, deadline: Duration) -> Result<Box<dyn Socket>> {
-    let candidates = resolve(addr).await?;
-    // All attempts begin in the first half of the deadline.
-    let delay = NEXT_ADDRESS_DELAY.min(deadline / 2 / candidates.len().max(1) as u32);
-    let failure = match timeout(deadline, first_success(candidates.into_iter().map(connect_one).collect(), delay)).await
-    {
-        Ok(Ok(stream)) => return Ok(stream),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => format!("{addr} refused the connection"),
-        Ok(Err(error)) => {
-            return Err(Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error));
-        }
-        Err(_) => format!("{addr} did not answer within {:.1} s", deadline.as_secs_f64()),
-    };
-    Err(Error::new(ErrorKind::Unavailable, failure))
+pub(super) fn connect(addr: &str, deadline: Duration) -> BoxFuture<'_, Result<Box<dyn Socket>>> {
+    Box::pin(async move {
+        let candidates = resolve(addr).await?;
+        // All attempts begin in the first half of the deadline.
+        let delay = NEXT_ADDRESS_DELAY.min(deadline / 2 / candidates.len().max(1) as u32);
+        let failure =
+            match timeout(deadline, first_success(candidates.into_iter().map(connect_one).collect(), delay)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    format!("{addr} refused the connection")
+                }
+                Ok(Err(error)) => {
+                    return Err(Error::caused(ErrorKind::Unavailable, format!("cannot connect to {addr}"), error));
+                }
+                Err(_) => format!("{addr} did not answer within {:.1} s", deadline.as_secs_f64()),
+            };
+        Err(Error::new(ErrorKind::Unavailable, failure))
+    })
 }
 
 /// Begins the next attempt when one has failed, or after `delay`. Earlier attempts go on. Returns the first success, or

@@ -144,7 +144,11 @@ impl StoreClient {
     /// # Errors
     /// `PermissionDenied` if only administrators may do that. A node of an earlier release fails to answer.
     pub async fn scrub(&self, request: ScrubRequest) -> Result<ScrubStatus> {
-        answer!(self, || StoreRpcRequest::Scrub { request }, Scrub)
+        self.scrub_boxed(request).await
+    }
+
+    fn scrub_boxed(&self, request: ScrubRequest) -> BoxFuture<'_, Result<ScrubStatus>> {
+        Box::pin(async move { answer!(self, || StoreRpcRequest::Scrub { request }, Scrub) })
     }
 }
 

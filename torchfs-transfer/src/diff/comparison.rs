@@ -3,7 +3,7 @@
 use super::change::{TreeChange, TreeChangeKind};
 use super::side::DiffEntry;
 use crate::xattr::{self, Xattrs};
-use futures::future::{try_join, try_join_all};
+use futures::future::{BoxFuture, try_join, try_join_all};
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use torchfs_core::content::FileContent;
@@ -68,43 +68,45 @@ fn have_same_attributes(one: &Attr, other: &Attr) -> bool {
 ///
 /// # Errors
 /// Errors of the cluster.
-pub async fn compare_group(client: Client, pairs: Vec<EntryPair>) -> Result<Vec<TreeChange>> {
-    let (mut kinds, mut unread) = (Vec::with_capacity(pairs.len()), Vec::new());
-    for (at, pair) in pairs.iter().enumerate() {
-        let kind = match (&pair.old, &pair.new) {
-            (None, _) => Some(TreeChangeKind::Added),
-            (_, None) => Some(TreeChangeKind::Removed),
-            (Some(old), Some(new)) => {
-                let kind = listed_change(old, new);
-                if kind.is_none() && needs_reading(old, new) {
-                    unread.push(UnreadPair { at, pair, old, new });
+pub fn compare_group(client: Client, pairs: Vec<EntryPair>) -> BoxFuture<'static, Result<Vec<TreeChange>>> {
+    Box::pin(async move {
+        let (mut kinds, mut unread) = (Vec::with_capacity(pairs.len()), Vec::new());
+        for (at, pair) in pairs.iter().enumerate() {
+            let kind = match (&pair.old, &pair.new) {
+                (None, _) => Some(TreeChangeKind::Added),
+                (_, None) => Some(TreeChangeKind::Removed),
+                (Some(old), Some(new)) => {
+                    let kind = listed_change(old, new);
+                    if kind.is_none() && needs_reading(old, new) {
+                        unread.push(UnreadPair { at, pair, old, new });
+                    }
+                    kind
                 }
-                kind
+            };
+            kinds.push(kind);
+        }
+        for at in find_other_bytes(&client, &unread).await? {
+            kinds[at] = Some(TreeChangeKind::Content);
+        }
+        let mut undecided = Vec::new();
+        for (pair, kind) in pairs.iter().zip(&kinds) {
+            if let (Some(old), Some(new), None) = (&pair.old, &pair.new, kind) {
+                undecided.extend([&old.entry.attr, &new.entry.attr]);
             }
-        };
-        kinds.push(kind);
-    }
-    for at in find_other_bytes(&client, &unread).await? {
-        kinds[at] = Some(TreeChangeKind::Content);
-    }
-    let mut undecided = Vec::new();
-    for (pair, kind) in pairs.iter().zip(&kinds) {
-        if let (Some(old), Some(new), None) = (&pair.old, &pair.new, kind) {
-            undecided.extend([&old.entry.attr, &new.entry.attr]);
         }
-    }
-    let xattrs = xattr::fetch(client.namespace(), undecided.into_iter()).await?;
-    let mut changes = Vec::new();
-    for (EntryPair { path, old, new }, kind) in pairs.into_iter().zip(kinds) {
-        let (old, new) = (old.map(|old| old.entry.attr), new.map(|new| new.entry.attr));
-        let is_same = |(one, other): (&Attr, &Attr)| {
-            have_same_attributes(one, other) && sorted_xattrs(&xattrs, one.ino) == sorted_xattrs(&xattrs, other.ino)
-        };
-        if kind.is_some() || !old.as_ref().zip(new.as_ref()).is_some_and(is_same) {
-            changes.push(TreeChange { path, kind: kind.unwrap_or(TreeChangeKind::Attributes), old, new });
+        let xattrs = xattr::fetch(client.namespace(), undecided.into_iter()).await?;
+        let mut changes = Vec::new();
+        for (EntryPair { path, old, new }, kind) in pairs.into_iter().zip(kinds) {
+            let (old, new) = (old.map(|old| old.entry.attr), new.map(|new| new.entry.attr));
+            let is_same = |(one, other): (&Attr, &Attr)| {
+                have_same_attributes(one, other) && sorted_xattrs(&xattrs, one.ino) == sorted_xattrs(&xattrs, other.ino)
+            };
+            if kind.is_some() || !old.as_ref().zip(new.as_ref()).is_some_and(is_same) {
+                changes.push(TreeChange { path, kind: kind.unwrap_or(TreeChangeKind::Attributes), old, new });
+            }
         }
-    }
-    Ok(changes)
+        Ok(changes)
+    })
 }
 
 fn sorted_xattrs(all: &HashMap<InodeId, Xattrs>, ino: InodeId) -> Xattrs {

@@ -244,28 +244,30 @@ impl File {
 
     /// Makes a new version of the file from stored extents. With `version`, this succeeds only if the file still has
     /// that version.
-    async fn publish(
-        &self,
-        change: &SizeChange,
+    fn publish<'a>(
+        &'a self,
+        change: &'a SizeChange,
         holes: Vec<(u64, u64)>,
         extents: CommitExtents,
         version: Option<Version>,
-    ) -> Result<(ContentChange, Attr)> {
-        let change = ContentChange {
-            keep_bytes: change.keep,
-            extents: ExtentMap::new(extents.extents).extents().to_vec(),
-            holes,
-            stripes: extents.stripes.into_values().collect(),
-            size_min: change.size_min,
-            mtime: change.mtime.unwrap_or(SetTime::Now),
-        };
-        let (ino, made) = (self.ino(), change.clone());
-        let commit = match version {
-            Some(version) => MetaOp::CommitIfVersion { ino, version, change },
-            None => MetaOp::Commit { ino, change },
-        };
-        let attr = Box::pin(self.apply_commit(commit)).await?;
-        Ok((made, attr))
+    ) -> BoxFuture<'a, Result<(ContentChange, Attr)>> {
+        Box::pin(async move {
+            let change = ContentChange {
+                keep_bytes: change.keep,
+                extents: ExtentMap::new(extents.extents).extents().to_vec(),
+                holes,
+                stripes: extents.stripes.into_values().collect(),
+                size_min: change.size_min,
+                mtime: change.mtime.unwrap_or(SetTime::Now),
+            };
+            let (ino, made) = (self.ino(), change.clone());
+            let commit = match version {
+                Some(version) => MetaOp::CommitIfVersion { ino, version, change },
+                None => MetaOp::Commit { ino, change },
+            };
+            let attr = Box::pin(self.apply_commit(commit)).await?;
+            Ok((made, attr))
+        })
     }
 
     async fn store_pieces(&self, CommitPlan { reuse, write }: CommitPlan) -> Result<CommitExtents> {

@@ -15,7 +15,7 @@ use crate::text::{printable, shell_quoted_bytes};
 use crate::waits::WaitCause;
 use blake3::{Hash, Hasher};
 use bytes::Bytes;
-use futures::future::try_join;
+use futures::future::{BoxFuture, try_join};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
 use std::ops::Range;
@@ -146,19 +146,21 @@ impl DigestRun<'_> {
         Ok(SnapshotDigest { digest, ..self.result })
     }
 
-    async fn hash_tree(&mut self, root: InodeId) -> Result<ContentHash> {
-        let (mut walk, mut hasher) = (SortedWalk::new(self.client.namespace(), root), Box::new(Hasher::new()));
-        let mut batch = next_batch(&mut walk).await?;
-        while !batch.is_empty() {
-            let (next, records) = try_join(Box::pin(next_batch(&mut walk)), Box::pin(self.records(&batch))).await?;
-            let update = move || {
-                hasher.update(&records);
-                Ok(hasher)
-            };
-            hasher = blocking(update).await?;
-            batch = next;
-        }
-        Ok(hasher.finalize().into())
+    fn hash_tree(&mut self, root: InodeId) -> BoxFuture<'_, Result<ContentHash>> {
+        Box::pin(async move {
+            let (mut walk, mut hasher) = (SortedWalk::new(self.client.namespace(), root), Box::new(Hasher::new()));
+            let mut batch = next_batch(&mut walk).await?;
+            while !batch.is_empty() {
+                let (next, records) = try_join(Box::pin(next_batch(&mut walk)), Box::pin(self.records(&batch))).await?;
+                let update = move || {
+                    hasher.update(&records);
+                    Ok(hasher)
+                };
+                hasher = blocking(update).await?;
+                batch = next;
+            }
+            Ok(hasher.finalize().into())
+        })
     }
 
     /// The part of the manifest that has these entries.

@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::meta::{FORMAT_LEVEL_MEMBERS, MembersReply, MembersRequest, MetaMember, MetaStore};
 use crate::rpc::{Introduction, Service};
 use crate::security::SavedAddrs;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,16 +79,18 @@ impl MetaClient {
     }
 
     /// Asks the leader for the metadata nodes. Known addresses stay, because they may be other names of the same nodes.
-    async fn learn_members(&self) -> Option<Vec<MetaMember>> {
-        *self.member_query.last.lock() = Some(Instant::now());
-        if !self.supports_members().await {
-            return None;
-        }
-        let Ok(MembersReply::Members { members, .. }) = self.change_members(MembersRequest::List).await else {
-            return None;
-        };
-        members.iter().for_each(|member| drop(self.node_at(member.status.addr.clone())));
-        Some(members)
+    fn learn_members(&self) -> BoxFuture<'_, Option<Vec<MetaMember>>> {
+        Box::pin(async move {
+            *self.member_query.last.lock() = Some(Instant::now());
+            if !self.supports_members().await {
+                return None;
+            }
+            let Ok(MembersReply::Members { members, .. }) = self.change_members(MembersRequest::List).await else {
+                return None;
+            };
+            members.iter().for_each(|member| drop(self.node_at(member.status.addr.clone())));
+            Some(members)
+        })
     }
 
     /// Nodes of earlier releases close the connection after a request that they do not know.
@@ -110,20 +112,22 @@ impl MetaClient {
 }
 
 impl MemberFollower {
-    async fn note(&mut self, members: Vec<MetaMember>) {
-        let members: Vec<_> = members.into_iter().map(|member| (member.status.addr, member.status.state)).collect();
-        let pause = match self.retry {
-            _ if members != self.members => FOLLOW_INTERVAL,
-            Some((at, pause)) if at <= Instant::now() => (pause * 2).min(INTERVAL_MAX),
-            _ => return,
-        };
-        self.members = members;
-        let is_done = self.save().await.unwrap_or_else(|error| {
-            // Commands do not show this, because their credentials may be read-only on purpose.
-            tracing::info!("cannot save the addresses of the metadata nodes: {error}");
-            false
-        });
-        self.retry = (!is_done).then(|| (Instant::now() + pause, pause));
+    fn note(&mut self, members: Vec<MetaMember>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let members: Vec<_> = members.into_iter().map(|member| (member.status.addr, member.status.state)).collect();
+            let pause = match self.retry {
+                _ if members != self.members => FOLLOW_INTERVAL,
+                Some((at, pause)) if at <= Instant::now() => (pause * 2).min(INTERVAL_MAX),
+                _ => return,
+            };
+            self.members = members;
+            let is_done = self.save().await.unwrap_or_else(|error| {
+                // Commands do not show this, because their credentials may be read-only on purpose.
+                tracing::info!("cannot save the addresses of the metadata nodes: {error}");
+                false
+            });
+            self.retry = (!is_done).then(|| (Instant::now() + pause, pause));
+        })
     }
 
     /// Returns whether the saved addresses were those of the members already.
