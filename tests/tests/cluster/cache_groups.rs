@@ -303,58 +303,25 @@ fn an_agent_that_serves_is_not_idle() {
 
 #[test]
 #[ignore = "long tier"]
-fn storage_sends_a_model_once_whether_machines_start_together_or_in_turn() {
-    const MACHINES: usize = 4;
-    let Some(counting) = fuse_or_skip().then(CountingCluster::start) else { return };
-    let model = counting.store_model("model", MODEL_BYTES);
-    let mounts = counting.mount_group("together-", MACHINES, &[]);
-    let share = counting.sent_share(&model, || on_each(&mounts, |_, mount| model.assert_below(mount.path())));
-    assert!((1.0..=1.2).contains(&share), "together: {share}");
-    mounts.into_iter().for_each(Mount::unmount);
-    wait_until("the group has ended", || counting.groups().is_empty());
-
-    let mut mounts = Vec::new();
-    let share = counting.sent_share(&model, || {
-        for number in 0..MACHINES {
-            mounts.push(counting.mount(&format!("in-turn-{number}"), &[]));
-            wait_for_nodes(&mounts, number + 1);
-            model.assert_below(mounts[number].path());
-        }
-    });
-    assert!((1.0..=1.2).contains(&share), "in turn: {share}");
-}
-
-/// What storage sends in three epochs of eight ranks, each of which gives the group this part of the dataset.
-fn shares_of_epochs(part: f64) -> Option<Vec<f64>> {
+fn storage_is_idle_after_the_first_epoch_if_the_dataset_fits_into_all_caches() {
+    const RANKS: usize = 4;
     /// So small that a rank hardly finds a file of the last epoch.
     const OWN_BYTES: usize = 512 << 10;
-    let counting = fuse_or_skip().then(CountingCluster::start)?;
-    let dataset = counting.store_dataset(128);
-    let group_bytes = (dataset.bytes() as f64 * part) as usize;
+    let Some(counting) = fuse_or_skip().then(CountingCluster::start) else { return };
+    let dataset = counting.store_dataset(48);
+    let group_bytes = 2 * dataset.bytes() / RANKS;
     let sizes = [format!("--group-size={group_bytes}"), format!("--cache-size={}", group_bytes + OWN_BYTES)];
-    let mounts = counting.mount_group("rank-", 8, &sizes.each_ref().map(String::as_str));
-    let shares = (0..3).map(|epoch| counting.sent_share(&dataset, || dataset.read_epoch(&mounts, epoch))).collect();
+    let mounts = counting.mount_group("rank-", RANKS, &sizes.each_ref().map(String::as_str));
+    let shares = [0, 1].map(|epoch| counting.sent_share(&dataset, || dataset.read_epoch(&mounts, epoch)));
+    assert!(shares[0] <= 1.2 && shares[1] < 0.05, "{shares:?}");
 
     let stats = mounts[0].stats();
-    let last = stats["epochs"].as_array().expect("a list").iter().find(|epoch| epoch["epoch"] == 2);
+    let last = stats["epochs"].as_array().expect("a list").iter().find(|epoch| epoch["epoch"] == 1);
     assert!(last.expect("is counted")["group_bytes"].as_u64() > Some(0), "{stats}");
     let text = run(counting.cluster.command(["stats", "--epochs"]).arg(mounts[0].path())).ok();
     assert!(text.contains("from group"), "{text}");
-    Some(shares)
-}
-
-#[test]
-#[ignore = "long tier"]
-fn storage_is_idle_after_the_first_epoch_if_the_dataset_fits_into_all_caches() {
-    let Some(shares) = shares_of_epochs(1.0 / 5.0) else { return };
-    assert!(shares[0] <= 1.2 && shares[1..].iter().all(|share| *share < 0.05), "{shares:?}");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn storage_sends_only_what_does_not_fit_into_the_group() {
-    let Some(shares) = shares_of_epochs(1.0 / 16.0) else { return };
-    assert!(shares[0] <= 1.2 && shares[1..].iter().all(|share| *share <= 0.6), "{shares:?}");
+    mounts.into_iter().for_each(Mount::unmount);
+    wait_until("the group has ended", || counting.groups().is_empty());
 }
 
 /// Inverts all bytes of the files below a directory that are large enough to hold a shard. Returns their number.

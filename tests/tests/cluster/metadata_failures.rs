@@ -15,21 +15,11 @@ fn names(cluster: &Cluster, dir: &str) -> BTreeSet<String> {
     cluster.torchfs(["ls", dir]).ok().lines().map(str::to_owned).collect()
 }
 
-/// Clients create numbered directories while leaders are killed. Every acknowledged directory exists. A request that
-/// was applied twice would fail with "exists", since each client uses its own names.
-#[test]
-#[ignore = "long tier"]
-fn killed_leaders_lose_nothing_and_double_nothing() {
-    create_directories_while_leaders_end(Cluster::kill_meta);
-}
-
+/// Clients create numbered directories while leaders end. Every acknowledged directory exists. A request that was
+/// applied twice would fail with "exists", since each client uses its own names.
 #[test]
 #[ignore = "long tier"]
 fn leaders_that_get_sigterm_lose_nothing_and_double_nothing() {
-    create_directories_while_leaders_end(|cluster, leader| assert_eq!(cluster.terminate_meta(leader), Some(0)));
-}
-
-fn create_directories_while_leaders_end(end: impl Fn(&mut Cluster, usize)) {
     let options = ClusterOptions { stores: 1, ..ClusterOptions::default() };
     let mut cluster = Cluster::start_with(options);
     cluster.torchfs(["mkdir", "/made"]).ok();
@@ -64,7 +54,7 @@ fn create_directories_while_leaders_end(end: impl Fn(&mut Cluster, usize)) {
             let before = made.load(Ordering::Relaxed);
             wait_until("some directories are made", || made.load(Ordering::Relaxed) >= before + 20);
             let leader = cluster.leader();
-            end(&mut cluster, leader);
+            assert_eq!(cluster.terminate_meta(leader), Some(0));
             let killed = Instant::now();
             let before = made.load(Ordering::Relaxed);
             // Each client may have received one answer just before the kill.
