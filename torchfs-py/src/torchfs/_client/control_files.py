@@ -17,7 +17,9 @@ PathLike = Union[str, "os.PathLike[str]"]
 _LINES_PER_WRITE = 16384
 
 # Explanations of errno values for orders.
-_REASONS = {errno.EROFS: "`remount,ro` made the mount read-only, and it accepts no orders: unmount it, then mount it with `-o ro`"}
+_REASONS: dict[int | None, str] = {
+    errno.EROFS: "`remount,ro` made the mount read-only, and it accepts no orders: unmount it, then mount it with `-o ro`"
+}
 
 
 class Mount:
