@@ -94,7 +94,7 @@ impl LazySource {
     /// listing, and promise that it can be read. Otherwise a [check](Self::check) tells.
     pub async fn confirm(&self, object: &mut ObjectInfo) -> bool {
         let provider = &*self.source.provider;
-        let Ok((headers, size)) = Box::pin(object_headers(provider, &object.key)).await else { return false };
+        let Ok((headers, size)) = object_headers(provider, &object.key).await else { return false };
         if size != object.size || provider.etag(&headers).is_some_and(|etag| etag != object.etag) {
             return false;
         }

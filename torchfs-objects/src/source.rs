@@ -158,7 +158,7 @@ impl ObjectSource {
         if first.start().await? {
             first.range.end = end;
             let pieces = stream::try_unfold(first, |mut download| async move {
-                let bytes = Box::pin(download.read(PIECE_BYTES)).await?;
+                let bytes = download.read(PIECE_BYTES).await?;
                 download.release_permit();
                 Ok((!bytes.is_empty()).then_some((bytes, download)))
             });

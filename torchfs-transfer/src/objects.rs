@@ -98,7 +98,7 @@ pub async fn sync_to_objects(
     target: &ObjectTarget,
     options: SyncOptions,
 ) -> Result<ObjectReport> {
-    Box::pin(upload_tree(client, source.as_ref(), target, &options)).await
+    upload_tree(client, source.as_ref(), target, &options).await
 }
 
 /// Copies the regular file `source` to the object `key` of `target`. The object appears when it is complete.
@@ -112,7 +112,7 @@ pub async fn get_object(
     key: &str,
     options: TreeOptions,
 ) -> Result<()> {
-    Box::pin(upload_file(client, source.as_ref(), target, key, &options.progress)).await
+    upload_file(client, source.as_ref(), target, key, &options.progress).await
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ const NETWORK_FILE_SYSTEMS: [u32; 11] = [
 pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -> CommandResult {
     make_files_private();
     match args.action.unwrap_or(AgentAction::Status { json: false }) {
-        AgentAction::Start { options, json } => stop.or_interrupted(Box::pin(start(global, &options, json))).await,
+        AgentAction::Start { options, json } => stop.or_interrupted(start(global, &options, json)).await,
         AgentAction::Status { json } => stop.or_interrupted(status::status(json)).await,
         AgentAction::Stop { all, cache_group } => {
             let group = cache_group.or_else(group_of_job).unwrap_or_default();

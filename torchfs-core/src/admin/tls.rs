@@ -79,7 +79,7 @@ pub async fn finish_rotation(metadata_addrs: &[String], keyring: &Keyring) -> Re
 
 async fn fetch_authority(addrs: &[String], keyring: &Keyring) -> Result<(Client, Status, CertificateAuthority)> {
     let client = Client::builder().metadata_addrs(addrs).keyring(keyring.clone()).encryption(Encryption::Always);
-    let client = Box::pin(client.connect()).await?;
+    let client = client.connect().await?;
     let status = client.status().await?;
     let endpoint = Endpoint::of_client(addrs, keyring, Encryption::Always).await?;
     let (_, key) = rpc::renew(addrs, &endpoint, Role::Meta(status.leader)).await?;

@@ -234,7 +234,7 @@ impl ClientBuilder {
             let connection = ClusterConnection::start(meta.clone(), credentials).await;
             let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
             if let Some(group) = self.group.as_ref().filter(|_| self.group_link.is_none()) {
-                let link = Box::pin(connect_group(meta.clone(), &group.name)).await;
+                let link = connect_group(meta.clone(), &group.name).await;
                 let link = link.context(|| format!("join the cache group {}", group.name))?;
                 self.group_link = Some(link);
             }

@@ -20,7 +20,7 @@ impl Namespace {
     /// Resolves a path from the root, and follows a link at its end. Only the last name may be missing.
     pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
         match self.has_cached_names(path) {
-            true => Box::pin(self.resolve_names(path, TrailingLink::Follow, &UserCredentials::ROOT)).await,
+            true => self.resolve_names(path, TrailingLink::Follow, &UserCredentials::ROOT).await,
             false => self.session().resolve(path).await,
         }
     }
@@ -28,7 +28,7 @@ impl Namespace {
     /// Like [`Namespace::resolve`], but returns a link at the end itself.
     pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
         match self.has_cached_names(path) {
-            true => Box::pin(self.resolve_names(path, TrailingLink::Return, &UserCredentials::ROOT)).await,
+            true => self.resolve_names(path, TrailingLink::Return, &UserCredentials::ROOT).await,
             false => self.session().resolve_no_follow(path).await,
         }
     }

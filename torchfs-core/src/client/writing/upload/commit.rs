@@ -209,7 +209,7 @@ impl Upload {
     async fn finish(mut self, created: Result<Attr>) -> Result<Attr> {
         let is_taken = created.as_ref().is_err_and(|error| error.kind() == ErrorKind::Exists);
         let may_change = is_taken && self.options.existing != ExistingFile::Refuse;
-        let mut committed = if may_change { Box::pin(self.change_existing()).await } else { created };
+        let mut committed = if may_change { self.change_existing().await } else { created };
         if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale)
             && let Some(source) = self.source.clone()
         {
