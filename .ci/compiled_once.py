@@ -9,6 +9,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 ALIASES = dict(re.findall(r'(?m)^(test-\w+) = "(.*)"$', (ROOT / ".cargo/config.toml").read_text()))
+# Tests of clusters run these for the program and the examples.
+NESTED = {("test", "--no-run", "--workspace", "--test", "offline"), ("build", "--workspace", "--examples")}
 
 
 def builds() -> set[tuple[str, ...]]:
@@ -34,8 +36,8 @@ def first_compiled(arguments: tuple[str, ...]) -> str | None:
 
 
 def main() -> None:
-    commands = sorted(builds())
-    for arguments in commands:
+    commands = builds()
+    for arguments in sorted(commands | NESTED):
         if line := first_compiled(arguments):
             sys.exit(
                 f"`cargo {' '.join(arguments)}` does not use the build of ./test: {line}\n"

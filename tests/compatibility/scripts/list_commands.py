@@ -58,6 +58,9 @@ HIDDEN += ["snapshot list", "snapshot remove /a@v1", "snapshot delete /a@v1"]
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}
 REQUIRED |= {"quota set": "/a --bytes 1G", "cp": "/a /b"}
 
+# Flags that need another one.
+COMPANIONS = {"sim --group-size": "--machines 2", "sim --same-data": "--machines 2"}
+
 ENTRY = re.compile(r"^ {2,6}(?:(-\w)(?:, )?)?(--[\w-]+)?(\[=)? ?(?:[<\[]([^>\]]+)[>\]])?")
 
 
@@ -101,10 +104,11 @@ def lines(program: str, command: str) -> Iterator[str]:
         if flags[-1] in ("--help", "--version") or flags[-1] in base.split() or is_global != (not command):
             continue
         for flag in flags:
+            start = f"{base} {COMPANIONS.get(f'{command} {flag}', '')} {flag}"
             if has_equals or not placeholder:
-                yield f"{base} {flag}"
+                yield start
             for value in values if placeholder else []:
-                yield f"{base} {flag}{'=' if has_equals else ' '}{value}"
+                yield f"{start}{'=' if has_equals else ' '}{value}"
 
 
 def main(program: str) -> None:

@@ -14,7 +14,8 @@ fn example(name: &str) -> PathBuf {
     let dir = tests.parent().and_then(Path::parent).expect("target/<profile>/deps/<test>");
     let release = dir.ends_with("release").then_some("--release");
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--workspace", "--example", name]).args(release);
+    // With all examples, cargo finds the build of the tests. With one, it would compile some libraries again.
+    cargo.args(["build", "--quiet", "--workspace", "--examples"]).args(release);
     run(cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))).ok();
     dir.join("examples").join(name)
 }
