@@ -103,9 +103,7 @@ impl DiskReserve {
     pub fn usage(&self) -> Result<DiskUsage> {
         let disk = DiskUsage::of(&self.directory)?;
         let free = disk.available_bytes + self.held()?;
-        // Compaction rewrites tables, and a backup or a received snapshot needs room beside them.
-        let reserve =
-            (RESERVE_BYTES + 2 * table_bytes(&self.directory.join("state"))?).min(disk.capacity_bytes / RESERVE_SHARE);
+        let reserve = reserve_bytes(&disk, table_bytes(&self.directory.join("state"))?);
         Ok(DiskUsage { available_bytes: free.saturating_sub(reserve), ..disk })
     }
 
@@ -170,6 +168,12 @@ fn advice_on_root_share(free_bytes: u64, available_bytes: u64, held_bytes: u64) 
     })
 }
 
+/// Compaction rewrites tables, and a backup or a received snapshot needs room beside them. Compaction in the background
+/// cannot use the file `reserve`, so the share of a small disk comes on top of that.
+fn reserve_bytes(disk: &DiskUsage, table_bytes: u64) -> u64 {
+    (RESERVE_BYTES + 2 * table_bytes).min(disk.capacity_bytes / RESERVE_SHARE + file_bytes(disk))
+}
+
 fn file_bytes(disk: &DiskUsage) -> u64 {
     FILE_BYTES.min(disk.capacity_bytes / FILE_SHARE)
 }
@@ -186,6 +190,16 @@ mod tests {
         assert!(advice.contains("last 32 MiB for root") && advice.contains("tune2fs"), "{advice}");
         assert_eq!(advice_on_root_share(32 << 20, 32 << 20, 32 << 20), None);
         assert_eq!(advice_on_root_share(90 << 20, 32 << 20, 32 << 20), None);
+    }
+
+    /// Regression: the log and the state were compacted at the same time, filled a disk of 160 MB, and ended the node.
+    #[test]
+    fn a_full_small_disk_has_room_to_rewrite_all_its_data() {
+        for megabytes in [64, 143, 400] {
+            let disk = DiskUsage { capacity_bytes: megabytes << 20, available_bytes: 0 };
+            let reserve = reserve_bytes(&disk, 0);
+            assert!(reserve - file_bytes(&disk) >= disk.capacity_bytes - reserve, "{megabytes}");
+        }
     }
 
     #[test]
