@@ -1,4 +1,4 @@
-"""A plugin of pytest for `.ci/long`: after TORCHFS_SEARCH_SECONDS, no further test begins. That is no failure."""
+"""A plugin of pytest for `.ci/long`: the first test that begins after TORCHFS_SEARCH_SECONDS is the last. That is no failure."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ import time
 
 import pytest
 
+END = time.monotonic() + float(os.environ.get("TORCHFS_SEARCH_SECONDS", "inf"))
 
-def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    if "TORCHFS_SEARCH_SECONDS" not in os.environ or session.testsfailed:
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+    if nextitem is None or time.monotonic() < END:
         return None
-    end = time.monotonic() + int(os.environ["TORCHFS_SEARCH_SECONDS"])
-    for done, (item, following) in enumerate(zip(session.items, [*session.items[1:], None]), start=1):
-        item.config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-        if following and time.monotonic() > end:
-            print(f"\nThe time limit leaves out {len(session.items) - done} of {len(session.items)} tests.")
-            break
-    return True
+    items = item.session.items
+    kept = items.index(nextitem)
+    print(f"\nThe time limit leaves out {len(items) - kept} of {len(items)} tests.")
+    del items[kept:]
+    # Without a next test, this one tears down all fixtures.
+    return bool(item.config.hook.pytest_runtest_protocol(item=item, nextitem=None))

@@ -292,24 +292,26 @@ impl MetaNode {
         self.shutdown_boxed().await;
     }
 
-    fn shutdown_boxed(mut self) -> BoxFuture<'static, ()> {
+    fn shutdown_boxed(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.stop.cancel();
-            let ended = async { while self.tasks.join_next().await.is_some() {} };
+            // The future owns the whole node, so that a cancelled one drops the fields in their order.
+            let mut node = self;
+            node.stop.cancel();
+            let ended = async { while node.tasks.join_next().await.is_some() {} };
             if timeout(SHUTDOWN_DEADLINE, ended).await.is_err() {
                 warn!("the tasks of a metadata node do not end; they are aborted");
-                self.tasks.abort_all();
+                node.tasks.abort_all();
             }
-            if timeout(SHUTDOWN_DEADLINE, self.server.consensus.shutdown()).await.is_err() {
+            if timeout(SHUTDOWN_DEADLINE, node.server.consensus.shutdown()).await.is_err() {
                 warn!("Raft does not stop");
             }
-            let state = self.server.state.clone();
+            let state = node.server.state.clone();
             let synced = spawn_blocking(move || state.sync());
             if let Ok(Ok(Err(error))) = timeout(SHUTDOWN_DEADLINE, synced).await {
                 // Nothing is lost, because the log has all changes.
                 warn!(%error, "cannot synchronise the state");
             }
-            let MetaNode { server, tasks, closing, directory_lock, .. } = self;
+            let MetaNode { server, tasks, closing, directory_lock, .. } = node;
             drop((server, tasks));
             let closed = async {
                 while !closing.iter().all(ClosedSignal::is_closed) {

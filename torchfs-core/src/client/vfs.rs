@@ -9,7 +9,6 @@ use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::{Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, Name, NewInode, RenameMode};
 use crate::namespace::LockTable;
 use crate::policy::DataFile;
-use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -177,14 +176,14 @@ impl Client {
 
     #[doc(hidden)]
     #[deprecated = "use `client.vfs().create_inode`"]
-    pub fn create_inode(
+    pub async fn create_inode(
         &self,
         parent: InodeId,
         name: Name,
         inode: NewInode,
         if_exists: IfExists,
-    ) -> BoxFuture<'_, Result<File>> {
-        Box::pin(async move { self.vfs().create_inode(parent, name, inode, if_exists).await })
+    ) -> Result<File> {
+        self.vfs().create_inode(parent, name, inode, if_exists).await
     }
 
     #[doc(hidden)]
@@ -201,10 +200,8 @@ impl Client {
 
     #[doc(hidden)]
     #[deprecated = "use `client.vfs().name_removed`"]
-    pub fn name_removed(&self, ino: InodeId) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.vfs().name_removed(ino).await;
-        })
+    pub async fn name_removed(&self, ino: InodeId) {
+        self.vfs().name_removed(ino).await;
     }
 
     #[doc(hidden)]

@@ -288,6 +288,7 @@ fn all_reads_end_with_the_right_bytes_while_cache_nodes_and_leaders_fail() {
     for seed in crate::search::chosen_seeds("TORCHFS_GROUP_SEEDS", 1) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.expect("a runtime").block_on(Box::pin(read_under_faults(seed)));
+        println!("seed {seed} has passed");
     }
 }
 
