@@ -96,8 +96,10 @@ def test_a_claim_has_a_quota_that_grows_and_refused_writes_are_kept(kube, releas
     assert kube.shell("writer", "stat --file-system --format=%c /data") == "100000\n"
 
     delete_pods(kube)
-    wait_for_event(kube, "node", f"writes to /volumes/{volume_name(kube, 'small')} were not stored")
-    kept = re.findall(rf"{STATE}/unsaved/\S+", kube.events("node"))[-1]
+    # The node also has the events of earlier tests, in any order.
+    event = rf"writes to /volumes/{volume_name(kube, 'small')} were not stored.* ({STATE}/unsaved/\S+)"
+    wait_for_event(kube, "node", event)
+    kept = re.search(event, kube.events("node"))[1]
     recover = ["exec", f"daemonset/{release.name}-driver", "--", "env", f"TORCHFS_CREDENTIALS={kept}/credentials"]
     recover += ["torchfs", "recover", f"--cache-dir={kept}/cache"]
     (unsaved,) = json.loads(release.kubectl(*recover, "list", "--json"))
