@@ -1,6 +1,7 @@
 """Whole jobs under faults. Exit code 0 means that every closed file is stored, and no job ever gets a wrong sample.
 
-The end of each job kills its agent, as that of a container does. TORCHFS_JOB_CHAOS_SEEDS=N runs all combinations N times.
+The end of each job kills its agent, as that of a container does. TORCHFS_JOB_CHAOS_SEEDS=N runs all combinations N times,
+or as many as begin within TORCHFS_SEARCH_SECONDS.
 """
 
 import itertools
@@ -197,9 +198,14 @@ def finished(request, fillable):
     fillable.run("put", __file__, "/ready", tries=120)
     fillable.run("mkdir", "/False", "/True")
     fillable.run("policy", "set", "/True", "--write-back")
-    jobs = [item.callspec.params["job"] for item in request.session.items if item.module is request.module]
-    results = {}
-    for job in jobs:
+    items = [item for item in request.session.items if item.module is request.module]
+    results, end = {}, time.monotonic() + float(os.environ.get("TORCHFS_SEARCH_SECONDS", "inf"))
+    for item in items:
+        # pytest has already chosen the second test.
+        if len(results) >= 2 and time.monotonic() > end:
+            request.session.items.remove(item)
+            continue
+        job = item.callspec.params["job"]
         kind, fault, write_back, _ = job
         # The path of a socket has at most 107 bytes.
         with tempfile.TemporaryDirectory(prefix="job-", dir="/tmp") as name, small_disk(Path(name, "disk"), "32m"):
