@@ -58,6 +58,9 @@ HIDDEN += ["snapshot list", "snapshot remove /a@v1", "snapshot delete /a@v1"]
 REQUIRED = {"policy set": "/a --ec 2+1", "pin": "/a", "put": "/a /b", "get": "/a /b", "mv": "/a /b", "import": "/a /b"}
 REQUIRED |= {"quota set": "/a --bytes 1G", "cp": "/a /b"}
 
+# Without arguments, these print their help.
+ONLY_HELP = {"snapshot"}
+
 # Flags that need another one.
 COMPANIONS = {"sim --group-size": "--machines 2", "sim --same-data": "--machines 2"}
 
@@ -112,7 +115,7 @@ def lines(program: str, command: str) -> Iterator[str]:
 
 
 def main(program: str) -> None:
-    for line in sorted({" ".join(line.split()) for line in [*lines(program, ""), *HIDDEN]}):
+    for line in sorted({" ".join(line.split()) for line in [*lines(program, ""), *HIDDEN]} - ONLY_HELP):
         # The release parses the words before it sees --help, and runs nothing.
         done = subprocess.run([program, *line.split(), "--help"], capture_output=True, text=True)
         if done.returncode != 0:
