@@ -1,5 +1,6 @@
 """`ResumableSampler` with a window: each rank reads runs of neighbours, and an epoch resumes with any number of ranks."""
 
+import hashlib
 import json
 import pickle
 import random
@@ -8,6 +9,7 @@ from array import array
 from collections import Counter
 from functools import partial
 from itertools import chain, islice
+from pathlib import Path
 
 import fsspec
 import pytest
@@ -78,7 +80,7 @@ def test_a_resume_with_the_same_ranks_changes_nothing():
 @pytest.mark.parametrize("resumed", [False, True])
 def test_each_rank_reads_its_own_runs_of_all_classes_within_a_window(ranks, resumed):
     # Ten windows of 64 runs of 30 samples, and eight classes.
-    size, window, state = 19200, 1920, None
+    size, window, state, classes = 19200, 1920, None, []
     if resumed:
         (stopped,) = job(size, 1, window=window)
         list(islice(stopped, 24))
@@ -90,7 +92,9 @@ def test_each_rank_reads_its_own_runs_of_all_classes_within_a_window(ranks, resu
             # Two runs are shared with other ranks, and one may continue at the beginning of the dataset.
             assert runs_in(samples) <= 64 // ranks + 3
             assert runs_in(samples[:32]) > 16
-            assert len({sample * 8 // size for sample in samples}) >= 6
+            classes.append(len({sample * 8 // size for sample in samples}))
+    # Eight runs from anywhere would have 5.5 on average.
+    assert min(classes) >= 4 and sum(classes) / len(classes) > 6.3
 
 
 def test_a_run_has_at_most_a_mebibyte():
@@ -107,6 +111,103 @@ def test_the_order_is_that_of_saved_states():
     sampler.set_epoch(3)
     assert len(set(islice(sampler, 250)).intersection(order[:250])) < 125
     assert ResumableSampler(range(9)).state_dict().keys() == {"seed", "epoch", "consumed", "samples", "shuffle", "fingerprint"}
+
+
+def test_any_two_classes_share_the_windows_of_a_rank():
+    # 100 windows of 64 runs, and each class is one section.
+    size, met = 6400, torch.zeros(64, 64, dtype=torch.bool)
+    for sampler in job(size, 8, window=64):
+        for epoch in range(5):
+            sampler.set_epoch(epoch)
+            shares = torch.tensor(list(sampler)).view(-1, 8) // 100
+            met[shares[:, :, None], shares[:, None, :]] = True
+    assert met.float().mean() > 0.99
+
+
+# Release 0.3 has saved this state. It read the rest of that epoch with these digests, by the number of ranks.
+OLD_STATE = {
+    "seed": 5, "epoch": 2, "consumed": 120, "samples": 1000, "shuffle": 2, "fingerprint": 127455635075346,
+    "window": 300, "sample_bytes": 1, "window_ranks": 3,
+}
+OLD_DIGESTS = {3: "28d4d5d57922b956", 2: "956f2da9ad9b08c9"}
+
+
+def digest(orders):
+    return hashlib.sha256(json.dumps(orders).encode()).hexdigest()[:16]
+
+
+def job_of_old_state(ranks, state=None):
+    return job(1000, ranks, state, window=300, seed=5, pad=False)
+
+
+def new_order(ranks, epoch):
+    return [list(sampler) for sampler in job_of_old_state(ranks, {**OLD_STATE, "epoch": epoch, "consumed": 0, "shuffle": 3})]
+
+
+def test_the_order_of_several_ranks_is_that_of_saved_states():
+    assert job_of_old_state(3)[0].state_dict()["shuffle"] == 3
+    assert digest(new_order(3, 2)) == "da64df028e9ef41f"
+
+
+def by_state(sampler, state, _):
+    sampler.load_state_dict(state)
+    return sampler, sampler
+
+
+def by_stateful_loader(sampler, state, _):
+    saving, _ = by_state(job_of_old_state(3)[0], state, None)
+    saving = StatefulDataLoader(range(1000), None, sampler=saving)
+    loader = StatefulDataLoader(range(1000), None, sampler=sampler)
+    loader.load_state_dict(saving.state_dict())
+    return sampler, loader
+
+
+def by_distributed_checkpoint(sampler, state, folder):
+    folder /= f"{sampler.rank}-{state['consumed']}"
+    dcp.save({"data": state}, checkpoint_id=folder)
+    dcp.load({"data": sampler}, checkpoint_id=folder)
+    return sampler, sampler
+
+
+def by_pickle(sampler, state, _):
+    """With the attributes that a sampler of release 0.3 has."""
+    sampler.load_state_dict({**state, "shuffle": 3})
+    del sampler._fixed_deal_epoch
+    sampler._identity["shuffle"] = 2
+    return (pickle.loads(pickle.dumps(sampler)),) * 2
+
+
+@pytest.mark.parametrize("resume", [by_state, by_stateful_loader, by_distributed_checkpoint, by_pickle])
+@pytest.mark.parametrize("ranks", OLD_DIGESTS)
+def test_an_epoch_of_release_0_3_ends_in_its_order_and_the_next_has_the_new_one(ranks, resume, tmp_path):
+    first = [resume(sampler, OLD_STATE, tmp_path) for sampler in job_of_old_state(ranks)]
+    begun = [list(islice(loader, 100)) for _, loader in first]
+    state = first[0][0].state_dict()
+    assert (state["shuffle"], state["consumed"]) == (2, 120 + 100 * ranks)
+    second = [resume(sampler, state, tmp_path) for sampler in job_of_old_state(ranks)]
+    assert digest([start + list(loader) for start, (_, loader) in zip(begun, second)]) == OLD_DIGESTS[ranks]
+    for sampler, _ in second:
+        sampler.set_epoch(3)
+        assert sampler.state_dict()["shuffle"] == 3
+    assert [list(loader) for _, loader in second] == new_order(ranks, 3)
+
+
+def test_a_new_state_of_the_same_epoch_ends_the_old_order():
+    samplers = job_of_old_state(3, OLD_STATE)
+    for sampler in samplers:
+        sampler.load_state_dict({**OLD_STATE, "consumed": 0, "shuffle": 3})
+    assert [list(sampler) for sampler in samplers] == new_order(3, 2)
+
+
+def test_the_old_order_is_announced_for_its_epoch_only(mount):
+    paths = sorted(make_files(Path(mount.point, "train"), [1] * 1000).iterdir())
+    orders = []
+    for sampler in job_of_old_state(3, OLD_STATE):
+        announcing = torchfs.ScheduledSampler(sampler, paths=paths, mount=mount)
+        mount.texts.clear()
+        orders.append(list(announcing))
+        assert [entries for _, entries in mount.orders] == [orders[-1], new_order(3, 3)[sampler.rank]]
+    assert digest(orders) == OLD_DIGESTS[3]
 
 
 def test_runs_are_neighbours_below_a_random_split():
@@ -184,6 +285,8 @@ def test_a_state_of_another_order_is_refused():
         (windowed.state_dict(), ResumableSampler(range(500), window=128, sample_bytes=2), "pass sample_bytes=1"),
         (windowed.state_dict(), job(501, 1)[0], "of 500 samples"),
         ({**windowed.state_dict(), "window_ranks": 0}, windowed, "window_ranks"),
+        ({**windowed.state_dict(), "shuffle": 4}, windowed, "the unknown order 4"),
+        ({key: value for key, value in windowed.state_dict().items() if key != "shuffle"}, windowed, "names its order"),
     ]:
         with pytest.raises(ValueError, match=reason):
             loading.load_state_dict(state)

@@ -25,7 +25,9 @@ __all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
 _resumed_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 # `shuffle` in a state with a window. `torch.distributed.checkpoint.load` drops the keys that the loading sampler lacks.
-_SHUFFLE_IN_WINDOWS = 2
+_SHUFFLE_IN_WINDOWS = 3
+# The same in release 0.3, which gave a rank the same sections of the dataset in every window.
+_SHUFFLE_WITH_FIXED_DEAL = 2
 
 
 class ResumableSampler(DistributedSampler):
@@ -52,6 +54,8 @@ class ResumableSampler(DistributedSampler):
     # With `window`: the keys that it adds to the state, and the order.
     _window_sizes: Mapping[str, int] = {}
     _window_order: WindowOrder | None = None
+    # The epoch that release 0.3 began. It keeps that order.
+    _fixed_deal_epoch: int | None = None
 
     def __init__(
         self,
@@ -97,6 +101,11 @@ class ResumableSampler(DistributedSampler):
         # The argument of `set_epoch` since the last pass began.
         self._requested_epoch: int | None = None
 
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        vars(self).update(attributes)
+        if self._identity.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
+            self._identity, self._fixed_deal_epoch = {**self._identity, "shuffle": _SHUFFLE_IN_WINDOWS}, self.epoch
+
     def __iter__(self) -> Iterator[int]:
         return _SamplerPass(self)
 
@@ -141,13 +150,17 @@ class ResumableSampler(DistributedSampler):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
         self._check_snapshot(state.get("snapshot"))
-        self._check_identity(state)
+        has_fixed_deal = state.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL
+        self._check_identity({**state, "shuffle": _SHUFFLE_IN_WINDOWS} if has_fixed_deal else state)
         if not 0 <= state["consumed"] <= len(self.dataset):
             raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
         if self._window_order:
             if not isinstance(state.get("window_ranks"), int) or state["window_ranks"] < 1:
                 raise ValueError(f"a state with a window has the positive number 'window_ranks', but this is {state!r}")
+            if "shuffle" not in state:
+                raise ValueError(f"a state with a window names its order in 'shuffle', but this is {state!r}")
             self._start_ranks = state["window_ranks"]
+            self._fixed_deal_epoch = state["epoch"] if has_fixed_deal else None
         self.seed = state["seed"]
         self._move(state["epoch"], state["consumed"])
 
@@ -184,8 +197,8 @@ class ResumableSampler(DistributedSampler):
         elif state.get("window") != (window := self._window_sizes.get("window")):
             reason = f"it was saved with window={state.get('window')}, and the sampler has window={window}"
         elif state.get("shuffle", own["shuffle"]) != own["shuffle"]:
-            saved = "a window" if state["shuffle"] == _SHUFFLE_IN_WINDOWS else f"shuffle={bool(state['shuffle'])}"
-            reason = f"it was saved with {saved}"
+            known = {0: "shuffle=False", 1: "shuffle=True", _SHUFFLE_IN_WINDOWS: "a window"}
+            reason = "it was saved with " + known.get(state["shuffle"], f"the unknown order {state['shuffle']!r}")
         elif state.get("fingerprint", own["fingerprint"]) != own["fingerprint"]:
             reason = "the dataset has other samples now, or has them in another order"
         elif not window_fits:
@@ -213,10 +226,12 @@ class ResumableSampler(DistributedSampler):
         if order := self._window_order:
             is_first_window = self._start > 0 and order.window_at(consumed - 1) == order.window_at(self._start - 1)
             state.update(self._window_sizes, window_ranks=self._start_ranks if is_first_window else self.num_replicas)
+            if self.epoch == self._fixed_deal_epoch:
+                state["shuffle"] = _SHUFFLE_WITH_FIXED_DEAL
         return self._loadable(state)
 
     def _loadable(self, state: dict[str, Any]) -> dict[str, Any]:
-        """No state of an earlier release fits a sampler with a window, but one of live data does."""
+        """No state of a release without windows fits a sampler with a window, but one of live data does."""
         return state if self._window_order and not self._snapshot else loadable(state)
 
     def _begin(self) -> Iterator[int]:
@@ -229,7 +244,8 @@ class ResumableSampler(DistributedSampler):
             if not self._is_identified():
                 self._identify()
             begun = self._window_order.window_at(self._start - 1)
-            return self._window_order.samples(self.seed + self.epoch, self._places(), begun, self._start_ranks)
+            seed, fixed_deal = self.seed + self.epoch, self.epoch == self._fixed_deal_epoch
+            return self._window_order.samples(seed, self._places(), begun, self._start_ranks, fixed_deal=fixed_deal)
         if self.shuffle:
             order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.seed + self.epoch))
         else:

@@ -40,10 +40,11 @@ class WindowOrder:
         """The number of the window with this place. Place -1 is in none of the epoch."""
         return ((place + 1) * self._windows - 1) // max(self._samples, 1)
 
-    def samples(self, seed: int, places: range, begun: int, begun_ranks: int) -> Iterator[int]:
+    def samples(self, seed: int, places: range, begun: int, begun_ranks: int, *, fixed_deal: bool) -> Iterator[int]:
         """The samples at the `places` of one rank. Places beyond the end continue at the beginning.
 
         Window number `begun` keeps the order that it had for `begun_ranks` ranks.
+        With `fixed_deal`, a rank has the same sections in all windows, as in release 0.3.
         """
         generator = torch.Generator().manual_seed(seed)
         # Runs begin at other samples in each epoch.
@@ -55,8 +56,11 @@ class WindowOrder:
             place = places[0] % self._samples
             number = self.window_at(place)
             ranks = begun_ranks if number == begun else places.step
-            members = self._members(number, choices[(shifts + number) % self._windows], ranks)
-            order = _shuffled_by_rank(members, ranks, generator.manual_seed(int(seeds[number])))
+            generator.manual_seed(int(seeds[number]))
+            shuffled = torch.randperm(self._start(number + 1) - self._start(number), generator=generator)
+            owners = torch.arange(self._sections) % ranks if fixed_deal else self._deal(ranks, generator)
+            members = self._members(number, choices[(shifts + number) % self._windows], owners)
+            order = _shuffled_by_rank(members, ranks, shuffled)
             own = (order[place - self._start(number) :: places.step][: len(places)] + rotation) % self._samples
             places = places[len(own) :]
             for part in (own if self._by_position is None else self._by_position[own]).split(_LISTED_MAX):
@@ -65,9 +69,18 @@ class WindowOrder:
     def _start(self, number: int) -> int:
         return number * self._samples // self._windows
 
-    def _members(self, number: int, runs: torch.Tensor, ranks: int) -> torch.Tensor:
-        """The samples of a window with these runs of each section. The runs are dealt to the ranks, and listed by rank."""
-        sections = (torch.arange(self._sections) % ranks).argsort(stable=True)
+    def _deal(self, ranks: int, generator: torch.Generator) -> torch.Tensor:
+        """The rank of each section in one window. From a random section on, each round gives the next ones to all ranks.
+
+        The ranks have another order in each round, so any two sections can meet. The rounds spread each share over the dataset.
+        """
+        rounds = -(-self._sections // ranks)
+        owners = torch.randperm(rounds * ranks, generator=generator).view(rounds, ranks).argsort().flatten()
+        return owners[: self._sections].roll(int(torch.randint(self._sections, (), generator=generator)))
+
+    def _members(self, number: int, runs: torch.Tensor, owners: torch.Tensor) -> torch.Tensor:
+        """The samples of a window with these runs of each section, listed by the ranks that own the sections."""
+        sections = owners.argsort(stable=True)
         firsts = (sections * self._windows + runs[sections]) * self._run_samples
         whole = (firsts[:, None] + torch.arange(self._run_samples)).flatten()
         # The samples behind the last section give each window one shorter run.
@@ -76,9 +89,8 @@ class WindowOrder:
         return torch.cat([whole, torch.arange(first, first + rest)])
 
 
-def _shuffled_by_rank(samples: torch.Tensor, ranks: int, generator: torch.Generator) -> torch.Tensor:
-    """Cuts `samples` into a share for each rank, shuffles each share, and takes from the shares in turn."""
-    places = torch.randperm(len(samples), generator=generator)
+def _shuffled_by_rank(samples: torch.Tensor, ranks: int, places: torch.Tensor) -> torch.Tensor:
+    """Cuts `samples` into a share for each rank, shuffles each by the permutation `places`, and takes from them in turn."""
     order = torch.empty_like(samples)
     order[places[(places % ranks).argsort(stable=True)]] = samples
     return order
