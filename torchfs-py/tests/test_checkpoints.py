@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from programs import page_code, run_code, run_ranks
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from urls import counted, new_directory
@@ -103,7 +104,7 @@ def save(url):
     dcp.save(state, storage_writer=CheckpointWriter(f"{url}/ours"))
     # It would sync all disks of this machine.
     os.sync = lambda: None
-    dcp.save(state, checkpoint_id=f"{url}/plain")
+    dcp.save(state, storage_writer=FsspecWriter(f"{url}/plain"))
 
 
 def load(url, agent):

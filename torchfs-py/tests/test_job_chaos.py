@@ -12,14 +12,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from chaos_job import SAMPLES, content, shard
-from cluster import BINARY, Cluster, free_ports
+from cluster import BINARY
+from full_disks import FillableCluster, filled, small_disk
 from urls import TESTS
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -52,51 +53,6 @@ def rounds():
     assert {fault for _, fault, _ in COVERING} == set(FAULTS)
     assert {(kind, write_back) for kind, _, write_back in COVERING} == set(itertools.product(KINDS, [True, False]))
     return [(*job, 0) for job in COVERING]
-
-
-@contextmanager
-def small_disk(point, size):
-    point.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", point], check=False).returncode:
-        pytest.skip("mounting a small disk needs root")
-    try:
-        yield point
-    finally:
-        subprocess.run(["umount", "-l", point], check=True)
-
-
-@contextmanager
-def filled(disk):
-    with open(disk / "filler", "wb", buffering=0) as file, suppress(OSError):
-        while file.write(bytes(1 << 20)):
-            pass
-    try:
-        yield
-    finally:
-        (disk / "filler").unlink()
-
-
-class FillableCluster(Cluster):
-    """A metadata node, and three storage nodes on one small disk."""
-
-    def __init__(self, folder, stack):
-        self.disk = stack.enter_context(small_disk(folder / "disk", "256m"))
-        meta, *stores = (f"127.0.0.1:{port}" for first in [free_ports(4)] for port in range(first, first + 4))
-        self.environment = {**os.environ, "TORCHFS_META": meta, "TORCHFS_CREDENTIALS": str(folder / "credentials")}
-
-        def start(*arguments):
-            with open(folder / "log", "ab") as log:
-                process = subprocess.Popen([BINARY, *arguments], stdout=log, stderr=log, env=self.environment)
-            stack.callback(process.wait)
-            stack.callback(process.kill)
-            return process
-
-        start("meta", "--id", "1", "--listen", meta, "--peers", f"1={meta}", "--data", folder / "meta", "--ec", "2+1")
-        self.stores = [start("store", "--listen", at, "--meta", meta, "--data", self.disk / at) for at in stores]
-
-    def signal_stores(self, number):
-        for store in self.stores:
-            store.send_signal(number)
 
 
 @pytest.fixture(scope="module")

@@ -72,6 +72,35 @@ def test_the_best_checkpoint_stays_and_is_loaded_after_resuming(fs, tmp_path):
     assert run_ranks(partial(train, url, tmp_path / "second", max_steps=8, **best)) == [(2, weight)]
 
 
+def test_the_newest_save_is_kept_and_resumed_after_a_rollback_and_a_copy(fs, tmp_path):
+    url = f"torchfs://{new_directory(fs)}"
+
+    def latest(url):
+        return Path(CheckpointCallback(url).download(trainer_for(str(tmp_path / "latest"), []).args)).name
+
+    def program():
+        train(f"{url}/run", tmp_path / "first", max_steps=12)
+        # As an earlier release has stored them.
+        fs.rm([f"{url}/run/checkpoint-{step}/.sequence" for step in (8, 10, 12)])
+        assert latest(f"{url}/run") == "checkpoint-6"
+        fs.rm(f"{url}/run/*/.sequence")
+        assert latest(f"{url}/run") == "checkpoint-12"
+        for start, end, limit, kept in [(2, 8, 4, {4, 6, 8, 12}), (4, 6, 2, {8, 6})]:
+            checkpoints = CheckpointCallback(f"{url}/run")
+            trainer = trainer_for(str(tmp_path / f"from-{start}"), [checkpoints], max_steps=end, save_total_limit=limit)
+            trainer.train(resume_from_checkpoint=checkpoints.download(trainer.args, start))
+            assert set(names(fs, f"{url}/run")) == {f"checkpoint-{step}" for step in kept}
+        fs.copy(f"{url}/run", f"{url}/copy", recursive=True)
+        fs.get(f"{url}/run", str(tmp_path / "moved"), recursive=True)
+        fs.put(str(tmp_path / "moved"), f"{url}/moved", recursive=True)
+        assert [latest(f"{url}/{name}") for name in ("run", "copy", "moved")] == ["checkpoint-6"] * 3
+        fs.pipe(f"{url}/run/checkpoint-8/.sequence", b"x")
+        with pytest.raises(ValueError, match="checkpoint-8/.sequence must have a whole number"):
+            latest(f"{url}/run")
+
+    run_ranks(program)
+
+
 @pytest.mark.parametrize("output_dir", ["torchfs:///run/a", "torchfs:/run/a", os.path.join("{cwd}", "torchfs:/run/a")])
 def test_a_url_as_output_dir_is_refused_and_leaves_nothing(output_dir, tmp_path):
     def program():

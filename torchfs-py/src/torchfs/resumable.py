@@ -102,7 +102,7 @@ class ResumableSampler(DistributedSampler):
         self._requested_epoch: int | None = None
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
-        vars(self).update(attributes)
+        self.__dict__.update(attributes)
         if self._identity.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
             self._identity, self._fixed_deal_epoch = {**self._identity, "shuffle": _SHUFFLE_IN_WINDOWS}, self.epoch
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from torchfs._frameworks.trainer_checkpoints import CheckpointCallback, refuse_urls
+from torchfs._frameworks.trainer_checkpoints import CheckpointCallback, check_saves, refuse_urls
 from torchfs._orders.loaders import Role, Training, torch_loader
 
 __all__ = ["AnnounceCallback", "CheckpointCallback"]
@@ -18,7 +18,8 @@ __all__ = ["AnnounceCallback", "CheckpointCallback"]
 class AnnounceCallback(TrainerCallback):
     """Announces the orders of all loaders of a trainer to their mounts: `Trainer(..., callbacks=[AnnounceCallback()])`.
 
-    Raises ValueError at the start if `output_dir` is a URL, which the trainer would take for a local path.
+    Raises ValueError at the start if `output_dir` is a URL, which the trainer would take for a local path. Raises
+    OSError if it is on a mount that takes no checkpoints.
     """
 
     _progress: _Progress | None = None
@@ -33,6 +34,7 @@ class AnnounceCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         refuse_urls(args)
+        check_saves(args)
         progress = self._attach()
         progress.trains, progress.epochs_ended = True, 0
 

@@ -1,7 +1,9 @@
-"""Teaches `torchfs://` to libraries for which the entry point of fsspec is not enough. Other URLs and paths are not affected."""
+"""Teaches `torchfs://` to libraries for which the entry point of fsspec is not enough. Only URLs and mounts are affected."""
 
 from __future__ import annotations
 
+import io
+import os
 import sys
 from collections.abc import Sequence
 from functools import wraps
@@ -9,7 +11,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
-from torchfs._client.urls import url_of
+from torchfs._client.urls import PREFIX, url_of
+from torchfs._frameworks.write_checks import path_on_mount, write_durably
 
 
 def install() -> None:
@@ -45,9 +48,56 @@ def _adapt_lightning(module: ModuleType) -> None:
     module.ModelCheckpoint._find_last_checkpoints = find_urls
 
 
+def _adapt_lightning_saves(module: ModuleType) -> None:
+    """It ignores a PermissionError while it saves. After a token is revoked, training would go on without checkpoints."""
+    save = getattr(module, "_atomic_save", None)
+    if save is None:
+        return
+
+    @wraps(save)
+    def save_or_raise(checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+        path = path_on_mount(filepath)
+        if path is None and not os.fspath(filepath).startswith(PREFIX):
+            return save(checkpoint, filepath, *args, **kwargs)
+        import torch
+
+        from torchfs.filesystem import TorchFileSystem
+
+        # A checkpoint that cannot be pickled must not empty the old file.
+        content = io.BytesIO()
+        torch.save(checkpoint, content)
+        if path is not None:
+            return write_durably(path, content.getbuffer())
+        fs = TorchFileSystem()
+        with fs.transaction, fs.open(filepath, "wb") as file:
+            file.write(content.getbuffer())
+
+    module._atomic_save = save_or_raise  # type: ignore[attr-defined]
+
+
+def _adapt_distributed_saves(module: ModuleType) -> None:
+    """PyTorch's writer for `checkpoint_id=url` overwrites the files of an older checkpoint, and removes them after an error."""
+    choose = getattr(module, "_storage_setup", None)
+    if choose is None:
+        return
+
+    @wraps(choose)
+    def choose_writer(storage: Any, checkpoint_id: Any, *args: Any, **kwargs: Any) -> Any:
+        if storage is None and isinstance(checkpoint_id, str) and checkpoint_id.startswith(PREFIX):
+            from torchfs.checkpoint import CheckpointWriter
+
+            storage = CheckpointWriter(checkpoint_id)
+        return choose(storage, checkpoint_id, *args, **kwargs)
+
+    module._storage_setup = choose_writer  # type: ignore[attr-defined]
+
+
 _ADAPTERS = {
+    "lightning.fabric.plugins.io.torch_io": _adapt_lightning_saves,
+    "lightning_fabric.plugins.io.torch_io": _adapt_lightning_saves,
     "lightning.pytorch.callbacks.model_checkpoint": _adapt_lightning,
     "pytorch_lightning.callbacks.model_checkpoint": _adapt_lightning,
+    "torch.distributed.checkpoint.state_dict_saver": _adapt_distributed_saves,
     "webdataset.gopen": _adapt_webdataset,
 }
 

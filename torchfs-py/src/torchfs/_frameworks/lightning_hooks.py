@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from torchfs._frameworks.stray_files import refuse_mangled
+from torchfs._frameworks.write_checks import check_writable
 from torchfs._orders.loaders import Role, Training, torch_loader
 from torchfs.resumable import is_resumable, resume_lightning
 
@@ -28,6 +29,22 @@ class LightningHooks:
             refuse_mangled("save_dir", logger.save_dir)
         self._training = Training(partial(_role_of, weakref.ref(trainer)))
 
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        # A ModelCheckpoint without `dirpath` finds one in its `setup`, which runs after that of this callback.
+        directories = [callback.dirpath for callback in trainer.checkpoint_callbacks if _saves(callback)]
+        if trainer.fast_dev_run or not directories:
+            return
+        refusal = None
+        if trainer.is_global_zero or (trainer.local_rank == 0 and _all_ranks_save(trainer.strategy)):
+            try:
+                for directory in dict.fromkeys(directories):
+                    check_writable(directory)
+            except OSError as error:
+                refusal = error
+        # Otherwise the other ranks would wait for this one.
+        if not trainer.strategy.reduce_boolean_decision(refusal is None, all=True):
+            raise refusal or OSError(f"torchfs: checkpoints cannot be saved: another rank cannot write to {directories}")
+
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         # Among several loaders, this raises an error: one count of batches cannot be corrected for all of them.
         if trainer.ckpt_path is not None and any(map(is_resumable, trainer.fit_loop._combined_loader.flattened)):
@@ -43,6 +60,25 @@ class LightningHooks:
         training, self._training = self._training, None
         if training:
             training.withdraw()
+
+
+def _saves(callback: Any) -> bool:
+    """Whether a checkpoint callback has a directory, and is not set to save nothing."""
+    if getattr(callback, "dirpath", None) is None:
+        return False
+    if not hasattr(callback, "save_top_k") or callback.save_last or getattr(callback, "save_on_exception", False):
+        return True
+    has_trigger = callback.every_n_epochs or callback._every_n_train_steps or callback._train_time_interval is not None
+    return bool(callback.save_top_k and has_trigger)
+
+
+def _all_ranks_save(strategy: Any) -> bool:
+    """FSDP, model parallelism and DeepSpeed save shards. With other strategies, most machines only need to read."""
+    return (
+        getattr(strategy, "_state_dict_type", None) == "sharded"
+        or getattr(strategy, "_save_distributed_checkpoint", False)
+        or getattr(strategy, "strategy_name", None) == "deepspeed"
+    )
 
 
 def _role_of(reference: weakref.ref[Any], loader: Any) -> Role | None:

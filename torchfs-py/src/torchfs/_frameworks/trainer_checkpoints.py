@@ -9,6 +9,8 @@ import posixpath
 import re
 import tempfile
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +18,11 @@ from transformers import TrainerCallback
 
 from torchfs._client.urls import is_url, url_of
 from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
+from torchfs._frameworks.write_checks import HIDDEN_PREFIX, check_writable
 
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
-# Checkpoints on their way in or out.
-_HIDDEN_PREFIX = ".checkpoint-"
+# Each stored checkpoint has this file, with a number above those of all earlier saves. Times would not survive a copy.
+_SEQUENCE = ".sequence"
 
 
 class CheckpointCallback(TrainerCallback):
@@ -45,9 +48,17 @@ class CheckpointCallback(TrainerCallback):
         refuse_urls(args)
         if state.is_hyper_param_search:
             raise ValueError("torchfs: CheckpointCallback keeps one run. For a search, put output_dir on a mount")
-        # A cluster that takes no writes must not show only at the first checkpoint.
-        self._fs.pipe_file(probe := self._hidden_path(), b"")
-        self._fs.rm_file(probe)
+        if args.save_strategy == "no":
+            return
+        check_saves(args)
+        if args.process_index == 0:
+            # What a killed job has left may fill the quota. If it cannot be removed, the check tells why.
+            with suppress(OSError):
+                self._remove_hidden()
+        _gather(None)
+        with _failing_together():
+            if args.local_process_index == 0:
+                check_writable(self.url, meta=self._fs.meta)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         local = Path(args.output_dir, f"checkpoint-{state.global_step}")
@@ -58,25 +69,31 @@ class CheckpointCallback(TrainerCallback):
             raise FileNotFoundError(errno.ENOENT, "torchfs: the trainer has saved no checkpoint", str(local))
         # Ranks may or may not share a disk. Each file is stored by the first rank that has it.
         own = sorted(names[args.process_index].difference(*names[: args.process_index]))
-        if own:
-            self._fs.put([str(local / name) for name in own], [f"{partial}/{name}" for name in own])
-            self._fs.sync()
-        _gather(None)
-        if args.process_index == 0:
-            self._publish(partial, state.global_step)
-            self._remove_outdated(state, args.save_total_limit)
-        _gather(None)
+        try:
+            with _failing_together():
+                if own:
+                    self._fs.put([str(local / name) for name in own], [f"{partial}/{name}" for name in own])
+                    self._fs.sync()
+            with _failing_together():
+                if args.process_index == 0:
+                    self._publish(partial, state.global_step)
+                    self._remove_outdated(state, args.save_total_limit)
+        except OSError:
+            if args.process_index == 0:
+                with suppress(OSError):
+                    self._fs.rm(partial, recursive=True)
+            raise
 
     def download(self, args: Any, step: int | None = None) -> str | None:
-        """Copies the checkpoint of `step`, by default the latest, to `args.output_dir`. Call it on all ranks.
+        """Copies the checkpoint of `step`, by default the one that was saved last, to `args.output_dir`. Call it on all ranks.
 
         Returns its local path for `resume_from_checkpoint`, or None if the URL has no checkpoint yet.
         """
         refuse_urls(args)
-        steps = self._steps()
+        steps = list(self._saves())
         if step is not None and step not in steps:
-            raise FileNotFoundError(errno.ENOENT, f"torchfs: the stored steps are {steps}", self._path(step))
-        step = _gather(max(steps, default=None) if step is None else step)[0]
+            raise FileNotFoundError(errno.ENOENT, f"torchfs: the stored steps are {sorted(steps)}", self._path(step))
+        step = _gather(steps[-1] if step is None and steps else step)[0]
         if step is None:
             return None
         if args.local_process_index == 0:
@@ -92,39 +109,46 @@ class CheckpointCallback(TrainerCallback):
         return posixpath.join(self.url, f"checkpoint-{step}")
 
     def _hidden_path(self) -> str:
-        return posixpath.join(self.url, _HIDDEN_PREFIX + uuid.uuid4().hex)
+        return posixpath.join(self.url, HIDDEN_PREFIX + uuid.uuid4().hex)
 
     def _names(self) -> list[str]:
         return [posixpath.basename(path) for path in self._fs.ls(self.url, detail=False)] if self._fs.exists(self.url) else []
 
-    def _steps(self) -> list[int]:
-        return sorted(int(match[1]) for match in map(_CHECKPOINT.fullmatch, self._names()) if match)
+    def _saves(self) -> dict[int, int]:
+        """The sequence number of each stored step, from the oldest save to the newest. Those without one are the oldest."""
+        steps = [int(match[1]) for match in map(_CHECKPOINT.fullmatch, self._names()) if match]
+        paths = [f"{self._path(step)}/{_SEQUENCE}" for step in steps]
+        numbers = map(_sequence_number, paths, self._fs.cat_ranges(paths, None, None))
+        return {step: number for number, step in sorted(zip(numbers, steps))}
 
     def _publish(self, partial: str, step: int) -> None:
-        if self._fs.exists(self._path(step)):
+        saves = self._saves()
+        self._fs.pipe_file(f"{partial}/{_SEQUENCE}", b"%d\n" % (max(saves.values(), default=0) + 1))
+        if step in saves:
             self._fs.mv(self._path(step), self._hidden_path())
         self._fs.mv(partial, self._path(step))
         self._fs.sync()
 
     def _remove_outdated(self, state: Any, limit: int | None) -> None:
         """The new checkpoint and the best one always stay."""
-        steps, kept = self._steps(), {state.global_step, _best_step(vars(state))}
+        steps, kept = self._saves(), {state.global_step, _best_step(vars(state))}
         surplus = max(len(steps) - limit, 0) if limit and limit > 0 else 0
         outdated = [self._path(step) for step in steps if step not in kept][:surplus]
-        hidden = [posixpath.join(self.url, name) for name in self._names() if name.startswith(_HIDDEN_PREFIX)]
         for path in outdated:
             # An interrupted removal must not leave half a checkpoint.
-            hidden.append(self._hidden_path())
-            self._fs.mv(path, hidden[-1])
-        self._fs.rm(hidden, recursive=True)
+            self._fs.mv(path, self._hidden_path())
+        self._remove_hidden()
+
+    def _remove_hidden(self) -> None:
+        self._fs.rm([posixpath.join(self.url, name) for name in self._names() if name.startswith(HIDDEN_PREFIX)], recursive=True)
 
     def _fetch(self, step: int, output_dir: str) -> None:
         """Replaces single files, because other machines may be doing the same on a shared disk."""
         target = Path(output_dir, f"checkpoint-{step}")
         os.makedirs(output_dir, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=_HIDDEN_PREFIX, dir=output_dir) as temporary:
+        with tempfile.TemporaryDirectory(prefix=HIDDEN_PREFIX, dir=output_dir) as temporary:
             self._fs.get(self._path(step) + "/", temporary, recursive=True)
-            names = _files_below(Path(temporary))
+            names = _files_below(Path(temporary)) - {_SEQUENCE}
             for name in _files_below(target) - names:
                 (target / name).unlink(missing_ok=True)
             for name in names:
@@ -151,6 +175,26 @@ def refuse_urls(args: Any) -> None:
     refuse_mangled("TENSORBOARD_LOGGING_DIR", os.environ.get("TENSORBOARD_LOGGING_DIR"))
 
 
+def check_saves(args: Any) -> None:
+    """Raises OSError on all ranks if the trainer will save checkpoints to a mount that does not take them."""
+    if args.save_strategy == "no":
+        return
+    with _failing_together():
+        # Each rank saves the state of its random numbers.
+        if args.should_save or (args.local_process_index == 0 and not args.save_only_model):
+            check_writable(args.output_dir)
+
+
+def _sequence_number(path: str, content: bytes | OSError) -> int:
+    if isinstance(content, (FileNotFoundError, NotADirectoryError)):
+        return 0
+    if isinstance(content, OSError):
+        raise content
+    if not content.strip().isdigit():
+        raise ValueError(f"torchfs: {path} must have a whole number, not {content[:40]!r}. Without it, its save counts as old")
+    return int(content)
+
+
 def _best_step(state: dict[str, Any]) -> int | None:
     match = _CHECKPOINT.fullmatch(os.path.basename(state.get("best_model_checkpoint") or ""))
     return int(match[1]) if match else None
@@ -158,6 +202,19 @@ def _best_step(state: dict[str, Any]) -> int | None:
 
 def _files_below(directory: Path) -> set[str]:
     return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
+
+
+@contextmanager
+def _failing_together() -> Iterator[None]:
+    """Waits for all ranks. If the block has raised OSError on one of them, all raise it, so that none waits for the others."""
+    failure = None
+    try:
+        yield
+    except OSError as error:
+        failure = error
+    failures = [each for each in _gather(failure and (failure.errno, failure.strerror or str(failure), failure.filename)) if each]
+    if failures:
+        raise failure or OSError(*failures[0])
 
 
 def _gather(value: Any) -> list[Any]:
