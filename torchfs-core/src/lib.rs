@@ -183,6 +183,8 @@ pub use torchfs_protocol::group;
 #[cfg(feature = "cache")]
 #[doc(hidden)]
 pub use torchfs_protocol::serial;
+#[doc(hidden)]
+pub use torchfs_protocol::text_file;
 #[doc(inline)]
 pub use torchfs_protocol::{
     ClientId, ClusterId, Context, Error, ErrorKind, FileKey, InodeId, IoContext, MapVersion, MetaId, NodeId, NodeUuid,

@@ -80,15 +80,18 @@ impl MetadataServer {
             let message = "this cluster has no certificates: connect without a secret";
             return Err(Error::new(ErrorKind::Unsupported, message).into());
         };
-        let secret = self.proven_secret(&authority, &request)?;
+        let (secret, proven_form) = self.proven_secret(&authority, &request)?;
         let (role, admin_token) = (request.role, secret.admin_token(authority.cluster()));
-        let is_revoked = self.state.access_rules().borrow().revoked.contains(&admin_token);
+        // Each form has its own token, and another node's file may have another form.
+        let mut tokens = secret.forms().map(|form| form.admin_token(authority.cluster()));
+        let revoked = tokens.find(|token| self.state.access_rules().borrow().revoked.contains(token));
         let token = match role {
             Role::Store(uuid) => TokenId::of_node(uuid),
             // Also for metadata nodes, because their key gives all access.
-            _ if is_revoked => {
+            _ if revoked.is_some() => {
+                let token = revoked.unwrap_or(admin_token);
                 let message =
-                    format!("this --admin-secret was revoked (token {admin_token}): give all metadata nodes a new one");
+                    format!("this --admin-secret was revoked (token {token}): give all metadata nodes a new one");
                 return Err(Error::new(ErrorKind::PermissionDenied, message).into());
             }
             Role::Meta(id) => self.check_member(id).map(|()| TokenId::NONE)?,
@@ -100,11 +103,15 @@ impl MetadataServer {
             self.record_secret_use(token, role).await?;
         }
         info!(%token, "issued a certificate to {role}, which knows the secret");
-        Ok(secret.reply(&request, reply))
+        Ok(proven_form.reply(&request, reply))
     }
 
-    /// The secret for the role in a request, if the request proves it.
-    fn proven_secret(&self, authority: &CertificateAuthority, request: &SecretJoinRequest) -> Result<&JoinSecret> {
+    /// The secret for the role in a request, and the form of it that the request proves.
+    fn proven_secret(
+        &self,
+        authority: &CertificateAuthority,
+        request: &SecretJoinRequest,
+    ) -> Result<(&JoinSecret, JoinSecret)> {
         let denied = |message: String| Error::new(ErrorKind::PermissionDenied, message);
         let (secret, flag) = match request.role {
             Role::Store(_) => (&self.secrets.store, "--store-secret"),
@@ -113,8 +120,10 @@ impl MetadataServer {
         };
         let id = self.consensus.id();
         match secret {
-            Some(secret) if secret.has_made(request, authority.certificate()) => Ok(secret),
-            Some(_) => Err(denied(format!("the secret is wrong: metadata node {id} has another {flag}"))),
+            Some(secret) => match secret.forms().find(|form| form.has_made(request, authority.certificate())) {
+                Some(form) => Ok((secret, form)),
+                None => Err(denied(format!("the secret is wrong: metadata node {id} has another {flag}"))),
+            },
             None => Err(denied(format!("metadata node {id} runs without {flag}: start it with one, or use a token"))),
         }
     }

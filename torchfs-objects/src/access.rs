@@ -1,12 +1,12 @@
 //! [`Access`]: how to reach a provider. Its serialized form and its `Debug` output have no secrets.
 
-use crate::text_file::decode_lossy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use torchfs_protocol::text_file::decode_lossy;
 use torchfs_protocol::{Error, Result};
 
 /// How to reach a provider. Options that are not set come from the environment and from profiles.
@@ -48,9 +48,9 @@ impl Environment {
         names.iter().find_map(|name| self.get(name))
     }
 
-    /// Returns a variable, unless it is empty.
+    /// Returns a variable, unless it is empty. A value from a file loses its byte order mark.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
-        self.raw(name)?.into_string().ok()
+        Some(self.raw(name)?.to_str()?.trim_start_matches('\u{feff}').to_owned())
     }
 
     /// Returns the path in a variable. `~` at its start means the home directory.

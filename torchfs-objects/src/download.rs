@@ -32,6 +32,15 @@ struct DownloadBody {
     end: Option<u64>,
 }
 
+impl DownloadBody {
+    fn check_chunk(&self) -> Result<()> {
+        match self.end.filter(|end| self.offset + self.chunk.len() as u64 > *end) {
+            Some(end) => Err(wrong_range(format!("goes on after the end of its range at byte {end}"))),
+            None => Ok(()),
+        }
+    }
+}
+
 impl ObjectDownload {
     pub(crate) fn new(provider: Arc<dyn ObjectProvider>, object: ObjectInfo, range: Range<u64>) -> Self {
         ObjectDownload { provider, object, range, body: None, budget: RetryBudget::new(), version: None }
@@ -45,6 +54,11 @@ impl ObjectDownload {
     pub(crate) async fn start(&mut self) -> Result<bool> {
         let body = self.request().await.map_err(|error| self.describe(error))?;
         Ok(self.body.insert(body).end.is_none())
+    }
+
+    /// Whether the present answer has stated the size of the object.
+    pub(crate) fn has_stated_size(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| stated_size(&body.answer.response).is_some())
     }
 
     /// Stops counting the present answer as a request in flight, because its reader may pause for long.
@@ -91,7 +105,7 @@ impl ObjectDownload {
             request.headers_mut().extend(range.map(|range| (http::header::RANGE, range)));
         }
         let transport = self.provider.transport();
-        let answer = provider::send_for_object(transport, &mut request, Some(*size), &mut self.budget).await?;
+        let answer = provider::send_for_object(&*self.provider, &mut request, Some(*size), &mut self.budget).await?;
         let answer = answer.map_err(|refusal| transport.error(&refusal)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => error.with_kind(ErrorKind::Stale).context("the object was deleted"),
             ErrorKind::Stale => error.context("the object has changed"),
@@ -100,7 +114,7 @@ impl ObjectDownload {
         self.checked(answer)
     }
 
-    fn checked(&self, answer: HttpAnswer) -> Result<DownloadBody> {
+    fn checked(&self, mut answer: HttpAnswer) -> Result<DownloadBody> {
         let (ObjectInfo { key, size, etag, .. }, headers) = (&self.object, answer.response.headers());
         let part = is_partial(&answer.response).then(|| content_range(headers)).transpose()?.map(|(part, _)| part);
         if let Some(present) = self.provider.etag(headers).filter(|present| !etag.is_empty() && present != etag) {
@@ -124,23 +138,23 @@ impl ObjectDownload {
             provider::note_encoding(&*self.provider, key, headers);
         }
         let (offset, end) = part.map_or((0, None), |part| (part.start, Some(part.end)));
-        Ok(DownloadBody { answer, chunk: Bytes::new(), offset, end })
+        let chunk = std::mem::take(&mut answer.start);
+        let body = DownloadBody { answer, chunk, offset, end };
+        body.check_chunk().map(|()| body)
     }
 
     /// Appends to `bytes` until it has `length` bytes.
     async fn receive(&mut self, body: &mut DownloadBody, bytes: &mut Vec<u8>, length: usize) -> Result<()> {
-        let response = &mut body.answer.response;
         while bytes.len() < length {
             if body.chunk.is_empty() {
+                let response = &mut body.answer.response;
                 let is_whole = body.end.is_none() && is_chunked(response.headers());
                 body.chunk = next_chunk(response).await?.ok_or_else(|| match is_whole {
                     true => changed(format!("it has {} bytes, not {}", body.offset, self.object.size)),
                     false => Error::new(ErrorKind::Unavailable, format!("the answer ended at byte {}", body.offset)),
                 })?;
                 self.provider.transport().outage.record_progress();
-                if let Some(end) = body.end.filter(|end| body.offset + body.chunk.len() as u64 > *end) {
-                    return Err(wrong_range(format!("goes on after the end of its range at byte {end}")));
-                }
+                body.check_chunk()?;
             }
             let skipped = (self.range.start - body.offset).min(body.chunk.len() as u64) as usize;
             let used = (body.chunk.len() - skipped).min(length - bytes.len());
@@ -152,6 +166,7 @@ impl ObjectDownload {
                 self.budget = RetryBudget::new();
             }
         }
+        let response = &mut body.answer.response;
         // An answer without a length shows only at its end that the object has grown.
         let is_unchecked = body.offset == self.object.size && content_length(response.headers()).is_none();
         if is_unchecked && (!body.chunk.is_empty() || matches!(next_chunk(response).await, Ok(Some(_)))) {

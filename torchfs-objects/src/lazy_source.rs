@@ -3,15 +3,20 @@
 use crate::download::ObjectDownload;
 use crate::object_info::ObjectInfo;
 use crate::object_url::UrlRoot;
+use crate::provider::error_page::START_BYTES;
 use crate::provider::object_headers;
 use crate::source::ObjectSource;
 use crate::transport::header;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use std::ops::Range;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// A check holds so many bytes of an object at a time.
 const CHECKED_PIECE_BYTES: u64 = 256 << 10;
+
+/// Concurrent requests that look for mirrors. Each has its own connection, so a load balancer spreads them.
+const MIRROR_PROBES: usize = 16;
 
 /// Reads the versions of objects that were listed, also if a bucket has newer ones. It gives a dead server up within a
 /// minute.
@@ -54,7 +59,7 @@ impl LazySource {
         self.with_download(object, range, |mut download| async move { download.read(u64::MAX).await }).await
     }
 
-    /// Finds out whether reads succeed, by reading one byte.
+    /// Finds out whether reads succeed, by reading one byte. Of a web server, it reads enough to recognize a page.
     ///
     /// # Errors
     /// Those of a read.
@@ -69,19 +74,42 @@ impl LazySource {
                     return Ok(Delivery::OnlyWhole);
                 }
                 // An answer without a length proves it only at its end.
-                download.range.end = size;
+                if !download.has_stated_size() {
+                    download.range.end = size;
+                }
             }
             while !download.read(CHECKED_PIECE_BYTES).await?.is_empty() {}
             Ok(Delivery::ByParts)
         };
-        self.with_download(object, 0..1, check).await
+        let bytes = if self.source.is_on_web() { START_BYTES.min(size) } else { 1 };
+        self.with_download(object, 0..bytes, check).await
+    }
+
+    /// Finds out whether all mirrors behind a URL name the listed version.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub async fn check_mirrors(&self, object: &ObjectInfo) -> Result<()> {
+        let probe = |mut download: ObjectDownload| async move { download.start().await.map(drop) };
+        try_join_all((0..MIRROR_PROBES).map(|_| self.with_download(object, 0..1, probe))).await.map(drop)
+    }
+
+    /// Whether only a check in a later second shows that the version of an object lasts.
+    #[must_use]
+    pub fn has_present_time(&self, object: &ObjectInfo) -> bool {
+        object.has_present_time
+    }
+
+    /// Whether its listing is a reason to [confirm](Self::confirm) an object.
+    #[must_use]
+    pub fn may_be_archived(&self, object: &ObjectInfo) -> bool {
+        object.may_be_archived
     }
 
     /// Whether its listing is a reason to [check](Self::check) an object.
     #[must_use]
     pub fn is_doubtful(&self, object: &ObjectInfo) -> bool {
-        let is_web = matches!(self.source.url().root, UrlRoot::Web(_) | UrlRoot::List);
-        object.is_archived || (is_web && object.size > self.part_bytes)
+        object.is_archived || (self.source.is_on_web() && object.size > self.part_bytes)
     }
 
     /// Whether the Hub has hidden the hash of an object, as it does without access to a gated repository.

@@ -37,7 +37,6 @@ mod source;
 mod target;
 #[cfg(feature = "test-util")]
 pub mod testing;
-mod text_file;
 mod transport;
 mod xml;
 
@@ -51,4 +50,4 @@ pub use provider::{url_list::PARTIAL_LIST_MARK, web::UrlListing};
 pub use source::ObjectSource;
 pub use target::ObjectTarget;
 #[doc(hidden)]
-pub use text_file::decode_paths;
+pub use torchfs_protocol::text_file::decode_paths;

@@ -21,6 +21,10 @@ pub struct ObjectInfo {
     pub version: Option<String>,
     /// Whether it was listed in a storage class from which it must be restored.
     pub(crate) is_archived: bool,
+    /// Whether its storage class may have archived it, which only its headers tell.
+    pub(crate) may_be_archived: bool,
+    /// Whether its time is that of the answer. It was changed a moment ago, or its server has no better time.
+    pub(crate) has_present_time: bool,
     /// Whether its size is that of an answer whose end looks like a cut connection.
     #[doc(hidden)]
     pub is_size_unconfirmed: bool,
@@ -36,6 +40,8 @@ impl ObjectInfo {
             etag: etag.into(),
             version: None,
             is_archived: false,
+            may_be_archived: false,
+            has_present_time: false,
             is_size_unconfirmed: false,
         }
     }

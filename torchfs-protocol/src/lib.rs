@@ -62,6 +62,8 @@ pub mod settings;
 #[cfg(feature = "network")]
 pub mod shard;
 pub mod text;
+#[doc(hidden)]
+pub mod text_file;
 #[cfg(feature = "runtime")]
 pub mod waits;
 

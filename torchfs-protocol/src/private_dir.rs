@@ -177,12 +177,13 @@ pub fn read_bounded(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
     std::fs::metadata(path).and_then(read).io(|| format!("read {}", path.display())).if_found()
 }
 
-/// Reads a file of text; `None` if it is missing.
+/// Reads a file of text, also as an editor has saved it; `None` if it is missing.
 ///
 /// # Errors
 /// The error of the operating system.
 pub fn read_text(path: &Path) -> Result<Option<String>> {
-    std::fs::read_to_string(path).io(|| format!("read {}", path.display())).if_found()
+    let text = std::fs::read(path).and_then(|bytes| std::io::read_to_string(&crate::text_file::decode_text(bytes)[..]));
+    text.io(|| format!("read {}", path.display())).if_found()
 }
 
 /// Makes the names in a directory durable: fsync(2).

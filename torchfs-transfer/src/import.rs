@@ -177,14 +177,19 @@ impl FileMaker for LazyFileMaker {
         0
     }
 
-    async fn content(&self, object: &mut ObjectInfo, profile: Profile) -> Result<Result<EntryContent>> {
+    async fn content(
+        &self,
+        object: &mut ObjectInfo,
+        there: Option<&DirEntry>,
+        profile: Profile,
+    ) -> Result<Result<EntryContent>> {
         let origin = self.origin().await?;
-        match Box::pin(self.check.admit(object)).await {
+        match Box::pin(self.check.admit(object, there)).await {
             Ok(Delivery::ByParts) => {}
             // Each part would transfer all bytes before it.
             Ok(Delivery::OnlyWhole) => {
                 let _turn = self.copying.acquire().await;
-                let content = Box::pin(self.fetcher.content(object, profile)).await?;
+                let content = Box::pin(self.fetcher.content(object, there, profile)).await?;
                 self.copies.fetch_add(u64::from(content.is_ok()), Relaxed);
                 return Ok(content);
             }

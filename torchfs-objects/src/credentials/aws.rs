@@ -164,6 +164,7 @@ fn find_credentials(
 ) -> Result<Option<AwsCredentials>> {
     let variable = |name: &str| access.environment.get(&name.to_ascii_uppercase());
     let web_identity = |token_file: String, role: String| {
+        super::check_unmarked(token_file.as_ref())?;
         let mut builder = provider_builder(access, &[(AmazonS3ConfigKey::RoleSessionName, "AWS_ROLE_SESSION_NAME")]);
         if let Some(endpoint) = variable("AWS_ENDPOINT_URL_STS") {
             builder = builder.with_config(AmazonS3ConfigKey::StsEndpoint, checked_endpoint(&endpoint)?);

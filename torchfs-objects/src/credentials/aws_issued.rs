@@ -4,7 +4,6 @@
 use super::aws_profile::checked_keys;
 use super::checked_secret;
 use crate::access::{Access, Environment, read_settings};
-use crate::text_file::decode_text;
 use crate::transport::{HttpTransport, new_request};
 use async_trait::async_trait;
 use chrono::{DateTime, NaiveDateTime};
@@ -18,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::Mutex;
 use torchfs_protocol::text::printable;
+use torchfs_protocol::text_file::decode_text;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use url::{Host, Url};
 

@@ -112,6 +112,9 @@ fn find_credentials(
     let is_issued = secret.as_ref().is_none_or(|(kind, ..)| !matches!(*kind, "access_key" | "sas_token"));
     let (builder, origin) = match secret {
         Some((kind, key, secret, origin)) => {
+            if key == AzureConfigKey::FederatedTokenFile {
+                super::check_unmarked(secret.as_ref())?;
+            }
             let secret = if key == AzureConfigKey::AccessKey { checked_secret(&secret, origin)? } else { secret };
             (builder.with_credential_type(kind).with_config(key, secret).with_http_connector(connector), origin)
         }

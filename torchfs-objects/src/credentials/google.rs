@@ -80,7 +80,10 @@ fn find_credentials(
             let text = read_settings(path.is_file().then(|| path.clone()))?;
             let builder = match serde_json::from_str::<serde_json::Value>(&text) {
                 Ok(file) if file["type"] == "service_account" => builder.with_service_account_key(text),
-                _ => builder.with_application_credentials(path.to_string_lossy()),
+                _ => {
+                    super::check_unmarked(&path)?;
+                    builder.with_application_credentials(path.to_string_lossy())
+                }
             };
             (builder.with_http_connector(StoreConnector::Tokens(connections.clone())), path.display().to_string())
         }

@@ -15,6 +15,8 @@ use crate::transport::store_error;
 use http::HeaderValue;
 use object_store::RetryConfig;
 use renewable::RenewableCredentials;
+use std::path::Path;
+use torchfs_protocol::text_file::is_marked_or_wide;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use url::Url;
 
@@ -83,3 +85,12 @@ fn token_retries() -> RetryConfig {
 }
 
 const INSTANCE_ORIGIN: &str = "the instance metadata service";
+
+/// Refuses a file that `object_store` would read with its byte order mark. That crate reports other faults of the file.
+fn check_unmarked(path: &Path) -> Result<()> {
+    if path.is_file() && std::fs::read(path).is_ok_and(|bytes| is_marked_or_wide(&bytes)) {
+        let message = format!("{} has a byte order mark or is not UTF-8: save it as plain UTF-8", path.display());
+        return Err(Error::new(ErrorKind::InvalidInput, message));
+    }
+    Ok(())
+}

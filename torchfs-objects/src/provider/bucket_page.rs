@@ -9,6 +9,9 @@ use crate::xml::{self, XmlElement};
 use percent_encoding::percent_decode_str;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
+/// Intelligent-Tiering archives no smaller object.
+const TIERED_BYTES_MIN: u64 = 128_000;
+
 /// The fields of an object while they are read.
 #[derive(Default)]
 struct ListedFields {
@@ -18,6 +21,7 @@ struct ListedFields {
     etag: String,
     version: Option<String>,
     is_archived: bool,
+    is_tiered: bool,
     is_directory: bool,
     /// A newer version or a delete marker hides it.
     is_outdated: bool,
@@ -25,14 +29,16 @@ struct ListedFields {
 
 impl ListedFields {
     fn finish(&mut self) -> Result<ObjectInfo> {
-        let ListedFields { key, size, modified, etag, version, is_archived, is_directory, .. } = std::mem::take(self);
+        let ListedFields { key, size, modified, etag, version, is_archived, is_tiered, is_directory, .. } =
+            std::mem::take(self);
         let (Some(mut key), Some(size)) = (key, size) else {
             return Err(incomplete("an object has no key or no size"));
         };
         if is_directory && !key.ends_with('/') {
             key.push('/');
         }
-        Ok(ObjectInfo { modified, version, is_archived, ..ObjectInfo::new(key, size, etag) })
+        let may_be_archived = is_tiered && size >= TIERED_BYTES_MIN;
+        Ok(ObjectInfo { modified, version, is_archived, may_be_archived, ..ObjectInfo::new(key, size, etag) })
     }
 }
 
@@ -59,7 +65,11 @@ fn parse_s3_listing(document: &[u8], prefix: &str, root: &str) -> Result<ObjectP
                 "LastModified" => {
                     fields.modified = chrono::DateTime::parse_from_rfc3339(&element.text()?).ok().map(Into::into);
                 }
-                "StorageClass" => fields.is_archived = matches!(element.text()?.as_str(), "GLACIER" | "DEEP_ARCHIVE"),
+                "StorageClass" => {
+                    let class = element.text()?;
+                    fields.is_archived = matches!(class.as_str(), "GLACIER" | "DEEP_ARCHIVE");
+                    fields.is_tiered = class == "INTELLIGENT_TIERING";
+                }
                 "VersionId" | "Generation" => fields.version = Some(element.text()?).filter(|id| !id.is_empty()),
                 "IsLatest" => fields.is_outdated = element.text()? == "false",
                 _ => (),

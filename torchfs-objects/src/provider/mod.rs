@@ -2,8 +2,10 @@
 
 pub(crate) mod bucket;
 mod bucket_page;
+pub(crate) mod error_page;
 pub(crate) mod hub;
 pub(crate) mod url_list;
+mod url_table;
 pub(crate) mod web;
 
 use crate::access::Access;
@@ -11,6 +13,7 @@ use crate::object_info::ObjectInfo;
 use crate::object_url::ObjectUrl;
 use crate::transport::{Answered, HttpAnswer, HttpTransport, RetryBudget, header, http_time, next_chunk};
 use async_trait::async_trait;
+use error_page::{NamedFormat, START_BYTES};
 use futures::future::BoxFuture;
 use http::header::{ACCEPT_ENCODING, IF_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -18,6 +21,7 @@ use object_store::client::HttpRequest;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -25,6 +29,10 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 pub(crate) const LABEL_NAME: &str = "torchfs";
 /// So many objects of a source get a warning about their encoding.
 const ENCODING_WARNINGS_MAX: u64 = 10;
+/// A time of change that is so close to the time of its answer may be made for each answer.
+const PRESENT_AGE_MAX: Duration = Duration::from_secs(5);
+/// A web page may begin with so much white space.
+const BLANK_BYTES_MAX: usize = 64 << 10;
 
 /// The objects below one prefix. Keys are relative to it.
 #[async_trait]
@@ -68,9 +76,6 @@ pub(crate) struct ObjectPage {
     pub(crate) next: Option<String>,
 }
 
-/// The suffixes of URLs whose content may be a web page.
-const PAGE_SUFFIXES: [&str; 9] = ["html", "htm", "xhtml", "shtml", "php", "asp", "aspx", "jsp", "cgi"];
-
 /// Asks for the size and version of an object.
 pub(crate) async fn head(provider: &dyn ObjectProvider, key: &str) -> Result<ObjectInfo> {
     let (headers, size) = object_headers(provider, key).await?;
@@ -81,8 +86,10 @@ pub(crate) async fn head(provider: &dyn ObjectProvider, key: &str) -> Result<Obj
 pub(crate) fn describe_object(provider: &dyn ObjectProvider, key: &str, headers: &HeaderMap, size: u64) -> ObjectInfo {
     let modified = header(headers, "last-modified").and_then(http_time);
     let is_size_unconfirmed = provider.web().is_some() && !has_framing(headers) && content_range(headers).is_err();
+    let answered = header(headers, "date").and_then(http_time).unwrap_or_else(SystemTime::now);
     ObjectInfo {
         modified,
+        has_present_time: provider.web().is_some() && modified.is_some_and(|time| time + PRESENT_AGE_MAX >= answered),
         is_size_unconfirmed,
         ..ObjectInfo::new(key, size, provider.etag(headers).unwrap_or_default())
     }
@@ -107,7 +114,7 @@ pub(crate) fn object_headers<'a>(
         // Some web servers answer HEAD with 404, or with a length of 0, and GET with the file.
         let is_reliable = provider.web().is_none();
         let mut may_have_content = true;
-        match send_for_object(transport, &mut request, None, budget).await? {
+        match send_for_object(provider, &mut request, None, budget).await? {
             Ok(answer) => match stated_size(&answer.response) {
                 Some(0) if transport.follows_redirects => may_have_content = false,
                 Some(size) => return Ok((answer.response.headers().clone(), size)),
@@ -122,9 +129,9 @@ pub(crate) fn object_headers<'a>(
         *request.method_mut() = Method::GET;
         if may_have_content {
             request.headers_mut().insert(RANGE, HeaderValue::from_static("bytes=0-0"));
-            match send_for_object(transport, &mut request, None, budget).await? {
+            match send_for_object(provider, &mut request, None, budget).await? {
                 Ok(answer) if !is_partial(&answer.response) || stated_size(&answer.response).is_some() => {
-                    return measure(answer.response).await;
+                    return measure(answer).await;
                 }
                 Err(refusal) if refusal.status != StatusCode::RANGE_NOT_SATISFIABLE => {
                     return Err(transport.error(&refusal));
@@ -133,15 +140,69 @@ pub(crate) fn object_headers<'a>(
                 _ => drop(request.headers_mut().remove(RANGE)),
             }
         }
-        let answer = send_for_object(transport, &mut request, None, budget).await?;
+        let answer = send_for_object(provider, &mut request, None, budget).await?;
         let answer = answer.map_err(|refusal| transport.error(&refusal))?;
-        measure(answer.response).await
+        measure(answer).await
     })
 }
 
-/// Sends a request for the stored bytes of an object. If a server or proxy has compressed them only because the request
-/// allowed that, it asks again.
+/// Sends a request for the stored bytes of an object, and refuses a successful answer with other bytes.
 pub(crate) async fn send_for_object(
+    provider: &dyn ObjectProvider,
+    request: &mut HttpRequest,
+    size: Option<u64>,
+    budget: &mut RetryBudget,
+) -> Result<Answered<HttpAnswer>> {
+    let format = NamedFormat::of(request.uri().path());
+    loop {
+        let mut answer = match send_uncompressed(provider.transport(), request, size, budget).await? {
+            Ok(answer) => answer,
+            refused => return Ok(refused),
+        };
+        let (response, headers) = (&answer.response, answer.response.headers());
+        let coding = header(headers, "transfer-encoding").unwrap_or_default().to_ascii_lowercase();
+        if !["", "chunked", "identity"].contains(&coding.as_str()) {
+            return Err(Error::new(ErrorKind::Unsupported, "the server uses another Transfer-Encoding than chunked"));
+        }
+        format.check_redirect(request.uri().path(), response)?;
+        // What a bucket or the Hub sends with a version is the object, whatever it contains.
+        let is_object = provider.web().is_none() && provider.etag(headers).is_some();
+        if is_object || request.method() != Method::GET || !has_start(response) || !format.needs_start(headers) {
+            return Ok(Ok(answer));
+        }
+        match read_start(&mut answer).await {
+            Ok(()) => return format.check_start(answer.response.headers(), &answer.start).map(|()| Ok(answer)),
+            Err(error) if error.kind().is_transient() => {
+                drop(answer);
+                budget.pause(error).await?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Whether an answer has enough of the first bytes of its object to recognize a page.
+fn has_start(response: &reqwest::Response) -> bool {
+    let covers = |(range, size): (Range<u64>, Option<u64>)| {
+        range.start == 0 && (range.end >= START_BYTES || Some(range.end) == size)
+    };
+    !is_partial(response) || content_range(response.headers()).is_ok_and(covers)
+}
+
+async fn read_start(answer: &mut HttpAnswer) -> Result<()> {
+    let mut start = Vec::new();
+    while start.trim_ascii_start().len() < START_BYTES as usize
+        && start.len() < BLANK_BYTES_MAX
+        && let Some(chunk) = next_chunk(&mut answer.response).await?
+    {
+        start.extend_from_slice(&chunk);
+    }
+    answer.start = start.into();
+    Ok(())
+}
+
+/// Asks again if a server or proxy has compressed the bytes only because the request allowed that.
+async fn send_uncompressed(
     transport: &HttpTransport,
     request: &mut HttpRequest,
     size: Option<u64>,
@@ -155,37 +216,13 @@ pub(crate) async fn send_for_object(
         header(headers, "content-encoding") == Some("gzip")
             && (has_other_size || (!is_stored && (is_weak || content_length(headers).is_none())))
     };
-    let asked = request.uri().path().to_owned();
-    let checked = |answer: Answered<HttpAnswer>| {
-        answer.as_ref().map_or(Ok(()), |answer| check_content(&asked, &answer.response)).map(|()| answer)
-    };
     let allows_gzip = header(request.headers(), "accept-encoding") == Some("gzip");
     match Box::pin(transport.send(request, budget)).await? {
         Ok(answer) if allows_gzip && is_compressed_in_transit(&answer.response) => drop(answer),
-        answer => return checked(answer),
+        answer => return Ok(answer),
     }
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-    checked(Box::pin(transport.send(request, budget)).await?)
-}
-
-/// Refuses a successful answer to a request for `path` whose bytes are not those of the file.
-fn check_content(path: &str, response: &reqwest::Response) -> Result<()> {
-    let lowercase = |name| header(response.headers(), name).unwrap_or_default().to_ascii_lowercase();
-    if !["", "chunked", "identity"].contains(&lowercase("transfer-encoding").as_str()) {
-        return Err(Error::new(ErrorKind::Unsupported, "the server uses another Transfer-Encoding than chunked"));
-    }
-    let name = |path: &str| path.rsplit('/').find(|name| !name.is_empty()).unwrap_or_default().to_ascii_lowercase();
-    let asked = name(path);
-    let is_of_data =
-        |suffix: &str| suffix.contains(|it: char| it.is_ascii_alphabetic()) && !PAGE_SUFFIXES.contains(&suffix);
-    if lowercase("content-type").starts_with("text/html")
-        && asked.rsplit_once('.').is_some_and(|(_, suffix)| is_of_data(suffix))
-        && name(response.url().path()) != asked
-    {
-        let message = "the server redirects to a web page, and does not send the file; it may need a login";
-        return Err(Error::new(ErrorKind::PermissionDenied, message));
-    }
-    Ok(())
+    Box::pin(transport.send(request, budget)).await
 }
 
 /// Warns that a file has compressed bytes, unless its name says so.
@@ -207,15 +244,16 @@ pub(crate) fn note_encoding(provider: &dyn ObjectProvider, key: &str, headers: &
 }
 
 /// The headers and the size of the whole object. If the server does not state that, the body is counted.
-async fn measure(mut response: reqwest::Response) -> Result<(HeaderMap, u64)> {
-    if let Some(size) = stated_size(&response) {
+async fn measure(mut answer: HttpAnswer) -> Result<(HeaderMap, u64)> {
+    let response = &mut answer.response;
+    if let Some(size) = stated_size(response) {
         return Ok((response.headers().clone(), size));
     }
-    let mut size = 0;
-    while let Some(chunk) = next_chunk(&mut response).await? {
+    let mut size = answer.start.len() as u64;
+    while let Some(chunk) = next_chunk(response).await? {
         size += chunk.len() as u64;
     }
-    if is_partial(&response) || (size == 0 && !has_framing(response.headers())) {
+    if is_partial(response) || (size == 0 && !has_framing(response.headers())) {
         return Err(Error::new(ErrorKind::Protocol, "the server sends neither the size of the file nor all its bytes"));
     }
     Ok((response.headers().clone(), size))

@@ -1,6 +1,7 @@
 //! [`UrlList`]: a text file of URLs, and the names of their files. A bad line spoils no other. A list of failed URLs says
 //! how the whole list named them, so that a second run fills the same places.
 
+use super::url_table::TableLayout;
 use crate::object_url::{ObjectUrl, UrlRoot, encode_path};
 use percent_encoding::percent_decode_str;
 use std::collections::HashMap;
@@ -38,15 +39,20 @@ pub(super) struct RefusedLine {
 
 impl UrlList {
     /// Names each URL by its path below the deepest common directory, or by host and path if there are several servers.
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    /// `file_name` is that of the list.
+    pub(super) fn parse(text: &str, file_name: &str) -> Result<Self> {
+        let has_content = |line: &str| line.contains(|c: char| !c.is_whitespace() && !",;\"".contains(c));
+        let rows: Vec<&str> = lines(text).filter(|line| has_content(line) && !line.starts_with('#')).collect();
+        let layout = TableLayout::of(&rows, file_name.to_ascii_lowercase().ends_with(".csv"));
+        let mut is_header_due = layout.has_header();
         let (mut list, mut naming) = (UrlList::default(), None);
-        for (line, number) in text.lines().map(str::trim).zip(1..) {
+        for (line, number) in lines(text).zip(1..) {
             if let Some(stated) = line.strip_prefix(PARTIAL_LIST_MARK) {
                 if naming.replace(stated).is_some_and(|earlier| earlier != stated) {
                     return Err(invalid(format!("line {number} begins a part of another list; copy each by itself")));
                 }
-            } else if !line.starts_with('#') && line.contains(|c: char| !c.is_whitespace() && !",;\"".contains(c)) {
-                match parse_line(line) {
+            } else if has_content(line) && !layout.is_comment(line) && !std::mem::take(&mut is_header_due) {
+                match layout.url_in(line).and_then(|url| parse_url(&url)) {
                     Ok(file) => list.files.push(file),
                     Err(reason) => list.refuse(format!("line {number}"), line, format!("line {number} {reason}")),
                 }
@@ -133,21 +139,17 @@ impl UrlList {
     }
 }
 
-/// Returns the URL of a line with its whole path as key, or what is wrong with the line.
-fn parse_line(line: &str) -> Result<WebFile, &'static str> {
-    // A parser of URLs would delete a tab, and join the columns.
-    let line = line.split_once(" #").map_or(line, |(before, _)| before);
-    let (first, others) = line.split_once('\t').unwrap_or((line, ""));
-    let first = first.trim();
-    let unquoted = |quote| first.strip_prefix(quote)?.strip_suffix(quote);
-    let first = unquoted('"').or_else(|| unquoted('\'')).unwrap_or(first);
-    if others.contains("://") || first.split(' ').skip(1).any(|word| word.contains("://")) {
-        return Err("has several URLs; give each a line");
-    }
-    if first.contains(|c: char| c == char::REPLACEMENT_CHARACTER || c.is_control()) {
+/// Also ends a line at the separators of Unicode.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.split(['\n', '\u{85}', '\u{2028}', '\u{2029}']).map(str::trim)
+}
+
+/// Returns a URL with its whole path as key, or what is wrong with its line.
+fn parse_url(text: &str) -> Result<WebFile, &'static str> {
+    if text.contains(|c: char| c == char::REPLACEMENT_CHARACTER || c.is_control()) {
         return Err("has control characters or is not UTF-8; save the list as UTF-8");
     }
-    match ObjectUrl::parse(first) {
+    match ObjectUrl::parse(text) {
         Ok(ObjectUrl { root: UrlRoot::Web(url), path }) if !path.is_empty() && !path.ends_with('/') => {
             Ok(WebFile { key: path, url: *url })
         }
@@ -175,7 +177,7 @@ mod tests {
 
     /// The keys, and then the refused names after `!`.
     fn names(text: &str) -> Vec<String> {
-        let list = UrlList::parse(text).unwrap();
+        let list = UrlList::parse(text, "list").unwrap();
         let refused = list.refused.iter().map(|line| format!("!{}", line.name));
         list.files.iter().map(|file| file.key.clone()).chain(refused).collect()
     }
@@ -194,10 +196,39 @@ mod tests {
     }
 
     #[test]
+    fn a_table_gives_its_urls_and_a_url_keeps_its_commas() {
+        let cases: [(&str, &str, &[&str]); 17] = [
+            ("l.tsv", "a \"cat #1\tU/a\n#sun\tU/b\t3\n# old\tU/c\nU/d\tfrom U/x", &["a", "b", "d"]),
+            ("l.tsv", "caption\timage_url\nU/x, a cat\tU/a", &["a"]),
+            ("l.csv", "U/a,cat\nU/b?w=1,\"a, \"\"dog\"\"\"\n\"U/c,d\",e", &["a", "b?w=1", "c,d"]),
+            ("l.csv", "U/a;a cat, asleep\nU/b;a dog, awake", &["a", "b"]),
+            ("l.csv", "U/a,1.jpg\nU/b,2.jpg", &["a,1.jpg", "b,2.jpg"]),
+            ("l.csv", "U/a,1\nU/b", &["a,1", "b"]),
+            ("l", "URL,TEXT\nU/a,cat\nU/b,U/x", &["a", "b"]),
+            ("l", "url\nU/a,1", &["a,1"]),
+            ("l", "\"a cat, asleep\",U/a,3\na dog;U/b\n\"U/c\",d", &["a", "b", "c"]),
+            ("l", "U/a.jpg,a cat", &["a.jpg"]),
+            ("l", "U/a,1\nU/b.jpg;id=2\nU/c, d.pdf\n'U/e,f'", &["a,1", "b.jpg;id=2", "c,%20d.pdf", "e,f"]),
+            ("l", "#old,U/x\n#U/y\t1\nU/a", &["a"]),
+            ("l", "U/a?s=1\u{2028}U/b\u{2029}# c\u{85}U/d", &["a?s=1", "b", "d"]),
+            ("l", "U/a\nU/b?s=1\u{a0}U/c", &["a", "line 2 has several URLs"]),
+            ("l", "U/a\nU/b\tU/c\nU/d.jpg,U/e.jpg", &["a", "line 2 has several URLs", "line 3 has several URLs"]),
+            ("l", "U/a\na cat U/b", &["a", "line 2 has text before its URL"]),
+            ("l", "url,text\nU/a,cat\nU/b,c,dog", &["a", "line 3 has more columns than the header"]),
+        ];
+        for (file_name, text, expected) in cases {
+            let list = UrlList::parse(&text.replace("U/", "https://h/"), file_name).unwrap();
+            let urls = list.files.iter().map(|file| file.url.as_str().replace("https://h/", ""));
+            let reasons = list.refused.iter().map(|line| line.error.to_string().split(';').next().unwrap().to_owned());
+            assert_eq!(urls.chain(reasons).collect::<Vec<_>>(), expected, "{text:?}");
+        }
+    }
+
+    #[test]
     fn a_bad_line_spoils_no_other() {
-        let list = "url\nhttps://h/a\nhttps://h/b?1\nhttps://h/b?2\nhttps://h/c https://h/d\nhttps://h/\u{fffd}";
+        let list = "no address\nhttps://h/a\nhttps://h/b?1\nhttps://h/b?2\nhttps://h/c https://h/d\nhttps://h/\u{fffd}";
         assert_eq!(names(list), ["a", "!line 1", "!line 5", "!line 6", "!b", "!b"]);
-        assert!(UrlList::parse("\n/local/file").err().unwrap().to_string().contains("line 2 is not"));
+        assert!(UrlList::parse("\n/local/file", "list").err().unwrap().to_string().contains("line 2 is not"));
     }
 
     #[test]
@@ -206,9 +237,9 @@ mod tests {
         for (text, key) in
             [("https://h/d%0A/x/a?s=1\nhttps://h/d%0A/y/b", "x/a"), ("https://h/d/a?s=1\nhttps://g/b", "h/d/a")]
         {
-            let part = UrlList::parse(text).unwrap().part(&[(key, &error)]);
+            let part = UrlList::parse(text, "list").unwrap().part(&[(key, &error)]);
             assert_eq!(names(&part), [key]);
-            assert!(part.ends_with("?s=1\n") && UrlList::parse(&part).unwrap().is_partial, "{part}");
+            assert!(part.ends_with("?s=1\n") && UrlList::parse(&part, "list").unwrap().is_partial, "{part}");
         }
     }
 }

@@ -5,7 +5,6 @@ use super::{ObjectPage, ObjectProvider, head, require_etag};
 use crate::access::Access;
 use crate::object_info::ObjectInfo;
 use crate::object_url::{ObjectUrl, UrlRoot};
-use crate::text_file::decode_lossy;
 use crate::transport::{HttpTransport, header, http_time, new_request};
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt};
@@ -14,6 +13,7 @@ use object_store::client::HttpRequest;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use tokio::sync::OnceCell;
+use torchfs_protocol::text_file::decode_lossy;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use url::Url;
 
@@ -98,8 +98,11 @@ impl WebProvider {
             let path = self.url.path.clone();
             let task = tokio::task::spawn_blocking(move || {
                 // Not `NotFound`, which would say that an object is gone.
-                let text = std::fs::read(path).map(decode_lossy);
-                UrlList::parse(&text.map_err(|error| Error::caused(ErrorKind::InvalidInput, "read the list", error))?)
+                let text = std::fs::read(&path).map(decode_lossy);
+                UrlList::parse(
+                    &text.map_err(|error| Error::caused(ErrorKind::InvalidInput, "read the list", error))?,
+                    &path,
+                )
             });
             task.await.map_err(|error| Error::caused(ErrorKind::Cancelled, "read the list", error))?
         };

@@ -3,7 +3,7 @@
 use super::ObjectSource;
 use crate::object_info::ObjectInfo;
 use crate::provider::web::UrlListing;
-use crate::provider::{describe_object, has_framing, note_encoding};
+use crate::provider::{describe_object, has_framing, note_encoding, send_for_object};
 use crate::transport::{RetryBudget, next_chunk};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -45,8 +45,8 @@ impl ObjectSource {
     ) -> Result<(ObjectInfo, BoxStream<'static, Result<Bytes>>)> {
         let (provider, shown) = (&*self.provider, format!("read {}", self.provider.shown(key)));
         let send = async {
-            let (request, transport) = (provider.object_request(key, None).await?, provider.transport());
-            let answer = transport.send(&request, &mut RetryBudget::new()).await?;
+            let (mut request, transport) = (provider.object_request(key, None).await?, provider.transport());
+            let answer = send_for_object(provider, &mut request, None, &mut RetryBudget::new()).await?;
             let answer = answer.map_err(|refusal| transport.error(&refusal))?;
             if answer.response.status() != 200 || (size.is_none() && !has_framing(answer.response.headers())) {
                 let message = "the file differs in each answer, and the server does not say where it ends";
@@ -58,7 +58,10 @@ impl ObjectSource {
         note_encoding(provider, key, answer.response.headers());
         let object = describe_object(provider, key, answer.response.headers(), 0);
         let chunks = stream::try_unfold((answer, 0), move |(mut answer, before)| async move {
-            let chunk = next_chunk(&mut answer.response).await?;
+            let chunk = match std::mem::take(&mut answer.start) {
+                start if start.is_empty() => next_chunk(&mut answer.response).await?,
+                start => Some(start),
+            };
             let bytes = before + chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
             let message = match size {
                 Some(size) if bytes > size => format!("the server announces {size} bytes, and sends more"),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::OnceCell;
+use torchfs_protocol::text_file::decode_text;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// A request fails when nothing is sent or received for so long.
@@ -101,7 +102,7 @@ fn tls_client(authorities: Option<PathBuf>) -> Result<reqwest::Client> {
     if let Some(path) = authorities {
         let what = format!("read the certificates in {}", path.display());
         let text = std::fs::read(&path).map_err(|error| Error::caused(ErrorKind::InvalidInput, &what, error))?;
-        certificates = reqwest::Certificate::from_pem_bundle(&text)
+        certificates = reqwest::Certificate::from_pem_bundle(&decode_text(text))
             .map_err(|error| Error::caused(ErrorKind::InvalidInput, what, error))?;
     }
     build(builder().tls_certs_merge(certificates))

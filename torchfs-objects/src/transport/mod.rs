@@ -84,9 +84,11 @@ pub(crate) struct HttpTransport {
     pub(crate) encoded_objects: AtomicU64,
 }
 
-/// A successful answer whose body has not been read.
+/// A successful answer.
 pub(crate) struct HttpAnswer {
     pub(crate) response: reqwest::Response,
+    /// The first bytes of the body, if they were read already. `response` has the others.
+    pub(crate) start: Bytes,
     pub(crate) permit: Option<RequestPermit>,
 }
 
@@ -215,7 +217,7 @@ impl HttpTransport {
                     Ok(Ok(response)) => {
                         permit.record_success();
                         server.successes.fetch_add(1, Ordering::Relaxed);
-                        return Ok(Ok(HttpAnswer { response, permit: Some(permit) }));
+                        return Ok(Ok(HttpAnswer { response, start: Bytes::new(), permit: Some(permit) }));
                     }
                     Ok(Err(refusal)) if is_probe && !refusal.is_throttling() => return Ok(Err(refusal)),
                     Ok(Err(refusal)) if self.error(&refusal).kind().is_transient() => {

@@ -44,6 +44,56 @@ async fn only_200_and_206_are_content() {
 }
 
 #[tokio::test]
+async fn a_page_is_content_only_under_a_name_that_allows_it() {
+    let (page, html, bytes) = ("\n<!DOCTYPE html><p>Try later", "text/html; charset=utf-8", "application/octet-stream");
+    let refused = [
+        ("a.parquet", html, page),
+        ("a.parquet", bytes, page),
+        ("a.parquet", html, "Too many connections"),
+        ("a.JPG?size=2", html, ""),
+        ("a.csv", html, "<br /><b>Warning</b>"),
+        ("a.jsonl", "text/plain", "\u{feff}<html lang=en>"),
+        ("a.txt", html, page),
+        ("a.rare", "application/xhtml+xml", "<?xml version='1.0'?><html>"),
+    ];
+    let copied = [
+        ("a.html", html, page),
+        ("a.html.de", html, page),
+        ("a.php?file=a.zip", html, page),
+        ("download", html, page),
+        ("2301.00001v2", html, page),
+        ("a.txt", "text/plain", page),
+        ("a.txt", html, "<s>tokens</s>"),
+        ("a.xml", html, "<?xml version='1.0'?><a/>"),
+        ("a.csv", html, "a,b\n1,<html>"),
+        ("a.parquet", html, "PAR1\x15\0"),
+        ("a.tar", bytes, "<html>\0\0"),
+    ];
+    for (name, kind, body) in refused.into_iter().chain(copied) {
+        let server = MockServer::start(move |_| MockResponse::new(200, body).header("content-type", kind));
+        let url = format!("http://{}/{name}", server.address());
+        match fetch(&url, &access(&[])).await {
+            Ok(content) => assert!(content == body && copied.contains(&(name, kind, body)), "{name}: {body}"),
+            Err(error) => {
+                assert!(error.to_string().contains("a web page") && refused.contains(&(name, kind, body)), "{error}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_bucket_may_store_a_page_under_any_name_but_its_proxy_may_not_send_one() {
+    let server = MockServer::start(|request| match request.target.contains("stored") {
+        true => MockResponse::new(200, "<html>").header("etag", "\"1\""),
+        false => MockResponse::new(200, "<html>"),
+    });
+    let mut access = access(&[]);
+    access.endpoint = Some(format!("http://{}", server.address()));
+    assert_eq!(fetch("s3://b/stored.zip", &access).await.unwrap(), "<html>");
+    assert!(fetch("s3://b/blocked.zip", &access).await.unwrap_err().to_string().contains("a web page"));
+}
+
+#[tokio::test]
 async fn a_redirect_may_need_its_cookie() {
     let content = fetch_from(|request| match request.headers.get("cookie").map(String::as_str) {
         Some("session=1") => MockResponse::new(200, "content"),

@@ -195,6 +195,28 @@ async fn google_credentials_come_from_a_token_or_a_file() {
 }
 
 #[tokio::test]
+async fn a_byte_order_mark_before_a_token_is_dropped_or_named() {
+    let rig = CredentialRig::new();
+    rig.assert_sent("gs://b", &[("GOOGLE_OAUTH_ACCESS_TOKEN", "\u{feff}SECRET-token")], "Bearer SECRET-token").await;
+    let (file, endpoint) = (rig.write("token", "\u{feff}SECRET-token"), rig.endpoint.as_str());
+    let variables = [
+        ("GOOGLE_APPLICATION_CREDENTIALS", file.as_str()),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", &file),
+        ("AWS_ROLE_ARN", "role"),
+        ("AWS_ENDPOINT_URL_STS", endpoint),
+        ("AZURE_FEDERATED_TOKEN_FILE", &file),
+        ("AZURE_STORAGE_ACCOUNT", "account"),
+        ("AZURE_TENANT_ID", "tenant"),
+        ("AZURE_CLIENT_ID", "client"),
+        ("AZURE_AUTHORITY_HOST", endpoint),
+    ];
+    for url in ["gs://b", "s3://b", "az://b"] {
+        let (request, error) = rig.attempt(url, &rig.access(&variables)).await;
+        assert!(request.is_empty() && error.to_string().contains("token has a byte order mark"), "{url}: {error}");
+    }
+}
+
+#[tokio::test]
 async fn azure_credentials_are_a_key_a_signature_or_a_service_principal() {
     let (rig, account) = (CredentialRig::new(), ("AZURE_STORAGE_ACCOUNT", "account"));
     rig.assert_sent("az://b", &[account, ("AZURE_STORAGE_KEY", "U0VDUkVU")], "SharedKey account:").await;

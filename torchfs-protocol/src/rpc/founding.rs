@@ -72,9 +72,10 @@ pub async fn confirm_no_authority(listener: &impl Listener, node: MetaId, secret
 
 async fn answer(mut stream: Box<dyn Socket>, node: MetaId, secret: &JoinSecret) -> io::Result<()> {
     read_magic(&mut stream).await?;
-    let (question, confirmation) = secret.founding_proofs(node, &read_value(&mut stream).await?);
+    let (nonce, asked) = (read_value(&mut stream).await?, SecretProof(read_value(&mut stream).await?));
+    let proofs = secret.forms().map(|form| form.founding_proofs(node, &nonce)).find(|(question, _)| *question == asked);
     // A stranger gets nothing with which it could test guesses of the secret.
-    let proof = if SecretProof(read_value(&mut stream).await?) == question { confirmation.0 } else { [0; 32] };
+    let proof = proofs.map_or([0; 32], |(_, confirmation)| confirmation.0);
     stream.write_all(&[&MAGIC[..], &proof[..]].concat()).await
 }
 
@@ -103,6 +104,8 @@ mod tests {
         let addr = listener.local_addr().expect("bound").to_string();
         let asking = async {
             require_no_authority(&addr, MetaId(2), &own).await.expect("confirms");
+            let marked = JoinSecret::parse(&[&b"\xef\xbb\xbf"[..], &[b'a'; 32]].concat()).expect("a secret");
+            require_no_authority(&addr, MetaId(2), &marked).await.expect("a byte order mark does not count");
             for (node, secret) in [(MetaId(3), &own), (MetaId(2), &other)] {
                 let error = require_no_authority(&addr, node, secret).await.expect_err("refused");
                 assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");

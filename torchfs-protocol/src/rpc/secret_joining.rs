@@ -45,7 +45,21 @@ pub fn join_with_secret<'a>(
     })
 }
 
+/// A node of release 0.3 accepts only the form in its own file, which may be the same one or the plain one.
 async fn ask(addr: &str, secret: &JoinSecret, role: Role) -> Result<(TlsCredentials, Option<String>), MetaFault> {
+    let answer = Box::pin(prove(addr, secret, role)).await;
+    match (&answer, secret.plain_form()) {
+        (Err(MetaFault::Failed(error)), Some(plain)) if error.kind() == ErrorKind::PermissionDenied => {
+            match Box::pin(prove(addr, &plain, role)).await {
+                Err(MetaFault::Failed(error)) if error.kind() == ErrorKind::PermissionDenied => answer,
+                second => second,
+            }
+        }
+        _ => answer,
+    }
+}
+
+async fn prove(addr: &str, secret: &JoinSecret, role: Role) -> Result<(TlsCredentials, Option<String>), MetaFault> {
     // TLS must trust only the authority that the proof names. Any other one could be an impostor's.
     let authority = authority_at(addr).await?.current().clone();
     let key = PendingKey::generate()?;

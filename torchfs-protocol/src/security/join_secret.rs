@@ -8,6 +8,7 @@ use super::join::JoinReply;
 use super::subject::{ClientAccess, Role, TokenId};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, MetaId};
+use crate::text_file::decode_lossy;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs::File;
@@ -21,10 +22,15 @@ const FILE_BYTES_MAX: usize = 4096;
 /// Separates the key from other uses of the same text.
 const KEY_CONTEXT: &str = "torchfs 2026-12 secret that admits machines";
 
-/// The key that is derived from the text of a secret.
+/// The keys that are derived from the text of a secret.
 #[doc(hidden)]
-#[derive(Clone, PartialEq, Eq)]
-pub struct JoinSecret([u8; 32]);
+#[derive(Clone)]
+pub struct JoinSecret {
+    /// Of the text as its file has it. Release 0.3 knows only this key, and the token `admin-secret` stems from it.
+    key: [u8; 32],
+    /// Of the text as editors save it: with and without a byte order mark and CR. The first has neither.
+    variants: [[u8; 32]; 4],
+}
 
 /// The secrets with which a metadata node admits others.
 #[doc(hidden)]
@@ -74,15 +80,35 @@ impl JoinSecret {
 
     /// No error repeats the text.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
-        let problem = match std::str::from_utf8(bytes).map(str::trim) {
+        let decoded = decode_lossy(bytes.to_vec());
+        let is_decoded = !decoded.contains(char::REPLACEMENT_CHARACTER);
+        let plain = decoded.trim();
+        let problem = match std::str::from_utf8(bytes).ok().map(str::trim).or(is_decoded.then_some(plain)) {
             _ if bytes.len() > FILE_BYTES_MAX => format!("the secret has more than {FILE_BYTES_MAX} bytes"),
-            Err(_) => "the secret is not text in UTF-8".to_owned(),
-            Ok(text) if text.chars().count() < CHARS_MIN => {
+            None => "the secret is not text in UTF-8, UTF-16 or UTF-32".to_owned(),
+            Some(text) if text.chars().count() < CHARS_MIN => {
                 format!("the secret has {} characters, and at least {CHARS_MIN} are needed", text.chars().count())
             }
-            Ok(text) => return Ok(JoinSecret(blake3::derive_key(KEY_CONTEXT, text.as_bytes()))),
+            Some(text) => {
+                let key = |text: &str| blake3::derive_key(KEY_CONTEXT, text.as_bytes());
+                // What remains of a text that is nearly all marks could be guessed.
+                let plain = if plain.chars().count() + 1 < CHARS_MIN { text } else { plain };
+                let variants = [("", "\n"), ("", "\r\n"), ("\u{feff}", "\n"), ("\u{feff}", "\r\n")]
+                    .map(|(mark, end)| key(&format!("{mark}{}", plain.replace('\n', end))));
+                return Ok(JoinSecret { key: key(text), variants });
+            }
         };
         Err(Error::new(ErrorKind::InvalidInput, format!("{problem}: 'head -c 32 /dev/urandom | base64' prints one")))
+    }
+
+    /// This secret, and the same one from files that editors have saved in other ways.
+    pub fn forms(&self) -> impl Iterator<Item = JoinSecret> {
+        std::iter::once(self.key).chain(self.variants).map(|key| JoinSecret { key, ..*self })
+    }
+
+    /// The secret without a byte order mark and CR, if its file has one of them.
+    pub(crate) fn plain_form(&self) -> Option<JoinSecret> {
+        self.forms().nth(1).filter(|plain| plain.key != self.key)
     }
 
     /// The token of all administrators that this secret admits to a cluster.
@@ -125,7 +151,7 @@ impl JoinSecret {
     }
 
     fn prove(&self, parts: &[&[u8]]) -> SecretProof {
-        let mut hasher = blake3::Hasher::new_keyed(&self.0);
+        let mut hasher = blake3::Hasher::new_keyed(&self.key);
         for part in parts {
             hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
         }
@@ -143,6 +169,15 @@ fn role_bytes(role: Role) -> Vec<u8> {
     };
     std::iter::once(kind).chain(number.to_le_bytes()).collect()
 }
+
+impl PartialEq for JoinSecret {
+    /// All forms of a secret are equal.
+    fn eq(&self, other: &Self) -> bool {
+        self.variants == other.variants
+    }
+}
+
+impl Eq for JoinSecret {}
 
 impl PartialEq for SecretProof {
     /// Takes the same time for all values.
@@ -196,6 +231,26 @@ mod tests {
         for (bytes, cause) in refused {
             let error = JoinSecret::parse(bytes).expect_err(cause).to_string();
             assert!(error.contains(cause) && !error.contains("aaa"), "{error}");
+        }
+    }
+
+    #[test]
+    fn all_ways_to_save_a_secret_prove_each_other_and_keep_their_keys() {
+        let plain = format!("{0}\n{0}\n", "a".repeat(CHARS_MIN));
+        let texts = [plain.replace('\n', "\r\n"), plain];
+        let texts = texts.into_iter().flat_map(|text| [format!("\u{feff}{text}"), text]);
+        let mut secrets = Vec::new();
+        for text in texts {
+            let saved = JoinSecret::parse(text.as_bytes()).expect("a secret");
+            assert_eq!(saved.key, blake3::derive_key(KEY_CONTEXT, text.trim().as_bytes()), "as in release 0.3");
+            let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            secrets.extend([saved, JoinSecret::parse(&utf16).expect("a secret")]);
+        }
+        for joining in &secrets {
+            let request = joining.request(b"authority", STORE, key(1));
+            let is_proven = |node: &JoinSecret| node.forms().any(|form| form.has_made(&request, b"authority"));
+            assert!(secrets.iter().all(is_proven) && !is_proven(&secret(b'a')));
+            assert_eq!(*joining, secrets[0]);
         }
     }
 

@@ -164,7 +164,7 @@ pub(super) fn set_saved(path: &Path, saved: SystemTime) -> Result<()> {
 }
 
 fn read(path: &Path) -> Result<KnownCluster> {
-    let text = std::fs::read_to_string(path).io(|| format!("read {}", path.display()))?;
+    let text = std::fs::read(path).map(crate::text_file::decode_lossy).io(|| format!("read {}", path.display()))?;
     let credentials = TlsCredentials::from_pem(&text).map_err(|error| error.context(path.display()))?;
     Ok(KnownCluster { credentials, metadata_addrs: addrs_in(&text) })
 }

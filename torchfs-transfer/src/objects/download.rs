@@ -50,10 +50,11 @@ pub trait FileMaker: Send + Sync + 'static {
     fn memory_bytes(&self, object: &ObjectInfo) -> u64;
 
     /// Returns the content of the file for an object, which it may replace by a newer version. The outer error ends the
-    /// copy, the inner one concerns only this file.
+    /// copy, the inner one concerns only this file. `there` is the entry that the file will replace.
     fn content(
         &self,
         object: &mut ObjectInfo,
+        there: Option<&DirEntry>,
         profile: Profile,
     ) -> impl Future<Output = Result<Result<EntryContent>>> + Send;
 }
@@ -284,7 +285,7 @@ impl<M: FileMaker> FileStep<M> {
         }
         self.progress.files_total.fetch_add(1, Relaxed);
         let path = PathBuf::from(&object.key);
-        let what = match self.maker.content(&mut object, self.profile).await? {
+        let what = match self.maker.content(&mut object, there.as_ref(), self.profile).await? {
             Ok(what) => what,
             Err(error) => return Ok(FileOutcome::Failed(path, error)),
         };

@@ -105,7 +105,12 @@ impl FileMaker for ObjectFetcher {
         object.size
     }
 
-    async fn content(&self, object: &mut ObjectInfo, profile: Profile) -> Result<Result<EntryContent>> {
+    async fn content(
+        &self,
+        object: &mut ObjectInfo,
+        _: Option<&DirEntry>,
+        profile: Profile,
+    ) -> Result<Result<EntryContent>> {
         match self.fetch(object, profile).await? {
             Err(error) if error.kind() == ErrorKind::Stale => {}
             fetched => return Ok(fetched),

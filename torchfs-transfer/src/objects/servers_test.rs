@@ -1,7 +1,7 @@
 //! Copies from servers as they are: dead hosts in lists, generated files, and buckets with unusual listings.
 
 use crate::rig_test::{TransferRig, bytes};
-use crate::{ObjectReport, SkipReason, SyncOptions, TreeOptions, put_object, sync_from_objects};
+use crate::{ObjectReport, SkipReason, SyncOptions, TreeOptions, import_lazy, put_object, sync_from_objects};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,6 +16,17 @@ fn access() -> Access {
     access
 }
 
+/// Writes a list into a directory, and returns its URL.
+fn list_of(server: &MockServer, names: &[String], directory: &Path) -> String {
+    let lines: String = names.iter().map(|name| format!("http://{}/{name}\n", server.address())).collect();
+    std::fs::write(directory.join("list"), lines).unwrap();
+    format!("urls://{}/list", directory.display())
+}
+
+fn reasons(report: &ObjectReport) -> Vec<String> {
+    report.sync.copied.failed.iter().map(|(_, error)| error.to_string()).collect()
+}
+
 impl TransferRig {
     /// Copies into `/d`, and deletes.
     async fn mirror(&self, url: &str, access: &Access) -> ObjectReport {
@@ -26,6 +37,13 @@ impl TransferRig {
 
     async fn mirror_list(&self, list: &Path) -> ObjectReport {
         self.mirror(&format!("urls://{}", list.display()), &access()).await
+    }
+
+    /// Imports the files of a server lazily into `/d`. Returns the reasons of the failures.
+    async fn import_list(&self, server: &MockServer, names: &[String]) -> Vec<String> {
+        let directory = tempfile::tempdir().unwrap();
+        let source = ObjectSource::open(&list_of(server, names, directory.path()).parse().unwrap(), &access()).unwrap();
+        reasons(&Box::pin(import_lazy(&self.client, &source, "/d", SyncOptions::default())).await.unwrap())
     }
 
     /// Copies to `/file`.
@@ -89,8 +107,7 @@ async fn a_good_copy_outlasts_login_pages_empty_answers_and_new_names() {
     let all = write(&["a/login.bin", "a/empty.bin", "a/fine", "b/fine"]);
     assert_eq!(rig.mirror_list(&all).await.sync.copied.files, 4);
     is_broken.store(true, Relaxed);
-    let report = rig.mirror_list(&all).await;
-    let reasons: Vec<_> = report.sync.copied.failed.iter().map(|(_, error)| error.to_string()).collect();
+    let reasons = reasons(&rig.mirror_list(&all).await);
     assert!(
         matches!(&reasons[..], [page, empty] if page.contains("a web page") && empty.contains("0 bytes")),
         "{reasons:?}"
@@ -99,6 +116,98 @@ async fn a_good_copy_outlasts_login_pages_empty_answers_and_new_names() {
     for path in ["/d/a/login.bin", "/d/a/empty.bin"] {
         assert_eq!(rig.client.read_file(path).await.unwrap(), "content");
     }
+}
+
+#[tokio::test]
+async fn a_page_with_the_status_200_replaces_no_copy_and_fills_no_lazy_file() {
+    let (rig, phase) = (TransferRig::new().await, Arc::new(AtomicU64::new(0)));
+    let (present, answers) = (phase.clone(), AtomicU64::new(0));
+    let server = MockServer::start(move |request| {
+        let page = MockResponse::new(200, "<html>").header("content-type", "text/html");
+        match (present.load(Relaxed), request.method.as_str()) {
+            (0, _) => MockResponse::new(200, "PAR1\0\0").header("etag", "\"1\""),
+            (1, _) => page,
+            (2, _) => page.header("etag", "\"2\""),
+            (3, _) => page.header("etag", format!("\"page {}\"", answers.fetch_add(1, Relaxed))),
+            (_, "HEAD") => MockResponse::new(200, "PAR1\0\0").header("etag", "\"2\""),
+            _ => MockResponse::new(202, ""),
+        }
+    });
+    let (directory, names) = (tempfile::tempdir().unwrap(), ["copy.parquet".to_owned()]);
+    let list = list_of(&server, &names, directory.path());
+    rig.mirror(&list, &access()).await;
+    assert!(rig.import_list(&server, &["lazy.parquet".to_owned()]).await.is_empty());
+    let source = ObjectSource::open(&list.parse().unwrap(), &access()).unwrap();
+    for (number, copied, imported) in [
+        (1, "a web page", "neither an ETag"),
+        (2, "a web page", "a web page"),
+        (3, "a web page", "a web page"),
+        (4, "202", "202"),
+    ] {
+        phase.store(number, Relaxed);
+        let synced = reasons(&sync_from_objects(&rig.client, &source, "/d", SyncOptions::default()).await.unwrap());
+        assert!(synced.concat().contains(copied), "{number}: {synced:?}");
+        let refused = rig.import_list(&server, &names).await;
+        assert!(refused.concat().contains(imported), "{number}: {refused:?}");
+        assert_eq!(rig.client.read_file("/d/copy.parquet").await.unwrap(), "PAR1\0\0");
+        let error = rig.client.read_file("/d/lazy.parquet").await.unwrap_err().to_string();
+        assert!(error.contains(copied), "{number}: {error}");
+        drop(rig.client.fill_tree("/d", Default::default()).await);
+    }
+    phase.store(0, Relaxed);
+    assert_eq!(rig.client.read_file("/d/lazy.parquet").await.unwrap(), "PAR1\0\0");
+}
+
+#[tokio::test]
+async fn a_lazy_import_refuses_files_whose_version_does_not_last() {
+    let (rig, targets) = (TransferRig::new().await, parking_lot::Mutex::new(Vec::new()));
+    let now = || chrono::DateTime::<chrono::Utc>::from(std::time::SystemTime::now()).format("%a, %d %b %Y %T GMT");
+    let start = now().to_string();
+    let server = MockServer::start(move |request| {
+        let (answer, mut targets) = (MockResponse::new(200, "content").header("date", now()), targets.lock());
+        let earlier = targets.iter().filter(|target| **target == request.target).count();
+        targets.push(request.target.clone());
+        match request.target.as_str() {
+            "/generated" => answer.header("last-modified", now()),
+            "/new" => answer.header("last-modified", &start),
+            _ => answer.header("etag", format!("\"{}\"", earlier / 3 % 2)),
+        }
+    });
+    let names: Vec<_> =
+        (0..20).map(|n| format!("{n}.mirrored")).chain(["generated", "new"].map(String::from)).collect();
+    let refused = rig.import_list(&server, &names).await;
+    assert!(refused.len() == 21 && refused.iter().all(|reason| reason.contains("without --lazy")), "{refused:?}");
+    assert_eq!(rig.client.read_file("/d/new").await.unwrap(), "content");
+}
+
+#[tokio::test]
+async fn a_lazy_import_samples_no_object_that_may_be_archived_or_replaces_a_file() {
+    let object = |key: String, class| {
+        format!(
+            "<Contents><Key>{key}</Key><Size>200000</Size><ETag>e</ETag><StorageClass>{class}</StorageClass></Contents>"
+        )
+    };
+    let mut objects: String = (100..250).map(|n| object(format!("{n}"), "STANDARD")).collect();
+    objects += &(object("denied".into(), "STANDARD") + &object("tiered.a".into(), "STANDARD"));
+    objects += &object("tiered_cold.a".into(), "INTELLIGENT_TIERING");
+    let page = format!("<ListBucketResult>{objects}<IsTruncated>false</IsTruncated></ListBucketResult>");
+    let content = MockResponse::new(200, vec![0; 200_000]).header("etag", "e");
+    let server = MockServer::start(move |request| match (request.method.as_str(), request.target.as_str()) {
+        (_, target) if target.contains('?') => MockResponse::new(200, page.clone()),
+        ("GET", "/b/denied") => MockResponse::new(403, ""),
+        ("GET", "/b/tiered_cold.a") => MockResponse::new(403, "<Error><Code>InvalidObjectState</Code></Error>"),
+        (_, "/b/tiered_cold.a") => content.clone().header("x-amz-archive-status", "ARCHIVE_ACCESS"),
+        _ => content.clone(),
+    });
+    let (rig, mut access) = (TransferRig::new().await, access());
+    (access.endpoint, access.anonymous) = (Some(format!("http://{}", server.address())), true);
+    rig.client.mkdir_all("/d").await.unwrap();
+    rig.client.write_file("/d/denied", "the good copy").await.unwrap();
+    let source = ObjectSource::open(&"s3://b".parse().unwrap(), &access).unwrap();
+    let report = Box::pin(import_lazy(&rig.client, &source, "/d", SyncOptions::default())).await.unwrap();
+    let refused = reasons(&report);
+    assert!(matches!(&refused[..], [a, b] if a.contains("denied") && b.contains("is archived")), "{refused:?}");
+    assert_eq!(rig.client.read_file("/d/denied").await.unwrap(), "the good copy");
 }
 
 #[tokio::test]

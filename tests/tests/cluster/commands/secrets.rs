@@ -49,7 +49,8 @@ fn secrets_admit_all_machines_and_a_wiped_first_node_founds_no_second_cluster() 
     let home = tempfile::tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name).display().to_string();
     let secret = |name: &str, text: String| fs::write(path(name), text).map(|()| path(name)).expect("writes");
-    let (admin, store) = (secret("admin", "a".repeat(32) + "\n"), secret("store", "s".repeat(32)));
+    let (admin, store) = (secret("admin", format!("\u{feff}{}\r\n", "a".repeat(32))), secret("store", "s".repeat(32)));
+    let unmarked = secret("unmarked", "a".repeat(32));
     let mut cluster = Cluster::start_with(ClusterOptions {
         metas: 3,
         meta_args: vec![format!("--admin-secret={admin}"), format!("--store-secret={store}")],
@@ -71,8 +72,8 @@ fn secrets_admit_all_machines_and_a_wiped_first_node_founds_no_second_cluster() 
     let refusal = refused.failed_with(exit::PERMISSION);
     assert!(refusal.contains("another --store-secret"), "{refusal}");
 
-    for _ in 0..2 {
-        wait_until("the user is admitted", || connect(&admin).code == Some(0));
+    for file in [&admin, &unmarked] {
+        wait_until("the user is admitted", || connect(file).code == Some(0));
     }
     let listed: Value = serde_json::from_str(&as_user(&user, &["token", "ls", "--json"]).ok()).expect("JSON");
     let tokens = listed["tokens"].as_array().expect("a list");
@@ -111,6 +112,8 @@ fn secrets_admit_all_machines_and_a_wiped_first_node_founds_no_second_cluster() 
 
     cluster.torchfs(["token", "revoke", "admin-secret"]).ok();
     wait_until("the user is locked out", || as_user(&user, &["ls", "/"]).code == Some(exit::PERMISSION));
-    let refusal = connect(&admin).failed_with(exit::PERMISSION);
-    assert!(refusal.contains("revoked"), "{refusal}");
+    for file in [&admin, &unmarked] {
+        let refusal = connect(file).failed_with(exit::PERMISSION);
+        assert!(refusal.contains("revoked"), "{refusal}");
+    }
 }

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use torchfs_core::meta::Name;
+use torchfs_core::text_file::decode_text;
 use torchfs_core::{IoContext, RemotePath};
 
 /// Limits of a key in a file. Nothing slows down guessing, so a key must be long.
@@ -26,13 +27,14 @@ impl PageKey {
         PageKey(format!("{:032x}", rand::random::<u128>()).into_bytes())
     }
 
-    /// Reads a key. White space around it is ignored.
+    /// Reads a key. White space around it and a byte order mark are ignored.
     pub fn read(path: &Path) -> CommandResult<Self> {
         let mut text = Vec::new();
         let reading = File::open(path).and_then(|file| file.take(KEY_BYTES_MAX as u64 + 1).read_to_end(&mut text));
         reading.io(|| format!("read the key in {}", path.display()))?;
+        let (is_long, text) = (text.len() > KEY_BYTES_MAX, decode_text(text));
         let key = text.trim_ascii();
-        if key.len() < KEY_BYTES_MIN || text.len() > KEY_BYTES_MAX {
+        if key.len() < KEY_BYTES_MIN || is_long {
             let message = format!("{} must have {KEY_BYTES_MIN} to {KEY_BYTES_MAX} characters", path.display());
             return Err(CommandError::usage(message).hint("`openssl rand -hex 16` prints a key"));
         }
@@ -103,11 +105,15 @@ mod tests {
     }
 
     #[test]
-    fn a_short_key_is_refused() {
+    fn a_short_key_is_refused_and_an_editor_changes_none() {
         let file = tempfile::NamedTempFile::new().expect("creates");
         std::fs::write(file.path(), "short               \n").expect("writes");
         assert!(PageKey::read(file.path()).is_err());
-        std::fs::write(file.path(), " 0123456789abcdef\n").expect("writes");
-        assert!(PageKey::read(file.path()).is_ok_and(|key| key.is_in("key=0123456789abcdef")));
+        let marked = "\u{feff}0123456789abcdef\r\n";
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [b" 0123456789abcdef\n".to_vec(), marked.into(), utf16] {
+            std::fs::write(file.path(), bytes).expect("writes");
+            assert!(PageKey::read(file.path()).is_ok_and(|key| key.is_in("key=0123456789abcdef")));
+        }
     }
 }

@@ -1,8 +1,11 @@
-//! Decodes text files that people write: lists and settings. Editors and shells differ in encoding and line ends.
+//! Decodes lists, settings and secrets that people save. Editors and shells differ in encoding and line ends.
+
+const MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Returns text as UTF-8 without a byte order mark, with lines that end in LF. It may be in UTF-16 or UTF-32, and its
 /// lines may end in CR or CR LF. Bytes of other encodings stay, so they spoil only their own line.
-pub(crate) fn decode_text(bytes: Vec<u8>) -> Vec<u8> {
+#[must_use]
+pub fn decode_text(bytes: Vec<u8>) -> Vec<u8> {
     with_line_feeds(narrowed(bytes), b'\n')
 }
 
@@ -14,16 +17,21 @@ pub fn decode_paths(bytes: Vec<u8>) -> Vec<u8> {
     with_line_feeds(text, lone_return)
 }
 
+/// Whether text has a byte order mark, or is in UTF-16 or UTF-32.
+#[must_use]
+pub fn is_marked_or_wide(bytes: &[u8]) -> bool {
+    bytes.starts_with(MARK) || wide_encoding(bytes).is_some()
+}
+
 fn narrowed(bytes: Vec<u8>) -> Vec<u8> {
     wide_encoding(&bytes).map(|encoding| encoding.decode(&bytes).into_bytes()).unwrap_or(bytes)
 }
 
 /// Replaces CR LF by LF, and each other CR by `lone_return`.
 fn with_line_feeds(mut text: Vec<u8>, lone_return: u8) -> Vec<u8> {
-    // Files that were joined have a mark at the start of a later line.
-    const MARK: &[u8] = "\u{feff}".as_bytes();
     let (mut from, mut to) = (0, 0);
     while let Some(&byte) = text.get(from) {
+        // Files that were joined have a mark at the start of a later line.
         if (to == 0 || text[to - 1] == b'\n') && text[from..].starts_with(MARK) {
             from += MARK.len();
             continue;
@@ -43,7 +51,8 @@ fn with_line_feeds(mut text: Vec<u8>, lone_return: u8) -> Vec<u8> {
 }
 
 /// Like [`decode_text`], with U+FFFD for bytes that are not UTF-8.
-pub(crate) fn decode_lossy(bytes: Vec<u8>) -> String {
+#[must_use]
+pub fn decode_lossy(bytes: Vec<u8>) -> String {
     String::from_utf8(decode_text(bytes)).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
