@@ -162,6 +162,18 @@ def test_members_are_those_of_tarfile_and_samples_those_of_webdataset(name, root
     assert records.names == [each["__key__"] for each in grouped]
 
 
+@pytest.mark.parametrize("protocol", range(6))
+def test_a_pickle_of_any_protocol_is_not_taken_for_tokens(protocol, tmp_path):
+    path, tokens = tmp_path / "tokens.bin", TOKENS[0]
+    for value in [tokens, tokens.tolist(), {"ids": tokens}, [tokens], (tokens, tokens)][: {0: 2, 1: 1}.get(protocol)]:
+        path.write_bytes(pickle.dumps(value, protocol))
+        with pytest.raises(ValueError, match="is a pickle"):
+            torchfs.token_records(path, 2, "uint8")
+    # The first token has the bytes with which such a pickle begins.
+    path.write_bytes(bytes([0x80, protocol]) + b"c\1" + tokens.tobytes())
+    assert len(torchfs.token_records(path, 2, "uint16")) == 501
+
+
 def test_a_header_of_python_2_is_read(tmp_path):
     rows = numpy.zeros((6, 4), [("f1L", "u1")])
     header = "{'descr': [('f1L', '|u1')], 'fortran_order': False, 'shape': (6L, 4L), }".ljust(117).encode() + b"\n"

@@ -156,6 +156,14 @@ def test_a_sparse_member_is_refused_only_as_a_record(options, tmp_path):
     assert list(torchfs.record_dataset(torchfs.tar_records(tmp_path / "a.tar", suffixes=".txt"))) == [b"after"]
 
 
+def test_an_empty_pax_value_ends_an_earlier_one(tmp_path):
+    form, path, shared = tarfile.PAX_FORMAT, tmp_path / "a.tar", tarfile.TarInfo.create_pax_global_header
+    members = [shared({"path": "shared"}), entry("a", form, content=b"a"), entry("b", form, content=b"b", pax={"path": ""})]
+    members += [shared({"path": "", "size": ""}), entry("c", form, content=b"c")]
+    path.write_bytes(b"".join(members) + END)
+    assert indexed(path) == {"shared": b"a", "b": b"b", "c": b"c"}
+
+
 def test_equal_names_and_links_without_a_target_are_reported(tmp_path):
     form, path = tarfile.GNU_FORMAT, tmp_path / "a.tar"
     path.write_bytes(b"".join(entry("0.cls", form, content=label) + entry("1.cls", form) + END for label in (b"1", b"2")))

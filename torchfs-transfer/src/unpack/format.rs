@@ -9,14 +9,13 @@ use torchfs_core::{Error, ErrorKind};
 const CHECKSUM_FIELD: Range<usize> = 148..156;
 
 /// The first bytes of formats that other programs unpack.
-const OTHER_FORMATS: [(&[u8], &str); 12] = [
+const OTHER_FORMATS: [(&[u8], &str); 11] = [
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive"),
     (b"Rar!\x1a\x07", "a RAR archive"),
     (b"\x04\x22\x4d\x18", "compressed with lz4"),
     (b"\x02\x21\x4c\x18", "compressed with lz4"),
     (b"\x1f\x9d", "compressed with compress (.Z)"),
     (b"LZIP", "compressed with lzip"),
-    (b"\x5d\0\0", "compressed with lzma"),
     (b"\x89LZO", "compressed with lzop"),
     (b"07070", "a cpio archive"),
     (b"!<arch>\n", "an ar archive or Debian package"),
@@ -50,14 +49,38 @@ impl ArchiveFormat {
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => ArchiveFormat::Zstd,
             [b'B', b'Z', b'h', b'1'..=b'9', ..] => ArchiveFormat::Bzip2,
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ArchiveFormat::Xz,
+            _ if is_lzma(start) => ArchiveFormat::Unsupported("compressed with lzma"),
             _ => (OTHER_FORMATS.iter().find(|(magic, _)| start.starts_with(magic)))
                 .map_or(ArchiveFormat::Unknown, |(_, words)| ArchiveFormat::Unsupported(words)),
         }
     }
 
+    /// Whether a further stream of this format may begin with these bytes, however few they are.
+    pub fn may_begin_with(self, bytes: &[u8]) -> bool {
+        let magics: [&[u8]; 5] = [b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18", b"BZh9", b"\xfd7zXZ\0"];
+        magics.into_iter().any(|magic| {
+            let known = bytes.len().min(magic.len());
+            ArchiveFormat::of(&[&bytes[..known], &magic[known..]].concat()) == self
+        })
+    }
+
     pub fn is_compressed_stream(self) -> bool {
         matches!(self, ArchiveFormat::Gzip | ArchiveFormat::Zstd | ArchiveFormat::Bzip2 | ArchiveFormat::Xz)
     }
+}
+
+/// The format has no signature. It begins with its parameters, the sizes of dictionary and content, and a zero.
+fn is_lzma(start: &[u8]) -> bool {
+    let &[0..225, a, b, c, d, _, _, _, _, _, high, higher, highest, 0, ..] = start else { return false };
+    let dictionary_bytes = u32::from_le_bytes([a, b, c, d]);
+    let is_round = dictionary_bytes.count_ones() <= 2 || dictionary_bytes.is_multiple_of(1 << 16);
+    dictionary_bytes >= 4096 && is_round && matches!([high, higher, highest], [0, 0, 0] | [0xff, 0xff, 0xff])
+}
+
+/// The error for bytes behind intact members. They may be a damaged further archive, so they are not ignored.
+pub fn other_data(behind: &str) -> io::Error {
+    let message = format!("its members so far are intact, but other data follows the end of {behind}");
+    io::Error::other(Error::new(ErrorKind::Corrupt, message))
 }
 
 /// Says why `start`, the first block after any decompression, is not that of a tar archive.

@@ -1,8 +1,9 @@
 //! Decompresses all streams of a file, also with the zeros that programs such as bsdtar write behind them.
 
-use super::format::ArchiveFormat;
+use super::format::{ArchiveFormat, other_data, refusal};
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
+use lzma_rust2::XzReader;
 use std::io::{self, BufRead, Read};
 
 /// The largest window that zstd(1) writes, with `--long=31`.
@@ -18,25 +19,27 @@ pub fn decompressed<'a, R: BufRead + 'a>(format: ArchiveFormat, input: R) -> io:
         decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map(|()| decoder)
     };
     match format {
-        ArchiveFormat::Gzip => padded(input, |input| Ok(GzDecoder::new(input)), GzDecoder::into_inner),
-        ArchiveFormat::Bzip2 => padded(input, |input| Ok(BzDecoder::new(input)), BzDecoder::into_inner),
-        ArchiveFormat::Zstd => padded(input, zstd_frame, zstd::Decoder::finish),
-        // Padding is part of this format.
-        ArchiveFormat::Xz => Ok(Box::new(lzma_rust2::XzReader::new(input, true))),
+        ArchiveFormat::Gzip => padded(format, input, |input| Ok(GzDecoder::new(input)), GzDecoder::into_inner),
+        ArchiveFormat::Bzip2 => padded(format, input, |input| Ok(BzDecoder::new(input)), BzDecoder::into_inner),
+        ArchiveFormat::Zstd => padded(format, input, zstd_frame, zstd::Decoder::finish),
+        ArchiveFormat::Xz => padded(format, input, |input| Ok(XzReader::new(input, false)), XzReader::into_inner),
         _ => Ok(Box::new(input)),
     }
 }
 
 fn padded<'a, R: BufRead + 'a, D: Read + 'a>(
+    format: ArchiveFormat,
     input: R,
     begin: fn(R) -> io::Result<D>,
     end: fn(D) -> R,
 ) -> io::Result<Box<dyn Read + 'a>> {
-    Ok(Box::new(PaddedStreams { decoder: Some(begin(input)?), begin, end }))
+    Ok(Box::new(PaddedStreams { format, has_content: false, decoder: Some(begin(input)?), begin, end }))
 }
 
 /// Gives each stream a decoder of its own.
 struct PaddedStreams<R, D> {
+    format: ArchiveFormat,
+    has_content: bool,
     decoder: Option<D>,
     begin: fn(R) -> io::Result<D>,
     end: fn(D) -> R,
@@ -46,6 +49,7 @@ impl<R: BufRead, D: Read> Read for PaddedStreams<R, D> {
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
         while let Some(decoder) = &mut self.decoder {
             let bytes = decoder.read(room)?;
+            self.has_content |= bytes > 0;
             if bytes > 0 || room.is_empty() {
                 return Ok(bytes);
             }
@@ -53,8 +57,12 @@ impl<R: BufRead, D: Read> Read for PaddedStreams<R, D> {
             while input.fill_buf()?.first() == Some(&0) {
                 input.consume(1);
             }
-            if !input.fill_buf()?.is_empty() {
-                self.decoder = Some((self.begin)(input)?);
+            match input.fill_buf()? {
+                [] => {}
+                next if self.format.may_begin_with(next) => self.decoder = Some((self.begin)(input)?),
+                // The skippable frames of lz4 are those of zstd.
+                next if !self.has_content => return Err(refusal(next)),
+                _ => return Err(other_data("the compressed stream")),
             }
         }
         Ok(0)

@@ -4,7 +4,7 @@
 //! data of other sparse files is, and accepts an archive that is cut between two members.
 
 use super::archive_file::ArchiveCursor;
-use super::format::{is_tar_header, refusal};
+use super::format::{is_tar_header, other_data, refusal};
 use super::group::GroupSender;
 use super::member::{Member, MemberContent, MemberHeader, MemberKind};
 use super::tar_records::{BLOCK_BYTES, EXTENSION_BYTES_MAX, TarRecords};
@@ -91,7 +91,13 @@ impl TarInput<'_> {
                 (false, _, 1) => return Err(io::Error::other("a header consists of zeros")),
                 _ if is_tar_header(&block) => return Ok(Some(Header::from_byte_slice(&block).clone())),
                 (_, _, 0) => return Err(io::Error::other("a header has a wrong checksum")),
-                _ => return Err(io::Error::other("other data follows the end of the archive")),
+                _ => {
+                    // The checksum of a compressed stream is at its end, and shows whether the members are intact.
+                    if let TarInput::Streamed(reader) = self {
+                        io::copy(reader, &mut io::sink())?;
+                    }
+                    return Err(other_data("the archive"));
+                }
             }
         }
     }

@@ -50,7 +50,7 @@ impl TarRecords {
         let equals = record.iter().position(|&byte| byte == b'=')?;
         let value = &record[equals + 1..];
         match &record[..equals] {
-            _ if value.is_empty() => {}
+            key if value.is_empty() => self.unset(key),
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),
             b"size" => self.size = Some(number(value)?),
@@ -67,6 +67,20 @@ impl TarRecords {
             _ => {}
         }
         (size_of_val(&self.sparse_map[..]) as u64 <= EXTENSION_BYTES_MAX).then_some(rest)
+    }
+
+    /// An empty value ends an earlier one, so that the header counts again.
+    fn unset(&mut self, key: &[u8]) {
+        match key {
+            b"path" => self.path = None,
+            b"linkpath" => self.link = None,
+            b"size" => self.size = None,
+            b"uid" => self.uid = None,
+            b"gid" => self.gid = None,
+            b"mtime" => self.mtime = None,
+            b"GNU.sparse.name" => self.sparse_path = None,
+            _ => {}
+        }
     }
 
     /// Reads the map of GNU's own sparse format, which begins in the header and may continue behind it.

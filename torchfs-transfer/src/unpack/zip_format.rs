@@ -23,6 +23,9 @@ const NTFS_UNIX_EPOCH: i128 = 116_444_736_000_000_000;
 /// The extra field of Info-ZIP's first version, which macOS writes. It begins with two times in seconds.
 const OLD_UNIX_FIELD: u16 = 0x5855;
 
+/// The attribute of DOS that marks a directory.
+const DOS_DIRECTORY: u32 = 0x10;
+
 /// The methods that have a name, but no decoder here.
 const OTHER_METHODS: [(CompressionMethod, &str); 7] = [
     (CompressionMethod::BZIP2, "bzip2"),
@@ -157,6 +160,7 @@ fn describe(entry: &ZipFileEntry<'_>, name: String) -> MemberHeader {
         FileType::CharacterDevice | FileType::BlockDevice => MemberKind::Special("device"),
         FileType::Fifo => MemberKind::Special("named pipe"),
         FileType::Socket => MemberKind::Special("socket"),
+        FileType::Unknown if entry.external_attributes() & DOS_DIRECTORY != 0 => MemberKind::Directory,
         FileType::RegularFile | FileType::Unknown => MemberKind::File { size: 0 },
     };
     let mtime = entry.last_modified().and_then(dos_time);

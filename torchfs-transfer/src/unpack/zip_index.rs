@@ -19,6 +19,9 @@ const END_BYTES: usize = 22;
 const END_64_BYTES: usize = 56;
 const LOCATOR_BYTES: usize = 20;
 
+/// The flag of a member whose true header is in an encrypted index.
+const MASKED_HEADER: u64 = 1 << 13;
+
 /// The end of a file that is searched: the longest comment, and the zeros with which some programs pad their output.
 const TAIL_BYTES: u64 = 128 << 10;
 
@@ -115,6 +118,16 @@ impl EndRecord {
         Ok(EndRecord { position, is_zip64: false, volume, entries, index_bytes, index_offset })
     }
 
+    /// The first member has a flag for it, and the zip64 end record names the method after its fixed part.
+    fn has_encrypted_index(&self, archive: &mut ArchiveCursor) -> io::Result<bool> {
+        let is_flagged = |member: [u8; 8]| number(&member[6..]) & MASKED_HEADER != 0;
+        let names_method = |end: [u8; END_64_BYTES + 20]| {
+            number(&end[4..12]) >= end.len() as u64 - 12 && end[14] >= 62 && number(&end[END_64_BYTES + 18..]) != 0
+        };
+        Ok(record_at(archive, 0, MEMBER)?.is_some_and(is_flagged)
+            || record_at(archive, self.position, END_64)?.is_some_and(names_method))
+    }
+
     /// Counts the entries. The inner error says why this record does not describe the file.
     fn index(&self, archive: &mut ArchiveCursor) -> io::Result<io::Result<ZipIndex>> {
         if self.volume > 0 {
@@ -129,6 +142,10 @@ impl EndRecord {
         {
             end += ENTRY_BYTES as u64 + entry[28..34].chunks(2).map(number).sum::<u64>();
             entries += 1;
+        }
+        if entries == 0 && self.entries > 0 && self.has_encrypted_index(archive)? {
+            let message = "has an encrypted zip index; unpack it with another program";
+            return Ok(Err(io::Error::other(Error::new(ErrorKind::Unsupported, message))));
         }
         let signature = if end < self.position { record_at::<6>(archive, end, SIGNATURE)? } else { None };
         let is_whole = end + signature.map_or(0, |record| 6 + number(&record[4..])) == self.position;

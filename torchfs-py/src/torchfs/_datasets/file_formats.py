@@ -8,7 +8,8 @@ import re
 _PACKED = {
     "a zip archive, as numpy.savez and torch.save write it": rb"PK(\x03\x04|\x05\x06|\x07\x08)",
     "compressed with gzip": rb"\x1f\x8b\x08[\x00-\x1f].{4}[\x00\x02\x04][\x00-\x13\xff]",
-    "compressed with zstd": rb"\x28\xb5\x2f\xfd|\x50\x2a\x4d\x18",
+    "compressed with zstd": rb"\x28\xb5\x2f\xfd",
+    "compressed with zstd or lz4": rb"\x50\x2a\x4d\x18",
     "compressed with bzip2": rb"BZh[1-9]1AY&SY",
     "compressed with xz": rb"\xfd7zXZ\x00",
     "compressed with lz4": rb"\x04\x22\x4d\x18|\x02\x21\x4c\x18",
@@ -20,7 +21,12 @@ _PACKED = {
 _WITH_HEADER = {
     "a tar archive": rb".{257}ustar(\x0000|  \x00)",
     "a pickle, as torch.save wrote it before PyTorch 1.6": rb"\x80\x02\x8a\x0a\x6c\xfc\x9c\x46",
-    "a pickle": rb"\x80[\x04\x05]\x95.{3}\x00{5}[\x28\x42\x43\x5d\x7d\x8c]",
+    "a pickle": (
+        rb"\x80[\x04\x05]\x95.{3}\x00{5}[\x28\x42\x43\x5d\x7d\x8c]"
+        # Earlier protocols have no frames, so the first object tells: one of a class, a list or dict, or a tuple of numbers.
+        rb"|\x80[\x02\x03]\(*(c[\w.]+\n[\w.]+\n|[\]}]q[\x00\x01][(\]}JKMUXc]|(K.|M..|J....){8})"
+        rb"|cnumpy[\w.]*\n\w+\n[pq]|\(lp[01]\nI\d+\na"
+    ),
     "in the format safetensors": rb'.{4}\x00{4}\{"',
     "in the format HDF5": rb"\x89HDF\r\n\x1a\n",
     "in the format Parquet": rb"PAR1\x15",

@@ -123,12 +123,12 @@ def _member(read: ReadAt, header: bytes, records: dict[bytes, bytes], start: int
     if kind in b"123456" or (kind in b"\x0007" and name.endswith(b"/")):
         link = records.get(b"linkpath") or _until_nul(header[157:257])
         return TarMember(_text(name), "hard link" if kind == b"1" else "other", _text(link), start, offset, 0)
-    size = _decimal(records[b"size"]) if b"size" in records else _number(header[124:136])
+    size = _decimal(records[b"size"]) if records.get(b"size") else _number(header[124:136])
     is_continued = kind == b"S" and header[482]
     while is_continued:
         is_continued = any(read(offset, BLOCK_BYTES)[504:505])
         offset += BLOCK_BYTES
-    is_sparse = kind == b"S" or any(key.startswith(b"GNU.sparse.") for key in records)
+    is_sparse = kind == b"S" or any(value and key.startswith(b"GNU.sparse.") for key, value in records.items())
     # POSIX makes a regular file of every unknown type.
     described = "other" if kind == b"D" or name.endswith(b"/") else "sparse" if is_sparse else "file"
     return TarMember(_text(name), described, "", start, offset, size)
@@ -145,8 +145,8 @@ def _extension(kind: bytes, data: bytes) -> dict[bytes, bytes]:
         key, equals, value = data[space + 1 : end].partition(b"=")
         if end > len(data) or not equals or not value.endswith(b"\n"):
             raise ValueError("a PAX record is malformed")
-        if value != b"\n":
-            records[key] = value[:-1]
+        # An empty value ends an earlier one, so that the header counts again.
+        records[key] = value[:-1]
         at = end
     return records
 

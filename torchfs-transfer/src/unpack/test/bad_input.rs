@@ -71,6 +71,22 @@ async fn damage_gives_an_error_and_no_wrong_file() {
 }
 
 #[tokio::test]
+async fn other_data_behind_a_compressed_archive_costs_no_member() {
+    let rig = UnpackRig::new().await;
+    rig.write_files([1024, 1024]);
+    rig.shell("cd source; tar cf ../a.tar *");
+    for program in ["gzip", "bzip2", "zstd", "xz"] {
+        rig.shell(&format!(
+            "({program} < a.tar; seq 99) > text; ({program} < a.tar; echo) > line; (cat a.tar; seq 999) | {program} > inner"
+        ));
+        for name in ["text", "line", "inner"] {
+            let (error, files) = rig.failure(rig.local(name)).await;
+            assert!(error.contains("intact, but other data follows") && files == 2, "{program}, {name}: {error}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn other_files_are_refused_with_the_reason() {
     let rig = UnpackRig::new().await;
     rig.write_files([5000]);
@@ -78,7 +94,13 @@ async fn other_files_are_refused_with_the_reason() {
     rig.shell(r"printf '7z\xbc\xaf\x27\x1c' > a.7z; printf '\x04\x22\x4d\x18' > a.lz4; printf '\x1f\x9d\x90' > a.Z");
     rig.shell("echo '<!DOCTYPE html>' > page; tar cz source | gzip > a.gz.gz; gzip < secret.zip > a.zip.gz");
     rig.python("with zipfile.ZipFile('lzma.zip', 'w', zipfile.ZIP_LZMA) as archive: archive.writestr('a', 'b')");
+    rig.shell(r"(printf '\x5a\x2a\x4d\x18\0\4\0\0'; head -c 1024 random; cat a.lz4) > skip.lz4");
+    rig.shell("xz -Flzma < random > a.lzma; xz -Flzma --lzma1=lc=4 < random > b.lzma; xz -Flzma --lzma1=dict=4k < random > c.lzma");
     let cases = [
+        ("skip.lz4", "with lz4"),
+        ("a.lzma", "with lzma"),
+        ("b.lzma", "with lzma"),
+        ("c.lzma", "with lzma"),
         ("random", "is not a zip"),
         ("empty", "is empty"),
         ("text.gz", "nor a tar archive"),

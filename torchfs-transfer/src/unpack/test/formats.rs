@@ -206,3 +206,21 @@ async fn only_root_gets_owners_and_modes_without_its_umask() {
         assert_eq!(client.stat(format!("{target}/implicit")).await.unwrap().mode, 0o750);
     }
 }
+
+#[tokio::test]
+async fn an_empty_pax_value_ends_an_earlier_one() {
+    let rig = UnpackRig::new().await;
+    rig.python(
+        "def member(name, **pax):
+    info = tarfile.TarInfo(name)
+    info.mtime, info.pax_headers = 5, pax
+    return info.tobuf(tarfile.PAX_FORMAT)
+shared = tarfile.TarInfo.create_pax_global_header
+first = shared({'path': 'shared', 'mtime': '9'}) + member('a') + member('b', path='')
+open('a.tar', 'wb').write(first + shared({'path': '', 'mtime': ''}) + member('c') + bytes(1024))",
+    );
+    rig.unpack(&[rig.local("a.tar")], "/t").await;
+    let entries = rig.rig.client.list("/t").await.unwrap();
+    let found: Vec<_> = entries.iter().map(|entry| format!("{} {}", entry.name, entry.attr.mtime.seconds)).collect();
+    assert_eq!(found, ["b 9", "c 5", "shared 9"]);
+}

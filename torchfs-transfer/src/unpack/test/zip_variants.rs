@@ -143,3 +143,35 @@ async fn the_time_field_of_macos_is_read() {
     rig.unpack(&[rig.local("a.zip")], "/t").await;
     assert_eq!(rig.rig.client.stat("/t/a").await.unwrap().mtime.seconds, 1_700_000_001);
 }
+
+#[tokio::test]
+async fn the_attribute_of_dos_marks_a_directory() {
+    let rig = UnpackRig::new().await;
+    rig.python(
+        "with zipfile.ZipFile('a.zip', 'w') as archive:
+    for name, attributes, data in ('d', 0x10, ''), ('d/a', 0x20, '1'), ('empty', 0x20, ''):
+        info = zipfile.ZipInfo(name)
+        info.create_system, info.external_attr = 0, attributes
+        archive.writestr(info, data)",
+    );
+    rig.unpack(&[rig.local("a.zip")], "/t").await;
+    assert_eq!([rig.text("/t/d/a").await, rig.text("/t/empty").await], ["1", ""]);
+}
+
+#[tokio::test]
+async fn an_encrypted_index_is_not_called_damaged() {
+    let rig = UnpackRig::new().await;
+    rig.plain_zip(
+        r"
+plain_zip('a.zip', [(b'a', b'1')])
+body = open('a.zip', 'rb').read().replace(b'PK\1\2', b'junk')
+open('flag', 'wb').write(body[:6] + b'\x41\x20' + body[8:])
+body, end = body[:-22], body[-22:]
+long = b'PK\6\6' + struct.pack('<Q2H2I4QH2Q4H', 70, 62, 62, 0, 0, 1, 1, 47, 32, 0, 47, 47, 0x6610, 256, 1, 0)
+open('record', 'wb').write(body + long + b'PK\6\7' + struct.pack('<IQI', 0, len(body), 1) + end)",
+    );
+    for name in ["flag", "record"] {
+        let (error, _) = rig.failure(rig.local(name)).await;
+        assert!(error.contains("an encrypted zip index"), "{name}: {error}");
+    }
+}
