@@ -122,8 +122,8 @@ impl Endpoint {
     /// fail in the TLS handshake. Without matching credentials the connection is plain, which most clusters refuse.
     ///
     /// # Errors
-    /// `PermissionDenied` if a known address no longer belongs to the cluster of its credentials. If the keyring cannot be
-    /// read.
+    /// `PermissionDenied` if a known address no longer belongs to the cluster of its credentials, and no other does. If the
+    /// keyring cannot be read.
     pub async fn of_client(addrs: &[String], keyring: &Keyring, encryption: Encryption) -> Result<Self> {
         let known = keyring.clusters()?;
         if known.is_empty() {
@@ -133,21 +133,26 @@ impl Endpoint {
         let mut asked: FuturesUnordered<_> =
             addrs.iter().map(|addr| async move { (addr, authority_at(addr).await) }).collect();
         let mut chosen = known.iter().find(|cluster| is_here(cluster));
-        let mut is_silent = true;
+        let (mut is_silent, mut refusal) = (true, None);
         while let Some((addr, answer)) = asked.next().await {
             is_silent &= answer.as_ref().is_err_and(|error| error.kind().is_transient());
             match answer {
                 Ok(authority) if known.iter().any(|cluster| cluster.credentials.authority().overlaps(&authority)) => {
                     chosen = known.iter().find(|cluster| cluster.credentials.authority().overlaps(&authority));
+                    refusal = None;
                     break;
                 }
                 // Another authority or none. An attacker could answer so to get a plain connection.
                 Err(error) if error.kind() != ErrorKind::Protocol => {}
                 _ => match chosen {
-                    Some(cluster) => return Err(is_replaced(addr, cluster, keyring)),
+                    // Another node may have the authority already, which this one is about to learn.
+                    Some(cluster) => refusal = Some(is_replaced(addr, cluster, keyring)),
                     None => break,
                 },
             }
+        }
+        if let Some(refusal) = refusal {
+            return Err(refusal);
         }
         if chosen.is_none()
             && is_silent

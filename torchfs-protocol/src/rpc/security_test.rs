@@ -570,6 +570,22 @@ async fn a_known_address_with_another_authority_gets_no_plain_connection() {
     server.stop().await;
 }
 
+/// The metadata nodes learn a new authority one after the other.
+#[tokio::test]
+async fn credentials_are_found_although_one_node_lacks_their_authority() {
+    let (home, own) = (tempfile::tempdir().expect("a directory"), authority());
+    let servers = [serve(&authority(), META[0]).await, serve(&own, META[1]).await];
+    let (keyring, mut addrs) = (Keyring::at(home.path().join("keys")), servers.each_ref().map(|it| it.addr.clone()));
+    keyring.save(&KnownCluster::administered(&own, addrs.to_vec()).expect("credentials")).expect("saved");
+    for _ in 0..4 {
+        assert!(Endpoint::of_client(&addrs, &keyring, Encryption::Remote).await.expect("one has it").uses_tls());
+        addrs.reverse();
+    }
+    for server in servers {
+        server.stop().await;
+    }
+}
+
 #[tokio::test]
 async fn a_client_deletes_only_what_it_has_just_written() {
     let authority = authority();
