@@ -1,8 +1,9 @@
 //! [`GatheredAppends`]: frequent small appends wait in memory, and share a commit.
 //!
 //! They are committed after a second, before any other change, and before a request that would show their file. Bytes
-//! leave the memory only when they are stored.
+//! leave the memory only when they are stored. Snapshots wait for them.
 
+use crate::append_hold::AppendHold;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -12,8 +13,8 @@ use tokio::sync::{Notify, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::client::QueueMarkGuard;
-use torchfs_core::meta::Attr;
-use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
+use torchfs_core::meta::{Attr, Resolved};
+use torchfs_core::{BatchEntry, Client, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
 
 const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up";
 
@@ -38,7 +39,8 @@ pub struct GatheredAppends {
     /// See [`AgentState::writing`](crate::state::AgentState::writing).
     writing: Arc<RwLock<()>>,
     state: Mutex<AppendTable>,
-    commit_turn: tokio::sync::Semaphore,
+    /// Also the turn to gather or to commit: the hold may end only while nothing is gathered.
+    hold: tokio::sync::Mutex<AppendHold>,
     commit_needed: Notify,
 }
 
@@ -71,16 +73,10 @@ struct PendingAppend {
 impl GatheredAppends {
     /// Also returns the task that commits them in time.
     pub fn start(client: Client, writing: Arc<RwLock<()>>) -> (Arc<Self>, AbortOnDropHandle<()>) {
-        let (commit_turn, commit_needed) = (tokio::sync::Semaphore::new(1), Notify::new());
+        let (hold, commit_needed) = (AppendHold::new(&client).into(), Notify::new());
         let bytes_max = client.memory().for_agent().share_bytes(MemoryUse::AgentAppends) as usize;
-        let appends = Arc::new(GatheredAppends {
-            client,
-            bytes_max,
-            writing,
-            state: Mutex::default(),
-            commit_turn,
-            commit_needed,
-        });
+        let appends =
+            Arc::new(GatheredAppends { client, bytes_max, writing, state: Mutex::default(), hold, commit_needed });
         (appends.clone(), AbortOnDropHandle::new(tokio::spawn(appends.commit_continually())))
     }
 
@@ -97,6 +93,15 @@ impl GatheredAppends {
                     self.pause_for_quota().await;
                 }
                 self.commit_needed.notify_one();
+                continue;
+            }
+            // An append that was not gathered after all leaves a hold, and so does a release without an answer.
+            let mut hold = self.hold.lock().await;
+            if self.is_empty() {
+                hold.release().await;
+                if hold.is_requested() {
+                    self.commit_needed.notify_one();
+                }
             }
         }
     }
@@ -112,17 +117,30 @@ impl GatheredAppends {
     /// Takes the bytes of an upload, if it is a small append that follows another one. The caller then drops it.
     pub async fn gather(&self, client: &Client, upload: &Upload) -> bool {
         let Some((path, options, pieces)) = upload.small_append() else { return false };
-        let Ok(file) = client.stat(path).await else { return false };
+        // A snapshot of the directory of another name would not wait.
+        let Ok(Resolved { parent, attr: Some(file @ Attr { nlink: 1, .. }), .. }) =
+            client.namespace().resolve(path).await
+        else {
+            return false;
+        };
         let latest = self.state.lock().recent.get(&file.ino).copied();
         if latest.is_none_or(|latest| latest.elapsed() >= FREQUENT_INTERVAL) {
             return false;
         }
         // A commit of its own reports an unsettled queue.
         let Ok(Some(mark)) = client.hold_queue_mark(None).await else { return false };
+        let mut hold = self.hold.lock().await;
+        // A commit may have changed the size meanwhile.
+        let Ok(file) = client.namespace().attr(file.ino).await else { return false };
+        // The task also ends a hold that nothing uses.
+        self.commit_needed.notify_one();
+        if self.state.lock().has_failed || !Box::pin(hold.cover(parent)).await {
+            return false;
+        }
         let (state, len) = (&mut *self.state.lock(), upload.buffered_bytes());
         let has_room = state.pending_bytes + len as usize <= self.bytes_max && state.pending.len() < FILES_MAX;
         let is_other_name = state.pending.get(&file.ino).is_some_and(|pending| pending.path != path);
-        if len == 0 || !has_room || is_other_name || state.has_failed {
+        if len == 0 || !has_room || is_other_name {
             return false;
         }
         let pending = state.pending.entry(file.ino).or_insert_with(|| {
@@ -172,11 +190,14 @@ impl GatheredAppends {
         if self.is_empty() {
             return Ok(());
         }
-        let turn = self.commit_turn.acquire().await;
-        let _turn = turn.map_err(|error| Error::caused(ErrorKind::Cancelled, "wait for another commit", error))?;
+        let mut hold = self.hold.lock().await;
         let _writing = self.writing.read().await;
         let committed = Box::pin(self.commit_pending()).await;
         self.state.lock().has_failed = committed.is_err();
+        match &committed {
+            Ok(()) => Box::pin(hold.release()).await,
+            Err(_) => Box::pin(hold.renew()).await,
+        }
         committed.map_err(|error| error.context(format!("earlier appends are not stored ({REMEDY})")))
     }
 
@@ -252,7 +273,7 @@ impl GatheredAppends {
 }
 
 impl AppendTable {
-    /// Only the holder of the commit turn removes files, so it may rely on those that it has seen.
+    /// Only the holder of the turn removes files, so it may rely on those that it has seen.
     fn file(&mut self, ino: InodeId) -> &mut PendingAppend {
         self.pending.get_mut(&ino).unwrap_or_else(|| unreachable!("file {ino} has no gathered bytes"))
     }
@@ -355,6 +376,16 @@ mod tests {
             appends.commit().await.unwrap();
             assert_eq!(stored(&client).await, "first second third");
         }
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_waits_for_gathered_bytes() {
+        let (appends, client, _directory) = start().await;
+        let mut snapshot = Box::pin(client.create_snapshot("/", "v1"));
+        tokio::time::timeout(Duration::from_millis(300), &mut snapshot).await.expect_err("waits");
+        appends.commit().await.unwrap();
+        snapshot.await.unwrap();
+        assert_eq!(client.read_file("/@v1/log").await.unwrap(), "first second ");
     }
 
     #[tokio::test]

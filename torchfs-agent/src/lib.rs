@@ -5,6 +5,7 @@
 //! the places of sockets.
 
 mod answer;
+mod append_hold;
 mod appends;
 mod connection;
 mod frame;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_protocol::holder_waits::blocked_error;
 use torchfs_protocol::meta::{
-    AddedOp, Command, DelegationHolder, DelegationId, MetaOp, MetaQuery, MetaRequest, NodeState, QueryReply,
+    AddedOp, Command, DelegationHolder, DelegationId, ExtendedOp, MetaOp, MetaQuery, MetaRequest, NodeState, QueryReply,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::security::TokenId;
@@ -40,6 +40,11 @@ pub(super) fn delegated_directory(request: &MetaRequest) -> Option<InodeId> {
         _ => None,
     };
     request.ops().iter().find_map(directory)
+}
+
+/// Whether a request says that its sender holds appends.
+pub(super) fn holds_appends(request: &MetaRequest) -> bool {
+    request.ops().iter().any(|op| matches!(op.extended(), Some(ExtendedOp::HoldAppends { .. })))
 }
 
 /// Whether a request is a sequence. With an empty one, a holder reports that it is still storing the next.
@@ -142,7 +147,10 @@ impl MetadataServer {
 
     /// The answer to `ExtendedQuery::Holders`.
     pub(super) fn holders(&self) -> Result<Vec<DelegationHolder>> {
-        let (all, tracker) = (state::delegations(&*self.state.view()?)?, self.recalls.lock());
+        let view = self.state.view()?;
+        let (mut all, of_appends) = (state::delegations(&*view)?, state::holders_of_appends(&*view)?);
+        all.retain(|(client, ..)| !of_appends.contains(client));
+        let tracker = self.recalls.lock();
         Ok(all.into_iter().map(|(client, ..)| tracker.holders.describe(client)).collect())
     }
 

@@ -3,6 +3,11 @@
 //! One record has all delegations, so a request that meets none costs one read. A directory with a reserved number is
 //! delegated without an entry.
 
+mod unstored;
+
+pub(crate) use unstored::holders_of_appends;
+pub(super) use unstored::{abandon, hold_appends, is_lost_since, needed_for_snapshot, recall_for_snapshot, revoke};
+
 use super::directory_setting::WRITE_BACK;
 use super::inode::{self, edit_counters};
 use super::record::InodeBody;
@@ -223,10 +228,7 @@ pub(super) fn give_back(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
 }
 
 /// See [`AddedOp::RecallDelegation`].
-pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId, revokes: bool) -> TxResult<()> {
-    if revokes {
-        return end(tx, |_, other| other == id);
-    }
+pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
     if exists(tx, id)? { tx.put(keys::recall(id.notice), &()) } else { Ok(()) }
 }
 
@@ -241,7 +243,11 @@ pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) ->
         table(tx)?.into_iter().partition(|(client, record)| is_chosen(*client, record.id));
     // Watching clients see the deletion also if there was no recall.
     ended.values().for_each(|record| tx.delete(keys::recall(record.id.notice)));
-    if ended.is_empty() { Ok(()) } else { put_table(tx, &kept) }
+    if ended.is_empty() {
+        return Ok(());
+    }
+    unstored::forget_appends(tx, &ended)?;
+    put_table(tx, &kept)
 }
 
 /// See [`AddedOp::SetWriteBack`].
@@ -281,6 +287,9 @@ pub(super) fn faults(tx: &Tx<'_>) -> TxResult<Vec<String>> {
         if table.values().filter(|record| record.holds(*ino)).count() > 1 {
             faults.push(format!("directory {ino} has several holders"));
         }
+    }
+    for client in unstored::held_appends(tx)?.into_keys().filter(|client| !table.contains_key(client)) {
+        faults.push(format!("client {client} holds appends without a delegation"));
     }
     for (key, _) in tx.scan(&[keys::RECALLS], &[keys::RECALLS + 1], usize::MAX)? {
         if !table.values().any(|record| keys::recall(record.id.notice) == key) {

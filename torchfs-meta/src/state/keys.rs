@@ -103,6 +103,14 @@ pub(super) fn delegations() -> Vec<u8> {
     vec![META, 14]
 }
 
+pub(super) fn held_appends() -> Vec<u8> {
+    vec![META, 19]
+}
+
+pub(super) fn lost_delegations() -> Vec<u8> {
+    vec![META, 20]
+}
+
 pub(super) fn count_progress() -> Vec<u8> {
     vec![META, 15]
 }

@@ -38,7 +38,7 @@ pub(super) fn forget(tx: &mut Tx<'_>, directory: InodeId) -> TxResult<()> {
 }
 
 /// A directory and all above it, up to the first that is `known`. It is empty if `ino` is no directory with a name.
-fn upwards(tx: &Tx<'_>, mut ino: InodeId, known: &BTreeSet<InodeId>) -> TxResult<Vec<InodeId>> {
+pub(super) fn upwards(tx: &Tx<'_>, mut ino: InodeId, known: &BTreeSet<InodeId>) -> TxResult<Vec<InodeId>> {
     let mut found = Vec::new();
     let mut has_next = inode::is_named_directory(tx, ino)?;
     while has_next && !known.contains(&ino) {

@@ -31,7 +31,7 @@ pub(super) fn apply(tx: &mut Tx<'_>, times: EntryTimes, batch: &[MetaOp]) -> TxR
     if *is_last {
         delegation::give_back(tx, *id)?;
     } else if is_near_quota {
-        delegation::recall(tx, *id, false)?;
+        delegation::recall(tx, *id)?;
     }
     Ok(Some(MetaResponse::Batch(replies)))
 }

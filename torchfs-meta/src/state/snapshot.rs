@@ -14,7 +14,7 @@ mod snapshot_test;
 mod work;
 
 pub(super) use check::faults;
-pub(super) use query::answer;
+pub(super) use query::{answer, source_of};
 pub(crate) use work::{SnapshotHost, run_snapshot_work};
 
 use super::frozen::{self, FrozenHash, SnapshotPhase, SnapshotRecord};
@@ -130,7 +130,7 @@ fn build(tx: &mut Tx<'_>, times: EntryTimes, number: u64, attempt: u32, step: &B
         BuildStep::Start => {
             record.phase = SnapshotPhase::Building;
             frozen::edit_summary(tx, |summary| summary.hold = StripeHold::On)?;
-            delegation::recall_all(tx)?;
+            delegation::recall_for_snapshot(tx, record.source)?;
         }
         BuildStep::Copy(parts) => copy::add_parts(tx, times, number, &mut record, parts)?,
         BuildStep::Finish { .. } => {

@@ -43,6 +43,15 @@ pub struct DelegationId {
     pub number: u64,
 }
 
+impl DelegationId {
+    /// The id from which a new holder counts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first() -> Self {
+        DelegationId { notice: InodeId(1 << 62 | rand::random::<u64>() >> 2), number: 0 }
+    }
+}
+
 /// What the holder has shown of one operation in a [sequence](super::AddedOp::Sequence).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequenceStep {

@@ -4,6 +4,7 @@
 //! may contain other operations only if its decoder limits the depth.
 
 use super::added_op::AddedOp;
+use super::delegation::DelegationId;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
 use crate::ids::InodeId;
@@ -32,6 +33,15 @@ pub enum ExtendedOp {
     /// Creates a token with a name or a scope. Answers `Done`. With a scope, it fails with `Conflict` until all entries
     /// are counted.
     CreateToken(NewToken, TokenDescription),
+    /// Says that the sender has acknowledged appends in a directory, and has not stored them yet. They count as a
+    /// delegation without names, so only snapshots wait for its return. Answers `Done`. Fails with `Conflict` if the
+    /// delegation is recalled, or if there are too many.
+    HoldAppends {
+        delegation: DelegationId,
+        directory: InodeId,
+    },
+    /// Returns a delegation whose changes could not be stored. Snapshots that need them fail. Answers `Done`.
+    AbandonDelegation(DelegationId),
 }
 
 impl ExtendedOp {
@@ -42,6 +52,8 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { .. }
             | ExtendedOp::CountEntries(_)
             | ExtendedOp::Snapshot(_)
+            | ExtendedOp::HoldAppends { .. }
+            | ExtendedOp::AbandonDelegation(_)
             | ExtendedOp::CreateToken(..) => None,
         }
     }

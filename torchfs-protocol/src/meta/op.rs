@@ -27,7 +27,11 @@ use std::time::Duration;
 
 /// The highest format level that this release supports. Each change of the log's content, or of the effect of applying
 /// it, takes the next level. A level is used only once every metadata node supports it.
-pub const FORMAT_LEVEL: u32 = 9;
+pub const FORMAT_LEVEL: u32 = 10;
+
+/// The format level of everything that release 0.4 adds.
+#[doc(hidden)]
+pub const FORMAT_LEVEL_0_4: u32 = 10;
 
 /// From this format level on, metadata stores the [hashes](crate::layout::Stripe::hashes) of shards.
 pub const FORMAT_LEVEL_HASHES: u32 = 4;
@@ -543,6 +547,10 @@ impl ExtendedOp {
                 OpRules { format_level: FORMAT_LEVEL_SNAPSHOTS, is_batched: false, adds_records, ..usual }
             }
             ExtendedOp::CreateToken(..) => OpRules { format_level: FORMAT_LEVEL_SCOPES, ..cluster },
+            ExtendedOp::HoldAppends { .. } => {
+                OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: true, ..file }
+            }
+            ExtendedOp::AbandonDelegation(_) => OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, ..file },
         }
     }
 
@@ -550,6 +558,7 @@ impl ExtendedOp {
     fn is_public(&self) -> bool {
         match self {
             ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } | ExtendedOp::CreateToken(..) => true,
+            ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => true,
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::CountEntries(_) => false,
         }
@@ -562,6 +571,7 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
             ExtendedOp::CountEntries(_) | ExtendedOp::CreateToken(..) => Vec::new(),
+            ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => Vec::new(),
         }
     }
 
@@ -569,10 +579,10 @@ impl ExtendedOp {
     fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
         match self {
             ExtendedOp::Added(op) => op.inodes_mut(),
-            ExtendedOp::SetQuota { ino, .. } => vec![ino],
+            ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),
             ExtendedOp::CreateToken(_, description) => description.scope.iter_mut().map(|each| &mut each.ino).collect(),
-            ExtendedOp::CountEntries(_) => Vec::new(),
+            ExtendedOp::CountEntries(_) | ExtendedOp::AbandonDelegation(_) => Vec::new(),
         }
     }
 }

@@ -137,6 +137,16 @@ impl QuotaRoom {
     }
 }
 
+/// What a writer may add.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteRoom {
+    /// The limit on bytes with the least room.
+    pub quota: Option<LimitRoom>,
+    /// Whether the storage nodes have room for only a few more stripes.
+    pub is_storage_short: bool,
+}
+
 /// What is below a directory, without the directory itself; or a change of that.
 ///
 /// A file with several names counts in the directory with the lowest number of those that name it.

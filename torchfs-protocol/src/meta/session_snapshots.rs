@@ -32,6 +32,15 @@ impl MetaSession {
         expect_variant!(self.query_snapshots(query).await?, SnapshotAnswer::Snapshots(found) => found)
     }
 
+    /// [`ExtendedQuery::SnapshotSource`].
+    ///
+    /// # Errors
+    /// The error of the query. `Unsupported` below format level 10.
+    pub async fn snapshot_source(&self, directory: InodeId) -> Result<InodeId> {
+        let answer = self.store().query_extended(ExtendedQuery::SnapshotSource(directory)).await?;
+        expect_variant!(answer, ExtendedAnswer::SnapshotSource(source) => source)
+    }
+
     /// All pages of [`SnapshotQuery::List`].
     ///
     /// # Errors

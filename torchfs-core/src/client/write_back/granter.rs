@@ -182,9 +182,14 @@ impl ChangeQueue {
             state.delegation
         };
         // A refused queue is over too.
-        drop(self.drain().await);
-        let returned =
-            timeout(META_ATTEMPT_DEADLINE, self.session.apply(AddedOp::ReturnDelegation(delegation).into())).await;
+        let is_refused = self.drain().await.is_err();
+        let ending = async {
+            if is_refused && self.session.apply(ExtendedOp::AbandonDelegation(delegation).into()).await.is_ok() {
+                return Ok(());
+            }
+            self.session.apply(AddedOp::ReturnDelegation(delegation).into()).await.map(drop)
+        };
+        let returned = timeout(META_ATTEMPT_DEADLINE, ending).await;
         let mut state = self.state.lock();
         state.grant = None;
         if returned.map_or(true, |answer| answer.is_err_and(|error| error.kind().is_transient())) && !state.is_closed {

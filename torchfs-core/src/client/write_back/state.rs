@@ -302,7 +302,7 @@ impl QueueState {
     pub fn new(bytes_max: u64, refusals: Vec<QueueRefusal>) -> Self {
         let (sequences, denials, direct, totals) = Default::default();
         // Far above the numbers of files, and below those of a mount's own files.
-        let delegation = DelegationId { notice: InodeId(1 << 62 | rand::random::<u64>() >> 2), number: 0 };
+        let delegation = DelegationId::first();
         QueueState {
             sequences,
             bytes_max,

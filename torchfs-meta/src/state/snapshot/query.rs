@@ -45,6 +45,15 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
     })
 }
 
+/// See [`ExtendedQuery::SnapshotSource`](torchfs_protocol::meta::ExtendedQuery::SnapshotSource).
+pub(in crate::state) fn source_of(tx: &Tx<'_>, directory: InodeId) -> TxResult<InodeId> {
+    inode::directory(tx, directory)?;
+    match frozen::find(tx, directory)? {
+        Some(record) => Ok(record.source),
+        None => fail(ErrorKind::InvalidInput, "this directory is in no snapshot"),
+    }
+}
+
 pub(super) fn check_count(files: usize) -> TxResult<()> {
     if files > FROZEN_HASHES_MAX {
         return fail(

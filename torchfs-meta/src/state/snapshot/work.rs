@@ -3,7 +3,7 @@
 use super::jobs::{self, SnapshotJobs};
 use super::reader::SourceReader;
 use crate::kv::KvRead;
-use crate::state::delegation::{blocking_delegation, delegations};
+use crate::state::delegation::{blocking_delegation, delegations, is_lost_since, needed_for_snapshot};
 use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::TreeTable;
 use crate::state::record::StripeHold;
@@ -18,6 +18,9 @@ use torchfs_protocol::{ClientId, Error, ErrorKind, Result};
 
 /// How long a build waits for holders of delegations. The leader revokes those of silent holders much sooner.
 const HOLDER_DEADLINE: Duration = Duration::from_secs(300);
+
+/// The request for a snapshot may itself have waited for a holder. So a delegation counts that was lost this long before.
+const REQUEST_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// Time between two checks whether a delegation has ended.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,9 +97,8 @@ impl BuildJob<'_> {
 
     async fn run(&self) -> Result<()> {
         self.host.propose(self.op(BuildStep::Start)).await?;
-        self.wait_for_queues().await?;
         // This view is the point in time of the snapshot.
-        let mut reader = SourceReader::new(self.host.present_view()?.into(), self.record.source)?;
+        let mut reader = SourceReader::new(self.view_with_closed_files().await?.into(), self.record.source)?;
         loop {
             let state = self.host.present_view()?;
             self.check_room(&*state)?;
@@ -109,15 +111,25 @@ impl BuildJob<'_> {
         }
     }
 
-    /// Waits until the recalled delegations have ended. Later ones have only changes from after the request.
-    async fn wait_for_queues(&self) -> Result<()> {
-        let (began, mut waiting) = (Instant::now(), delegations(&*self.host.present_view()?)?);
+    /// Returns the first view that has the changes of all present delegations in the source. Later delegations have only
+    /// changes from after the request.
+    async fn view_with_closed_files(&self) -> Result<Box<dyn KvRead>> {
+        let (began, source) = (Instant::now(), self.record.source);
+        let earlier: Vec<_> = delegations(&*self.host.present_view()?)?.into_iter().map(|(_, id, _)| id).collect();
         loop {
-            let present = delegations(&*self.host.present_view()?)?;
-            waiting.retain(|recalled| recalled.2 && present.contains(recalled));
-            if waiting.is_empty() {
-                return Ok(());
+            let view = self.host.present_view()?;
+            if is_lost_since(&Tx::new(&*view), source, self.record.created.minus(REQUEST_DELAY_MAX))? {
+                let message = format!(
+                    "it may lack closed files, because a machine has not stored its write-back queue or its appends: \
+                     run 'torchfs recover' on that machine, or repeat this in {} s to do without them",
+                    REQUEST_DELAY_MAX.as_secs()
+                );
+                return Err(Error::new(ErrorKind::Conflict, message));
             }
+            if !needed_for_snapshot(&Tx::new(&*view), source)?.iter().any(|id| earlier.contains(id)) {
+                return Ok(view);
+            }
+            drop(view);
             self.pause(began).await?;
         }
     }

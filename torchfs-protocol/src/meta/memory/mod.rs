@@ -370,6 +370,9 @@ impl NamespaceModel {
                 Some(ExtendedOp::Snapshot(_) | ExtendedOp::CreateToken(..)) => {
                     fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name")
                 }
+                // Only snapshots look at them.
+                Some(ExtendedOp::HoldAppends { .. }) => Ok(OpReply::Done),
+                Some(ExtendedOp::AbandonDelegation(id)) => self.run_added(&AddedOp::ReturnDelegation(*id)),
                 None => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
             },
             MetaOp::Create { parent, name, inode, if_exists, content } => {

@@ -1,0 +1,68 @@
+//! [`AppendHold`]: tells metadata in which directories appends are gathered, so that a snapshot waits for them.
+//!
+//! It is a delegation of a client of its own, and ends with each commit. So it needs no recall.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::timeout;
+use torchfs_core::meta::{AddedOp, DelegationId, ExtendedOp, MetaOp, MetaSession};
+use torchfs_core::{Client, InodeId};
+
+/// How long an append or its commit waits for metadata here.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub struct AppendHold {
+    session: MetaSession,
+    delegation: DelegationId,
+    directories: BTreeSet<InodeId>,
+    /// Whether metadata may have the delegation. A request may succeed without an answer.
+    is_requested: bool,
+}
+
+impl AppendHold {
+    pub fn new(client: &Client) -> Self {
+        let session = MetaSession::new(client.meta().store().clone());
+        let delegation = DelegationId::first();
+        AppendHold { session, delegation, directories: BTreeSet::new(), is_requested: false }
+    }
+
+    /// Returns whether appends in the directory may be gathered.
+    pub async fn cover(&mut self, directory: InodeId) -> bool {
+        if !self.directories.contains(&directory) {
+            self.is_requested = true;
+            if self.send(ExtendedOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
+                self.directories.insert(directory);
+            }
+        }
+        self.directories.contains(&directory)
+    }
+
+    /// Call this after a failed commit. The delegation may have been revoked, and later snapshots lack the appends too.
+    pub async fn renew(&self) {
+        for &directory in &self.directories {
+            if !self.send(ExtendedOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
+                return;
+            }
+        }
+    }
+
+    pub fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    /// Call this when all appends are stored. If metadata does not answer, it stays [requested](AppendHold::is_requested).
+    pub async fn release(&mut self) {
+        if self.is_requested {
+            let ended = self.delegation;
+            self.delegation.number += 1;
+            self.directories.clear();
+            self.is_requested = !self.send(AddedOp::ReturnDelegation(ended).into()).await;
+        }
+    }
+
+    async fn send(&self, op: MetaOp) -> bool {
+        let answer = timeout(DEADLINE, self.session.apply(op)).await;
+        answer.is_ok_and(|answer| answer.inspect_err(|error| tracing::debug!(%error, "appends are not held")).is_ok())
+    }
+}

@@ -1,0 +1,33 @@
+//! Tells writers whether the storage nodes have room, before they have sent anything.
+
+use super::{MetadataServer, SHARD_OVERHEAD_BYTES};
+use crate::state;
+use torchfs_protocol::layout::{Profile, StripeShape};
+use torchfs_protocol::meta::Allocate;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::{Error, ErrorKind, Result};
+
+/// Storage is short when the nodes have no room for so many shards of the largest size.
+const SPARE_SHARDS: u32 = 16;
+
+impl MetadataServer {
+    /// See [`WriteRoom::is_storage_short`](torchfs_protocol::meta::WriteRoom). Reserves nothing.
+    ///
+    /// # Errors
+    /// `NoSpace` if a stripe with so many bytes does not fit, and no deleted data gives way.
+    pub(super) async fn is_storage_short(&self, term: u64, profile: Profile, bytes: u64) -> Result<bool> {
+        let profile = profile.checked()?;
+        let shape = StripeShape::for_content(profile, bytes.clamp(1, profile.stripe_bytes_max()));
+        // A small stripe has fewer data shards.
+        let stored = Profile { data: shape.stored_shards().count() as u8 - profile.parity, ..profile };
+        let nodes = state::nodes(&*self.state.view()?)?;
+        let lacks = |profile, shard_bytes| {
+            let request = Allocate { profile, stripes: 1, shard_bytes, avoid: Vec::new() };
+            self.node_tracker.lock().for_term(term).is_full(&nodes, &request)
+        };
+        if lacks(stored, shape.shard_bytes + SHARD_OVERHEAD_BYTES) && !self.note_refused_write().await? {
+            return Err(Error::new(ErrorKind::NoSpace, "the storage nodes are full"));
+        }
+        Ok(lacks(profile, SPARE_SHARDS * SHARD_BYTES_MAX as u32))
+    }
+}

@@ -1,0 +1,147 @@
+//! What a snapshot must know about closed files that only a client has: who holds them, and which are lost.
+//!
+//! The rule: a snapshot waits for the delegations in its source, and fails if one of them ends without its changes.
+
+use super::{DelegationRecord, DelegationTable, HOLDERS_MAX, end, give_back, put_own, recall, recall_all, table};
+use crate::kv::KvRead;
+use crate::state::tx::{Tx, TxResult, fail};
+use crate::state::{EntryTimes, inode, keys, quota};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use torchfs_protocol::meta::{DELEGATION_PARTS_MAX, DelegationId, FORMAT_LEVEL_0_4, Timestamp};
+use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
+
+/// Holders of appends leave the other places to write-back.
+const APPEND_HOLDERS_MAX: usize = HOLDERS_MAX / 2;
+
+/// Lost delegations that are remembered. All holders may be revoked at once.
+const LOST_MAX: usize = HOLDERS_MAX;
+
+/// The directories in which each client has appends. Unlike delegated ones, they keep no other client out.
+type HeldAppends = BTreeMap<ClientId, BTreeSet<InodeId>>;
+
+/// A delegation that has ended without its changes.
+#[derive(Debug, Serialize, Deserialize)]
+struct LostDelegation {
+    ended: Timestamp,
+    /// Its directories include those with appends.
+    record: DelegationRecord,
+}
+
+pub(super) fn held_appends(tx: &Tx<'_>) -> TxResult<HeldAppends> {
+    Ok(tx.get(&keys::held_appends())?.unwrap_or_default())
+}
+
+/// The clients whose delegation stands for appends.
+pub(crate) fn holders_of_appends(view: &dyn KvRead) -> Result<BTreeSet<ClientId>> {
+    Ok(held_appends(&Tx::new(view))?.into_keys().collect())
+}
+
+/// See [`ExtendedOp::HoldAppends`](torchfs_protocol::meta::ExtendedOp::HoldAppends).
+pub(in crate::state) fn hold_appends(tx: &mut Tx<'_>, id: DelegationId, directory: InodeId) -> TxResult<()> {
+    inode::changeable_directory(tx, directory)?;
+    let Some(client) = tx.client else { return fail(ErrorKind::InvalidInput, "only a client can hold appends") };
+    // The return of the previous delegation may have been lost.
+    if let Some(number) = id.number.checked_sub(1) {
+        give_back(tx, DelegationId { number, ..id })?;
+    }
+    let (delegations, mut appends) = (table(tx)?, held_appends(tx)?);
+    if delegations.iter().any(|(holder, record)| match *holder == client {
+        true => record.id != id,
+        false => record.id.notice == id.notice,
+    }) {
+        return fail(ErrorKind::Stale, "a later delegation exists");
+    }
+    let directories = appends.entry(client).or_default();
+    directories.insert(directory);
+    if directories.len() > DELEGATION_PARTS_MAX || appends.len() > APPEND_HOLDERS_MAX {
+        return fail(ErrorKind::Conflict, "too many appends are held");
+    }
+    let new = || DelegationRecord { id, directories: BTreeSet::new(), reservations: Vec::new() };
+    put_own(tx, delegations.get(&client).cloned().unwrap_or_else(new))?;
+    tx.put(keys::held_appends(), &appends)
+}
+
+pub(super) fn forget_appends(tx: &mut Tx<'_>, ended: &DelegationTable) -> TxResult<()> {
+    let mut appends = held_appends(tx)?;
+    let before = appends.len();
+    appends.retain(|client, _| !ended.contains_key(client));
+    match appends.len() {
+        same if same == before => {}
+        0 => tx.delete(keys::held_appends()),
+        _ => tx.put(keys::held_appends(), &appends)?,
+    }
+    Ok(())
+}
+
+/// All delegations, each with the directories of its appends.
+fn with_appends(tx: &Tx<'_>) -> TxResult<DelegationTable> {
+    let mut table = table(tx)?;
+    for (client, directories) in held_appends(tx)? {
+        table.entry(client).and_modify(|record| record.directories.extend(directories));
+    }
+    Ok(table)
+}
+
+/// Whether a delegation permits changes in a tree.
+fn reaches_into(tx: &Tx<'_>, record: &DelegationRecord, tree: InodeId) -> TxResult<bool> {
+    let mut above = BTreeSet::new();
+    for &directory in &record.directories {
+        above.extend(quota::upwards(tx, directory, &above)?);
+    }
+    Ok(above.contains(&tree) || record.has_reserved(tree))
+}
+
+/// The delegations whose changes a snapshot of `source` needs.
+pub(in crate::state) fn needed_for_snapshot(tx: &Tx<'_>, source: InodeId) -> TxResult<Vec<DelegationId>> {
+    let mut needed = Vec::new();
+    for record in with_appends(tx)?.into_values() {
+        needed.extend(reaches_into(tx, &record, source)?.then_some(record.id));
+    }
+    Ok(needed)
+}
+
+pub(in crate::state) fn recall_for_snapshot(tx: &mut Tx<'_>, source: InodeId) -> TxResult<()> {
+    if tx.format_level()? < FORMAT_LEVEL_0_4 {
+        return recall_all(tx);
+    }
+    needed_for_snapshot(tx, source)?.into_iter().try_for_each(|id| recall(tx, id))
+}
+
+/// Ends a delegation whose holder does not return it.
+pub(in crate::state) fn revoke(tx: &mut Tx<'_>, times: EntryTimes, id: DelegationId) -> TxResult<()> {
+    end_as_lost(tx, times, |_, other| other == id)
+}
+
+/// See [`ExtendedOp::AbandonDelegation`](torchfs_protocol::meta::ExtendedOp::AbandonDelegation).
+pub(in crate::state) fn abandon(tx: &mut Tx<'_>, times: EntryTimes, id: DelegationId) -> TxResult<()> {
+    let sender = tx.client;
+    end_as_lost(tx, times, |client, own| Some(client) == sender && own.number <= id.number)
+}
+
+fn end_as_lost(tx: &mut Tx<'_>, times: EntryTimes, is_chosen: impl Fn(ClientId, DelegationId) -> bool) -> TxResult<()> {
+    let chosen = with_appends(tx)?.into_iter().find(|(client, record)| is_chosen(*client, record.id));
+    if let Some((_, record)) = chosen
+        && tx.format_level()? >= FORMAT_LEVEL_0_4
+    {
+        let mut all = lost(tx)?;
+        all.push_back(LostDelegation { ended: times.wall, record });
+        all.drain(..all.len().saturating_sub(LOST_MAX));
+        tx.put(keys::lost_delegations(), &all)?;
+    }
+    end(tx, is_chosen)
+}
+
+fn lost(tx: &Tx<'_>) -> TxResult<VecDeque<LostDelegation>> {
+    Ok(tx.get(&keys::lost_delegations())?.unwrap_or_default())
+}
+
+/// Whether changes below `source` may have been lost with a delegation since a time.
+pub(in crate::state) fn is_lost_since(tx: &Tx<'_>, source: InodeId, since: Timestamp) -> TxResult<bool> {
+    for LostDelegation { ended, record } in lost(tx)? {
+        if ended >= since && reaches_into(tx, &record, source)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
