@@ -13,7 +13,7 @@ pub const DRIVER_NAME: &str = "csi.torchfs.io";
 pub const PATH_ANNOTATION: &str = "csi.torchfs.io/path";
 
 const ATTRIBUTES: [&str; 6] = ["path", "snapshot", "cacheGroup", "cacheSize", "memory", "mountOptions"];
-const FLAG_OPTIONS: [&str; 6] = ["ro", "rw", "exec", "noexec", "hard", "soft"];
+const FLAG_OPTIONS: [&str; 7] = ["ro", "rw", "exec", "noexec", "hard", "soft", "hide_snapshots"];
 const VALUE_OPTIONS: [&str; 6] = ["timeo", "commit", "local_lock", "eviction", "prefetch", "group_size"];
 /// Every mount has these.
 const IMPLIED_OPTIONS: [&str; 3] = ["noatime", "nodev", "nosuid"];

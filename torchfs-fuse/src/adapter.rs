@@ -21,9 +21,9 @@ use convert::{call, caller, new_inode, open_request};
 use errno::logged_errno;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
-    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow,
-    WriteFlags,
+    OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
 };
 use reply::{GENERATION, ListingReply, NEW_INODE_TTL, Reply, SizedXattrReply};
 use rustix::fs::{OFlags, XattrFlags};
@@ -257,6 +257,11 @@ impl Filesystem for Adapter {
                 Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO),
                 Err(error) => reply.error(logged_errno("open", &error)),
             };
+        }
+        // For O_RDONLY, the kernel checks this only after the truncation.
+        if open.truncate && flags.acc_mode() == OpenAccMode::O_RDONLY && self.volume.handles.is_executed(self.ino(ino))
+        {
+            return reply.error(Errno::ETXTBSY);
         }
         let op = if open.access == AccessMode::Write { TracedOp::OpenWrite } else { TracedOp::Open };
         self.answer(call(op, request, ino), reply, |volume, ino| async move { volume.open(ino, open).await });

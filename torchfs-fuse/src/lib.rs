@@ -249,6 +249,12 @@ impl MountSession {
         }
     }
 
+    /// Leaves snapshots out of directory listings, so that programs that walk a tree do not enter them. Their paths still
+    /// work. Call it before programs use the mount.
+    pub fn hide_snapshots(&self) {
+        self.volume.hides_snapshots.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// The client, once it is connected.
     #[must_use]
     pub fn client(&self) -> Option<&Client> {

@@ -233,7 +233,7 @@ import errno, os, shutil, subprocess
 shutil.copy(shutil.which('sleep'), 'program')
 size = os.stat('program').st_size
 running = subprocess.Popen(['./program', '60'])
-for flags in [os.O_WRONLY, os.O_RDWR, os.O_WRONLY | os.O_APPEND]:
+for flags in [os.O_WRONLY, os.O_RDWR, os.O_WRONLY | os.O_APPEND, os.O_RDONLY | os.O_TRUNC]:
     try:
         os.open('program', flags)
         raise SystemExit(f'{flags:x} opened it')

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use torchfs_core::meta::{FileKind, Quota};
 use torchfs_core::{Client, UploadOptions};
 use torchfs_tests::{Cluster, Mount, Noise, exit, fuse_or_skip, write_file, write_small_files};
@@ -88,7 +89,10 @@ fn a_mount_shows_its_quota_and_keeps_what_exceeds_it() {
 
     let (content, over_quota) = (Noise::new(1).bytes(MIB / 2 + 1), Some(Errno::DQUOT.raw_os_error()));
     let mut second = fs::File::create(mount.join("second")).expect("creates");
-    second.write_all(&content).expect("writes");
+    assert_eq!(second.write_all(&content).expect_err("one byte too many").raw_os_error(), over_quota);
+    cluster.torchfs(["quota", "set", "/team", "--bytes", "2M"]).ok();
+    second.write_all_at(&content, 0).expect("writes");
+    cluster.torchfs(["quota", "set", "/team", "--bytes", "1M"]).ok();
     assert_eq!(second.sync_all().expect_err("one byte too many").raw_os_error(), over_quota);
     drop(second);
     assert_eq!(fs::create_dir(mount.join("third")).expect_err("one file too many").raw_os_error(), over_quota);

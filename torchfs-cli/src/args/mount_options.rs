@@ -50,6 +50,8 @@ pub enum MountOption {
     Commit(Duration),
     /// `local_lock=all`, `local_lock=none`
     LocalLocks(bool),
+    /// `hide_snapshots`
+    HideSnapshots,
     /// `exec`, `noexec`
     NoExec(bool),
     /// `instance_credentials`
@@ -124,6 +126,7 @@ impl FromStr for MountOption {
             ("exec", None) => Ok(MountOption::NoExec(false)),
             ("noexec", None) => Ok(MountOption::NoExec(true)),
             ("instance_credentials", None) => Ok(MountOption::InstanceCredentials),
+            ("hide_snapshots", None) => Ok(MountOption::HideSnapshots),
             ("remount", None) => Ok(MountOption::Remount),
             ("commit", Some(seconds)) => seconds_in(seconds, 0..=u32::MAX.into()).map(MountOption::Commit),
             ("local_lock", Some("all")) => Ok(MountOption::LocalLocks(true)),
@@ -160,7 +163,7 @@ impl FromStr for MountOption {
                 let known = "ro, rw, allow_other, noallow_other, cache_dir=DIR, cache_size=SIZE, eviction=POLICY";
                 let ours = "prefetch=POLICY, metrics=ADDR, commit=SECONDS, local_lock=all|none, exec, noexec, remount, \
                             hard, soft, timeo=SECONDS, umount_timeo=SECONDS, memory=SIZE, read_buffers=SIZE, \
-                            instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR";
+                            hide_snapshots, instance_credentials, cache_group=NAME, group_size=SIZE, group_listen=ADDR";
                 let common = IGNORED.join(", ");
                 Err(format!("supported options are {known}, {ours}; and {common}"))
             }
@@ -248,6 +251,10 @@ impl MountArgs {
     /// Whether locks hold on this machine only.
     pub fn has_local_locks(&self) -> bool {
         last!(self, LocalLocks).copied().unwrap_or(false)
+    }
+
+    pub fn hides_snapshots(&self) -> bool {
+        self.options.contains(&MountOption::HideSnapshots)
     }
 
     /// How long operations wait while the cluster does not answer.

@@ -44,9 +44,7 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
         return background::serve(global, &args, stop).await;
     }
     let Some(is_reader) = stop.before(has_read_only_access(global)).await else { return Ok(()) };
-    // The CSI driver binds such a mount read-only itself. `-o ro` would put `.torchfs` out of the reach of its pods.
-    let is_for_binds = std::env::var_os("TORCHFS_MOUNT_FOR_BINDS").is_some();
-    if is_reader && !is_for_binds && args.read_only() != Some(true) {
+    if is_reader && !is_for_binds() && args.read_only() != Some(true) {
         // Otherwise writes would fail only after write(2), which many programs do not notice.
         args.options.push(MountOption::ReadOnly(true));
         remark!(global, "this user has read-only access to the cluster, so the mount is read-only");
@@ -62,6 +60,11 @@ pub async fn run(global: &GlobalArgs, mut args: MountArgs, stop: &mut StopSignal
         remark!(global, "{WAITING}");
     }
     served.until_stopped(stop).await
+}
+
+/// The CSI driver binds a mount read-only itself. `-o ro` would put `.torchfs` out of the reach of its pods.
+fn is_for_binds() -> bool {
+    std::env::var_os("TORCHFS_MOUNT_FOR_BINDS").is_some()
 }
 
 async fn has_read_only_access(global: &GlobalArgs) -> bool {
@@ -145,7 +148,13 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
     }
     let mut connecting = Box::pin(client.connect());
     let connected = tokio::time::timeout(CONNECT_PATIENCE, &mut connecting).await;
-    let options = mount_options(args, source);
+    let mut options = mount_options(args, source);
+    // Only then does access(2) deny writes: the kernel answers it from the mode, and for root not even from that.
+    if let (Ok(Ok(client)), Some(_), None) = (&connected, &args.subdir, args.read_only())
+        && !is_for_binds()
+    {
+        options.read_only = client.stat("/").await.map_err(|error| cannot_connect(global, error))?.is_frozen();
+    }
     let read_only = options.read_only;
     let mounted = match connected {
         Ok(client) => {
@@ -158,6 +167,9 @@ async fn start(global: &GlobalArgs, args: &MountArgs) -> CommandResult<RunningMo
             mount_ahead(connecting.inspect_ok(|_| metrics::set_waiting_for(None)), &mountpoint, options)?
         }
     };
+    if args.hides_snapshots() {
+        mounted.hide_snapshots();
+    }
     Ok(RunningMount { mounted, cache_dir, read_only })
 }
 

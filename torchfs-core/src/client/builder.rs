@@ -330,6 +330,8 @@ impl ClientBuilder {
                 memory,
                 read_buffers,
                 open: SerialMutex::default(),
+                credits: super::WriteCredits::default(),
+                unstored: super::UnstoredFiles::default(),
                 filler,
                 cache,
                 group,

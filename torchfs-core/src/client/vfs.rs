@@ -89,8 +89,14 @@ impl Vfs<'_> {
     /// [`MetaSession::rename`](crate::meta::MetaSession::rename), then [`Vfs::name_removed`]. Returns the moved inode.
     ///
     /// # Errors
-    /// Errors of metadata.
+    /// Errors of metadata, and that of the file's last write or commit if its content is not stored.
     pub async fn rename(self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode) -> Result<Attr> {
+        if self.has_unstored_files() {
+            for (parent, name) in std::iter::once(&from).chain((mode == RenameMode::Exchange).then_some(&to)) {
+                let moved = self.client.namespace().lookup(*parent, name.clone()).await?;
+                Box::pin(self.require_stored(&moved)).await?;
+            }
+        }
         let (moved, replaced) = self.client.namespace().rename(from, to, mode).await?;
         if let Some(replaced) = replaced {
             self.name_removed(replaced).await;

@@ -14,6 +14,9 @@ use torchfs_core::meta::{Attr, FileKind, Name, NewInode, NewKind, SetTime, Xattr
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
 use torchfs_trace::{OperationRecord, TracedOp};
 
+/// The flag with which the kernel opens a program.
+const FMODE_EXEC: i32 = 0x20;
+
 pub fn caller(request: &Request) -> Caller {
     Caller(request.pid())
 }
@@ -55,7 +58,8 @@ pub fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {
     let writes = truncate || flags.acc_mode() != OpenAccMode::O_RDONLY;
     let access = if writes { AccessMode::Write } else { AccessMode::Read };
     let is_readable = flags.acc_mode() != OpenAccMode::O_WRONLY;
-    OpenRequest { truncate, access, is_readable, caller: caller(request), ids: ids(request) }
+    let is_executed = flags.0 & FMODE_EXEC != 0;
+    OpenRequest { truncate, access, is_readable, is_executed, caller: caller(request), ids: ids(request) }
 }
 
 /// The byte range whose pages the kernel locks until the read is answered. With O_DIRECT, the kernel caches no pages.

@@ -13,8 +13,8 @@ impl Adapter {
     /// Answers FUSE_INIT.
     pub fn configure(&self, config: &mut KernelConfig) {
         // Without FUSE_ATOMIC_O_TRUNC, the kernel would truncate by a separate request, as for truncate(2), not through
-        // the handle. The old version would be lost before the new one is closed. The disadvantage of the flag: the
-        // kernel checks too late whether the file is a running program.
+        // the handle. The old version would be lost before the new one is closed. With the flag, `open` must check
+        // whether the file is a running program.
         let wanted = [
             InitFlags::FUSE_ATOMIC_O_TRUNC,
             InitFlags::FUSE_DO_READDIRPLUS,

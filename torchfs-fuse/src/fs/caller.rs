@@ -1,11 +1,16 @@
 //! [`Caller`]: the thread that made a request, and its process.
 
 use parking_lot::Mutex;
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fs;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+use torchfs_core::InodeId;
+
+/// POSIX shells redirect the descriptors 0 to 9.
+const REDIRECTED_DESCRIPTORS: u32 = 10;
 
 /// For this long, a thread's number is taken to mean the same thread. The kernel uses all other numbers first.
 const SAME_THREAD_TIME: Duration = Duration::from_millis(20);
@@ -62,6 +67,16 @@ impl Caller {
         // proc_pid_stat(5) numbers fields from 1. `fields` begins with the third.
         let field = |number: usize| fields.get(number - 3)?.parse::<u32>().ok();
         (field(9)? & PF_EXITING != 0).then(|| field(52).unwrap_or(0) & 0x7f)
+    }
+
+    /// Whether the process has a descriptor for writing to a file with this number. Only the first descriptors count:
+    /// those that shells redirect. False if /proc does not tell.
+    pub fn writes_to(self, ino: InodeId) -> bool {
+        (0..REDIRECTED_DESCRIPTORS).filter_map(|number| self.proc_file(&format!("fdinfo/{number}"))).any(|info| {
+            let field = |name| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+            let flags = field("flags:").and_then(|flags| u32::from_str_radix(flags, 8).ok()).unwrap_or(0);
+            flags & OFlags::ACCMODE.bits() != 0 && field("ino:").is_some_and(|number| number.parse() == Ok(ino.0))
+        })
     }
 
     fn field(self, field: &str) -> Option<String> {

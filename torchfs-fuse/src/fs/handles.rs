@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::serial::SerialMutex;
-use torchfs_core::{Error, ErrorKind, File, Result};
+use torchfs_core::{Error, ErrorKind, File, InodeId, Result};
 
 /// The open file or directory behind a handle.
 #[derive(Clone, Debug)]
@@ -41,6 +41,8 @@ pub struct OpenFile {
     pub is_direct: bool,
     /// Whether the handle is open for reading, so that it can be mapped.
     pub is_readable: bool,
+    /// Whether execve(2) has opened it. The kernel keeps such a handle while the program runs.
+    pub is_executed: bool,
     /// Serializes commits. Processes that share the handle close it one after the other, and each gets the result for
     /// its own writes.
     pub commit_turn: tokio::sync::Mutex<()>,
@@ -73,6 +75,7 @@ impl OpenFile {
             is_direct: false,
             is_readable: true,
             commit_turn: tokio::sync::Mutex::default(),
+            is_executed: false,
             has_changed: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             relies_on_pages: AtomicBool::new(false),
@@ -166,6 +169,12 @@ impl Handles {
             _ => None,
         };
         self.tables.lock().open.values().filter_map(writable).collect()
+    }
+
+    /// Whether the file is a running program.
+    pub fn is_executed(&self, ino: InodeId) -> bool {
+        let runs = |handle: &Handle| matches!(handle, Handle::File(open) if open.is_executed && open.file.ino() == ino);
+        self.tables.lock().open.values().any(runs)
     }
 
     pub fn remove(&self, number: u64) {

@@ -15,6 +15,9 @@ pub const PID_NAMESPACE_ATTRIBUTE: &str = "system.torchfs.pid_namespace";
 /// read it. The value is empty.
 pub const COMMIT_ATTRIBUTE: &str = "system.torchfs.commit";
 
+/// Extended attribute of every file and directory: `1` in a snapshot, `0` elsewhere.
+pub const FROZEN_ATTRIBUTE: &str = "user.torchfs.frozen";
+
 /// Extended attribute of the root directory: the cache directory, or empty if the mount has none.
 pub const CACHE_ATTRIBUTE: &str = "system.torchfs.cache";
 

@@ -103,6 +103,8 @@ pub struct Volume {
     pub maps_direct_handles: AtomicBool,
     /// Whether locks apply to this machine only.
     pub has_local_locks: bool,
+    /// Whether listings leave out snapshots.
+    pub hides_snapshots: AtomicBool,
     pub recorder: Arc<TraceRecorder>,
     /// The last known attributes of the root.
     root: Mutex<Option<Attr>>,
@@ -132,6 +134,7 @@ impl Volume {
             kernel_release: settings.kernel_release,
             maps_direct_handles: AtomicBool::new(false),
             has_local_locks: settings.has_local_locks,
+            hides_snapshots: AtomicBool::new(false),
             recorder,
             root: Mutex::default(),
             schedule,
@@ -389,6 +392,7 @@ impl Volume {
 
     async fn opened(&self, file: File, request: OpenRequest) -> Result<OpenReply> {
         let mut open = OpenFile::new(file, request.access);
+        open.is_executed = request.is_executed;
         let may_change = request.access == AccessMode::Write;
         if may_change {
             open.writers.add(request.caller.into());
@@ -432,6 +436,11 @@ impl Volume {
     pub async fn rename(&self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode) -> Result<()> {
         ControlInode::refuse_name_change(from.0, &from.1)?;
         ControlInode::refuse_name_change(to.0, &to.1)?;
+        let writers = self.handles.writable_files();
+        if writers.iter().any(|open| open.file.is_dirty()) {
+            let moved = self.client.namespace().lookup(from.0, from.1.clone()).await?;
+            self.commit_before_naming(moved.ino, writers).await?;
+        }
         let moved = self.client.vfs().rename(from, to.clone(), mode).await?;
         self.recorder.name(to.0, &to.1, moved.ino);
         Ok(())
@@ -440,6 +449,10 @@ impl Volume {
     pub async fn link(&self, ino: InodeId, parent: InodeId, name: Name) -> Result<Attr> {
         ControlInode::refuse_change(ino)?;
         ControlInode::refuse_name_change(parent, &name)?;
+        self.commit_before_naming(ino, self.handles.writable_files()).await?;
+        if self.client.vfs().has_unstored_files() {
+            self.client.vfs().require_stored(&self.client.namespace().attr(ino).await?).await?;
+        }
         let attr = self.client.namespace().link(ino, parent, name.clone()).await?;
         Ok(self.send_entry(parent, &name, attr).await)
     }

@@ -80,6 +80,9 @@ fn spawn(global: &GlobalArgs, args: &MountArgs, metas: &str, cache_dir: &Path, l
     if args.has_local_locks() {
         command.arg("-olocal_lock=all");
     }
+    if args.hides_snapshots() {
+        command.arg("-ohide_snapshots");
+    }
     if args.has_instance_credentials() {
         command.arg("-oinstance_credentials");
     }

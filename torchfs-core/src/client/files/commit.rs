@@ -90,13 +90,14 @@ impl File {
         Box::pin(async move {
             let turn = self.open.commit_turn.acquire().await;
             let _turn = turn.map_err(|error| Error::caused(ErrorKind::Cancelled, "wait for another commit", error))?;
-            {
+            let obstacle = {
                 let mut state = self.open.state();
-                state.reported_changes = state.changes;
-                state.quota_refusal = None;
-                if let Some(lost) = &state.lost {
-                    return Err(lost.clone());
-                }
+                (state.reported_changes, state.is_over_quota) = (state.changes, false);
+                state.commit_obstacle()
+            };
+            if let Some(error) = obstacle {
+                self.note_unstored(error.clone());
+                return Err(error);
             }
             if !self.open.state().is_dirty() {
                 self.client.vfs().sync_inode(self.ino()).await?;
@@ -108,6 +109,7 @@ impl File {
                 Ok(_) => self.discard_recovery_copy(is_all_new).await,
                 Err(error) => {
                     self.open.state().last_commit = LastCommit::Failed;
+                    self.note_unstored(error.clone());
                     self.save_for_recovery(error).await;
                     if !error.kind().is_transient() {
                         Box::pin(self.open.send_deferred(self.client.namespace())).await;
@@ -131,7 +133,9 @@ impl File {
         if let Err(error) = &outcome
             && error.is_over_quota()
         {
-            self.open.state().quota_refusal = Some((error.clone(), None));
+            self.client.inner.credits.forget();
+            let mut state = self.open.state();
+            (state.is_over_quota, state.credit) = (true, None);
         }
         committed(&outcome?);
         Ok(())
@@ -159,6 +163,7 @@ impl File {
         let merged = merge.await;
         let merged = merged.inspect_err(|error| tracing::debug!(%error, "periodic commits are not merged")).ok()?;
         self.open.state().update_latest(&Arc::new(merged.clone()));
+        self.note_refusal();
         Some(merged.attr)
     }
 
@@ -169,6 +174,7 @@ impl File {
         rollback.open = None;
         let base = self.new_base(&change, attr).await;
         let attr = base.attr.clone();
+        self.client.inner.credits.note_committed(attr.allocated.saturating_sub(snapshot.base.attr.allocated));
         let mut state = self.open.state();
         state.finish_commit(snapshot.number, Arc::new(base));
         state.last_commit = match (trigger, snapshot.last_commit, change.extents.first()) {
@@ -178,6 +184,8 @@ impl File {
             (CommitTrigger::Timer, _, Some(first)) => LastCommit::Periodic { from: first.offset },
             _ => LastCommit::Requested,
         };
+        drop(state);
+        self.note_refusal();
         Ok(attr)
     }
 

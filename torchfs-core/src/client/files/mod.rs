@@ -1,7 +1,7 @@
 //! [`File`]: an open file. All opens of an inode share one state (`shared`), which the client finds in its `table`.
 //!
 //! `read` combines uncommitted writes with the committed version, `write` stages bytes and uploads full stripes, and
-//! `commit` makes them visible.
+//! `commit` makes them visible. `room` refuses writes that cannot fit, and `unstored` renames of files that lack some.
 
 pub(super) mod async_io;
 pub(super) mod commit;
@@ -13,9 +13,11 @@ pub(super) mod options;
 pub(super) mod periodic;
 mod read;
 pub(super) mod reporter;
+pub(super) mod room;
 pub(super) mod shared;
 mod staging_room;
 pub(super) mod table;
+pub(super) mod unstored;
 pub(super) mod write;
 
 use super::Client;
@@ -120,21 +122,30 @@ impl File {
     /// next [`File::commit`] sends them again and reports any failure.
     ///
     /// # Errors
-    /// `NoSpace` if other data fills the disk of the staging directory, `FileTooLarge`, `NotPermitted` if the file was opened for reading.
-    /// Also fails for a second after each [periodic commit](Client::commit_appended_every) that exceeded a quota.
+    /// `FileTooLarge`, `NotPermitted` if the file was opened for reading. `PermissionDenied` if the token may not write it.
+    /// `NoSpace` if the bytes would exceed a quota, if the cluster is full, or if other data fills the disk of the staging
+    /// directory. Until these bytes are written after all, no commit replaces content that was truncated, and the file
+    /// cannot be renamed.
     pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
         self.write_at_boxed(offset, data).await
     }
 
     fn write_at_boxed(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            // Otherwise a writer that never closes its file could fill the cluster.
-            self.open.state().report_quota_refusal()?;
-            self.write_mapped(offset, data).await
+            self.check_change(offset.checked_add(data.len() as u64))?;
+            let range = offset..offset + data.len() as u64;
+            let written = async {
+                self.admit(range.clone()).await?;
+                self.stage(offset, data).await
+            };
+            written.await.inspect_err(|error| {
+                self.open.state().record_refusal(range, error.clone());
+                self.note_unstored(error.clone());
+            })
         })
     }
 
-    /// [`File::write_at`] for mapped pages, whose errors reach no program. It does not report periodic commits.
+    /// [`File::write_at`] for mapped pages, whose errors reach no program. It leaves the room to the commit.
     ///
     /// # Errors
     /// The other errors of [`File::write_at`].
@@ -161,6 +172,13 @@ impl File {
         self.check_change(Some(size))?;
         self.open.state().truncate(size);
         Ok(())
+    }
+
+    /// Whether the only uncommitted change is a truncation of all committed bytes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_only_emptied(&self) -> bool {
+        self.open.state().is_only_emptied()
     }
 
     /// Combines attributes from metadata with the size and times of the content that this file reads.

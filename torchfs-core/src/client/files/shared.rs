@@ -1,6 +1,7 @@
 //! [`SharedFile`]: the state that all opens of one inode through one client share. It does no I/O; one short lock guards
 //! it.
 
+use super::room::WriteCredit;
 use crate::client::writing::overlay::{FilePiece, Overlay, PieceSource};
 use crate::client::writing::sequential::SequentialWrites;
 use crate::client::writing::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};
@@ -12,6 +13,7 @@ use crate::layout::Profile;
 use crate::meta::{Attr, AttrChange, Content, FileLock, Name, SetTime, Timestamp};
 use crate::namespace::LockTable;
 use parking_lot::{Mutex, MutexGuard};
+use rangemap::RangeSet;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -123,9 +125,12 @@ pub(in crate::client) struct OpenFileState {
     pub recovery_copy: Option<RecoveryCopy>,
     /// The error of a write whose bytes are lost. Commits fail with it; see [`crate::client::File::write_lost`].
     pub lost: Option<Error>,
-    /// The error of a periodic commit that exceeded a quota, and when a write first reported it. Periodic commits
-    /// pause meanwhile, because each would upload its data in vain.
-    pub quota_refusal: Option<(Error, Option<Instant>)>,
+    /// The ranges of failed writes that were not written since, and the latest error.
+    pub refusal: Option<(RangeSet<u64>, Error)>,
+    pub credit: Option<WriteCredit>,
+    /// Whether a periodic commit has exceeded a quota. They pause until a write finds room, because each would upload its
+    /// data in vain.
+    pub is_over_quota: bool,
     /// Stripes that this file shares with others after copies of ranges, and the time of the first copy.
     pub borrowed: BTreeMap<StripeId, Instant>,
     /// Offset of the latest write.
@@ -235,7 +240,9 @@ impl SharedFile {
                 last_commit: LastCommit::default(),
                 recovery_copy: None,
                 lost: None,
-                quota_refusal: None,
+                refusal: None,
+                credit: None,
+                is_over_quota: false,
                 borrowed: BTreeMap::new(),
                 last_written: 0,
                 sequential: SequentialWrites::default(),
@@ -275,16 +282,30 @@ impl Drop for SharedFile {
 }
 
 impl OpenFileState {
-    /// Fails for a second after its first failure. The kernel splits a long write(2), and turns the error of a later part
-    /// into a short count.
-    pub fn report_quota_refusal(&mut self) -> Result<()> {
-        if let Some((error, since)) = &mut self.quota_refusal
-            && since.get_or_insert_with(Instant::now).elapsed() < std::time::Duration::from_secs(1)
-        {
-            return Err(error.clone());
-        }
-        self.quota_refusal = None;
-        Ok(())
+    /// Records a write that has failed.
+    pub fn record_refusal(&mut self, range: Range<u64>, error: Error) {
+        let mut ranges = self.refusal.take().map(|(ranges, _)| ranges).unwrap_or_default();
+        ranges.insert(range);
+        self.refusal = Some((ranges, error));
+    }
+
+    /// The writer has written a range after all, or has cut it off.
+    fn settle_refusal(&mut self, range: Range<u64>) {
+        self.refusal.take_if(|(ranges, _)| {
+            ranges.remove(range);
+            ranges.is_empty()
+        });
+    }
+
+    /// The reason why a commit would replace whole content by a part of what was written.
+    pub fn commit_obstacle(&self) -> Option<Error> {
+        let refusal = self.refusal.as_ref().filter(|_| self.visible() < self.latest.attr.size);
+        self.lost.as_ref().or(refusal.map(|(_, error)| error)).cloned()
+    }
+
+    pub fn is_only_emptied(&self) -> bool {
+        let has_others = !self.overlay.is_empty() || self.committing.is_some() || self.refusal.is_some();
+        !has_others && self.latest.attr.size > 0 && self.size() == 0
     }
 
     /// The size including uncommitted changes.
@@ -381,6 +402,7 @@ impl OpenFileState {
         self.overlay.insert(FilePiece { range: offset..end, source: PieceSource::Staged { block, at: at as u32 } });
         self.change.size_min = self.change.size_min.max(end);
         (self.last_written, self.sequential.end) = (offset, end);
+        self.settle_refusal(offset..end);
         self.record_change();
     }
 
@@ -411,6 +433,7 @@ impl OpenFileState {
             self.lost = self.lost.take().filter(|_| size > 0);
             self.change.keep = Some(self.change.keep.map_or(size, |keep| keep.min(size)));
         }
+        self.settle_refusal(size..u64::MAX);
         self.change.size_min = size;
         self.record_change();
     }
@@ -461,7 +484,7 @@ impl OpenFileState {
     /// first.
     pub fn periodic_end(&self) -> Option<u64> {
         let size = self.latest.attr.size;
-        let is_refused = self.last_commit == LastCommit::Failed || self.lost.is_some() || self.quota_refusal.is_some();
+        let is_refused = self.last_commit == LastCommit::Failed || self.lost.is_some() || self.is_over_quota;
         if is_refused || self.latest.provenance == Provenance::Guess || self.change.visible(size) < size {
             return None;
         }

@@ -1,18 +1,30 @@
 //! Tests of quotas, and of the totals that `du` takes from metadata.
 
-use super::ClientRig;
 use crate::client::Client;
+use crate::error::Result;
 use crate::meta::Quota;
 use crate::shard::memory::MemoryStores;
 use bytes::Bytes;
 use std::sync::Arc;
 use torchfs_meta::state::StandaloneMetaStore;
 
+/// The hooks of a rig pass no query for totals or room on.
+async fn client() -> Client {
+    let (meta, stores) = (StandaloneMetaStore::with_nodes(6), MemoryStores::with_nodes(6));
+    Client::builder().build_with(Arc::new(meta), Arc::new(stores)).await.expect("builds")
+}
+
+async fn limit(client: &Client, bytes: u64) {
+    client.set_quota("/", Quota::new(Some(bytes), None)).await.expect("sets");
+}
+
+fn is_over_quota<T>(outcome: Result<T>) -> bool {
+    outcome.is_err_and(|error| error.is_over_quota())
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_usage_of_a_tree_needs_no_listing() {
-    // The hooks of a rig pass no query for totals on.
-    let (meta, stores) = (StandaloneMetaStore::with_nodes(6), MemoryStores::with_nodes(6));
-    let client = Client::builder().build_with(Arc::new(meta), Arc::new(stores)).await.expect("builds");
+    let client = client().await;
     for number in 0..10 {
         client.mkdir_all(format!("/d/{number}")).await.expect("creates");
         client.write_file(format!("/d/{number}/f"), "12345").await.expect("writes");
@@ -25,22 +37,73 @@ async fn the_usage_of_a_tree_needs_no_listing() {
 
 #[tokio::test(start_paused = true)]
 async fn the_next_writes_report_a_periodic_commit_that_exceeded_a_quota() {
-    let rig = ClientRig::new().await;
-    let client = rig.client().await;
-    client.set_quota("/", Quota::new(Some(2), None)).await.expect("sets");
+    let client = client().await;
     let file = client.create("/log").await.expect("creates");
     file.write_at(0, Bytes::from_static(b"one ")).await.expect("writes");
-    assert!(file.commit_appended(|_| ()).await.expect_err("too long").is_over_quota());
-    rig.requests();
-    file.commit_appended(|_| ()).await.expect_err("pauses");
-    assert_eq!(rig.requests(), 0, "the data is not sent again");
+    limit(&client, 2).await;
+    assert!(is_over_quota(file.commit_appended(|_| ()).await));
+    assert!(!is_over_quota(file.commit_appended(|_| ()).await), "the data is not sent again");
     for _ in 0..2 {
-        assert!(file.write_at(4, Bytes::from_static(b"two")).await.expect_err("reports it").is_over_quota());
+        assert!(is_over_quota(file.write_at(4, Bytes::from_static(b"two")).await));
     }
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
 
-    client.set_quota("/", Quota::default()).await.expect("removes");
+    limit(&client, 7).await;
     file.write_at(4, Bytes::from_static(b"two")).await.expect("writes");
     file.close().await.expect("commits");
-    assert_eq!(client.read_file("/log").await.expect("reads"), "one two");
+    client.rename("/log", "/whole").await.expect("renames");
+    assert_eq!(client.read_file("/whole").await.expect("reads"), "one two");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_fill_a_quota_exactly_and_count_only_what_a_file_gains() {
+    let client = client().await;
+    limit(&client, 10).await;
+    for (path, fits) in [("/a", true), ("/b", true), ("/c", false)] {
+        let file = client.create(path).await.expect("creates");
+        assert_eq!(file.write_at(1 << 30, Bytes::from_static(b"12345")).await.is_ok(), fits, "{path}");
+        file.close().await.expect("commits what it has accepted");
+    }
+    let file = client.open_inode(client.stat("/a").await.expect("exists").ino).await.expect("opens");
+    file.write_at(1 << 30, Bytes::from_static(b"again")).await.expect("is in place");
+    file.truncate(0).await.expect("truncates");
+    file.write_at(0, Bytes::from_static(b"other")).await.expect("replaces as many bytes");
+    file.close().await.expect("commits");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_files_of_a_directory_share_one_question_for_room() {
+    let client = client().await;
+    let mut files = Vec::new();
+    for number in 0..10 {
+        files.push(client.create(format!("/{number}")).await.expect("creates"));
+    }
+    let before = client.request_stats().metadata_reads.requests;
+    for file in files {
+        file.write_at(0, Bytes::from_static(b"bytes")).await.expect("writes");
+    }
+    assert_eq!(client.request_stats().metadata_reads.requests - before, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_part_of_a_save_replaces_nothing() {
+    let client = client().await;
+    client.mkdir_all("/next/below").await.expect("creates");
+    client.write_file("/good", "good").await.expect("writes");
+    limit(&client, 10).await;
+    for path in ["/good", "/next/below/file"] {
+        let file = client.create(path).await.expect("creates");
+        file.write_at(0, Bytes::from_static(b"head")).await.expect("fits");
+        assert!(is_over_quota(file.write_at(4, Bytes::from_static(b"a long body")).await));
+        // Writers of zip archives end them also after an error.
+        file.write_at(4, Bytes::from_static(b"!")).await.expect("fits");
+        assert_eq!(is_over_quota(file.close().await), path == "/good");
+    }
+    assert!(is_over_quota(client.rename("/next/below/file", "/good").await));
+    assert!(is_over_quota(client.rename("/next", "/last").await));
+    assert_eq!(client.read_file("/good").await.expect("reads"), "good");
+
+    client.mkdir("/other").await.expect("creates");
+    client.rename("/other", "/unrelated").await.expect("renames");
+    client.write_file("/next/below/file", "whole").await.expect("writes");
+    client.rename("/next", "/last").await.expect("renames");
 }

@@ -38,7 +38,8 @@ impl File {
         {
             let (is_usual, is_dirty) = {
                 let state = self.open.state();
-                (state.lost.is_none() && state.last_commit == LastCommit::Requested, state.is_dirty())
+                let is_whole = state.lost.is_none() && state.refusal.is_none();
+                (is_whole && state.last_commit == LastCommit::Requested, state.is_dirty())
             };
             if is_usual && !is_dirty {
                 return Ok(None);

@@ -110,13 +110,27 @@ impl Volume {
     /// only inherited the descriptor, because its parent may still be writing.
     pub async fn flush(&self, handle: u64, caller: WritingThread) -> Result<()> {
         match self.handles.get(handle)? {
-            Handle::File(open) if open.writers.close(caller) => {
-                let _turn = open.commit_turn.lock().await;
-                if open.take_uncommitted() { self.commit_changed(&open, CommitUrgency::Later).await } else { Ok(()) }
+            Handle::File(open) => {
+                // For `> FILE`, a shell opens the file, duplicates the descriptor, and closes the first before any write.
+                let is_redirection = open.file.is_only_emptied() && caller.thread.writes_to(open.file.ino());
+                if !is_redirection && open.writers.close(caller) { self.commit_handle(&open).await } else { Ok(()) }
             }
             Handle::Schedule(open) if open.writers.close(caller) => self.announce(&open).await,
             _ => Ok(()),
         }
+    }
+
+    async fn commit_handle(&self, open: &OpenFile) -> Result<()> {
+        let _turn = open.commit_turn.lock().await;
+        if open.take_uncommitted() { self.commit_changed(open, CommitUrgency::Later).await } else { Ok(()) }
+    }
+
+    /// Commits an open file that is about to get a name, which must not lead to less than what was written.
+    pub(super) async fn commit_before_naming(&self, ino: InodeId, writers: Vec<Arc<OpenFile>>) -> Result<()> {
+        for open in writers.iter().filter(|open| open.file.ino() == ino) {
+            self.commit_handle(open).await?;
+        }
+        Ok(())
     }
 
     /// fsync(2): commits all writes to the file, through any handle.

@@ -4,6 +4,7 @@ use super::Volume;
 use crate::fs::handles::{DOTS_END, ListingCursor, ListingPage, OpenDir, offset_after};
 use crate::fs::special::ControlInode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 use torchfs_core::meta::{Attr, FileKind, Name};
 use torchfs_core::{InodeId, Result};
@@ -142,7 +143,18 @@ impl Volume {
 
     async fn fetch_page(&self, dir: InodeId, after: Option<Name>, entries: u32) -> Result<ListingCursor> {
         let mut pages = self.client.namespace().list(dir).after(after.clone()).with_page_entries(entries);
-        let entries = pages.next_page().await?.map(|page| page.entries).unwrap_or_default();
+        let entries = loop {
+            let mut entries = pages.next_page().await?.map(|page| page.entries).unwrap_or_default();
+            if self.hides_snapshots.load(Ordering::Relaxed)
+                && entries.iter().any(|entry| entry.attr.is_frozen())
+                && !self.client.namespace().attr(dir).await?.is_frozen()
+            {
+                entries.retain(|entry| !entry.attr.is_frozen());
+            }
+            if !entries.is_empty() || !pages.has_more() {
+                break entries;
+            }
+        };
         // The argument says only whether the page is the first of the directory.
         self.client.vfs().listed(u64::from(after.is_some()), &entries);
         Ok(ListingCursor::at(Arc::new(ListingPage { after, entries, has_more: pages.has_more() }), 0))

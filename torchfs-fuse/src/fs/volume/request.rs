@@ -10,6 +10,8 @@ pub struct OpenRequest {
     pub access: AccessMode,
     /// False for O_WRONLY.
     pub is_readable: bool,
+    /// True for the open of execve(2).
+    pub is_executed: bool,
     pub caller: Caller,
     /// User and group of the caller.
     pub ids: (u32, u32),

@@ -54,7 +54,14 @@ async fn mount() -> (Volume, RecordingNotifier, Client) {
 }
 
 fn open_request(access: AccessMode) -> OpenRequest {
-    OpenRequest { truncate: false, access, is_readable: true, caller: Caller::default(), ids: (0, 0) }
+    OpenRequest {
+        truncate: false,
+        access,
+        is_readable: true,
+        is_executed: false,
+        caller: Caller::default(),
+        ids: (0, 0),
+    }
 }
 
 fn name(text: &str) -> Name {

@@ -1,7 +1,7 @@
 //! Extended attributes.
 
 use super::Volume;
-use crate::fs::special::ControlInode;
+use crate::fs::special::{ControlInode, FROZEN_ATTRIBUTE};
 use torchfs_core::meta::{XattrMode, XattrName};
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
 
@@ -17,6 +17,9 @@ impl Volume {
         check_xattr_name(&name, ErrorKind::NoAttribute)?;
         if ControlInode::of(ino).is_some() {
             return Err(Error::new(ErrorKind::NoAttribute, "files in .torchfs have no extended attributes"));
+        }
+        if name.as_bytes() == FROZEN_ATTRIBUTE.as_bytes() {
+            return Ok(if self.client.namespace().attr(ino).await?.is_frozen() { b"1" } else { b"0" }.to_vec());
         }
         self.client.namespace().xattr(ino, name).await
     }
