@@ -41,9 +41,16 @@ impl Attr {
 #[doc(hidden)]
 pub fn snapshot_name(source: Option<&Name>, label: &str) -> Result<Name> {
     let name = [source.map_or(&[][..], Name::as_bytes), b"@", label.as_bytes()].concat();
-    if name.len() <= crate::settings::NAME_BYTES_MAX
-        && (label.is_empty() || label.contains(|letter: char| matches!(letter, '@' | '/') || letter.is_control()))
-    {
+    let (bytes_max, label_bytes) = (crate::settings::NAME_BYTES_MAX, label.len());
+    if name.len() > bytes_max {
+        let room = bytes_max.saturating_sub(name.len() - label_bytes);
+        let message = format!(
+            "the label has {label_bytes} bytes, and at most {room} are possible here: the directory's name, '@' and \
+             the label form one name of up to {bytes_max} bytes"
+        );
+        return Err(Error::new(ErrorKind::NameTooLong, message));
+    }
+    if label.is_empty() || label.contains(|letter: char| matches!(letter, '@' | '/') || letter.is_control()) {
         let message = format!(
             "'{}' cannot be the label of a snapshot: it must not be empty, or have '@', '/' or control characters",
             label.escape_debug()
@@ -148,7 +155,7 @@ pub enum SnapshotOp {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BuildStep {
-    /// Recalls all delegations. Until the build ends, no stripe becomes garbage.
+    /// Recalls the delegations in the source. Until the build ends, no stripe becomes garbage.
     Start,
     Copy(Vec<FrozenPart>),
     /// Gives the tree its name in `parent`.
@@ -245,4 +252,17 @@ pub enum SnapshotAnswer {
     Snapshots(Vec<SnapshotInfo>),
     Totals(SnapshotTotals),
     Hashes(Vec<Option<ContentHash>>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_of_a_long_label_counts_the_name_of_the_directory() {
+        let source = Name::new("d".repeat(250)).expect("a name");
+        snapshot_name(Some(&source), "four").expect("fits");
+        let error = snapshot_name(Some(&source), "fives").expect_err("is too long").to_string();
+        assert!(error.contains("has 5 bytes, and at most 4") && error.contains("directory's name"), "{error}");
+    }
 }
