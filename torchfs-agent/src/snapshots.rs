@@ -17,8 +17,10 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use torchfs_core::backoff::Backoff;
 use torchfs_core::meta::{FileKind, SnapshotInfo, SnapshotState, snapshot_name};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
-use torchfs_transfer::{RestoreOptions, TreeChangeKind, diff_trees, restore_snapshot};
+use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_transfer::{
+    RestoreOptions, TreeChangeKind, choose_restore_target, diff_trees, links_out_of, restore_snapshot,
+};
 
 /// Time between two empty answers.
 const SIGN_INTERVAL: Duration = Duration::from_secs(2);
@@ -98,7 +100,11 @@ async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     } else {
         Box::pin(peer.client.create_snapshot(source.as_slice(), &label)).await?
     };
-    Ok(format!(r#"{{"snapshot":{}}}"#, described(&snapshot)))
+    let links = links_out_of(&peer.client, &snapshot.path).await;
+    let links = links.context(|| "the snapshot is made, but its symbolic links could not be listed")?;
+    let example = links.example.map_or_else(|| "null".to_owned(), |(path, _)| quoted(path.bytes()));
+    let (snapshot, count) = (described(&snapshot), links.count);
+    Ok(format!(r#"{{"snapshot":{snapshot},"outside_links":{count},"first_outside_link":{example}}}"#))
 }
 
 /// Creates a snapshot, or returns the one that has its name or is about to get it. That one may have outlived its source.
@@ -200,6 +206,7 @@ async fn digest(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
 async fn diff(peer: &AgentPeer, request: AgentRequest, mut answer: AnswerList<'_>) -> RequestResult {
     let _turn = peer.agent.tree_turns.acquire().await;
     let (snapshot, other) = trees(peer, request).await?;
+    let other = other.unwrap_or_else(|| source_of(&snapshot).to_vec());
     let mut changes = Box::pin(diff_trees(&peer.client, snapshot, other, Arc::default())).await?;
     while let Some(change) = Box::pin(changes.next_change()).await? {
         let kind = match change.kind {
@@ -218,13 +225,16 @@ async fn diff(peer: &AgentPeer, request: AgentRequest, mut answer: AnswerList<'_
 
 async fn restore(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     let _turn = peer.agent.tree_turns.acquire().await;
-    let may_replace = request.force || request.to.is_none();
-    let (snapshot, target) = trees(peer, request).await?;
-    if !may_replace {
-        check_is_free(&peer.client, &target, source_of(&snapshot)).await?;
+    let is_forced = request.force;
+    let (snapshot, to) = trees(peer, request).await?;
+    let (snapshot, to) = (RemotePath::new(&snapshot), to.as_deref().map(RemotePath::new));
+    let target = choose_restore_target(&peer.client, &snapshot, to.as_ref()).await?;
+    if let Some(refusal) = target.refusal.filter(|_| !is_forced) {
+        let message = format!("{}: {refusal}; `force` replaces its entries", target.path);
+        return Err(RequestError::new(Errno::NOTEMPTY, message));
     }
     let _writing = peer.agent.writing.read().await;
-    let report = Box::pin(restore_snapshot(&peer.client, snapshot, target, RestoreOptions::default())).await?;
+    let report = Box::pin(restore_snapshot(&peer.client, snapshot, target.path, RestoreOptions::default())).await?;
     Box::pin(peer.client.sync()).await?;
     let count = report.copied.failed.len() + report.not_deleted.len();
     match report.copied.failed.into_iter().chain(report.not_deleted).next() {
@@ -235,36 +245,22 @@ async fn restore(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     }
 }
 
-/// Refuses a target whose entries a restoration would delete, unless it is the source of the snapshot.
-async fn check_is_free(client: &Client, target: &[u8], source: &[u8]) -> RequestResult<()> {
-    // The size of a directory is the number of its entries.
-    if let Some(there) = client.stat(target).await.if_found()?.filter(|there| there.size > 0)
-        && client.stat(source).await.if_found()?.is_none_or(|source| source.ino != there.ino)
-    {
-        let target = String::from_utf8_lossy(target);
-        let message =
-            format!("{target}: is not empty, and is not the source of the snapshot; `force` replaces its entries");
-        return Err(RequestError::new(Errno::NOTEMPTY, message));
-    }
-    Ok(())
-}
-
 /// The path of a snapshot without its label.
 fn source_of(root: &[u8]) -> &[u8] {
     &root[..root.iter().rposition(|&byte| byte == b'@').unwrap_or(root.len())]
 }
 
-/// The paths of the two trees of a request. By default, the second is the source of the snapshot.
-async fn trees(peer: &AgentPeer, request: AgentRequest) -> RequestResult<(Vec<u8>, Vec<u8>)> {
+/// The paths of the snapshot of a request, and of the other tree if it names one.
+async fn trees(peer: &AgentPeer, request: AgentRequest) -> RequestResult<(Vec<u8>, Option<Vec<u8>>)> {
     let path = required_path(request.path, "path")?;
     let root = identified(&peer.client, &path, request.id.as_deref()).await?.path;
     if peer.client.stat(&path).await?.ino != peer.client.stat(&root).await?.ino {
         let (path, root) = (String::from_utf8_lossy(&path), String::from_utf8_lossy(&root));
         return Err(RequestError::invalid(format!("{path}: this is only a part of the snapshot {root}")));
     }
-    let other = request.to.map_or_else(|| source_of(&root).to_vec(), |to| to.0);
+    let other = request.to.map(|to| to.0);
     if request.to_id.is_some() {
-        identified(&peer.client, &other, request.to_id.as_deref()).await?;
+        identified(&peer.client, other.as_deref().unwrap_or(source_of(&root)), request.to_id.as_deref()).await?;
     }
     peer.agent.appends.commit().await?;
     Ok((root, other))

@@ -97,6 +97,21 @@ def test_diff_restore_and_digest(fs, source):
     assert fs.cat(f"{source}/0/00.bin") == fs.cat(f"{first.url}/0/00.bin") == FILES["0/00.bin"]
 
 
+def test_links_are_reported_and_not_followed_by_a_restore(fs, nodes, source):
+    path = source.removeprefix("torchfs://")
+    nodes.run("ln", "-s", "../../pool", f"{path}/0/outside")
+    with pytest.warns(RuntimeWarning, match="link leads out of the snapshot.*data@v1/0/outside"):
+        made = torchfs.snapshot(source, "v1")
+    fs.pipe_file(f"{source}-shared/foreign", b"foreign")
+    fs.mv(source, f"{source}-old", recursive=True)
+    nodes.run("ln", "-s", "data-shared", path)
+    fs.pipe_file(f"{source}-old/surplus", b"")
+    assert errno_of(made.restore) == errno.ENOTEMPTY
+    assert fs.cat_file(f"{source}-shared/foreign") == b"foreign"
+    made.restore(to=f"{source}-old")
+    assert made.diff(f"{source}-old") == []
+
+
 def test_a_snapshot_refuses_changes_at_once(fs, source):
     url = torchfs.snapshot(source, "v1").url
     for name, mode in (("0/00.bin", "wb"), ("0/00.bin", "ab"), ("new", "xb"), ("new/file", "wb")):

@@ -4,8 +4,9 @@ use crate::cluster_walk::{ClusterWalker, is_within};
 use crate::exclusions::Exclusions;
 use crate::options::{SourceLink, TreeOptions};
 use crate::put::TreeUpload;
-use crate::report::TreeReport;
+use crate::report::{CopyOutcome, TreeReport};
 use crate::source_walk::{Destination, FOUND_MAX};
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
@@ -35,17 +36,30 @@ pub async fn copy_tree(
     target: impl AsRef<[u8]>,
     options: TreeOptions,
 ) -> Result<TreeReport> {
-    let (source, target) = (RemotePath::new(source.as_ref()), RemotePath::new(target.as_ref()));
-    let attr = find_source(client, &source, options.source_link).await?;
-    let destination = find_destination(client, &source, &attr, &target).await?;
-    let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
-    let (exclusions, (sender, found)) = (Exclusions::default(), mpsc::channel(FOUND_MAX));
-    let walk = ClusterWalker::new(client, &source, &exclusions, sender).walk(attr, destination.name.clone());
-    let upload = TreeUpload::new(client, profile, None, &destination, options).run(found);
-    let (walked, copied) = tokio::join!(Box::pin(walk), Box::pin(upload));
-    // If the upload fails, the walk is cancelled.
-    let report = copied?;
-    walked.map(|()| report)
+    copy_tree_outcome(client, source.as_ref(), target.as_ref(), options).await?.into_result()
+}
+
+/// [`copy_tree`], which also has counts after a stop.
+#[doc(hidden)]
+pub fn copy_tree_outcome<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a [u8],
+    options: TreeOptions,
+) -> BoxFuture<'a, Result<CopyOutcome<TreeReport>>> {
+    Box::pin(async move {
+        let (source, target) = (RemotePath::new(source), RemotePath::new(target));
+        let attr = find_source(client, &source, options.source_link).await?;
+        let destination = find_destination(client, &source, &attr, &target).await?;
+        let (profile, _) =
+            client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
+        let (exclusions, (sender, found)) = (Exclusions::default(), mpsc::channel(FOUND_MAX));
+        let walk = ClusterWalker::new(client, &source, &exclusions, sender).walk(attr, destination.name.clone());
+        let upload = TreeUpload::new(client, profile, None, &destination, options).run_to_outcome(found);
+        let (walked, CopyOutcome { report, stop }) = tokio::join!(Box::pin(walk), Box::pin(upload));
+        // If the upload stops, the walk is cancelled.
+        Ok(CopyOutcome { report, stop: stop.or(walked.err()) })
+    })
 }
 
 async fn find_source(client: &Client, source: &RemotePath, link: SourceLink) -> Result<Attr> {

@@ -34,6 +34,7 @@ mod fetch_plan;
 mod get;
 mod import;
 mod import_check;
+mod links;
 mod local_file;
 mod local_tree;
 mod objects;
@@ -42,9 +43,12 @@ mod options;
 mod put;
 mod report;
 mod restore;
+mod restore_target;
 #[cfg(test)]
 mod rig_test;
 mod sharing;
+#[doc(hidden)]
+pub mod snapshot_paths;
 #[cfg(test)]
 mod snapshot_test;
 mod source;
@@ -62,22 +66,26 @@ mod xattr;
 
 pub use compact::{CompactOptions, CompactReport, compact_tree};
 pub use content_reader::ContentReader;
-pub use copy::copy_tree;
+pub use copy::{copy_tree, copy_tree_outcome};
 pub use daily_compaction::compact_if_due;
 pub use diff::{TreeChange, TreeChangeKind, TreeDiff, diff_trees};
 pub use exclusions::Exclusions;
 pub use get::get_tree;
 pub use import::{import_lazy, import_object_lazy};
+pub use links::{LinkCount, SourceLinks, links_out_of};
 pub use objects::report::{ObjectReport, SkipReason};
 pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_to_objects};
 pub use options::{Progress, SourceLink, TreeOptions};
-pub use put::put_tree;
-pub use report::TreeReport;
-pub use restore::{RestoreOptions, restore_snapshot};
+pub use put::{put_tree, put_tree_outcome};
+pub use report::{CopyOutcome, TreeReport};
+pub use restore::{RestoreOptions, restore_snapshot, restore_snapshot_outcome};
+pub use restore_target::{RestoreTarget, choose_restore_target};
 pub use stream::{get_stream, put_stream};
 pub use sync::options::SyncOptions;
 pub use sync::report::{PlannedAction, SyncReport};
-pub use sync::{sync_from_cluster, sync_to_cluster, sync_within_cluster};
+pub use sync::{
+    sync_from_cluster, sync_to_cluster, sync_to_cluster_outcome, sync_within_cluster, sync_within_cluster_outcome,
+};
 pub use unpack::options::{ArchiveSource, UnpackOptions};
 pub use unpack::report::{NameCollision, UnpackProblem, UnpackReport};
 pub use unpack::unpack;

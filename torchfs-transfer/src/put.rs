@@ -3,10 +3,11 @@
 //! One task per stripe reads the content and writes the stripe. Several tasks run at a time, which keeps disk and
 //! network busy. The driver itself does no I/O and waits for all stages at once.
 
+use crate::links::SourceLinks;
 use crate::local_tree::{FileId, open_source};
 use crate::op_queue::{CopySource, OpKind, OpOutcome, OpQueue, PendingOp, is_of_the_cluster, only_mtime};
 use crate::options::{ExistingPermissions, SourceLink, TreeOptions};
-use crate::report::TreeReport;
+use crate::report::{CopyOutcome, TreeReport};
 use crate::source::{FileItem, PackedData, SkippedFile, StripeSplitter, read_pack, read_part, retry_file};
 use crate::source_walk::{Destination, SourceWalk};
 use crate::stream::store;
@@ -24,13 +25,14 @@ use tokio::task::JoinSet;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, replace_entries, write_part, write_parts};
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Profile, Stripe};
+use torchfs_core::messages::size_text;
 use torchfs_core::meta::{
     Attr, AttrChange, ContentChange, IfExists, MetaOp, NewKind, OpReply, OriginObject, quota_exceeded,
 };
 use torchfs_core::namespace::Namespace;
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, IoContext, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, InodeId, IoContext, Result};
 
 /// Queued metadata operations; a few megabytes.
 const OPS_MAX: usize = 16 * 1024;
@@ -61,24 +63,35 @@ pub async fn put_tree(
     target: impl AsRef<[u8]>,
     options: TreeOptions,
 ) -> Result<TreeReport> {
-    put_tree_boxed(client, source, target.as_ref(), options).await
+    put_tree_outcome(client, source, target.as_ref(), options, SourceLinks::default()).await?.into_result()
 }
 
-fn put_tree_boxed<'a>(
+/// [`put_tree`], which may follow links, and also has counts after a stop.
+#[doc(hidden)]
+pub fn put_tree_outcome<'a>(
     client: &'a Client,
     source: &'a Path,
     target: &'a [u8],
     options: TreeOptions,
-) -> BoxFuture<'a, Result<TreeReport>> {
+    links: SourceLinks,
+) -> BoxFuture<'a, Result<CopyOutcome<TreeReport>>> {
     Box::pin(async move {
         let _retained = client.retain_uncommitted();
-        let (source, link) = (source.to_owned(), options.source_link);
+        let (source, link) =
+            (source.to_owned(), if links.is_followed() { SourceLink::Follow } else { options.source_link });
         let (source, found) = blocking(move || resolve_source(source, link)).await??;
-        let destination = Destination::find(client.namespace(), target, found.is_dir()).await?;
+        let destination = if found.is_dir() || found.is_file() {
+            Destination::find(client.namespace(), target, found.is_dir()).await?
+        } else {
+            // A link replaces a link. Following it would replace the file that both lead to.
+            let resolved = client.namespace().resolve_no_follow(target).await;
+            Destination::of(resolved.context(|| String::from_utf8_lossy(target).into_owned())?, target, false)?
+        };
         let (profile, _) =
             client.namespace().profile(destination.existing_target.unwrap_or(destination.parent)).await?;
         let is_file = found.is_file();
-        let SourceWalk { source, mut found, task } = SourceWalk::start(client, source, &destination, None).await?;
+        let SourceWalk { source, mut found, task } =
+            SourceWalk::start(client, source, &destination, None, links).await?;
         let upload = Box::pin(async move {
             let mut upload = TreeUpload::new(client, profile, Some(source), &destination, options);
             if is_file && let Some(file) = found.recv().await {
@@ -88,7 +101,7 @@ fn put_tree_boxed<'a>(
                 }
                 upload.add_found(file);
             }
-            upload.run(found).await
+            Ok(upload.run_to_outcome(found).await)
         });
         let report = upload.await;
         joined(task.await)?;
@@ -114,7 +127,8 @@ async fn check_room(namespace: &Namespace, destination: &Destination, bytes: u64
     if needed <= room.free {
         return Ok(());
     }
-    Err(quota_exceeded(&format!("the file needs {needed} more bytes, and {} of {} are free", room.free, room.limit)))
+    let [needed, free, limit] = [needed, room.free, room.limit].map(size_text);
+    Err(quota_exceeded(&format!("the file needs {needed} more, and {free} of {limit} are free")))
 }
 
 /// Returns the path and metadata of the source, after resolving a link if links are followed.
@@ -175,6 +189,8 @@ pub struct TreeUpload<'a> {
     source: Option<Arc<SourceTree>>,
     options: TreeOptions,
     report: TreeReport,
+    /// The bytes that the progress counts, and that are in no committed file yet.
+    uncommitted_bytes: u64,
     /// The existing target directory, until the walker reports the source directory.
     existing_target: Option<InodeId>,
     existing_permissions: ExistingPermissions,
@@ -209,6 +225,7 @@ impl<'a> TreeUpload<'a> {
             source,
             options,
             report: TreeReport::default(),
+            uncommitted_bytes: 0,
             existing_target: destination.existing_target,
             existing_permissions,
             packer: StripePacker::new(profile),
@@ -235,7 +252,25 @@ impl<'a> TreeUpload<'a> {
     ///
     /// # Errors
     /// Errors of the cluster. Those of single files are in the report.
-    pub async fn run(mut self, mut found: mpsc::Receiver<WalkEvent>) -> Result<TreeReport> {
+    pub async fn run(self, found: mpsc::Receiver<WalkEvent>) -> Result<TreeReport> {
+        self.run_to_outcome(found).await.into_result()
+    }
+
+    /// Copies until nothing more is found, or the cluster fails.
+    pub async fn run_to_outcome(mut self, found: mpsc::Receiver<WalkEvent>) -> CopyOutcome<TreeReport> {
+        let stop = self.copy_all(found).await.err();
+        if stop.as_ref().is_some_and(|error| error.kind() == ErrorKind::NoSpace) {
+            self.work.abort_all();
+            // Batches in flight may still create files. Their errors add nothing to the first one.
+            while let Some(Ok(done)) = self.commits.join_next().await {
+                drop(self.count_replies(done));
+            }
+        }
+        self.options.progress.bytes.fetch_sub(self.uncommitted_bytes, Relaxed);
+        CopyOutcome { report: self.report, stop }
+    }
+
+    async fn copy_all(&mut self, mut found: mpsc::Receiver<WalkEvent>) -> Result<()> {
         let mut walking = true;
         let mut entries = Vec::new();
         loop {
@@ -258,7 +293,7 @@ impl<'a> TreeUpload<'a> {
             }
         }
         assert!(!walking && self.ops.is_empty() && self.large.is_empty(), "everything found is settled");
-        Ok(self.report)
+        Ok(())
     }
 
     fn has_room(&self) -> bool {
@@ -349,7 +384,10 @@ impl<'a> TreeUpload<'a> {
                 let (len, file) = (data.len() as u32, (Box::new(entry), ContentPart::at(0, data)));
                 self.tasks.extend(self.memory_packer.push(file, len).map(UploadTask::PackMemory));
             }
-            EntryContent::Stored(written) => self.create_dense(entry, *written),
+            EntryContent::Stored(written) => {
+                self.uncommitted_bytes += written.data_bytes();
+                self.create_dense(entry, *written);
+            }
             EntryContent::Lazy(object) => self.create_lazy(entry, object),
             EntryContent::Shared(content) => self.create_shared(entry, *content),
             _ => self.create(entry, None),
@@ -511,7 +549,7 @@ impl<'a> TreeUpload<'a> {
             UploadResult::Pack(read, stripe) => self.finish_pack(read, stripe),
             UploadResult::PackMemory(files) => {
                 for (entry, written) in files {
-                    self.options.progress.bytes.fetch_add(written.data_bytes(), Relaxed);
+                    self.count_sent(written.data_bytes());
                     self.create_dense(*entry, written);
                 }
             }
@@ -521,6 +559,7 @@ impl<'a> TreeUpload<'a> {
                     match stored {
                         Ok(written) => {
                             self.options.progress.bytes.fetch_add(written.data_bytes(), Relaxed);
+                            self.uncommitted_bytes += written.data_bytes();
                             large.written.extend(written);
                         }
                         Err(error) => large.bad = Some(error),
@@ -533,7 +572,7 @@ impl<'a> TreeUpload<'a> {
             UploadResult::Again(Err(given_up)) => self.skip(*given_up.entry, given_up.error),
             UploadResult::Stream(entry, Ok(written)) => {
                 self.options.progress.bytes_total.fetch_add(written.data_bytes(), Relaxed);
-                self.options.progress.bytes.fetch_add(written.data_bytes(), Relaxed);
+                self.count_sent(written.data_bytes());
                 self.create_dense(*entry, written);
             }
             UploadResult::Stream(entry, Err(error)) => self.skip(*entry, error),
@@ -551,7 +590,7 @@ impl<'a> TreeUpload<'a> {
     fn finish_pack(&mut self, read: PackedData, stripe: Option<Stripe>) {
         for (item, at) in read.whole {
             let Some(stripe) = &stripe else { unreachable!("a stripe with whole files in it was written") };
-            self.options.progress.bytes.fetch_add(item.content.data_bytes(), Relaxed);
+            self.count_sent(item.content.data_bytes());
             let written = WrittenContent::in_stripe(stripe.clone(), at, item.content.data.iter().cloned());
             self.create_file(item, written);
         }
@@ -568,18 +607,8 @@ impl<'a> TreeUpload<'a> {
         !self.commits.is_empty()
     }
 
-    fn process_replies(&mut self, (batch, replies): BatchReply) -> Result<()> {
-        let mut taken = Vec::new();
-        for (op, reply) in batch.into_iter().zip(replies?) {
-            for outcome in self.ops.process_reply(op, reply)? {
-                match outcome {
-                    OpOutcome::Done(op) => self.count(&op),
-                    OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
-                    OpOutcome::Taken(op) => taken.push(op),
-                    OpOutcome::Outdated(source, op) => self.locate(source, op),
-                }
-            }
-        }
+    fn process_replies(&mut self, replies: BatchReply) -> Result<()> {
+        let taken = self.count_replies(replies)?;
         if !taken.is_empty() {
             let ops = taken.iter().map(|op| (self.ops.to_meta(op), op.source)).collect();
             let (namespace, permissions) = (self.client.namespace().clone(), self.existing_permissions);
@@ -591,6 +620,31 @@ impl<'a> TreeUpload<'a> {
         Ok(())
     }
 
+    /// Counts all replies, also those behind an error of the cluster. Returns the operations whose name is taken.
+    fn count_replies(&mut self, (batch, replies): BatchReply) -> Result<Vec<PendingOp>> {
+        let (mut taken, mut stop) = (Vec::new(), None);
+        for (op, reply) in batch.into_iter().zip(replies?) {
+            let outcomes = self.ops.process_reply(op, reply).unwrap_or_else(|error| {
+                stop.get_or_insert(error);
+                Vec::new()
+            });
+            for outcome in outcomes {
+                match outcome {
+                    OpOutcome::Done(op) => self.count(&op),
+                    OpOutcome::Failed(op, error) => self.report.failed.push((op.path, error)),
+                    OpOutcome::Taken(op) => taken.push(op),
+                    OpOutcome::Outdated(source, op) => self.locate(source, op),
+                }
+            }
+        }
+        stop.map_or(Ok(taken), Err)
+    }
+
+    fn count_sent(&mut self, bytes: u64) {
+        self.options.progress.bytes.fetch_add(bytes, Relaxed);
+        self.uncommitted_bytes += bytes;
+    }
+
     fn count(&mut self, op: &PendingOp) {
         match &op.what {
             OpKind::Create { content: Some(content), .. } => {
@@ -599,6 +653,9 @@ impl<'a> TreeUpload<'a> {
                 self.options.progress.files.fetch_add(1, Relaxed);
                 if op.source.is_some() {
                     self.options.progress.bytes.fetch_add(content.size_min, Relaxed);
+                } else {
+                    let bytes = content.extents.iter().map(|extent| u64::from(extent.len)).sum();
+                    self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
                 }
             }
             OpKind::CreateLazy { object, .. } => {

@@ -3,12 +3,12 @@
 use crate::rig_test::{TransferRig, bytes, exact};
 use crate::sharing::{shared_file, shared_range};
 use crate::{CompactOptions, Progress, RestoreOptions, SyncOptions, SyncReport};
-use crate::{compact_tree, copy_tree, diff_trees, restore_snapshot};
+use crate::{choose_restore_target, compact_tree, copy_tree, diff_trees, restore_snapshot};
 use crate::{sync_from_cluster, sync_from_objects, sync_to_cluster, sync_within_cluster};
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::meta::{AttrChange, SetTime, Timestamp, XattrMode, XattrName};
-use torchfs_core::{Client, ErrorKind};
+use torchfs_core::meta::{AttrChange, Quota, SetTime, Timestamp, XattrMode, XattrName};
+use torchfs_core::{Client, ErrorKind, RemotePath};
 use torchfs_objects::ObjectSource;
 use torchfs_objects::testing::MockHub;
 
@@ -154,6 +154,97 @@ async fn a_restoration_makes_the_tree_equal_and_keeps_what_it_replaces() {
         let refused = Box::pin(restore_snapshot(&client, source, target, RestoreOptions::default())).await;
         assert_eq!(refused.unwrap_err().kind(), kind);
     }
+}
+
+#[tokio::test]
+async fn without_force_only_the_source_loses_entries() {
+    let client = TransferRig::new().await.client;
+    for source in ["kept", "linked", "moved", "swapped", "gone"] {
+        write_all(&client, &[(format!("/{source}/train/f").as_str(), "own")]).await;
+        client.create_snapshot(format!("/{source}"), "v1").await.unwrap();
+    }
+    write_all(&client, &[("/foreign/train/f", "foreign"), ("/other/train/f", "other")]).await;
+    client.mkdir("/empty").await.unwrap();
+    client.remove_all("/gone").await.unwrap();
+    for (from, to) in
+        [("/linked", "/a"), ("/moved", "/b"), ("/swapped", "/c"), ("/other", "/swapped"), ("/b/train", "/d")]
+    {
+        client.rename(from, to).await.unwrap();
+    }
+    client.remove_all("/kept/train").await.unwrap();
+    write_all(&client, &[("/kept/train/new", "new")]).await;
+    for (text, link) in [("foreign", "/linked"), ("b", "/moved"), ("../empty", "/b/train")] {
+        client.symlink(text, link).await.unwrap();
+    }
+    // Snapshot, `to`, the target, and the beginning of the refusal.
+    for (snapshot, to, path, refusal) in [
+        ("/kept@v1", None, "/kept", None),
+        ("/kept@v1/train", None, "/kept/train", None),
+        ("/kept@v1/train", Some("/kept"), "/kept", Some("is not empty")),
+        ("/kept@v1", Some("/empty"), "/empty", None),
+        ("/kept@v1", Some("/foreign"), "/foreign", Some("is not empty")),
+        ("/gone@v1", None, "/gone", None),
+        ("/linked@v1", None, "/foreign", Some("is reached")),
+        ("/linked@v1/train", None, "/foreign/train", Some("is reached")),
+        ("/linked@v1", Some("/a"), "/a", None),
+        ("/moved@v1", None, "/b", None),
+        ("/moved@v1/train", None, "/empty", Some("is reached")),
+        ("/moved@v1/train", Some("/d"), "/d", None),
+        ("/swapped@v1", None, "/swapped", Some("is not empty")),
+        ("/swapped@v1/train", None, "/swapped/train", Some("is not empty")),
+    ] {
+        let (frozen, to) = (RemotePath::new(snapshot.as_bytes()), to.map(|to: &str| RemotePath::new(to.as_bytes())));
+        let target = choose_restore_target(&client, &frozen, to.as_ref()).await.unwrap();
+        let found = target.refusal.as_deref().map(|text| &text[..refusal.map_or(text.len(), str::len)]);
+        assert_eq!((target.path.to_string().as_str(), found), (path, refusal), "{snapshot} to {to:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_fits_its_quota_is_restored_and_synchronized() {
+    let (client, local) = (TransferRig::new().await.client, tempfile::tempdir().unwrap());
+    // The surplus is so deep that the walk comes to it after the first copy is refused.
+    let surplus = format!("/data/work{}", "/z".repeat(40));
+    write_all(&client, &[("/data/a", "12345678"), ("/data/b", "1"), ("/data/empty", "")]).await;
+    client.mkdir_all(&surplus).await.unwrap();
+    client.create_snapshot("/data", "v1").await.unwrap();
+    client.set_quota("/data", Quota::new(Some(10), Some(44))).await.unwrap();
+    Box::pin(sync_from_cluster(&client, "/data", local.path(), SyncOptions::default())).await.unwrap();
+    let options = SyncOptions { is_delete: true, ..SyncOptions::default() };
+    for way in ["restore", "within", "up"] {
+        client.rename("/data/empty", format!("{surplus}/empty")).await.unwrap();
+        let report = match way {
+            "restore" => Ok(restore(&client, "/data@v1", "/data", false).await),
+            "within" => Box::pin(sync_within_cluster(&client, "/data@v1", "/data", options.clone())).await,
+            _ => Box::pin(sync_to_cluster(&client, local.path(), "/data", options.clone())).await,
+        };
+        let report = report.expect(way);
+        assert_eq!([report.copied.files, report.deleted, report.unchanged], [1, 1, 2], "{way}");
+        assert_eq!(diff(&client, "/data@v1", "/data").await, "", "{way}");
+    }
+
+    // `a` can only grow after `b` has shrunk.
+    let damage = [("/data/a", "1"), ("/data/b", "12345678")];
+    write_all(&client, &damage).await;
+    assert_eq!(restore(&client, "/data@v1", "/data", false).await.copied.files, 2);
+    assert_eq!(diff(&client, "/data@v1", "/data").await, "");
+
+    write_all(&client, &damage).await;
+    client.set_quota("/data", Quota::new(Some(8), None)).await.unwrap();
+    let refused = Box::pin(restore_snapshot(&client, "/data@v1", "/data", RestoreOptions::default())).await;
+    assert!(refused.unwrap_err().is_over_quota());
+    assert_eq!(client.read_file("/data/a").await.unwrap(), "1", "a snapshot that cannot fit makes no room");
+}
+
+#[tokio::test]
+async fn a_restoration_reads_no_data() {
+    let rig = TransferRig::new().await;
+    write_all(&rig.client, &[("/data/changed", "old"), ("/data/rewritten", "old"), ("/data/same", "old")]).await;
+    rig.client.create_snapshot("/data", "v1").await.unwrap();
+    write_all(&rig.client, &[("/data/changed", "new"), ("/data/rewritten", "old")]).await;
+    rig.reads();
+    let report = restore(&rig.client, "/data@v1", "/data", false).await;
+    assert_eq!((rig.reads(), report.copied.files, report.unchanged), (0, 2, 1));
 }
 
 #[tokio::test]

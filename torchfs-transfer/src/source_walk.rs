@@ -1,9 +1,10 @@
 //! The start of an upload: [`Destination`] is where it goes, and [`SourceWalk`] finds what there is to copy.
 
 use crate::exclusions::Exclusions;
+use crate::links::SourceLinks;
 use crate::tasks::blocking;
 use crate::walk::{OwnerPolicy, SourceTree, TargetDirectory, WalkEvent, Walker};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -69,7 +70,7 @@ pub struct SourceWalk {
 }
 
 impl SourceWalk {
-    /// Starts a walk. With `exclusions`, it is one for a sync.
+    /// Starts a walk. With `exclusions`, it is one for a sync. If links are followed, `path` has none.
     ///
     /// # Errors
     /// If the parent directory of `path` cannot be opened.
@@ -78,16 +79,18 @@ impl SourceWalk {
         path: PathBuf,
         destination: &Destination,
         exclusions: Option<Exclusions>,
+        links: SourceLinks,
     ) -> Result<SourceWalk> {
         let owner = OwnerPolicy::of(client);
-        let (opened, path) = blocking(move || (SourceTree::new(&path, owner), path)).await?;
-        let source = Arc::new(opened?);
+        // A link may lead anywhere on this machine.
+        let root = if links.is_followed() { Path::new("/") } else { &path }.to_owned();
+        let source = Arc::new(blocking(move || SourceTree::new(&root, owner)).await??);
         let (sender, found) = mpsc::channel(FOUND_MAX);
         let name = destination.name.clone();
         let cluster = client.namespace().cluster_id().await?;
         let (parent, ino) = (destination.parent, destination.existing_target);
         let target = TargetDirectory { cluster, parent, name: name.clone(), ino };
-        let walker = Walker::new(Arc::clone(&source), sender).without(target);
+        let walker = Walker::new(Arc::clone(&source), sender).without(target).with_links(links);
         let walker = match exclusions {
             Some(exclusions) => walker.for_sync(exclusions),
             None => walker,

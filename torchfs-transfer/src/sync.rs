@@ -14,13 +14,15 @@ pub mod report;
 use crate::cluster_page::PageWithXattrs;
 use crate::cluster_walk::{ClusterWalker, is_within, path_buf};
 use crate::get::TreeDownload;
+use crate::links::SourceLinks;
 use crate::local_tree::{LocalTree, inode_on_mount};
 use crate::put::TreeUpload;
+use crate::report::CopyOutcome;
 use crate::source_walk::{Destination, FOUND_MAX, SourceWalk};
 use crate::tasks::{blocking, joined};
 use crate::walk::{LocalEntry, SourceTree, WalkEvent, describe_entries};
 use crate::xattr;
-use cluster_target::ClusterTarget;
+use cluster_target::{ClusterTarget, SyncPass};
 use directory_reader::EntryWithXattrs;
 use futures::future::BoxFuture;
 use local_target::LocalTarget;
@@ -30,6 +32,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use torchfs_core::namespace::Namespace;
@@ -37,10 +40,14 @@ use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, RemotePath, Res
 
 const NESTED: &str = "source and target are the same directory, or one contains the other";
 
+/// A sync, or one of its passes.
+type SyncFuture<'a> = BoxFuture<'a, Result<CopyOutcome<SyncReport>>>;
+
 /// Makes the directory `target` in the cluster equal to a local directory. Creates it with its parents if necessary.
 ///
 /// Unchanged files are skipped, so a repeated call continues one that was interrupted. Everything that
-/// [`put_tree`](crate::put_tree) preserves is compared and copied. Snapshots in the target stay.
+/// [`put_tree`](crate::put_tree) preserves is compared and copied. Snapshots in the target stay. If a quota stops a sync
+/// that deletes, it deletes first and then copies the rest.
 ///
 /// # Errors
 /// If the source or target is no directory or one contains the other, if the target is in a snapshot, or if the cluster
@@ -51,27 +58,43 @@ pub async fn sync_to_cluster(
     target: impl AsRef<[u8]>,
     options: SyncOptions,
 ) -> Result<SyncReport> {
-    sync_to_cluster_boxed(client, source, target.as_ref(), options).await
+    sync_to_cluster_outcome(client, source, target.as_ref(), &options, &SourceLinks::default()).await?.into_result()
 }
 
-fn sync_to_cluster_boxed<'a>(
+/// [`sync_to_cluster`], which may follow links, and also has counts after a stop.
+#[doc(hidden)]
+pub fn sync_to_cluster_outcome<'a>(
     client: &'a Client,
     source: &'a Path,
     target: &'a [u8],
-    options: SyncOptions,
-) -> BoxFuture<'a, Result<SyncReport>> {
+    options: &'a SyncOptions,
+    links: &'a SourceLinks,
+) -> SyncFuture<'a> {
+    Box::pin(async move {
+        sync_with_room(options, &|pass| sync_pass_up(client, source, target, options, links.for_new_walk(), pass)).await
+    })
+}
+
+fn sync_pass_up<'a>(
+    client: &'a Client,
+    source: &'a Path,
+    target: &'a [u8],
+    options: &'a SyncOptions,
+    links: SourceLinks,
+    pass: SyncPass,
+) -> SyncFuture<'a> {
     Box::pin(async move {
         let _retained = client.retain_uncommitted();
         let source = source.to_owned();
         let (source, opened) = blocking(move || open_directory(&source)).await??;
-        let root = ClusterRoot::open(client, target, &options).await?;
+        let root = ClusterRoot::open(client, target, options).await?;
         if let Some(ino) = root.destination.existing_target {
             check_separate(client.namespace(), opened, ino).await?;
         }
         let exclusions = Some(options.exclusions.clone());
         let SourceWalk { source: tree, found, task } =
-            SourceWalk::start(client, source.clone(), &root.destination, exclusions).await?;
-        let report = root.update(client, &options, source, Some(tree), found).await;
+            SourceWalk::start(client, source.clone(), &root.destination, exclusions, links).await?;
+        let report = root.update(client, options, pass, source, Some(tree), found).await;
         joined(task.await)?;
         report
     })
@@ -92,15 +115,30 @@ pub async fn sync_within_cluster(
     target: impl AsRef<[u8]>,
     options: SyncOptions,
 ) -> Result<SyncReport> {
-    sync_within_cluster_boxed(client, source.as_ref(), target.as_ref(), options).await
+    sync_within_cluster_outcome(client, source.as_ref(), target.as_ref(), &options).await?.into_result()
 }
 
-fn sync_within_cluster_boxed<'a>(
+/// [`sync_within_cluster`], which also has counts after a stop.
+#[doc(hidden)]
+pub fn sync_within_cluster_outcome<'a>(
     client: &'a Client,
     source: &'a [u8],
     target: &'a [u8],
-    options: SyncOptions,
-) -> BoxFuture<'a, Result<SyncReport>> {
+    options: &'a SyncOptions,
+) -> SyncFuture<'a> {
+    Box::pin(
+        async move { sync_with_room(options, &|pass| sync_pass_within(client, source, target, options, pass)).await },
+    )
+}
+
+/// One walk through a source in the cluster.
+pub fn sync_pass_within<'a>(
+    client: &'a Client,
+    source: &'a [u8],
+    target: &'a [u8],
+    options: &'a SyncOptions,
+    pass: SyncPass,
+) -> SyncFuture<'a> {
     Box::pin(async move {
         let (namespace, source, target) = (client.namespace(), RemotePath::new(source), target);
         let attr = checked_directory(client.stat(source.bytes()).await?, source.bytes())?;
@@ -110,7 +148,7 @@ fn sync_within_cluster_boxed<'a>(
         if is_within(namespace, nearest, attr.ino).await? {
             return Err(nested());
         }
-        let root = ClusterRoot::open(client, target, &options).await?;
+        let root = ClusterRoot::open(client, target, options).await?;
         if let Some(ino) = root.destination.existing_target
             && !attr.is_frozen()
             && (is_within(namespace, ino, attr.ino).await? || is_within(namespace, attr.ino, ino).await?)
@@ -120,12 +158,44 @@ fn sync_within_cluster_boxed<'a>(
         let (sender, found) = mpsc::channel(FOUND_MAX);
         let walk =
             ClusterWalker::new(client, &source, &options.exclusions, sender).walk(attr, root.destination.name.clone());
-        let update = root.update(client, &options, path_buf(&source), None, found);
+        let update = root.update(client, options, pass, path_buf(&source), None, found);
         let (walked, updated) = tokio::join!(Box::pin(walk), Box::pin(update));
-        // If the update fails, the walk is cancelled.
-        let report = updated?;
-        walked.map(|()| report)
+        // If the update stops, the walk is cancelled.
+        let CopyOutcome { report, stop } = updated?;
+        Ok(CopyOutcome { report, stop: stop.or(walked.err()) })
     })
+}
+
+/// Runs a sync. One that deletes goes on after a quota has stopped it.
+async fn sync_with_room<'a>(
+    options: &SyncOptions,
+    run: &(dyn Fn(SyncPass) -> SyncFuture<'a> + Sync),
+) -> Result<CopyOutcome<SyncReport>> {
+    let outcome = run(SyncPass::default()).await?;
+    if options.is_delete && outcome.is_over_quota() {
+        return with_room(outcome.report, options, SyncPass::default(), run).await;
+    }
+    Ok(outcome)
+}
+
+/// Continues a pass that a quota has stopped: one walk only removes, and another one copies the rest. Most syncs have
+/// room, and so need one walk and keep each old file until its copy is there.
+pub async fn with_room<'a>(
+    first: SyncReport,
+    options: &SyncOptions,
+    pass: SyncPass,
+    run: &(dyn Fn(SyncPass) -> SyncFuture<'a> + Sync),
+) -> Result<CopyOutcome<SyncReport>> {
+    let removal = run(SyncPass { is_removal: true, ..pass }).await?.into_result()?;
+    let progress = &options.copy.progress;
+    progress.files_total.store(progress.files.load(Relaxed), Relaxed);
+    progress.bytes_total.store(progress.bytes.load(Relaxed), Relaxed);
+    let CopyOutcome { mut report, stop } = run(pass).await?;
+    report.unchanged = report.unchanged.saturating_sub(first.copied.files + first.copied.others + first.updated);
+    report.copied.add_counts(&first.copied);
+    report.updated += first.updated;
+    report.deleted += first.deleted + removal.deleted;
+    Ok(CopyOutcome { report, stop })
 }
 
 /// Makes a local directory equal to the directory `source` in the cluster. Creates it with its parents if necessary.
@@ -228,19 +298,20 @@ impl ClusterRoot {
         self,
         client: &Client,
         options: &SyncOptions,
+        pass: SyncPass,
         source: PathBuf,
         tree: Option<Arc<SourceTree>>,
         found: mpsc::Receiver<WalkEvent>,
-    ) -> Result<SyncReport> {
+    ) -> Result<CopyOutcome<SyncReport>> {
         let ClusterRoot { destination, entry } = self;
         let (profile, _) = client.namespace().profile(destination.existing_target.unwrap_or(InodeId::ROOT)).await?;
         let (sender, changes) = mpsc::channel(FOUND_MAX);
-        let comparison = ClusterTarget::new(client, options, source.clone(), entry, sender).run(found);
-        let upload = TreeUpload::new(client, profile, tree, &destination, options.copy.clone()).for_sync().run(changes);
-        let (compared, copied) = tokio::join!(Box::pin(comparison), Box::pin(upload));
-        // If the upload fails, the comparison is cancelled.
-        let (copied, report) = (copied?, compared?);
-        Ok(report.with_copied(copied, options.is_dry_run, &source))
+        let comparison = ClusterTarget::new(client, options, pass, source.clone(), entry, sender).run(found);
+        let upload = TreeUpload::new(client, profile, tree, &destination, options.copy.clone()).for_sync();
+        let (compared, copied) = tokio::join!(Box::pin(comparison), Box::pin(upload.run_to_outcome(changes)));
+        // If the upload stops, the comparison is cancelled.
+        let report = compared.report.with_copied(copied.report, options.is_dry_run, &source);
+        Ok(CopyOutcome { report, stop: copied.stop.or(compared.stop) })
     }
 }
 

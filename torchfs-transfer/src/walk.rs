@@ -1,8 +1,10 @@
 //! The local side of `put`: walks a tree and reports its entries, in an order that keeps related files together. It
 //! reads names, attributes, holes and extended attributes, but at most two bytes of content. It runs on a blocking
 //! thread. Each entry is accessed through its open directory, so other users cannot redirect the walk out of the tree.
+//! A walk that follows links resolves each to a path without links, and goes on there.
 
 use crate::exclusions::Exclusions;
+use crate::links::SourceLinks;
 use crate::local_tree::{FileId, LocalTree, inode_on_mount, into_itself, open_directory, open_source, path_of_open};
 use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
@@ -232,7 +234,18 @@ pub struct Walker {
     target: Option<TargetDirectory>,
     /// Set for a sync.
     exclusions: Option<Exclusions>,
-    root: PathBuf,
+    links: SourceLinks,
+}
+
+/// An entry that the walk has reached. A directory waits like this until it is listed.
+#[derive(Clone, Debug, Default)]
+struct WalkPosition {
+    /// Its path on this machine.
+    path: PathBuf,
+    /// Its path in the copy, relative to the root.
+    below: PathBuf,
+    /// The links that were followed on the way to it.
+    followed: Vec<PathBuf>,
 }
 
 /// The receiver was dropped, so the walk ends.
@@ -241,8 +254,13 @@ struct ReceiverClosed;
 impl Walker {
     /// Creates a walker that sends entries to `found`.
     pub fn new(source: Arc<SourceTree>, found: Sender<WalkEvent>) -> Self {
-        let (target, exclusions, root) = (None, None, PathBuf::new());
-        Walker { source, slots: TARGET_PARENT, linked: HashMap::new(), found, target, exclusions, root }
+        let (target, exclusions, links) = (None, None, SourceLinks::default());
+        Walker { source, slots: TARGET_PARENT, linked: HashMap::new(), found, target, exclusions, links }
+    }
+
+    /// Follows symbolic links, or takes note of them.
+    pub fn with_links(self, links: SourceLinks) -> Self {
+        Walker { links, ..self }
     }
 
     /// Excludes the target directory of the copy, which may be in the tree on a mount.
@@ -257,7 +275,6 @@ impl Walker {
 
     /// Walks the tree at `path`, which is copied as `name`. Ends early when the receiver is dropped.
     pub fn walk(mut self, path: &Path, name: Name) {
-        self.root = path.to_owned();
         // The only error is a dropped receiver.
         drop(self.walk_all(path, name));
     }
@@ -266,13 +283,13 @@ impl Walker {
         let mut directories = Vec::new();
         match self.source.tree.locate(path) {
             Ok((directory, here)) => {
-                let entry_ref = EntryRef { directory: &directory, name: here, path };
-                self.visit(entry_ref, TARGET_PARENT, name, &mut directories)?;
+                let root = WalkPosition { path: path.to_owned(), ..WalkPosition::default() };
+                self.visit((&directory, here), root, TARGET_PARENT, name, &mut directories)?;
             }
             Err(error) => self.send(WalkEvent::Failed(path.to_owned(), error))?,
         }
         self.end_directory(TARGET_PARENT, true)?;
-        while let Some((path, slot)) = directories.pop() {
+        while let Some((WalkPosition { path, below, followed }, slot)) = directories.pop() {
             let listed = self.source.tree.open_directory(&path);
             let listed = listed.and_then(|directory| Ok((sorted_names(&directory, &path)?, directory)));
             let (mut names, directory) = match listed {
@@ -283,12 +300,12 @@ impl Walker {
                     continue;
                 }
             };
-            self.skip_new_target(&directory, &path, &mut names)?;
+            self.skip_new_target(&directory, &path, &below, &mut names)?;
             let first = directories.len();
             for name in names {
                 let here = OsStr::from_bytes(name.as_bytes()).to_owned();
-                let entry_ref = EntryRef { directory: &directory, name: &here, path: &path.join(&here) };
-                self.visit(entry_ref, slot, name, &mut directories)?;
+                let at = WalkPosition { path: path.join(&here), below: below.join(&here), followed: followed.clone() };
+                self.visit((&directory, &here), at, slot, name, &mut directories)?;
             }
             directories[first..].reverse();
             self.end_directory(slot, true)?;
@@ -301,42 +318,75 @@ impl Walker {
     }
 
     /// Reports the target if the copy creates it in this directory, whether or not it is among the `names` yet.
-    fn skip_new_target(&self, directory: &OwnedFd, path: &Path, names: &mut Vec<Name>) -> Result<(), ReceiverClosed> {
+    fn skip_new_target(
+        &self,
+        directory: &OwnedFd,
+        path: &Path,
+        below: &Path,
+        names: &mut Vec<Name>,
+    ) -> Result<(), ReceiverClosed> {
         let Some(target) = self.target.as_ref().filter(|target| target.is_created_in(directory)) else { return Ok(()) };
         names.retain(|name| *name != target.name);
-        let path = path.join(OsStr::from_bytes(target.name.as_bytes()));
-        if self.is_excluded(&path, FileType::Directory) {
+        let name = OsStr::from_bytes(target.name.as_bytes());
+        if self.is_excluded(&below.join(name), FileType::Directory) {
             return Ok(());
         }
-        self.send(WalkEvent::Failed(path, into_itself()))
+        self.send(WalkEvent::Failed(path.join(name), into_itself()))
     }
 
-    fn is_excluded(&self, path: &Path, kind: FileType) -> bool {
-        let below = path.strip_prefix(&self.root).unwrap_or(path);
+    fn is_excluded(&self, below: &Path, kind: FileType) -> bool {
         self.exclusions.as_ref().is_some_and(|exclusions| exclusions.contains(below, kind == FileType::Directory))
     }
 
     fn visit(
         &mut self,
-        entry_ref: EntryRef<'_>,
+        (directory, here): (&OwnedFd, &OsStr),
+        mut at: WalkPosition,
         parent: Slot,
         name: Name,
-        directories: &mut Vec<(PathBuf, Slot)>,
+        directories: &mut Vec<(WalkPosition, Slot)>,
     ) -> Result<(), ReceiverClosed> {
-        let found = match entry_ref.look() {
-            Ok(found) if self.is_excluded(entry_ref.path, FileType::from_raw_mode(found.st_mode)) => return Ok(()),
-            found => found.and_then(|found| self.describe(entry_ref, &found, parent, name)),
+        let path = at.path.clone();
+        let entry = match self.examine(EntryRef { directory, name: here, path: &path }, &mut at, parent, name) {
+            Ok(Some(entry)) => entry,
+            Ok(None) => return Ok(()),
+            Err(error) => return self.send(WalkEvent::Failed(path, error)),
         };
-        let found = match found {
-            Ok(entry) => {
-                if let (NewKind::Directory, Some(slot)) = (&entry.inode.kind, entry.slot) {
-                    directories.push((entry_ref.path.to_owned(), slot));
-                }
-                WalkEvent::Entry(Box::new(entry))
-            }
-            Err(error) => WalkEvent::Failed(entry_ref.path.to_owned(), error),
-        };
-        self.send(found)
+        match (&entry.inode.kind, entry.slot) {
+            (NewKind::Directory, Some(slot)) => directories.push((at, slot)),
+            (NewKind::Symlink(text), _) => self.links.note(&at.below, &path, text),
+            _ => {}
+        }
+        self.send(WalkEvent::Entry(Box::new(entry)))
+    }
+
+    /// Describes an entry, unless it is excluded. If it is a link that is followed, `at` moves to its end.
+    fn examine(
+        &mut self,
+        entry_ref: EntryRef<'_>,
+        at: &mut WalkPosition,
+        parent: Slot,
+        name: Name,
+    ) -> Result<Option<SourceEntry>> {
+        let found = entry_ref.look()?;
+        let kind = FileType::from_raw_mode(found.st_mode);
+        let is_followed = kind == FileType::Symlink && self.links.is_followed();
+        let kind = if is_followed && entry_ref.path.is_dir() { FileType::Directory } else { kind };
+        if self.is_excluded(&at.below, kind) {
+            return Ok(None);
+        }
+        if !is_followed {
+            return self.describe(entry_ref, &found, parent, name).map(Some);
+        }
+        at.path = entry_ref.path.canonicalize().io(|| "follow the link")?;
+        at.followed.push(entry_ref.path.to_owned());
+        if at.followed.iter().any(|link| link.starts_with(&at.path)) {
+            let message = format!("the link makes a loop: it leads to {}, which is above it", at.path.display());
+            return Err(Error::new(ErrorKind::SymlinkLoop, message));
+        }
+        let (directory, here) = self.source.tree.locate(&at.path)?;
+        let entry_ref = EntryRef { directory: &directory, name: here, path: &at.path };
+        self.describe(entry_ref, &entry_ref.look()?, parent, name).map(Some)
     }
 
     fn describe(&mut self, entry_ref: EntryRef<'_>, found: &Stat, parent: Slot, name: Name) -> Result<SourceEntry> {

@@ -10,6 +10,8 @@ use std::ffi::OsString;
 Examples:
   torchfs put model.ckpt /checkpoints/          into an existing directory
   torchfs put -r ./imagenet /imagenet           a directory
+  torchfs put -r ./extra/. /imagenet            only its content
+  torchfs put -rL snapshots/2290 /model         the files behind links
   tar c . | torchfs put - /backup.tar           from stdin
   torchfs put <(zcat labels.gz) /labels         the output of a pipe
   torchfs put s3://models/base.ckpt /models/    an object
@@ -23,6 +25,9 @@ pub struct PutArgs {
     /// Copy permissions exactly, including setuid and setgid bits
     #[arg(short, long)]
     pub preserve_permissions: bool,
+    /// Copy what symbolic links lead to, instead of the links
+    #[arg(short = 'L', long)]
+    pub dereference: bool,
     /// Local files, directories or URLs, then the path in TorchFS. An existing directory receives the copies
     #[arg(required = true, num_args = 2.., value_names = ["SRC", "DST"])]
     pub paths: Vec<OsString>,
@@ -351,7 +356,10 @@ Examples:
 
 If PATH exists, it is replaced, and becomes an earlier version itself. So a second undelete undoes the first one. \
 In a directory with `--keep-deleted 0`, the command refuses instead. The version is moved to its name; `torchfs get \
-PATH@VERSION` copies it.")]
+PATH@VERSION` copies it.
+
+Entries that cannot come back are reported, and the exit code is then not 0: their name is taken, a quota has no room, or \
+they are no longer kept.")]
 pub struct UndeleteArgs {
     /// Restore everything that was deleted in an existing directory and is still kept
     #[arg(short, long, conflicts_with = "to")]

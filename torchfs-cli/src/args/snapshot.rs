@@ -97,7 +97,9 @@ Examples:
 Files that the snapshot lacks are deleted, and changed ones are replaced. `torchfs undelete` brings them back for as long \
 as `torchfs policy` says, by default an hour. Other snapshots in the directory stay.
 
-Readers see the files change one by one. The same command continues after an interruption.")]
+Without --force, the target is the directory that the snapshot was made of, an empty one or a new one.
+
+Readers see the files change one by one. The command continues after an interruption.")]
     Restore(SnapshotRestoreArgs),
     /// Print a BLAKE3 hash of all names and bytes. Equal trees have the same digest in every cluster
     #[command(after_help = "\
@@ -117,7 +119,7 @@ pub struct SnapshotRestoreArgs {
     /// Change nothing, and list the changes
     #[arg(long, short = 'n')]
     pub dry_run: bool,
-    /// Accept a DIR that has entries and is not the source. They are deleted or replaced
+    /// Accept a target that is not the directory that the snapshot was made of. Its entries are deleted or replaced
     #[arg(long, short)]
     pub force: bool,
 }

@@ -55,6 +55,9 @@ pub struct SyncArgs {
     /// Copy permissions exactly, including setuid and setgid bits
     #[arg(short, long)]
     pub preserve_permissions: bool,
+    /// Copy what the symbolic links of a SRC on this machine lead to, instead of the links
+    #[arg(short = 'L', long)]
+    pub dereference: bool,
     /// Copy device nodes out of TorchFS; requires root
     #[arg(long)]
     pub devices: bool,

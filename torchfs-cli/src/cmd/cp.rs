@@ -1,13 +1,13 @@
 //! `torchfs cp`: copies files and directories inside TorchFS, like cp(1). The copies share the stored data.
 
 use super::get::{check_sources, note_left_out};
-use super::paths::{PatternScope, RemotePaths, expand_all};
+use super::paths::{PatternScope, RemotePaths, expand_all, marked_or_mounted};
 use super::put::report_tree;
 use super::snapshot_paths::note_snapshots_left_out;
 use super::summary::{REPEAT_HINT, Summary, sync_hint};
-use super::{TargetPath, needs_recursive, sources_and_target};
+use super::{TargetPath, needs_recursive, program, sources_and_target};
 use crate::args::{CpArgs, GlobalArgs, RemotePath};
-use crate::exit::{BatchResult, CommandError, CommandResult};
+use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{json, printable, shell_quoted};
 use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
@@ -16,10 +16,11 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use torchfs_core::config::url_path;
 use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, IfFound};
 use torchfs_objects::ObjectUrl;
-use torchfs_transfer::{Progress, SourceLink, TreeOptions, TreeReport, copy_tree};
+use torchfs_transfer::{CopyOutcome, Progress, SourceLink, TreeOptions, TreeReport, copy_tree_outcome};
 
 /// A running `cp`, for the message after an interruption.
 #[derive(Default)]
@@ -51,14 +52,17 @@ pub async fn run(global: &GlobalArgs, args: CpArgs, stop: &mut StopSignals) -> C
 
 async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summary) -> CommandResult {
     let mut results = BatchResult::new("cp");
-    let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;
+    let RemotePaths { client, paths, .. } = match RemotePaths::find(global, &args.paths).await {
+        Err(failure) if failure.exit == Exit::Usage => return Err(with_other_command(failure, args).await),
+        found => found?,
+    };
     let (sources, mut shown) = sources_and_target(&paths)?;
     let sources: Vec<RemotePath> = sources.iter().zip(&args.paths).map(with_final_dot).collect();
     let sources = expand_all(&client, &sources, PatternScope::Existing, &mut results).await?;
     if sources.is_empty() {
         return results.finish();
     }
-    let target = TargetPath::find(&client, shown.clone(), sources.len()).await?;
+    let targets = TargetPath::find(&client, shown.clone(), sources.len()).await?;
     check_sources(&client, &sources).await?;
     let options = TreeOptions {
         progress: state.progress.clone(),
@@ -69,24 +73,30 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
     let bar = ProgressDisplay::start("cp", state.progress.clone(), global);
     let (mut total, mut failed, mut trees) = (TreeReport::default(), 0, Vec::new());
     for (number, source) in sources.iter().enumerate() {
-        let target = match (&target, source.file_name()) {
+        let target = match (&targets, source.file_name()) {
             // `DIR/.` means the content of DIR.
             (TargetPath::Into(directory), None) => directory.clone(),
             (target, name) => target.path(name)?,
         };
-        let copied = match is_directory(&client, source, options.source_link).await {
-            Err(failure) => Err(failure),
-            Ok(true) if !args.recursive => Err(needs_recursive()),
-            Ok(is_tree) => {
-                *state.current.lock() = is_tree.then(|| (source.clone(), target.clone(), sources.len() - number - 1));
-                let copied = Box::pin(copy_tree(&client, with_slash(source), target.bytes(), options.clone())).await;
-                copied.map_err(|error| CommandError::from(error).context(format!("{source} to {target}")))
+        let stop_failure = |error| CommandError::from(error).context(format!("{source} to {target}"));
+        let copied = async {
+            let kind = source_kind(&client, source, options.source_link).await?;
+            let is_tree = kind == Some(FileKind::Directory);
+            if is_tree && !args.recursive {
+                return Err(needs_recursive());
             }
+            // A link replaces a link.
+            if kind != Some(FileKind::Symlink) {
+                targets.check_unnamed(&client, &target).await?;
+            }
+            *state.current.lock() = is_tree.then(|| (source.clone(), target.clone(), sources.len() - number - 1));
+            copy_tree_outcome(&client, &with_slash(source), target.bytes(), options.clone()).await.map_err(stop_failure)
         };
+        let copied = copied.await;
         if sources.len() == 1 {
-            shown = target;
+            shown = target.clone();
         }
-        let Some(report) = results.check(source, copied)? else {
+        let Some(CopyOutcome { report, stop }) = results.check(source, copied)? else {
             failed += 1;
             continue;
         };
@@ -94,11 +104,9 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
             note_left_out(source, &report);
             trees.extend((report.directories > 0).then(|| source.clone()));
         }
-        total.files += report.files;
-        total.directories += report.directories;
-        total.others += report.others;
-        total.bytes += report.bytes;
-        failed += report.failed.len();
+        total.add_counts(&report);
+        failed += report.failed.len() + usize::from(stop.is_some());
+        results.note(stop.map_or(Ok(()), |error| Err(stop_failure(error))))?;
         results.note(report_tree("cp", report, Path::to_path_buf))?;
     }
     drop(bar);
@@ -117,6 +125,26 @@ async fn copy(global: &GlobalArgs, args: &CpArgs, state: &CpState, summary: Summ
     results.finish()
 }
 
+/// Proposes `put` if all sources are on this machine, and `get` if only the target is.
+async fn with_other_command(failure: CommandError, args: &CpArgs) -> CommandError {
+    let mut is_local = Vec::new();
+    for (number, path) in args.paths.iter().enumerate() {
+        let (local, is_target) = (Path::new(path), number + 1 == args.paths.len());
+        let may_be_local = local.is_relative() && url_path(path).is_none() && (is_target || local.exists());
+        is_local.push(may_be_local && matches!(marked_or_mounted(path).await, Ok(None)));
+    }
+    let (command, direction) = match is_local.split_last() {
+        Some((false, sources)) if !sources.contains(&false) => ("put", "from"),
+        Some((true, sources)) if !sources.contains(&true) => ("get", "to"),
+        _ => return failure,
+    };
+    let flags = [(args.recursive, "-r"), (args.preserve_permissions, "-p")];
+    let flags = flags.into_iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| flag.to_owned());
+    let words: Vec<String> = flags.chain(args.paths.iter().map(|path| shell_quoted(path.as_bytes()))).collect();
+    let command = format!("{} {command} {}", program(), words.join(" "));
+    failure.hint(format!("`{command}` copies {direction} this machine; a path in TorchFS begins with '/'"))
+}
+
 /// Restores the `.` at the end of an argument, which the path of a directory in a mount has lost.
 fn with_final_dot((path, argument): (&RemotePath, &OsString)) -> RemotePath {
     let last = argument.as_bytes().rsplit(|&byte| byte == b'/').find(|name| !name.is_empty());
@@ -129,9 +157,9 @@ fn with_slash(path: &RemotePath) -> Vec<u8> {
     [path.bytes(), slash].concat()
 }
 
-/// Whether a source is copied as a directory. The copy reports one that does not exist.
-async fn is_directory(client: &Client, source: &RemotePath, link: SourceLink) -> CommandResult<bool> {
+/// What a source is copied as. The copy reports one that does not exist.
+async fn source_kind(client: &Client, source: &RemotePath, link: SourceLink) -> CommandResult<Option<FileKind>> {
     let is_followed = link == SourceLink::Follow || source.has_trailing_slash();
     let found = if is_followed { client.stat(source.bytes()).await } else { client.lstat(source.bytes()).await };
-    Ok(found.if_found()?.is_some_and(|attr| attr.kind == FileKind::Directory))
+    Ok(found.if_found()?.map(|attr| attr.kind))
 }

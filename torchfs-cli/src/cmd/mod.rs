@@ -376,6 +376,14 @@ impl TargetPath {
         }
     }
 
+    /// Refuses a link at the target path of a source, unless the user has named that path.
+    async fn check_unnamed(&self, client: &Client, path: &RemotePath) -> CommandResult {
+        match self {
+            TargetPath::Into(directory) if directory != path => paths::check_no_link(client, path).await,
+            _ => Ok(()),
+        }
+    }
+
     /// The target path of a source with this name.
     fn path(&self, name: Option<&std::ffi::OsStr>) -> CommandResult<RemotePath> {
         match (self, name) {

@@ -18,7 +18,8 @@ use std::path::Path;
 use std::time::Duration;
 use torchfs_core::config::local_path::{path_without_links, real_path};
 use torchfs_core::config::{self, LocatedPath, mount_of};
-use torchfs_core::{Client, ErrorKind};
+use torchfs_core::meta::FileKind;
+use torchfs_core::{Client, ErrorKind, IfFound};
 
 /// Deadline for finding a path in a mount. The mount waits for the cluster for longer.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -201,6 +202,20 @@ pub async fn check_parent(client: &Client, path: &RemotePath) -> CommandResult {
         Some(_) => Ok(()),
         None => Err(no_directory(&parent)),
     }
+}
+
+/// Refuses a symbolic link at the path that a source gets in a target directory. The user has not named that path, so a
+/// copy must not change what the link leads to.
+///
+/// # Errors
+/// `Exists` with the text of the link.
+pub async fn check_no_link(client: &Client, path: &RemotePath) -> CommandResult {
+    let Some(link) = client.lstat(path.bytes()).await.if_found()?.filter(|attr| attr.kind == FileKind::Symlink) else {
+        return Ok(());
+    };
+    let text = printable(&client.namespace().read_link(link.ino).await?);
+    let failure = CommandError::new(Exit::Exists, format!("is a symbolic link to {text}, which is not followed"));
+    Err(failure.hint("remove the link, or give the path that it leads to as the target").context(path))
 }
 
 /// Checks the names of sources that go into one directory.

@@ -4,7 +4,7 @@ use super::objects::{
     abridge_failed_urls, check_flags, copy_failure, key_url, not_in_torchfs, note_failed, note_skipped, parse_url,
 };
 use super::paths::{check_distinct_names, find_path};
-use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint};
+use super::summary::{REPEAT_HINT, Summary, sync_arguments, sync_hint, warn_of_dangling};
 use super::{CLEANUP_DEADLINE, LinkHandling, TargetPath, check_stdin, needs_recursive, sources_and_target};
 use crate::args::{GlobalArgs, PutArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
@@ -14,7 +14,7 @@ use crate::signal::StopSignals;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,8 @@ use torchfs_core::config::url_path;
 use torchfs_core::meta::Name;
 use torchfs_core::{Client, IoContext};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
-use torchfs_transfer::{Progress, TreeOptions, TreeReport, put_object, put_objects, put_stream, put_tree};
+use torchfs_transfer::{CopyOutcome, LinkCount, Progress, SourceLinks, TreeOptions, TreeReport};
+use torchfs_transfer::{put_object, put_objects, put_stream, put_tree_outcome};
 
 /// Permissions of a file from stdin or another stream, before the umask.
 const STREAM_MODE: u32 = 0o666;
@@ -45,6 +46,8 @@ struct PutState {
     current: Mutex<Option<(PathBuf, RemotePath, usize)>>,
     /// The same for a prefix of objects.
     current_prefix: Mutex<Option<(ObjectUrl, RemotePath, usize)>>,
+    /// The links of each local source, and its copy. One may lead into the copy of a later source.
+    links: Mutex<Vec<(SourceLinks, RemotePath)>>,
 }
 
 impl PutState {
@@ -69,6 +72,7 @@ pub async fn run(global: &GlobalArgs, args: PutArgs, stop: &mut StopSignals) -> 
     let (state, summary) = (PutState::default(), Summary::start(global));
     let target = printable(args.paths.last().map(|path| path.as_bytes()).unwrap_or_default());
     let flags = if args.preserve_permissions { "-p ".to_owned() } else { args.bucket.flags_text() };
+    let flags = if args.dereference { format!("-L {flags}") } else { flags };
     let outcome = stop.before(Box::pin(put(global, args, &state, summary))).await;
     if let Some(client) = state.client.get() {
         client.release_uncommitted(CLEANUP_DEADLINE).await;
@@ -87,7 +91,8 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
         return Err(failure.hint(hint).context(printable(source.as_bytes())));
     }
     let urls = sources.iter().map(|source| parse_url(source)).collect::<CommandResult<Vec<_>>>()?;
-    check_flags(urls.iter().any(Option::is_some), &args.bucket, &[("-p", args.preserve_permissions)])?;
+    let local_flags = [("-p", args.preserve_permissions), ("-L", args.dereference)];
+    check_flags(urls.iter().any(Option::is_some), &args.bucket, &local_flags)?;
     let (client, target) = find_path(global, &target).await?;
     // Never set before.
     drop(state.client.set(client.clone()));
@@ -104,8 +109,8 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
         None => Path::new(source).file_name().filter(|_| !Path::new(source).is_dir()),
     }))?;
     let links = LinkHandling::for_recursive(args.recursive);
-    let copy =
-        PutCommand { client, target, links, options, state, access: args.bucket.access(), is_quiet: global.quiet };
+    let (access, is_quiet, is_dereferenced) = (args.bucket.access(), global.quiet, args.dereference);
+    let copy = PutCommand { client, target, links, options, state, access, is_quiet, is_dereferenced };
     let bar = ProgressDisplay::start("put", copy.options.progress.clone(), global);
     let (mut results, mut hints) = (BatchResult::new("put"), Vec::new());
     for (number, source) in sources.iter().enumerate() {
@@ -127,6 +132,11 @@ async fn put(global: &GlobalArgs, args: PutArgs, state: &PutState, summary: Summ
     drop(bar);
     summary.show_copied(&state.progress, shown, &results);
     hints.iter().for_each(|hint| summary.show(format_args!("  hint: {hint}")));
+    let (copies, mut dangling) = (std::mem::take(&mut *state.links.lock()), LinkCount::default());
+    for (links, target) in copies {
+        results.check(&target, links.count_dangling(&copy.client, &target, &mut dangling).await)?;
+    }
+    warn_of_dangling(&dangling);
     results.finish()
 }
 
@@ -139,6 +149,7 @@ struct PutCommand<'a> {
     state: &'a PutState,
     access: Access,
     is_quiet: bool,
+    is_dereferenced: bool,
 }
 
 impl PutCommand<'_> {
@@ -168,7 +179,7 @@ impl PutCommand<'_> {
     /// loader of images finds a further class.
     async fn nested_hint(&self, source: &Path, target: &RemotePath) -> Option<String> {
         let TargetPath::Into(directory) = &self.target else { return None };
-        if !source.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        if directory == target || !source.symlink_metadata().is_ok_and(|found| found.is_dir()) {
             return None;
         }
         let names = source.read_dir().ok()?.take(COMPARED_NAMES_MAX).flatten().map(|entry| entry.file_name());
@@ -191,6 +202,7 @@ impl PutCommand<'_> {
             (_, Some(name)) if Name::new(name).is_err() => self.target.path(None)?,
             (_, name) => self.target.path(name.map(OsStr::new))?,
         };
+        self.target.check_unnamed(&self.client, &target).await?;
         let (client, options) = (&self.client, self.options.clone());
         let copied = match object {
             Some(object) => put_object(client, &source, object, target.bytes(), options).await,
@@ -222,15 +234,31 @@ impl PutCommand<'_> {
     async fn local(&self, source: &OsStr, left: usize) -> CommandResult {
         let shown = printable(source.as_bytes());
         let source = local_source(source, self.links).map_err(|failure| failure.context(&shown))?;
-        let target = self.target.path(name_of(&source.named).as_deref())?;
+        let target = match (&self.target, name_of(&source.named)) {
+            // `DIR/.` means the content of DIR.
+            (TargetPath::Into(directory), None) => directory.clone(),
+            (target, name) => target.path(name)?,
+        };
+        // A link replaces a link.
+        if self.is_dereferenced || source.kind == SourceKind::Stream || !source.content.is_symlink() {
+            self.target.check_unnamed(&self.client, &target).await?;
+        }
         *self.state.current.lock() = Some((source.named.clone(), target.clone(), left));
         if source.kind == SourceKind::Stream {
             let opened = tokio::fs::File::open(&source.named).await.io(|| "on this machine");
             return self.stream(opened.map_err(|error| CommandError::from(error).context(&shown))?, &target).await;
         }
-        let copied = put_tree(&self.client, &source.content, target.bytes(), self.options.clone()).await;
-        let report = copied.map_err(|error| CommandError::from(error).context(format!("{shown} to {target}")))?;
-        report_tree("put", report, Path::to_path_buf)
+        let links = if self.is_dereferenced { SourceLinks::followed() } else { SourceLinks::default() };
+        let copied =
+            put_tree_outcome(&self.client, &source.content, target.bytes(), self.options.clone(), links.clone());
+        let failure = |error| CommandError::from(error).context(format!("{shown} to {target}"));
+        let CopyOutcome { report, stop } = copied.await.map_err(failure)?;
+        let reported = report_tree("put", report, Path::to_path_buf);
+        if let Some(error) = stop {
+            return Err(failure(error));
+        }
+        self.state.links.lock().push((links, target));
+        reported
     }
 }
 
@@ -260,7 +288,10 @@ fn local_source(source: &OsStr, links: LinkHandling) -> CommandResult<LocalSourc
     let named = PathBuf::from(source);
     let is_link = std::fs::symlink_metadata(&named).io(|| "on this machine")?.is_symlink();
     if links == LinkHandling::Copy {
-        return Ok(LocalSource { content: named.clone(), named, kind: SourceKind::Tree });
+        // As in POSIX, `link/` and `link/.` mean the directory.
+        let is_behind_link = !is_link && named.components().as_path().is_symlink();
+        let content = if is_behind_link { named.canonicalize().io(|| "on this machine")? } else { named.clone() };
+        return Ok(LocalSource { named, content, kind: SourceKind::Tree });
     }
     // The link is not resolved to a path: the link of a pipe in /dev/fd leads to no path.
     let found = std::fs::metadata(&named).io(|| "on this machine")?;
@@ -274,10 +305,10 @@ fn local_source(source: &OsStr, links: LinkHandling) -> CommandResult<LocalSourc
     Ok(LocalSource { named, content, kind: SourceKind::Tree })
 }
 
-/// The name of the copy. For `.` and `..` it is the name of that directory.
-fn name_of(path: &Path) -> Option<OsString> {
-    let named = path.file_name().filter(|_| !path.ends_with("..")).map(OsStr::to_owned);
-    named.or_else(|| path.canonicalize().ok().and_then(|path| path.file_name().map(OsStr::to_owned)))
+/// The name of the copy: the last component, unless that is `.` or `..`. [`Path::file_name`] would skip a `.`.
+fn name_of(path: &Path) -> Option<&OsStr> {
+    let last = path.as_os_str().as_bytes().rsplit(|&byte| byte == b'/').find(|name| !name.is_empty());
+    last.filter(|name| !matches!(*name, b"." | b"..")).map(OsStr::from_bytes)
 }
 
 /// Counts the bytes that pass through.

@@ -5,8 +5,7 @@ mod digest;
 mod restore;
 
 use super::paths::{RemotePaths, find_path};
-use super::snapshot_paths::{part_below, real_path, split_label};
-use super::summary::Summary;
+use super::summary::{Summary, warn_of_links};
 use super::{connect, program};
 use crate::args::{GlobalArgs, RemotePath, SnapshotAction, SnapshotArgs};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
@@ -19,7 +18,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::{SnapshotInfo, SnapshotState};
-use torchfs_transfer::Progress;
+use torchfs_transfer::snapshot_paths::{part_below, real_path, split_label};
+use torchfs_transfer::{Progress, links_out_of};
 
 pub async fn run(global: &GlobalArgs, args: SnapshotArgs, stop: &mut StopSignals) -> CommandResult {
     let SnapshotArgs { action, path, label, json: is_json } = args;
@@ -78,11 +78,24 @@ async fn create(
     };
     let created = client.create_snapshot_with(source.bytes(), &label, update).await;
     let snapshot = created.map_err(|error| CommandError::from(error).context(&source))?;
+    let links = links_out_of(&client, &snapshot.path).await.map_err(|error| {
+        let error = error.context("the snapshot is made, but its symbolic links could not be listed");
+        CommandError::from(error).context(printable(&snapshot.path))
+    })?;
     drop(bar);
     if is_json {
-        return Ok(json::print(&json::snapshot(&snapshot, state_word(snapshot.state)))?);
+        return Ok(json::print(&json::object! {
+            #[serde(flatten)]
+            snapshot: json::snapshot(&snapshot, state_word(snapshot.state)),
+            /// Symbolic links that are absolute, or pass above the root of the snapshot.
+            outside_links: links.count,
+            first_outside_link: links.example.as_ref().map(|(path, _)| String::from_utf8_lossy(path.bytes())),
+        })?);
     }
     summary.show(format_args!("{}; id {}", summary.text(snapshot.files, snapshot.bytes), snapshot.id()));
+    summary.show("  hint: programs that walk the directory above see it, unless the mount has `-o hide_snapshots`");
+    let hint = "what is outside can still change; relative links that stay inside are frozen with it";
+    warn_of_links(&links, ["leads out of the snapshot", "lead out of the snapshot"], hint);
     let mut out = output::stdout();
     out.write_all(&NameStyle::for_stdout().bytes(&snapshot.path))?;
     writeln!(out)?;

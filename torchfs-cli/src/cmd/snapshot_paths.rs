@@ -1,69 +1,10 @@
-//! Relates the paths of commands to snapshots: which snapshots lie below a path, and which directory is a source.
+//! The remark that a copy has left out the snapshots below its source.
 
 use crate::args::RemotePath;
 use crate::output::{counted, printable};
-use torchfs_core::meta::{FileKind, SnapshotInfo, SnapshotState};
-use torchfs_core::settings::LINKS_FOLLOWED_MAX;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
-
-/// A path without symbolic links, `.` and `..`, as the list of snapshots has them. It need not exist.
-///
-/// # Errors
-/// Errors of metadata.
-pub async fn real_path(client: &Client, path: &RemotePath) -> Result<RemotePath> {
-    let reversed = |path: &[u8]| path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let (mut real, mut names, mut links) = (RemotePath::new(b"/"), reversed(path.bytes()), 0);
-    while let Some(name) = names.pop() {
-        let next = match &name[..] {
-            b"" | b"." => continue,
-            b".." => real.parent(),
-            name => real.join(name),
-        };
-        let found = client.lstat(next.bytes()).await.if_found()?;
-        let Some(link) = found.filter(|attr| attr.kind == FileKind::Symlink) else {
-            real = next;
-            continue;
-        };
-        links += 1;
-        if links > LINKS_FOLLOWED_MAX {
-            return Err(Error::new(ErrorKind::InvalidInput, format!("{path}: too many symbolic links")));
-        }
-        let target = client.namespace().read_link(link.ino).await?;
-        if target.starts_with(b"/") {
-            real = RemotePath::new(b"/");
-        }
-        names.extend(reversed(&target));
-    }
-    Ok(real)
-}
-
-/// The part of `path` below `directory`, which is empty for the directory itself. Both are [real](real_path).
-pub fn part_below<'a>(directory: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
-    let rest = path.strip_prefix(directory)?;
-    if rest.is_empty() || directory == b"/" { Some(rest) } else { rest.strip_prefix(b"/") }
-}
-
-/// Splits `/data@v3` into the source `/data` and the label. The source of `/@v3` is the root.
-pub fn split_label(snapshot: &[u8]) -> Option<(RemotePath, &[u8])> {
-    let at = snapshot.iter().rposition(|&byte| byte == b'@')?;
-    let label = &snapshot[at + 1..];
-    (!label.contains(&b'/')).then(|| (RemotePath::new(&snapshot[..at]), label))
-}
-
-/// The live directory that corresponds to a snapshot or a directory in it: `/data/train` for `/data@v3/train`. `None`
-/// if the path is in no snapshot.
-///
-/// # Errors
-/// `NotFound`, or other errors of metadata.
-pub async fn live_path(client: &Client, path: &RemotePath) -> Result<Option<RemotePath>> {
-    let Some(snapshot) = client.snapshot_info(path.bytes()).await? else { return Ok(None) };
-    let real = real_path(client, path).await?;
-    match (split_label(&snapshot.path), part_below(&snapshot.path, real.bytes())) {
-        (Some((source, _)), Some([])) => Ok(Some(source)),
-        (Some((source, _)), Some(rest)) => Ok(Some(source.join(rest))),
-        _ => Err(Error::new(ErrorKind::Conflict, format!("{path}: a directory above it was moved meanwhile"))),
-    }
-}
+use torchfs_core::meta::{SnapshotInfo, SnapshotState};
+use torchfs_core::{Client, ErrorKind, Result};
+use torchfs_transfer::snapshot_paths::{part_below, real_path};
 
 /// Says once that a copy of these directories has left out snapshots, if it has. The copy is complete, so a failure of
 /// this remark is only logged.
@@ -95,27 +36,4 @@ async fn snapshots_below(client: &Client, directories: &[RemotePath]) -> Result<
         real.iter().any(|directory| part_below(directory.bytes(), &snapshot.path).is_some_and(|rest| !rest.is_empty()))
     });
     Ok(snapshots)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_label_follows_the_last_at_sign_of_the_last_name() {
-        for (snapshot, source, label) in
-            [("/data@v3", "/data", "v3"), ("/a@b/c@d@3", "/a@b/c@d", "3"), ("/@x", "/", "x")]
-        {
-            let (found, found_label) = split_label(snapshot.as_bytes()).expect(snapshot);
-            assert_eq!((found.bytes(), found_label), (source.as_bytes(), label.as_bytes()));
-        }
-        assert!(split_label(b"/data").is_none() && split_label(b"/data@v3/train").is_none());
-    }
-
-    #[test]
-    fn a_snapshot_is_beside_its_source() {
-        assert_eq!(part_below(b"/data", b"/data@v3"), None);
-        assert_eq!(part_below(b"/", b"/data@v3"), Some(&b"data@v3"[..]));
-        assert_eq!(part_below(b"/data", b"/data/a@v3"), Some(&b"a@v3"[..]));
-    }
 }

@@ -2,13 +2,13 @@
 
 use crate::args::{GlobalArgs, RemotePath};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
-use crate::output::{counted, duration_text, shell_quoted, size_text};
+use crate::output::{counted, duration_text, printable, shell_quoted, size_text};
 use std::fmt::Display;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
-use torchfs_transfer::Progress;
+use torchfs_transfer::{LinkCount, Progress};
 
 /// Longer times are shown without fractions.
 const PRECISE_MAX: Duration = Duration::from_secs(60);
@@ -66,6 +66,21 @@ impl Summary {
         self.show(format_args!("interrupted after {} to {target}\n  hint: {next_step}", self.text_of(progress)));
         Err(CommandError::silent(Exit::Interrupted))
     }
+}
+
+/// Warns of symbolic links, if there are any. `what` says what they do, in the singular and in the plural.
+pub fn warn_of_links(links: &LinkCount, what: [&str; 2], hint: &str) {
+    let Some((path, text)) = &links.example else { return };
+    let [one, many] = [format!("symbolic link {}", what[0]), format!("symbolic links {}", what[1])];
+    let (bound, count) = (if links.is_lower_bound { "at least " } else { "" }, counted(links.count, &one, &many));
+    let such_as = if links.count > 1 { ", such as" } else { ":" };
+    note!("warning: {bound}{count}{such_as} {path} -> {}\n  hint: {hint}", printable(text));
+}
+
+/// Warns of links that a copy has stored, and that dangle in the cluster.
+pub fn warn_of_dangling(links: &LinkCount) {
+    let what = ["leads to nothing in TorchFS", "lead to nothing in TorchFS"];
+    warn_of_links(links, what, "-L copies what links lead to on this machine");
 }
 
 /// The next step after an interrupted copy of a directory. `left` is the number of sources after it.

@@ -6,7 +6,7 @@ use super::objects::{
 };
 use super::paths::{RemotePaths, mark_mounted, marked_or_mounted};
 use super::snapshot_paths::note_snapshots_left_out;
-use super::summary::Summary;
+use super::summary::{Summary, warn_of_dangling};
 use super::{CLEANUP_DEADLINE, connect};
 use crate::args::{GlobalArgs, RemotePath, SyncArgs, SyncPaths};
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
@@ -23,13 +23,17 @@ use torchfs_core::config::url_path;
 use torchfs_core::{Client, Error, ErrorKind};
 use torchfs_objects::{Access, ObjectSource, ObjectTarget, ObjectUrl};
 use torchfs_transfer::{
-    Exclusions, ObjectReport, PlannedAction, SyncOptions, SyncReport, TreeOptions, sync_from_cluster,
-    sync_from_objects, sync_to_cluster, sync_to_objects, sync_within_cluster,
+    CopyOutcome, Exclusions, LinkCount, ObjectReport, PlannedAction, SourceLinks, SyncOptions, SyncReport, TreeOptions,
+    sync_from_cluster, sync_from_objects, sync_to_cluster_outcome, sync_to_objects, sync_within_cluster_outcome,
 };
 
 /// Copies until done or interrupted, then deletes uncommitted data in the cluster and incomplete uploads.
 pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) -> CommandResult {
     let (global, paths) = find_paths(global, &args).await?;
+    if args.dereference && !matches!(paths, SyncPaths::Up { .. }) {
+        let failure = CommandError::usage("-L needs a SRC on this machine, outside of mounts, and a DST in TorchFS");
+        return Err(failure.hint("without -L, the links of a directory in TorchFS are copied as links"));
+    }
     let global = &global;
     let copy = TreeOptions {
         preserve_permissions: args.preserve_permissions,
@@ -52,12 +56,15 @@ pub async fn run(global: &GlobalArgs, args: SyncArgs, stop: &mut StopSignals) ->
     if let Some(bucket) = state.bucket.get() {
         bucket.finish_aborts().await;
     }
-    let Some(report) = outcome else {
+    let Some(synced) = outcome else {
         let next_step = "the same command continues; it skips what is complete";
         return summary.interrupted(&progress, target_text(&paths), next_step);
     };
     let style = ReportStyle { command: "sync", is_json: args.json, is_dry_run: args.dry_run, is_quiet: global.quiet };
-    show_report(report?, &paths, summary, style)
+    let (report, dangling) = synced?;
+    let shown = show_report(report, &paths, summary, style);
+    warn_of_dangling(&dangling);
+    shown
 }
 
 /// Finds out what is on which side, and the flags that lead to the cluster.
@@ -115,25 +122,32 @@ struct SyncState {
     bucket: OnceCell<ObjectTarget>,
 }
 
+/// Returns the report, and the copied links that dangle in the cluster.
 async fn sync(
     global: &GlobalArgs,
     args: &SyncArgs,
     paths: &SyncPaths,
     options: SyncOptions,
     state: &SyncState,
-) -> CommandResult<ObjectReport> {
+) -> CommandResult<(ObjectReport, LinkCount)> {
     let client = state.client.get_or_try_init(|| connect(global)).await?;
     let bar = ProgressDisplay::start("sync", options.copy.progress.clone(), global);
-    let (mut report, access) = (ObjectReport::default(), args.bucket.access());
+    let (mut report, mut dangling, access) = (ObjectReport::default(), LinkCount::default(), args.bucket.access());
     match paths {
         SyncPaths::Up { source, target } => {
-            report.sync = sync_to_cluster(client, source, target.bytes(), options).await?
+            let links = if args.dereference { SourceLinks::followed() } else { SourceLinks::default() };
+            let outcome = sync_to_cluster_outcome(client, source, target.bytes(), &options, &links).await?;
+            if outcome.stop.is_none() && !args.dry_run {
+                links.count_dangling(client, target, &mut dangling).await?;
+            }
+            report.sync = report_with_stop(outcome)?;
         }
         SyncPaths::Down { source, target } => {
             report.sync = sync_from_cluster(client, source.bytes(), target, options).await?;
         }
         SyncPaths::Within { source, target } => {
-            report.sync = Box::pin(sync_within_cluster(client, source.bytes(), target.bytes(), options)).await?;
+            let outcome = sync_within_cluster_outcome(client, source.bytes(), target.bytes(), &options).await?;
+            report.sync = report_with_stop(outcome)?;
         }
         SyncPaths::FromObjects { source, target } => {
             let objects = ObjectSource::open(source, &access)?;
@@ -157,6 +171,19 @@ async fn sync(
         && !args.json
     {
         note_snapshots_left_out(client, std::slice::from_ref(source)).await;
+    }
+    Ok((report, dangling))
+}
+
+/// The report of a sync. A quota or a full cluster becomes its first failure, because the counts are exact then.
+///
+/// # Errors
+/// Another reason of a stop.
+pub fn report_with_stop(CopyOutcome { mut report, stop }: CopyOutcome<SyncReport>) -> Result<SyncReport, Error> {
+    match stop {
+        Some(error) if error.kind() == ErrorKind::NoSpace => report.copied.failed.insert(0, (PathBuf::new(), error)),
+        Some(error) => return Err(error),
+        None => {}
     }
     Ok(report)
 }

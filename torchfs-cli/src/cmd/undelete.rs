@@ -9,7 +9,7 @@ use crate::output::{counted, shell_quoted, size_text};
 use std::ffi::OsString;
 use torchfs_core::Client;
 use torchfs_core::ErrorKind::{Exists, IsDirectory, NotDirectory, NotEmpty};
-use torchfs_core::client::RestoredFiles;
+use torchfs_core::client::{RestoredFiles, UndeleteReport};
 use torchfs_core::meta::{FileKind, FileVersion};
 
 pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
@@ -42,9 +42,39 @@ pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
 }
 
 async fn restore_contents(global: &GlobalArgs, client: &Client, path: &RemotePath) -> CommandResult {
-    let RestoredFiles { restored, .. } = client.restore_contents(path.bytes()).await?;
+    let report = Box::pin(client.undelete_contents(path.bytes())).await?;
+    let restored = report.files.restored;
     remark!(global, "restored {} in {path}", counted(restored, "file or directory", "files and directories"));
-    Ok(())
+    report_missing(report, path)
+}
+
+/// Prints what has not come back below a directory. The first failure sets the exit code.
+fn report_missing(report: UndeleteReport, directory: &RemotePath) -> CommandResult {
+    let (mut results, torchfs, mut hinted) = (BatchResult::new("undelete"), super::program(), Vec::new());
+    for (path, error) in report.failed {
+        let (kind, is_over_quota) = (error.kind(), error.is_over_quota());
+        let failure = CommandError::from(error).context(&path);
+        results.note(Err(match kind {
+            _ if hinted.contains(&kind) => failure.without_hint(),
+            Exists => failure.hint(format!("`{torchfs} versions {}` names it for `undelete --to`", quoted(&path))),
+            _ if is_over_quota => {
+                failure.hint(format!("make room; `{torchfs} undelete -r {}` then restores the rest", quoted(directory)))
+            }
+            _ => failure,
+        }))?;
+        hinted.push(kind);
+    }
+    if report.unlisted > 0 {
+        note!("  and {}", counted(report.unlisted, "further failure", "further failures"));
+    }
+    if let Some((path, reason)) = report.first_doubt {
+        let others = match report.doubtful - 1 {
+            0 => String::new(),
+            others => format!(" (and {})", counted(others, "other directory", "other directories")),
+        };
+        note!("warning: files may be missing in {path}{others}: {reason}");
+    }
+    results.finish()
 }
 
 async fn restore(
@@ -57,7 +87,7 @@ async fn restore(
     let target = target.map_or_else(|| Ok(path.clone()), |target| target.path(path.file_name()))?;
     check_parent(client, &target).await?;
     let torchfs = super::program();
-    let RestoredFiles { restored, left } = match client.restore_version(&version, target.bytes()).await {
+    let report = match Box::pin(client.undelete(&version, target.bytes())).await {
         Err(error) if matches!(error.kind(), NotEmpty | Exists | IsDirectory | NotDirectory) => {
             let hint = format!("restore it under another name: `{torchfs} undelete --to NEWPATH {}`", quoted(&path));
             return Err(CommandError::from(error).hint(hint));
@@ -65,8 +95,9 @@ async fn restore(
         restored => restored?,
     };
     if global.quiet {
-        return Ok(());
+        return report_missing(report, &target);
     }
+    let RestoredFiles { restored, left } = report.files;
     let content = match version.attr.kind {
         FileKind::Directory => counted(restored, "file or directory", "files and directories"),
         _ => size_text(version.attr.size),
@@ -77,8 +108,9 @@ async fn restore(
         let files = counted(left, "file or directory", "files and directories");
         note!("  {files} deleted earlier: `{torchfs} undelete -r {}` restores them too", quoted(&target));
     }
+    let outcome = report_missing(report, &target);
     if others.is_empty() {
-        return Ok(());
+        return outcome;
     }
     // The file that was replaced is one of them now.
     let remaining = client.versions(path.bytes()).await?;
@@ -91,7 +123,7 @@ async fn restore(
     }
     let remaining = counted(remaining.len() as u64, "other version", "other versions");
     note!("  {remaining} of {path} can be restored: `{torchfs} versions {}` lists them", quoted(&path));
-    Ok(())
+    outcome
 }
 
 /// Whether a version is clearly shorter than another one. Whole checkpoints vary little in size.

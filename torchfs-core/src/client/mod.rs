@@ -54,7 +54,7 @@ pub use orders::warm::{WarmOrder, Warming};
 pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
 pub use paths::tree::PatternScope;
-pub use paths::versions::{ListedVersion, RestoredFiles, VersionDepth};
+pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 pub use vfs::Vfs;
@@ -80,7 +80,9 @@ use crate::serial::SerialMutex;
 use crate::stripe::StripeIo;
 use connection::ClusterConnection;
 use files::reporter::OpenFileReporter;
+use files::room::WriteCredits;
 use files::table::OpenFiles;
+use files::unstored::UnstoredFiles;
 use futures::future::BoxFuture;
 use lazy::filler::Filler;
 use orders::Orders;
@@ -117,6 +119,8 @@ struct Inner {
     creator: FileCreator,
     writing: Writing,
     open: SerialMutex<OpenFiles>,
+    credits: WriteCredits,
+    unstored: UnstoredFiles,
     cache: Option<Cache>,
     group: Option<CacheGroup>,
     memory: MemoryBudget,

@@ -12,6 +12,7 @@ use super::plan::{EntryChange, ListedEntry, ReplacedEntry, SyncPlanner};
 use super::report::{PlannedAction, SyncReport, frozen_target, in_the_way};
 use crate::cluster_page::listed;
 use crate::op_queue::is_of_the_cluster;
+use crate::report::CopyOutcome;
 use crate::walk::{EntryContent, SharedContent, SourceEntry, TARGET_PARENT, WalkEvent};
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -28,6 +29,19 @@ const ENTRIES_AT_ONCE: usize = 1024;
 
 /// Directories of the target that are listed at a time. This overlaps round trips without delaying other clients.
 const LISTINGS_MAX: usize = 8;
+
+/// What one walk through the source does with the target.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SyncPass {
+    /// Files are equal only if they share their stored bytes, so none is read.
+    pub is_restore: bool,
+    /// Nothing is copied, and what the source lacks is removed. A restoration also removes what it will replace.
+    pub is_removal: bool,
+}
+
+impl SyncPass {
+    pub const RESTORE: SyncPass = SyncPass { is_restore: true, is_removal: false };
+}
 
 /// A directory of the source whose entries were not compared yet.
 #[derive(Debug)]
@@ -57,6 +71,7 @@ impl ComparedDirectory {
 pub struct ClusterTarget<'a> {
     client: &'a Client,
     options: &'a SyncOptions,
+    pass: SyncPass,
     planner: SyncPlanner,
     source: PathBuf,
     changes: Sender<WalkEvent>,
@@ -73,6 +88,7 @@ impl<'a> ClusterTarget<'a> {
     pub fn new(
         client: &'a Client,
         options: &'a SyncOptions,
+        pass: SyncPass,
         source: PathBuf,
         target: Option<EntryWithXattrs>,
         changes: Sender<WalkEvent>,
@@ -88,14 +104,16 @@ impl<'a> ClusterTarget<'a> {
         };
         let planner = SyncPlanner::new(options.compared_attributes(client));
         let (directories, below, report) = (vec![parent], Vec::new(), SyncReport::default());
-        ClusterTarget { client, options, planner, source, changes, directories, below, report }
+        ClusterTarget { client, options, pass, planner, source, changes, directories, below, report }
     }
 
-    /// Compares until the walk ends.
-    ///
-    /// # Errors
-    /// Errors of the cluster, and `Cancelled` if the receiver of the changes was dropped.
-    pub async fn run(mut self, mut found: Receiver<WalkEvent>) -> Result<SyncReport> {
+    /// Compares until the walk ends. It stops at errors of the cluster, and if the receiver of the changes is dropped.
+    pub async fn run(mut self, found: Receiver<WalkEvent>) -> CopyOutcome<SyncReport> {
+        let stop = self.compare_all(found).await.err();
+        CopyOutcome { report: self.report, stop }
+    }
+
+    async fn compare_all(&mut self, mut found: Receiver<WalkEvent>) -> Result<()> {
         let mut entries = Vec::new();
         while let Some(event) = found.recv().await {
             match event {
@@ -119,14 +137,17 @@ impl<'a> ClusterTarget<'a> {
                         let name = path.file_name().unwrap_or_default();
                         directory.unreadable.insert(name.as_bytes().to_vec());
                     }
-                    self.pass(event).await?;
+                    self.pass_on(event).await?;
                 }
             }
         }
-        Ok(self.report)
+        Ok(())
     }
 
-    async fn pass(&self, event: WalkEvent) -> Result<()> {
+    async fn pass_on(&self, event: WalkEvent) -> Result<()> {
+        if self.pass.is_removal {
+            return Ok(());
+        }
         let sent = self.changes.send(event).await;
         sent.map_err(|_| Error::new(ErrorKind::Cancelled, "the copy was cancelled"))
     }
@@ -147,23 +168,31 @@ impl<'a> ClusterTarget<'a> {
         let source: Vec<ListedEntry> = entries.iter().map(SourceEntry::listed).collect();
         let target = there.iter().map(|(entry, xattrs)| listed(entry, xattrs.as_ref()));
         let mut target = target.collect::<Result<Vec<ListedEntry>>>()?;
-        if self.options.is_checksum {
-            read_content(self.client, &entries, &source, &there, &mut target).await;
+        if self.pass.is_restore || (self.options.is_checksum && !self.pass.is_removal) {
+            compare_content(self.client, self.pass, &entries, &source, &there, &mut target).await;
         }
         let plan = self.planner.plan(&source, &target);
-        let mut changes = Vec::new();
+        let (mut changes, mut outdated) = (Vec::new(), Vec::new());
         for (at, (entry, (change, same_name))) in entries.into_iter().zip(plan.changes).enumerate() {
             let same_name = same_name.map(|there_at| (&there[there_at].0, &target[there_at]));
             let is_snapshot = same_name.is_some_and(|(there, _)| there.attr.is_frozen());
             let change = if is_snapshot { EntryChange::Copy(ReplacedEntry::Obstacle) } else { change };
+            if self.pass.is_restore
+                && self.pass.is_removal
+                && matches!(change.replaced(), ReplacedEntry::Content | ReplacedEntry::Inode)
+            {
+                outdated.extend(same_name.map(|(there, _)| there.clone()));
+            }
             self.apply(entry, &source[at], change, same_name, &mut changes).await?;
         }
         self.set_attributes(changes).await?;
+        // The next pass counts these as copied.
+        self.remove(outdated).await?;
         let mut extra: Vec<&DirEntry> = plan.extra.into_iter().map(|at| &there[at].0).collect();
         extra.retain(|entry| !entry.attr.is_frozen());
         if self.options.is_delete {
             let extra = extra.into_iter().cloned().collect();
-            self.remove(extra).await?;
+            self.report.deleted += self.remove(extra).await?;
         } else {
             self.report.only_in_target += extra.len() as u64;
         }
@@ -197,7 +226,7 @@ impl<'a> ClusterTarget<'a> {
                 self.report.count_kept(change, source, path, self.options.is_dry_run);
                 match entry.slot {
                     Some(slot) if !self.options.is_dry_run => {
-                        self.pass(WalkEvent::Kept { slot, ino: there.attr.ino }).await
+                        self.pass_on(WalkEvent::Kept { slot, ino: there.attr.ino }).await
                     }
                     _ => Ok(()),
                 }
@@ -215,7 +244,7 @@ impl<'a> ClusterTarget<'a> {
         there: Option<&DirEntry>,
     ) -> Result<()> {
         if there.is_some_and(|there| there.attr.is_frozen()) {
-            return self.pass(WalkEvent::Skipped(Box::new(entry), frozen_target())).await;
+            return self.pass_on(WalkEvent::Skipped(Box::new(entry), frozen_target())).await;
         }
         let replaced = change.replaced();
         let parent = self.directories.last().and_then(|directory| directory.ino);
@@ -226,14 +255,14 @@ impl<'a> ClusterTarget<'a> {
                 self.report.copied.failed.push((path, error));
                 return Ok(());
             }
-            return self.pass(WalkEvent::Skipped(Box::new(entry), error)).await;
+            return self.pass_on(WalkEvent::Skipped(Box::new(entry), error)).await;
         }
         if self.options.is_dry_run {
             self.report.count_planned(source, path, change);
             return Ok(());
         }
         entry.needs_new_inode = replaced == ReplacedEntry::Inode;
-        self.pass(WalkEvent::Entry(Box::new(entry))).await
+        self.pass_on(WalkEvent::Entry(Box::new(entry))).await
     }
 
     /// Prepares the comparison of a subdirectory, which the walk enters later.
@@ -298,7 +327,7 @@ impl<'a> ClusterTarget<'a> {
         };
         // The root of the cluster belongs to all its users.
         if is_changed && is_listed && !self.options.is_dry_run && ino.is_some_and(|ino| ino != InodeId::ROOT) {
-            self.pass(WalkEvent::Attributes(self.source.join(path), slot, attributes)).await?;
+            self.pass_on(WalkEvent::Attributes(self.source.join(path), slot, attributes)).await?;
         }
         self.directories.extend(self.below.drain(..).rev());
         self.directories.iter_mut().rev().take(LISTINGS_MAX).for_each(|directory| directory.target.start());
@@ -306,24 +335,24 @@ impl<'a> ClusterTarget<'a> {
     }
 
     async fn set_attributes(&mut self, mut changes: Vec<(PathBuf, MetaOp)>) -> Result<()> {
-        while !changes.is_empty() && !self.options.is_dry_run {
+        while !changes.is_empty() && !self.options.is_dry_run && !self.pass.is_removal {
             let rest = changes.split_off(changes.len().min(BATCH_OPS_MAX));
             let (paths, ops): (Vec<_>, Vec<_>) = std::mem::replace(&mut changes, rest).into_iter().unzip();
             for (path, reply) in paths.into_iter().zip(self.client.namespace().batch(ops).await?) {
                 match reply {
                     Ok(_) => {}
                     Err(error) if is_of_the_cluster(error.kind()) => return Err(error.context(path.display())),
-                    Err(error) => self.pass(WalkEvent::Failed(self.source.join(path), error)).await?,
+                    Err(error) => self.pass_on(WalkEvent::Failed(self.source.join(path), error)).await?,
                 }
             }
         }
         Ok(())
     }
 
-    /// Removes entries that the current directory of the source does not have.
-    async fn remove(&mut self, extra: Vec<DirEntry>) -> Result<()> {
-        let Some(directory) = self.directories.last_mut() else { return Ok(()) };
-        let Some(ino) = directory.ino.filter(|_| !extra.is_empty()) else { return Ok(()) };
+    /// Removes entries of the current directory. Returns the number of removed names.
+    async fn remove(&mut self, extra: Vec<DirEntry>) -> Result<u64> {
+        let Some(directory) = self.directories.last_mut() else { return Ok(0) };
+        let Some(ino) = directory.ino.filter(|_| !extra.is_empty()) else { return Ok(0) };
         if self.options.is_dry_run {
             let paths = extra.iter().map(|entry| directory.below(&entry.name));
             self.report.planned.extend(paths.map(|path| (PlannedAction::Delete, path)));
@@ -331,9 +360,8 @@ impl<'a> ClusterTarget<'a> {
         directory.is_changed = true;
         let mut removal = ClusterRemoval::new(self.client, &self.options.exclusions, self.options.is_dry_run);
         removal.remove(ino, &directory.path, extra).await?;
-        self.report.deleted += removal.removed;
         self.report.not_deleted.append(&mut removal.failed);
-        Ok(())
+        Ok(removal.removed)
     }
 
     /// Removes a directory in place of a file, or the reverse. The inner error is the reason why it stays. A dry run
@@ -365,8 +393,9 @@ impl<'a> ClusterTarget<'a> {
 }
 
 /// Compares the content of regular files with the same name and length.
-async fn read_content(
+async fn compare_content(
     client: &Client,
+    pass: SyncPass,
     entries: &[SourceEntry],
     source: &[ListedEntry],
     there: &[EntryWithXattrs],
@@ -382,6 +411,11 @@ async fn read_content(
                     target[at].has_source_content = Some(true);
                     continue;
                 }
+                EntryContent::Shared(content) if pass.is_restore && are_listed_whole(&there[at].0, content) => {
+                    target[at].has_source_content = Some(false);
+                    continue;
+                }
+                EntryContent::Shared(content) if pass.is_restore => ComparedFile::Unread(content.ino),
                 EntryContent::Shared(content) => ComparedFile::InCluster(content.ino),
                 _ => ComparedFile::Local(entry.path.clone()),
             };
@@ -398,6 +432,12 @@ async fn read_content(
 fn has_extents_of(file: &DirEntry, other: &SharedContent) -> bool {
     let stored = other.stored.as_ref();
     stored.is_some_and(|stored| stored.extents == file.extents && stored.data_bytes() == file.attr.allocated)
+}
+
+/// Whether the listings have all extents of both files.
+fn are_listed_whole(file: &DirEntry, other: &SharedContent) -> bool {
+    other.stored.is_some()
+        && file.extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == file.attr.allocated
 }
 
 fn shown(path: &Path) -> String {

@@ -27,6 +27,8 @@ pub struct FilePair {
 pub enum ComparedFile {
     Local(PathBuf),
     InCluster(InodeId),
+    /// A file of the cluster that counts as different unless the two share all their bytes.
+    Unread(InodeId),
 }
 
 /// Returns for each pair whether the bytes are the same. Files that cannot be read count as different: copying them
@@ -41,6 +43,11 @@ async fn has_same_content(client: &Client, pair: FilePair) -> Result<bool> {
     match other {
         ComparedFile::Local(path) => equals_local(client, ino, path, size).await,
         ComparedFile::InCluster(other) => equals_in_cluster(client, ino, other, size).await,
+        ComparedFile::Unread(other) => {
+            let (file, other) = (client.content().open(ino).await?, client.content().open(other).await?);
+            let extents = file.range(0..size)?.shared_extents(0);
+            Ok(extents.is_some() && extents == other.range(0..size)?.shared_extents(0))
+        }
     }
 }
 

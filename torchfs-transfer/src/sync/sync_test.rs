@@ -1,6 +1,5 @@
 //! Tests of syncs in both directions, over in-memory stores.
 
-use super::cluster_target::ClusterTarget;
 use super::*;
 use crate::rig_test::{TransferRig, assert_same, bytes, exact, visible_entries, write};
 use crate::tree_test::{create_mixed_tree, set_mode, set_mtime, set_xattr};
@@ -10,7 +9,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A source and two targets: a directory of the cluster, and a local one that is made from it.
@@ -121,7 +119,7 @@ async fn random_changes_are_synchronized() {
 /// Cancels a sync when it has copied this number of files. Returns whether it was still running.
 async fn is_interrupted(sync: impl Future<Output = SyncReport>, options: &SyncOptions, files: u64) -> bool {
     let has_copied = async {
-        while options.copy.progress.files.load(Ordering::Relaxed) < files {
+        while options.copy.progress.files.load(Relaxed) < files {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -143,7 +141,7 @@ async fn an_interrupted_sync_is_continued() {
         write(directory.join(format!("f{number}")), bytes(number, 3000));
     }
     fixture.rig.client.mkdir_all("/a/tree").await.expect("makes the source of the other direction");
-    let copied = |options: &SyncOptions| options.copy.progress.files.load(Ordering::Relaxed);
+    let copied = |options: &SyncOptions| options.copy.progress.files.load(Relaxed);
     let (mut interrupted, mut up_files, mut down_files) = (0, 0, 0);
     for files in (0..200).step_by(20) {
         let (up, down) = (exact_sync(), exact_sync());
@@ -322,7 +320,9 @@ async fn a_directory_that_cannot_be_listed_stays_in_the_target() {
     fs::remove_file(source.join("three")).expect("removes");
 
     let destination = Destination::find(client.namespace(), b"/a/tree", true).await.expect("finds");
-    let walk = SourceWalk::start(client, source.clone(), &destination, Some(Exclusions::default())).await;
+    let walk =
+        SourceWalk::start(client, source.clone(), &destination, Some(Exclusions::default()), SourceLinks::default())
+            .await;
     let mut found = walk.expect("walks").found;
     let (events, compared) = mpsc::channel(100);
     let (changes, mut passed) = mpsc::channel(100);
@@ -346,8 +346,8 @@ async fn a_directory_that_cannot_be_listed_stays_in_the_target() {
     let attr = client.stat("/a/tree").await.expect("is there");
     let root = DirEntry { name: destination.name, attr, target: None, extents: Vec::new() };
     let options = exact_sync();
-    let target = ClusterTarget::new(client, &options, source, Some((root, None)), changes);
-    let report = target.run(compared).await.expect("compares");
+    let target = ClusterTarget::new(client, &options, SyncPass::default(), source, Some((root, None)), changes);
+    let report = target.run(compared).await.into_result().expect("compares");
     passed.close();
     assert_eq!(report.deleted, 1);
     let names = client.list("/a/tree").await.expect("lists").into_iter().map(|entry| entry.name.to_string());

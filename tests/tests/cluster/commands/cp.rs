@@ -4,7 +4,7 @@ use super::CliFixture;
 use serde_json::{Value, json};
 use std::fs;
 use torchfs_tests::{Cluster, Mount, assert_same_tree, exit, run, run_with_input};
-use torchfs_tests::{small_mounted_or_skip, wait_until, write_small_files};
+use torchfs_tests::{small_mounted_or_skip, wait_until, write_file, write_small_files};
 
 fn write(fixture: &CliFixture, path: &str, content: &str) {
     assert_eq!(run_with_input(&mut fixture.command(["put", "-", path]), content.as_bytes()).code, Some(0), "{path}");
@@ -138,4 +138,32 @@ fn paths_in_mounts_must_be_in_one_cluster() {
     }
     assert_eq!(other.torchfs(["ls", "/"]).ok(), "");
     other_mount.unmount();
+}
+
+#[test]
+fn a_stop_at_a_quota_has_true_counts_and_a_wrong_side_gets_the_right_command() {
+    let fixture = CliFixture::start();
+    let torchfs = |line: &str| run(fixture.command(line.split(' ')).current_dir(fixture.directory.path()));
+    (0..50).for_each(|number| write_file(&fixture.path(&format!("data/{number}")), b"content"));
+    torchfs("mkdir /data /team").ok();
+    torchfs("put -r data/. /data").ok();
+    wait_until("quotas are possible", || torchfs("quota set /team --files 20").code == Some(0));
+    for command in ["cp -r /data /team/a", "put -r data /team/a", "sync data /team/a", "sync //data //team/a"] {
+        let stopped = torchfs(command).failed_with(exit::NO_SPACE);
+        assert!(stopped.contains("quota exceeded") && stopped.contains("19 files, 133 B in "), "{command}: {stopped}");
+        torchfs("rm -r /team/a").ok();
+    }
+    let counts: Value = serde_json::from_slice(&torchfs("cp -r --json /data /team/a").stdout).expect("JSON");
+    assert!(counts["copied_files"] == 19 && counts["copied_directories"] == 1 && counts["failed"] == 1, "{counts}");
+
+    for (command, hint) in [
+        ("cp -r data /team/", " put -r data /team/`"),
+        ("cp torchfs:///data/1 .", " get torchfs:///data/1 .`"),
+        ("cp team/1 /data", "write /team/1"),
+        ("snapshot diff /data v1", " snapshot diff /data@v1`"),
+        ("snapshot diff /data@v1 v2", " snapshot diff /data@v1 /data@v2`"),
+    ] {
+        let refused = torchfs(command).failed_with(exit::USAGE);
+        assert!(refused.contains(hint), "{refused}");
+    }
 }

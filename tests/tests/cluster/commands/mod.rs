@@ -6,6 +6,7 @@ mod contexts;
 mod cp;
 mod files;
 mod library;
+mod links;
 mod paths;
 mod privileges;
 mod repair;

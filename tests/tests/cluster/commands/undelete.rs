@@ -23,7 +23,8 @@ fn a_long_retention_holds_below_a_deleted_scratch_directory() {
     write(&fixture, "/scratch/run/kept/model", "weights");
     write(&fixture, "/scratch/run/temporary", "rubbish");
     fixture.ok(["rm", "-r", "/scratch"]);
-    fixture.run(["undelete", "/scratch"]).ok();
+    let partial = fixture.run(["undelete", "/scratch"]).stderr;
+    assert!(partial.contains("keeps no deleted files"), "{partial}");
     assert_eq!(fixture.ok(["cat", "/scratch/run/kept/model"]), "weights");
     assert_eq!(fixture.ok(["ls", "/scratch/run"]), "kept\n");
 }
@@ -39,6 +40,11 @@ fn a_file_comes_back_after_its_directory_was_deleted_and_created_again() {
     fixture.ok(["mkdir", "-p", "/runs/7"]);
     fixture.run(["undelete", "/runs/7/model"]).ok();
     assert_eq!(fixture.ok(["cat", "/runs/7/model"]), "weights");
+
+    fixture.ok(["rm", "/runs/7/model"]);
+    write(&fixture, "/runs/7/model", "later");
+    let partial = fixture.run(["undelete", "-r", "/runs"]).failed_with(exit::EXISTS);
+    assert!(partial.contains("/runs/7/model: stays deleted: its name is taken"), "{partial}");
 }
 
 #[test]

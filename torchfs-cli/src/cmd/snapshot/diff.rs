@@ -2,10 +2,10 @@
 
 use crate::args::GlobalArgs;
 use crate::cmd::paths::RemotePaths;
-use crate::cmd::snapshot_paths::live_path;
+use crate::cmd::program;
 use crate::cmd::summary::Summary;
 use crate::exit::{CommandError, CommandResult, Exit};
-use crate::output::{self, NameStyle, counted, json};
+use crate::output::{self, NameStyle, counted, json, shell_quoted};
 use crate::progress::ProgressDisplay;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
@@ -13,12 +13,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::meta::FileKind;
+use torchfs_transfer::snapshot_paths::{live_path, split_label};
 use torchfs_transfer::{Progress, TreeChange, TreeChangeKind, diff_trees};
 
 pub async fn run(global: &GlobalArgs, old: OsString, new: Option<OsString>, is_json: bool) -> CommandResult {
     let summary = Summary::start(global).unless_json(is_json);
     let given: Vec<OsString> = std::iter::once(old).chain(new).collect();
-    let RemotePaths { client, paths, .. } = RemotePaths::find(global, &given).await?;
+    let RemotePaths { client, paths, .. } =
+        RemotePaths::find(global, &given).await.map_err(|failure| with_label_hint(failure, &given))?;
     let old = &paths[0];
     let new = match paths.get(1) {
         Some(new) => new.clone(),
@@ -48,6 +50,25 @@ pub async fn run(global: &GlobalArgs, old: OsString, new: Option<OsString>, is_j
     let count = counted(changes, "difference", "differences");
     summary.show(format_args!("{count} between {old} and {new} in {}", summary.time()));
     if changes == 0 { Ok(()) } else { Err(CommandError::silent(Exit::Failed)) }
+}
+
+/// Explains that a snapshot is written with `@`, if the second argument looks like a label.
+fn with_label_hint(failure: CommandError, given: &[OsString]) -> CommandError {
+    let [old, label] = given else { return failure };
+    let (old, label) = (old.as_bytes(), label.as_bytes());
+    let is_label = !matches!(label, b"" | b"." | b"..") && !label.contains(&b'/') && !label.contains(&b'@');
+    if failure.exit != Exit::Usage || !is_label || !old.contains(&b'/') {
+        return failure;
+    }
+    let old = old.strip_suffix(b"/").filter(|rest| !rest.is_empty()).unwrap_or(old);
+    let words = match split_label(old) {
+        Some((_, old_label)) => {
+            let new = [&old[..old.len() - old_label.len()], label].concat();
+            format!("{} {}", shell_quoted(old), shell_quoted(&new))
+        }
+        None => shell_quoted(&[old, b"@", label].concat()),
+    };
+    failure.hint(format!("a snapshot is written DIR@LABEL: `{} snapshot diff {words}`", program()))
 }
 
 /// A closed pipe must not make the trees look equal.

@@ -9,14 +9,20 @@ use crate::namespace::{TreePages, shown};
 use crate::settings::BATCH_OPS_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
 /// another metadata node takes over.
 const DELETION_PAUSE_MAX: Duration = Duration::from_secs(10);
 
+const KEEPS_NOTHING: &str = "it keeps no deleted files";
+
 /// Concurrent queries for the earlier contents of files.
 const CONCURRENT_QUERIES: usize = 64;
+
+/// Failures that a restoration lists. Further ones are only counted.
+const LISTED_FAILURES_MAX: usize = 20;
 
 /// What a restoration has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,6 +31,52 @@ pub struct RestoredFiles {
     pub restored: u64,
     /// Number of names that stay deleted, because they were deleted before the directory.
     pub left: u64,
+}
+
+/// What a restoration has done, and what it knows to be missing.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct UndeleteReport {
+    pub files: RestoredFiles,
+    /// The first names that stay deleted, and directories that lack their files.
+    pub failed: Vec<(RemotePath, Error)>,
+    /// The number of further failures.
+    pub unlisted: u64,
+    /// The number of directories that may lack files. Metadata has no record of a name that it does not keep.
+    pub doubtful: u64,
+    /// The first of them, and the reason.
+    pub first_doubt: Option<(RemotePath, &'static str)>,
+    /// The first error of a quota or of permissions.
+    refusal: Option<Error>,
+}
+
+impl UndeleteReport {
+    fn fail(&mut self, path: RemotePath, error: Error) {
+        if self.failed.len() < LISTED_FAILURES_MAX {
+            self.failed.push((path, error));
+        } else {
+            self.unlisted += 1;
+        }
+    }
+
+    fn doubt(&mut self, path: &RemotePath, reason: &'static str) {
+        self.doubtful += 1;
+        self.first_doubt.get_or_insert_with(|| (path.clone(), reason));
+    }
+
+    fn into_files(self) -> Result<RestoredFiles> {
+        self.refusal.map_or(Ok(self.files), Err)
+    }
+}
+
+/// A restoration of a tree that is under way.
+#[derive(Debug, Default)]
+struct TreeUndelete {
+    /// Names that were deleted before this time stay deleted.
+    since: Timestamp,
+    /// The directories that are back and still empty, as they were when they were deleted.
+    emptied: HashMap<InodeId, FileVersion>,
+    report: UndeleteReport,
 }
 
 /// An earlier version and its path.
@@ -196,6 +248,15 @@ impl Client {
     /// has the name; `Exists` if that would be lost, because the retention of its directory is zero.
     pub async fn restore_version(&self, version: &FileVersion, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
         let path = path.as_ref();
+        self.undelete(version, path).await?.into_files().context(|| shown(path))
+    }
+
+    /// [`Client::restore_version`], which reports the entries that do not come back.
+    ///
+    /// # Errors
+    /// If the version itself cannot be restored, or metadata fails.
+    #[doc(hidden)]
+    pub async fn undelete(&self, version: &FileVersion, path: &[u8]) -> Result<UndeleteReport> {
         let restore = async {
             let since = match version.attr.kind {
                 FileKind::Directory => self.deletion_start(version).await?,
@@ -210,11 +271,13 @@ impl Client {
                 }
                 _ => error,
             })?;
-            let mut files = RestoredFiles { restored: 1, left: 0 };
+            let mut tree = TreeUndelete { since, ..TreeUndelete::default() };
+            tree.report.files.restored = 1;
             if version.attr.kind == FileKind::Directory {
-                self.restore_below(version.attr.ino, since, &mut files).await?;
+                tree.emptied.insert(version.attr.ino, version.clone());
+                self.restore_below(&self.namespace().attr(version.attr.ino).await?, path, &mut tree).await?;
             }
-            Ok(files)
+            Ok(tree.report)
         };
         restore.await.context(|| shown(path))
     }
@@ -225,10 +288,22 @@ impl Client {
     /// `NotFound`, or other errors of metadata.
     pub async fn restore_contents(&self, path: impl AsRef<[u8]>) -> Result<RestoredFiles> {
         let path = path.as_ref();
+        self.undelete_contents(path).await?.into_files().context(|| shown(path))
+    }
+
+    /// [`Client::restore_contents`], which reports the entries that do not come back.
+    ///
+    /// # Errors
+    /// `NotFound`, or other errors of metadata.
+    #[doc(hidden)]
+    pub async fn undelete_contents(&self, path: &[u8]) -> Result<UndeleteReport> {
         let restore = async {
-            let mut files = RestoredFiles::default();
-            self.restore_below(self.existing(path).await?.ino, Timestamp::default(), &mut files).await?;
-            Ok(files)
+            let (root, mut tree) = (self.existing(path).await?, TreeUndelete::default());
+            self.restore_below(&root, path, &mut tree).await?;
+            if self.namespace().retention(root.ino).await?.0.is_zero() {
+                tree.report.doubt(&RemotePath::new(path), KEEPS_NOTHING);
+            }
+            Ok(tree.report)
         };
         restore.await.context(|| shown(path))
     }
@@ -254,38 +329,103 @@ impl Client {
         Ok(start)
     }
 
-    /// Restores what was deleted since a time in a directory and in all directories below it.
-    async fn restore_below(&self, root: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
-        self.restore_in(root, since, files).await?;
-        let mut tree = TreePages::new(self.namespace(), root, RemotePath::new(b"/"), usize::MAX);
+    /// Restores what was deleted in a directory and in all directories below it.
+    async fn restore_below(&self, root: &Attr, path: &[u8], undelete: &mut TreeUndelete) -> Result<()> {
+        let path = RemotePath::new(path);
+        self.restore_in(root, &path, undelete).await?;
+        let mut tree = TreePages::new(self.namespace(), root.ino, path, usize::MAX);
         while let Some(page) = tree.next_page_entering(&|_, attr| !attr.is_frozen()).await {
+            let page = page.map_err(|(_, error)| error)?;
             // The walk lists these later, and so also enters the directories that come back in them.
-            for entry in page.map_err(|(_, error)| error)?.listing.entries {
+            for entry in page.listing.entries {
                 if entry.attr.kind == FileKind::Directory && !entry.attr.is_frozen() {
-                    self.restore_in(entry.attr.ino, since, files).await?;
+                    self.restore_in(&entry.attr, &page.directory.join(entry.name.as_bytes()), undelete).await?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn restore_in(&self, directory: InodeId, since: Timestamp, files: &mut RestoredFiles) -> Result<()> {
-        let mut pages = self.version_pages(directory);
+    async fn restore_in(&self, directory: &Attr, path: &RemotePath, undelete: &mut TreeUndelete) -> Result<()> {
+        let (mut pages, mut last_end, mut has_files) = (self.version_pages(directory.ino), None, false);
         while let Some(page) = pages.try_next().await? {
+            last_end = last_end.max(page.iter().map(|version| version.ended).max());
             let latest = page.chunk_by(|one, next| one.name == next.name).filter_map(<[_]>::last);
-            let (wanted, others): (Vec<_>, Vec<_>) = latest.partition(|version| version.ended >= since);
-            files.left += others.iter().filter(|version| version.end == VersionEnd::Deleted).count() as u64;
-            let ops: Vec<MetaOp> = wanted.into_iter().filter_map(|one| restoration(directory, one)).collect();
-            for ops in ops.chunks(BATCH_OPS_MAX) {
-                for reply in self.namespace().batch(ops.to_vec()).await? {
-                    match reply {
-                        Ok(_) => files.restored += 1,
-                        // Another client has restored it, or created the name.
-                        Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {}
-                        Err(error) => return Err(error),
-                    }
-                }
+            let deleted = latest.filter(|version| version.end == VersionEnd::Deleted);
+            let named = deleted.filter_map(|version| Some((version.name.as_ref()?, version)));
+            let (wanted, others): (Vec<_>, Vec<_>) = named.partition(|(_, version)| version.ended >= undelete.since);
+            undelete.report.files.left += others.len() as u64;
+            has_files |= wanted.iter().any(|(_, version)| version.attr.kind != FileKind::Directory);
+            for batch in wanted.chunks(BATCH_OPS_MAX) {
+                self.restore_names(directory.ino, path, batch, undelete).await?;
             }
+        }
+        let Some(deleted) = undelete.emptied.remove(&directory.ino) else { return Ok(()) };
+        // The time of a directory is that of the last removal in it. A new one has the same time of access.
+        let emptied = deleted.attr.mtime;
+        let lacks_last_entry = emptied != deleted.attr.atime
+            && deleted.ended.since(emptied) <= DELETION_PAUSE_MAX
+            && last_end.is_none_or(|last_end| last_end < emptied);
+        if has_files && !lacks_last_entry {
+            return Ok(());
+        }
+        // The restoration has just changed the directory, so this is the present time of the cluster.
+        let (retention, now) = (self.namespace().retention(directory.ino).await?.0, directory.ctime);
+        let expiry = if retention.is_zero() { KEEPS_NOTHING } else { "its time for keeping deleted files has passed" };
+        match (lacks_last_entry, now.since(deleted.ended) >= retention) {
+            (true, true) => {
+                let error = Error::new(ErrorKind::NotFound, format!("is back without its files: {expiry}"));
+                undelete.report.fail(path.clone(), error);
+            }
+            (true, false) => undelete.report.doubt(
+                path,
+                "its last entry is not kept: it was a hard link of a file with another name, was moved away, or was \
+                 deleted for good",
+            ),
+            (false, true) => undelete.report.doubt(path, expiry),
+            (false, false) => {}
+        }
+        Ok(())
+    }
+
+    /// Gives versions their names in a directory, with one batch.
+    async fn restore_names(
+        &self,
+        parent: InodeId,
+        path: &RemotePath,
+        versions: &[(&Name, &FileVersion)],
+        undelete: &mut TreeUndelete,
+    ) -> Result<()> {
+        let op = |&(name, version): &(&Name, &FileVersion)| MetaOp::RestoreVersion {
+            version: version.attr.ino,
+            parent,
+            name: name.clone(),
+            may_replace: false,
+        };
+        let replies = self.namespace().batch(versions.iter().map(op).collect()).await?;
+        for (&(name, version), reply) in versions.iter().zip(replies) {
+            let Err(error) = reply else {
+                undelete.report.files.restored += 1;
+                if version.attr.kind == FileKind::Directory {
+                    undelete.emptied.insert(version.attr.ino, version.clone());
+                }
+                continue;
+            };
+            let error = match error.kind() {
+                ErrorKind::Exists => Error::new(ErrorKind::Exists, "stays deleted: its name is taken"),
+                ErrorKind::NotFound => match self.namespace().lookup(parent, name.clone()).await.if_found()? {
+                    // Another client has restored it.
+                    Some(there) if there.ino == version.attr.ino => continue,
+                    _ => Error::new(ErrorKind::NotFound, "is no longer kept"),
+                },
+                ErrorKind::NoSpace | ErrorKind::PermissionDenied => {
+                    let copy = || Error::new(error.kind(), error.to_string()).with_detail(error.detail());
+                    undelete.report.refusal.get_or_insert_with(copy);
+                    error
+                }
+                _ => return Err(error),
+            };
+            undelete.report.fail(path.join(name.as_bytes()), error);
         }
         Ok(())
     }
@@ -341,12 +481,6 @@ fn is_missing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory)
 }
 
-/// The operation that restores the latest version of a name in a directory, if the name was deleted.
-fn restoration(parent: InodeId, version: &FileVersion) -> Option<MetaOp> {
-    let name: Name = version.name.clone().filter(|_| version.end == VersionEnd::Deleted)?;
-    Some(MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace: false })
-}
-
 /// Splits `PATH@VERSION`.
 fn split_version(path: &[u8]) -> Option<(&[u8], u64)> {
     let at = path.iter().rposition(|&byte| byte == b'@')?;
@@ -394,6 +528,49 @@ mod tests {
         client.unlink("/d/below/b").await.expect("removes");
         assert_eq!(client.restore_contents("/d").await.expect("restores"), files(2, 0), "also below directories");
         assert_eq!(client.read_file("/d/bad").await.expect("reads"), "/d/bad");
+    }
+
+    #[tokio::test]
+    async fn a_restoration_says_what_does_not_come_back() {
+        let (client, meta) = client().await;
+        let at = |seconds| meta.set_time(Timestamp { seconds, nanos: 0 });
+        for path in ["/d/brief", "/d/empty", "/d/links", "/d/scratch", "/d/whole"] {
+            client.mkdir_all(path).await.expect("creates");
+        }
+        for (path, seconds) in [("/d/brief", 60), ("/d/scratch", 0)] {
+            client.set_retention(path, Some(Duration::from_secs(seconds))).await.expect("sets");
+        }
+        client.mkdir("/d/brief/kept").await.expect("creates");
+        client.set_retention("/d/brief/kept", Some(Duration::from_secs(3600))).await.expect("sets");
+        client.mkdir("/d/scratch/kept").await.expect("creates");
+        client.set_retention("/d/scratch/kept", Some(Duration::from_secs(3600))).await.expect("sets");
+        for path in ["/d/scratch/f", "/d/whole/f", "/pool"] {
+            client.write_file(path, path).await.expect("writes");
+        }
+        client.link("/pool", "/d/links/f").await.expect("links");
+        at(100);
+        client.remove_all("/d/scratch/kept").await.expect("removes");
+        at(101);
+        client.remove_all("/d").await.expect("removes");
+        at(200);
+        let deleted = client.versions("/d").await.expect("lists").remove(0);
+        let report = client.undelete(&deleted, b"/d").await.expect("restores");
+        let failed = |report: &UndeleteReport| -> Vec<String> {
+            report.failed.iter().map(|(path, error)| format!("{path} {:?}", error.kind())).collect()
+        };
+        assert_eq!(failed(&report), ["/d/scratch NotFound"]);
+        assert_eq!(report.doubtful, 2, "/d/brief and /d/links: {report:?}");
+
+        for path in ["/d/whole/a", "/d/whole/b", "/d/whole/c"] {
+            client.write_file(path, "old").await.expect("writes");
+            client.unlink(path).await.expect("removes");
+        }
+        client.write_file("/d/whole/a", "new").await.expect("writes");
+        client.set_quota("/d/whole", crate::meta::Quota::new(None, Some(3))).await.expect("sets");
+        let report = client.undelete_contents(b"/d").await.expect("restores");
+        assert_eq!(failed(&report), ["/d/whole/a Exists", "/d/whole/c NoSpace"]);
+        assert_eq!(report.files, files(1, 0));
+        assert!(client.restore_contents("/d").await.is_err_and(|error| error.is_over_quota()));
     }
 
     #[tokio::test]

@@ -14,6 +14,7 @@ from torchfs._client.connection import Header
 from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import PREFIX, is_url, path_of, url_of
 from torchfs.mount import PathLike
+from torchfs.notices import warn
 
 # The end of the error with which an agent of an earlier release answers.
 _UNKNOWN_REQUEST = "does not know this `op`"
@@ -79,7 +80,9 @@ class Snapshot:
 
         No data is copied. It is not atomic: after an error, call it again.
 
-        force: `to` may have entries, which are deleted or replaced. By default, that raises OSError with ENOTEMPTY.
+        force: the target may be another directory than the one that the snapshot was made of, and its entries are deleted
+            or replaced. By default, OSError with ENOTEMPTY is raised if such a directory has entries, or if the path of the
+            source has become a link to it.
         """
         target = {} if to is None else {"to": self._path_in_cluster(to)}
         self._request({"op": "restore_snapshot", "force": force, **target})
@@ -110,7 +113,7 @@ def snapshot(url: PathLike, label: str | None = None, *, exist_ok: bool = False,
         call it at once. By default, both raise FileExistsError.
     meta: the metadata nodes of the cluster, as for `--meta`.
 
-    Without `label`, raises ValueError if `url` is in no snapshot.
+    With `label`, warns of symbolic links that lead out of the snapshot. Without, raises ValueError if `url` is in no snapshot.
     """
     if label is None and exist_ok:
         raise ValueError("exist_ok= has no effect without a label")
@@ -119,7 +122,12 @@ def snapshot(url: PathLike, label: str | None = None, *, exist_ok: bool = False,
     agent, path = _locate(url, meta)
     if label is not None:
         header = {"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok}
-        return Snapshot(agent, _answers(agent, header, path, repeatable=exist_ok)[-1]["snapshot"])
+        answer = _answers(agent, header, path, repeatable=exist_ok)[-1]
+        if count := answer.get("outside_links"):
+            links = "a symbolic link leads" if count == 1 else f"{count:,} symbolic links lead"
+            first = url_of(answer["first_outside_link"])
+            warn(f"{links} out of the snapshot, to files that can still change. The first is {first}")
+        return Snapshot(agent, answer["snapshot"])
     (found,) = snapshots_of(agent, [path])
     if isinstance(found, OSError):
         raise found
