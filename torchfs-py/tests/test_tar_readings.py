@@ -124,6 +124,7 @@ def unpacked(nodes, archives, target):
     return [None if archive.stem in failed else found[archive.stem] for archive in archives]
 
 
+@pytest.mark.filterwarnings("ignore:torchfs. the index has no records")
 def test_generated_archives_have_one_reading(nodes, agent, tmp_path):
     choose, archives, damages = random.Random(SEED), [], []
     for number in range(ARCHIVES):
