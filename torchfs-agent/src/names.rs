@@ -4,20 +4,28 @@ use crate::answer::{EntryErrors, RequestError, RequestResult, attributes, done, 
 use crate::frame::{FrameStream, header_pieces};
 use crate::request::{AgentRequest, check_entries, required, required_path};
 use crate::state::OWN_BYTES;
+use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use serde_json::json;
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::{AttrChange, FileKind, RenameMode, SetTime, Timestamp};
-use torchfs_core::{Client, Context, Error, ErrorKind, Result};
+use torchfs_core::meta::{AttrChange, DirEntry, FileKind, QuotaUsage, RenameMode, SetTime, Timestamp};
+use torchfs_core::namespace::{TreePage, TreePages};
+use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
 
 /// Paths that are removed at a time. Concurrent changes share requests to metadata.
 const REMOVALS_AT_A_TIME: usize = 128;
 
 /// Trees that are removed at a time. Each sends large batches.
 const TREES_AT_A_TIME: usize = 8;
+
+/// Directories whose first pages are requested at a time.
+const DIRECTORIES_AT_A_TIME: usize = 8;
+
+/// Entries in one answer of `list_directories`. Its links are resolved at the same time.
+const ENTRIES_PER_ANSWER: usize = 128;
 
 /// While a listing takes long, an empty answer follows after this time, so that the peer keeps waiting.
 const LISTING_SIGN_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,6 +40,33 @@ pub async fn stat(client: &Client, request: AgentRequest) -> RequestResult {
     Ok(format!(r#"{{"attributes":{},"target":{}}}"#, attributes(&attr), quoted(&target)))
 }
 
+/// The settings that each directory has itself, and does not inherit.
+pub async fn settings(client: &Client, request: AgentRequest) -> RequestResult {
+    let paths = required(request.paths, "paths")?;
+    check_entries(paths.len())?;
+    let quotas = match client.quotas().await {
+        // Such a cluster has none.
+        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) => Vec::new(),
+        quotas => quotas?,
+    };
+    let mut found = Vec::new();
+    for some in paths.chunks(ENTRIES_PER_ANSWER) {
+        found.extend(try_join_all(some.iter().map(|path| own_settings(client, &path.0, &quotas))).await?);
+    }
+    Ok(json!({"settings": found}).to_string())
+}
+
+async fn own_settings(client: &Client, path: &[u8], quotas: &[QuotaUsage]) -> Result<Vec<&'static str>> {
+    let attr = client.stat(path).await?;
+    let own = [
+        ("quota", quotas.iter().any(|quota| quota.ino == attr.ino)),
+        ("ec", client.namespace().profile(attr.ino).await?.1),
+        ("keep-deleted", client.namespace().retention(attr.ino).await?.1),
+        ("write-back", client.write_back(path).await?.is_own),
+    ];
+    Ok(own.into_iter().filter_map(|(name, is_own)| is_own.then_some(name)).collect())
+}
+
 /// Sends all answers of a listing but the last, which it returns.
 pub async fn list(client: &Client, request: AgentRequest, stream: &mut FrameStream) -> io::Result<RequestResult> {
     let (path, depth) = match (required_path(request.path, "path"), request.depth.unwrap_or(Some(1))) {
@@ -40,19 +75,102 @@ pub async fn list(client: &Client, request: AgentRequest, stream: &mut FrameStre
         (Ok(path), depth) => (path, depth.unwrap_or(usize::MAX)),
     };
     let header = |entries: &str, more: &str| format!(r#"{{"entries":[{entries}],"more":{more}}}"#);
-    let (mut walk, mut entries) = (client.walk_to_depth(&path, depth), String::new());
-    while let Some(entry) = walk.next().await {
-        let entry = match entry {
-            Ok(entry) => entry,
-            Err(error) => return Ok(Err(error.into())),
+    let top = match client.stat(&path).await {
+        Ok(top) => top,
+        Err(error) => return Ok(Err(error.into())),
+    };
+    let skips_snapshots = request.skip_snapshots && !top.is_frozen();
+    let mut tree = TreePages::new(client.namespace(), top.ino, RemotePath::new(&path[..]), depth);
+    let mut entries = String::new();
+    while let Some(page) = tree.next_page_entering(&|_, attr| !(skips_snapshots && attr.is_frozen())).await {
+        let page = match page {
+            Ok(page) => page,
+            Err((directory, error)) => return Ok(Err(error.context(directory).into())),
         };
-        if entries.len() >= OWN_BYTES {
-            stream.answer(header(&std::mem::take(&mut entries), "true")).await?;
+        for entry in &page.listing.entries {
+            if entries.len() >= OWN_BYTES {
+                stream.answer(header(&std::mem::take(&mut entries), "true")).await?;
+            }
+            entries.extend((!entries.is_empty()).then_some(','));
+            let path = page.directory.join(entry.name.as_bytes());
+            entries += &listed(last_names(path.bytes(), page.depth), &entry.attr);
         }
-        entries.extend((!entries.is_empty()).then_some(','));
-        entries += &listed(last_names(entry.path.bytes(), entry.depth), &entry.attr);
     }
     Ok(Ok(header(&entries, "false")))
+}
+
+/// Sends the entries of several directories, with the attributes of what their links lead to. Returns the last answer.
+pub async fn list_directories(
+    client: &Client,
+    request: AgentRequest,
+    stream: &mut FrameStream,
+) -> io::Result<RequestResult> {
+    let paths = match required(request.paths, "paths").and_then(|paths| check_entries(paths.len()).map(|()| paths)) {
+        Ok(paths) => paths,
+        Err(error) => return Ok(Err(error)),
+    };
+    let mut index = 0;
+    for some in paths.chunks(DIRECTORIES_AT_A_TIME) {
+        for begun in join_all(some.iter().map(|path| first_page(client, &path.0))).await {
+            match begun {
+                Ok((tree, page)) => match send_directory(client, index, tree, page, stream).await? {
+                    Ok(()) => index += 1,
+                    Err(error) => return Ok(Err(error.into())),
+                },
+                Err(error) => return Ok(Err(error.into())),
+            }
+        }
+    }
+    Ok(Ok(json!({"more": false}).to_string()))
+}
+
+async fn first_page(client: &Client, path: &[u8]) -> Result<(TreePages, Option<TreePage>)> {
+    let mut tree = TreePages::new(client.namespace(), client.stat(path).await?.ino, RemotePath::new(path), 1);
+    let page = tree.next_page().await?;
+    Ok((tree, page))
+}
+
+async fn send_directory(
+    client: &Client,
+    index: usize,
+    mut tree: TreePages,
+    mut next: Option<TreePage>,
+    stream: &mut FrameStream,
+) -> io::Result<Result<()>> {
+    while let Some(TreePage { directory, listing, .. }) = next {
+        for some in listing.entries.chunks(ENTRIES_PER_ANSWER) {
+            let (links, others): (Vec<_>, Vec<_>) = some.iter().partition(|entry| entry.attr.kind == FileKind::Symlink);
+            let links = match try_join_all(links.into_iter().map(|link| followed(client, &directory, link))).await {
+                Ok(links) => links.join(","),
+                Err(error) => return Ok(Err(error)),
+            };
+            let others: Vec<_> = others.into_iter().map(|entry| listed(entry.name.as_bytes(), &entry.attr)).collect();
+            let entries = others.join(",");
+            stream
+                .answer(format!(r#"{{"index":{index},"entries":[{entries}],"links":[{links}],"more":true}}"#))
+                .await?;
+        }
+        next = match tree.next_page().await {
+            Ok(next) => next,
+            Err(error) => return Ok(Err(error)),
+        };
+    }
+    Ok(Ok(()))
+}
+
+/// The entry of a link with the attributes of its target. One that leads nowhere keeps its own.
+async fn followed(client: &Client, directory: &RemotePath, link: &DirEntry) -> Result<String> {
+    use ErrorKind::{NameTooLong, NotDirectory, NotFound, PermissionDenied, SymlinkLoop};
+    let name = link.name.as_bytes();
+    match client.stat(directory.join(name)).await {
+        Ok(target) => Ok(listed(name, &target)),
+        Err(error)
+            if matches!(error.kind(), NotFound | NotDirectory | SymlinkLoop | NameTooLong | PermissionDenied) =>
+        {
+            Ok(listed(name, &link.attr))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Sends the sizes and paths of all regular files below a directory, in several answers.
@@ -77,7 +195,8 @@ pub async fn list_files(client: &Client, request: AgentRequest, stream: &mut Fra
             ends.extend((paths.len() as u32).to_le_bytes());
         }
         let (count, more) = (ends.len() / 4, files.len() > 0);
-        let header = json!({"count": count, "more": more, "digest": listing.digest(), "links": listing.links()});
+        let header = json!({"count": count, "more": more, "digest": listing.digest(), "links": listing.links(),
+            "special_files": listing.special_files()});
         let length = ((sizes.len() + ends.len() + paths.len()) as u64).to_le_bytes().to_vec();
         let mut pieces = Vec::from([length, sizes, ends, paths].map(Into::into));
         pieces.extend(header_pieces(header.to_string()));
@@ -113,17 +232,18 @@ pub async fn mkdir(client: &Client, request: AgentRequest) -> RequestResult {
 
 pub async fn rename(client: &Client, request: AgentRequest) -> RequestResult {
     let (from, to) = (required_path(request.from, "from")?, required_path(request.to, "to")?);
-    if !request.exclusive {
-        client.rename(from, to).await?;
-        return Ok(done());
-    }
+    let mode = match (request.exclusive, request.exchange) {
+        (false, false) => return Ok(client.rename(from, to).await.map(|()| done())?),
+        (true, false) => RenameMode::NoReplace,
+        (false, true) => RenameMode::Exchange,
+        (true, true) => return Err(RequestError::invalid("a rename is `exclusive` or an `exchange`, not both")),
+    };
     let entry = async |path| {
         let resolved = client.namespace().resolve_no_follow(path).await?;
         let root = || Error::new(ErrorKind::InvalidInput, "this is the root directory");
         Ok::<_, Error>((resolved.parent, resolved.name.ok_or_else(root)?))
     };
-    let renamed =
-        async { client.namespace().rename(entry(&from).await?, entry(&to).await?, RenameMode::NoReplace).await };
+    let renamed = async { client.namespace().rename(entry(&from).await?, entry(&to).await?, mode).await };
     renamed
         .await
         .context(|| format!("rename {} to {}", String::from_utf8_lossy(&from), String::from_utf8_lossy(&to)))?;

@@ -109,6 +109,10 @@ impl AgentSession {
                 peer.agent.appends.commit().await.ok();
                 Box::pin(names::list(&peer.client, request, stream)).await?
             }
+            AgentOp::ListDirectories => {
+                peer.agent.appends.commit().await.ok();
+                Box::pin(names::list_directories(&peer.client, request, stream)).await?
+            }
             AgentOp::ListFiles => {
                 peer.agent.appends.commit().await.ok();
                 return Box::pin(names::list_files(&peer.client, request, stream)).await;
@@ -238,6 +242,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Open => Box::pin(reads::open(peer, request)),
         AgentOp::Close => Box::pin(writes::close(agent, request)),
         AgentOp::Stat => Box::pin(names::stat(client, request)),
+        AgentOp::Settings => Box::pin(names::settings(client, request)),
         AgentOp::Mkdir => Box::pin(names::mkdir(client, request)),
         AgentOp::Rename => Box::pin(names::rename(client, request)),
         AgentOp::Remove => Box::pin(names::remove(client, request)),

@@ -37,7 +37,7 @@ const NOT_A_FILE: u32 = u32::MAX;
 /// the root is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::client) enum Scope {
-    /// All files below a directory, at any depth.
+    /// All files below a directory, at any depth, without the snapshots below it.
     Tree(Vec<u8>),
     /// The files directly in these directories.
     Folders(BTreeSet<Vec<u8>>),

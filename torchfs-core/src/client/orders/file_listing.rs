@@ -8,7 +8,7 @@ use crate::blocking::blocking;
 use crate::client::batch::file::BatchFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{ChangeObserver, ChangedObject, FileKind};
+use crate::meta::{Attr, ChangeObserver, ChangedObject, FileKind};
 use crate::namespace::{Namespace, TreePages, plain, shown};
 use crate::policy::ENTRIES_MAX;
 use crate::remote_path::RemotePath;
@@ -29,7 +29,7 @@ const CHANGED_INODES_MAX: usize = 1 << 18;
 /// Time between two looks at a lease that is being renewed.
 const LEASE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The regular files below a directory, sorted by the bytes of their paths. Cheap to clone.
+/// The regular files below a directory, without snapshots below it, sorted by the bytes of their paths. Cheap to clone.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct DatasetListing {
@@ -67,14 +67,17 @@ impl DatasetListing {
         let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
         namespace.observe(Arc::<ListingChanges>::downgrade(&changes));
         let (path, began) = (RemotePath::new(root), Instant::now());
-        let ino = match namespace.resolve(path.bytes()).await.context(|| shown(path.bytes()))?.attr {
-            Some(attr) if attr.kind == FileKind::Directory => attr.ino,
+        let top = match namespace.resolve(path.bytes()).await.context(|| shown(path.bytes()))?.attr {
+            Some(attr) if attr.kind == FileKind::Directory => attr,
             Some(_) => return Err(Error::new(ErrorKind::NotDirectory, format!("{path}: this is not a directory"))),
             None => return Err(Error::new(ErrorKind::NotFound, format!("{path}: no such directory"))),
         };
-        let mut builder = FileTableBuilder::new(ino, root.to_vec());
-        let mut pages = TreePages::with_extents(namespace, ino, path.clone()).unremembered();
-        while let Some(page) = pages.next_page().await? {
+        let mut builder = FileTableBuilder::new(top.ino, root.to_vec());
+        let mut pages = TreePages::with_extents(namespace, top.ino, path.clone()).unremembered();
+        let is_listed = |attr: &Attr| top.is_frozen() || !attr.is_frozen();
+        while let Some(page) = pages.next_page_entering(&|_, attr| is_listed(attr)).await {
+            let mut page = page.map_err(|(directory, error)| error.context(directory))?;
+            page.listing.entries.retain(|entry| is_listed(&entry.attr));
             builder.add(page).context(|| &path)?;
         }
         let finish = move || {
@@ -109,6 +112,12 @@ impl DatasetListing {
     #[must_use]
     pub fn links(&self) -> u64 {
         self.table.links()
+    }
+
+    /// The number of pipes, sockets and devices, which are not listed.
+    #[must_use]
+    pub fn special_files(&self) -> u64 {
+        self.table.special_files()
     }
 
     fn is_unchanged(&self) -> bool {

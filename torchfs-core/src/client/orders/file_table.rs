@@ -39,6 +39,7 @@ pub(in crate::client) struct FileTable {
     hasher: RandomState,
     digest: u64,
     links: u64,
+    special_files: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +85,8 @@ impl FileTableBuilder {
         for entry in &listing.entries {
             let (name, attr) = (entry.name.as_bytes(), &entry.attr);
             table.links += u64::from(attr.kind == FileKind::Symlink);
+            table.special_files +=
+                u64::from(!matches!(attr.kind, FileKind::File | FileKind::Directory | FileKind::Symlink));
             if attr.kind == FileKind::Directory {
                 let prefix = [&table.directories[directory as usize].prefix, name, b"/"].concat().into();
                 table.directory_numbers.insert(attr.ino, table.directories.len() as u32);
@@ -179,6 +182,10 @@ impl FileTable {
     /// The number of symbolic links, which are not listed.
     pub fn links(&self) -> u64 {
         self.links
+    }
+
+    pub fn special_files(&self) -> u64 {
+        self.special_files
     }
 
     pub fn file(&self, number: u32) -> DataFile {

@@ -11,7 +11,7 @@ use crate::meta::{Attr, DirEntry, FileKind, Listing};
 use crate::namespace::{Namespace, shown};
 use crate::policy::{DataFile, Dataset, ENTRIES_MAX};
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -114,11 +114,29 @@ impl CatalogWalk {
                 }
                 page => page?,
             };
-            let Some(page) = page else { return Ok(listed.ended()) };
+            let Some(mut page) = page else { return Ok(listed.ended()) };
+            match *self.scope {
+                Scope::Tree(_) => page.entries.retain(|entry| attr.is_frozen() || !entry.attr.is_frozen()),
+                Scope::Folders(_) => self.follow_links(&path, &mut page.entries).await,
+            }
             let (stripes, scope, path) = (self.stripes.clone(), self.scope.clone(), path.clone());
             let reader = self.reader.clone();
             listed = blocking(move || Ok(listed.with(page, &path, &scope, &reader, &stripes))).await?;
             check_files(listed.files.len())?;
+        }
+    }
+
+    /// Gives links the attributes of their targets, because datasets follow them. One that leads nowhere stays a link.
+    async fn follow_links(&self, directory: &[u8], entries: &mut [DirEntry]) {
+        let mut links: Vec<_> = entries.iter_mut().filter(|entry| entry.attr.kind == FileKind::Symlink).collect();
+        for some in links.chunks_mut(QUESTIONS_AT_A_TIME) {
+            let paths: Vec<_> = some.iter().map(|link| [directory, b"/", link.name.as_bytes()].concat()).collect();
+            let targets = join_all(paths.iter().map(|path| self.namespace.find(&self.reader, path))).await;
+            for (link, target) in some.iter_mut().zip(targets) {
+                if let Ok(target) = target {
+                    link.attr = target;
+                }
+            }
         }
     }
 
