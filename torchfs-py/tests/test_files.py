@@ -60,7 +60,8 @@ def test_with_suffixes_others_are_left_out(mount):
     dataset = torchfs.file_dataset(root, suffixes=[".png", ".jpg"])
     assert [os.path.basename(path) for path in dataset.paths] == ["b.png", "d.jpg"]
     assert name_files(dataset, mount) == ["set/b.png", "set/d.jpg"]
-    one, none = torchfs.file_dataset(root, suffixes=".png"), torchfs.file_dataset(root, suffixes=[])
+    with pytest.warns(RuntimeWarning, match="no suffix is given"):
+        one, none = torchfs.file_dataset(root, suffixes=".png"), torchfs.file_dataset(root, suffixes=[])
     assert (name_files(one, mount), name_files(none, mount)) == (["set/b.png"], [])
 
 

@@ -158,7 +158,8 @@ def test_a_batch_of_many_files_takes_one_request(agent, url, no_collection):
         dataset = torchfs.record_dataset((file, 0, 4) for file in files)
         assert dataset.__getitems__(range(300)) == list(files.values())
     # The other one lists the directory.
-    assert counts["requests"] - idle["requests"] == 2
+    # One request finds out that the directory is in no snapshot.
+    assert counts["requests"] - idle["requests"] == 3
     write(f"{url}/7", b"else")
     assert_stale(f"{url}/7", dataset.__getitems__, range(300))
     assert dataset[8] == files[f"{url}/8"]

@@ -338,7 +338,9 @@ def test_what_is_no_mount_is_told_of(mount, train, tmp_path):
 
 
 def test_an_empty_dataset_is_told_of(mount, train):
-    for nothing in ({"paths": []}, {"dataset": torchfs.file_dataset(train, suffixes=".none")}):
+    with pytest.warns(RuntimeWarning, match="has no samples"):
+        empty = torchfs.file_dataset(train, suffixes=".none")
+    for nothing in ({"paths": []}, {"dataset": empty}):
         with pytest.warns(RuntimeWarning, match="the dataset is empty"):
             ScheduledSampler([], **nothing)
 

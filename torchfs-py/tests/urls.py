@@ -12,6 +12,7 @@ import torchfs
 from torchfs._client.connection import Connection
 
 TESTS = Path(__file__).parent
+LATER_REQUESTS = ("list_files", "announce_indices", "copy_files", "create_copy", "list_directories", "settings")
 
 
 def new_directory(fs):
@@ -48,7 +49,10 @@ def sent_requests(monkeypatch, *, as_to_earlier_agent=False):
         sent.append({**header, **json.loads(first_line.strip() or "{}")})
         if as_to_earlier_agent:
             header = {key.replace("continues", "unknown"): value for key, value in header.items()}
-            if header["op"] in ("list_files", "announce_indices", "copy_files", "create_copy") or "snapshot" in header["op"]:
+            if header.pop("skip_snapshots", False):
+                # The error about this name begins like that about the right one.
+                header["skip_snapshots`"] = True
+            if header["op"] in LATER_REQUESTS or "snapshot" in header["op"]:
                 header["op"] = "unknown"
             elif header["op"] == "announce":
                 payload = [first_line.replace(b'"continues"', b'"unknown"'), *payload[1:]]

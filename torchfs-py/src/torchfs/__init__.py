@@ -19,6 +19,8 @@ from torchfs.records import Record, RecordDataset, RecordIndex, record_dataset
 from torchfs._datasets.tar_index import tar_records, webdataset_records
 from torchfs._client.snapshots import Snapshot, snapshot, snapshots
 from torchfs._client.write_back import sync
+from torchfs._url_files.downloads import download
+from torchfs._url_files.uploads import upload
 
 __path__.extend(_old_names.__path__)
 
@@ -35,9 +37,9 @@ _LAZY = {"ResumableSampler": "resumable", "ScheduledSampler": "sampler", "announ
 
 # Without ImageFolder, so that `import *` neither imports torchvision nor replaces its class.
 __all__ = [
-    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "file_dataset", "find_mount", "listing",
-    "npy_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync", "tar_records", "token_records",
-    "webdataset_records",
+    "FileDataset", "Mount", "Record", "RecordDataset", "RecordIndex", "Snapshot", "download", "file_dataset", "find_mount",
+    "listing", "npy_records", "read_many", "record_dataset", "snapshot", "snapshots", "stats", "sync", "tar_records",
+    "token_records", "upload", "webdataset_records",
 ]
 if find_spec("torch"):
     __all__.extend(_LAZY)

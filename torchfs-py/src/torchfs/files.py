@@ -8,11 +8,12 @@ from itertools import chain
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from torchfs._client.agent import Agent, agent_for, contents
-from torchfs._client.listing import Listing
+from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._datasets.batches import ReadsBatches, read
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs.mount import Mount, PathLike, find_mount
+from torchfs.notices import warn
 
 Transform = Callable[[bytes, str], Any]
 Suffixes = Union[str, Iterable[str]]
@@ -21,30 +22,11 @@ Suffixes = Union[str, Iterable[str]]
 def listing(root: PathLike) -> List[str]:
     """The regular files below `root`, relative to it, in the order of the bytes of their paths.
 
-    Symbolic links are neither listed nor followed. If an order consists of indices, they refer to this listing.
+    Symbolic links are neither listed nor followed, and snapshots below `root` are left out. If an order consists of indices,
+    they refer to this listing.
     """
-    if is_url(root):
-        found = agent_for().list_files(path_of(root))
-        return found.names(range(len(found)))
-    return list(_local_listing(root))
-
-
-def _local_listing(root: PathLike) -> Iterator[str]:
-    # Directories end with a slash, which sorts them as their files.
-    pending = [""]
-    while pending:
-        path = pending.pop()
-        if path and path[-1] != "/":
-            yield path
-            continue
-        found = []
-        with os.scandir(os.path.join(root, path[:-1]) if path else root) as entries:
-            for entry in entries:
-                if entry.is_dir(follow_symlinks=False):
-                    found.append(f"{path}{entry.name}/")
-                elif entry.is_file(follow_symlinks=False):
-                    found.append(path + entry.name)
-        pending += sorted(found, key=os.fsencode, reverse=True)
+    found = TreeWalk(agent_for(), url_of(root) if is_url(root) else os.fsdecode(root), follows_links=False).listing()
+    return found.names(range(len(found)))
 
 
 def lower_suffixes(suffixes: Suffixes) -> Tuple[str, ...]:
@@ -62,13 +44,18 @@ class FileDataset(ListsFiles):
         self.transform = transform
         if is_url(root):
             self.root, self._agent = url_of(root), agent_for(meta)
-            found = self._agent.list_files(path_of(root))
         else:
             self.root = os.path.abspath(root)
             # Raises if the process of the mount was killed. A directory outside of a mount is fine.
             find_mount(self.root)
-            found = Listing.of(_local_listing(self.root))
-        files = ListedFiles(os.path.join(self.root, ""), found, range(len(found))).with_suffixes(lower_suffixes(suffixes))
+        walk = TreeWalk(agent_for(meta), self.root)
+        self._snapshot_root, wanted = walk.snapshot, lower_suffixes(suffixes)
+        with self._reading():
+            found = walk.listing()
+        walk.report()
+        files = ListedFiles(os.path.join(self.root, ""), found, range(len(found))).with_suffixes(wanted)
+        if not files:
+            warn(f"the dataset of {self.root} has no samples: {walk.why_empty(wanted)}")
         if type(self).paths is FileDataset.paths:
             self._listed = files
         else:
@@ -88,7 +75,7 @@ class FileDataset(ListsFiles):
             return self._samples_at_once([index])[0]
         files = self._files
         path = (self.paths if files is None else files)[index]
-        with open(path, "rb", buffering=0) as file:
+        with self._reading(), open(path, "rb", buffering=0) as file:
             content = _read(file, path)
         return content if self.transform is None else self.transform(content, path)
 
@@ -96,12 +83,13 @@ class FileDataset(ListsFiles):
         if self._agent is None:
             return [FileDataset.__getitem__(self, index) for index in indices]
         files = self._files
-        if files is None:
-            paths: Iterable[str] = [self.paths[index] for index in indices]
-            found = contents(read(self._agent, paths))
-        else:
-            names = files.names(indices)
-            paths, found = map(files.prefix.__add__, names), files.read(self._agent, names)
+        with self._reading():
+            if files is None:
+                paths: Iterable[str] = [self.paths[index] for index in indices]
+                found = contents(read(self._agent, paths))
+            else:
+                names = files.names(indices)
+                paths, found = map(files.prefix.__add__, names), files.read(self._agent, names)
         transform = self.transform
         return found if transform is None else [transform(content, path) for content, path in zip(found, paths)]
 
@@ -116,11 +104,12 @@ def _read(file: FileIO, path: str) -> bytes:
 def file_dataset(
     path: PathLike, transform: Optional[Transform] = None, *, suffixes: Optional[Suffixes] = None, meta: Optional[str] = None
 ) -> FileDataset:
-    """The regular files below `path` as a map-style dataset, in the order of the bytes of their paths.
+    """The files below `path` as a map-style dataset, in the order of the bytes of their paths.
 
     A sample is the content of a file, or `transform(content, path)`. `suffixes` (one or several) selects files by the end of
     their names, in upper or lower case. Raises OSError (ENOTCONN) if the process of the mount was killed.
-    What macOS has added is left out: `._*`, `.DS_Store` and `__MACOSX`.
+    What macOS has added is left out: `._*`, `.DS_Store` and `__MACOSX`. So are snapshots below `path`.
+    Symbolic links are followed. If `path` is in a snapshot, reading raises OSError (ESTALE) once it leads to another one.
 
     With a URL such as `torchfs:///images`, no mount is needed, and a batch is read in one request. `meta` then names the
     metadata nodes of the cluster, as for `--meta`.

@@ -10,10 +10,13 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
+from fnmatch import fnmatchcase
+from functools import partial
 from glob import has_magic
+from itertools import dropwhile
 from operator import index
 from posixpath import basename, dirname, join, relpath
-from typing import Any
+from typing import Any, NamedTuple
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
@@ -21,7 +24,7 @@ from fsspec.compression import compr
 from fsspec.core import get_compression
 
 from torchfs._client import handles
-from torchfs._client.agent import Agent, Content, agent_for, contents
+from torchfs._client.agent import FROZEN_VERSION, Agent, Content, agent_for, contents
 from torchfs._client.handles import OpenFile, PendingCopy, Upload
 from torchfs._client.urls import path_of, url_of
 from torchfs._url_files import transfers
@@ -34,6 +37,7 @@ from torchfs._url_files.file_objects import (
     details_of,
     raise_first,
 )
+from torchfs._url_files.target_links import refuse_losses, remote_names
 
 __all__ = ["TorchFileSystem"]
 
@@ -42,6 +46,19 @@ Details = dict[str, Any]
 # The errors that mean "there is no such file". A cluster that does not answer is not among them.
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 _OFFSET_MAX = (1 << 63) - 1
+
+
+class _Reach(NamedTuple):
+    """What a listing has below its directory."""
+
+    # Patterns for the names of the snapshots that it has.
+    snapshots: tuple[str, ...]
+    # The names of the links that it follows. None for all.
+    links: tuple[str, ...] | None = None
+
+
+# `_ALL` is for one level.
+_ALL, _LIVE = _Reach(("*",)), _Reach(())
 
 
 class TorchFileSystem(AbstractFileSystem):
@@ -136,14 +153,32 @@ class TorchFileSystem(AbstractFileSystem):
     def modified(self, path: str) -> datetime:
         return datetime.fromtimestamp(self.info(path)["mtime"], timezone.utc)
 
-    def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+    def ls(self, path: str, detail: bool = True, *, _reach: _Reach = _ALL, **_: Any) -> list[Any]:
         try:
-            found = sorted(self._entries(path_of(path), 1), key=lambda each: each["name"])
+            found = sorted(self._entries(path_of(path), 1, _reach), key=lambda each: each["name"])
         except NotADirectoryError:
             found = [self.info(path)]
         return found if detail else [each["name"] for each in found]
 
-    def find(self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **_: Any) -> Any:
+    def walk(self, path: str, *arguments: Any, **options: Any) -> Iterator[Any]:
+        """Leaves out the snapshots below `path`."""
+        return super().walk(path, *arguments, **{**options, "_reach": _LIVE})
+
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        """A snapshot matches only a name with `@`, or a pattern that lists one directory."""
+        return super().glob(path, maxdepth, **{"_reach": _listed_reach_of(path), **options})
+
+    def find(
+        self,
+        path: str,
+        maxdepth: int | None = None,
+        withdirs: bool = False,
+        detail: bool = False,
+        *,
+        _reach: _Reach | None = None,
+        **_: Any,
+    ) -> Any:
+        """Leaves out the snapshots below `path`, unless `maxdepth` is 1."""
         _check_depth(maxdepth)
         try:
             found = [self.info(path)]
@@ -152,13 +187,16 @@ class TorchFileSystem(AbstractFileSystem):
                 raise
             found = []
         if found and found[0]["type"] == "directory":
-            found += self._entries(path_of(path), maxdepth)
+            found += self._entries(path_of(path), maxdepth, _reach or (_ALL if maxdepth == 1 else _LIVE))
         named = {each["name"]: each for each in found if withdirs or each["type"] != "directory"}
         return {name: named[name] for name in sorted(named)} if detail else sorted(named)
 
     def du(self, path: str, total: bool = True, maxdepth: int | None = None, withdirs: bool = False, **_: Any) -> Any:
-        sizes = {name: each["size"] for name, each in self.find(path, maxdepth, withdirs, detail=True).items()}
+        sizes = {name: each["size"] for name, each in self._find_live(path, maxdepth, withdirs).items()}
         return sum(sizes.values()) if total else sizes
+
+    def _find_live(self, path: str, maxdepth: int | None, withdirs: bool) -> dict[str, Details]:
+        return self.find(path, maxdepth, withdirs, detail=True, _reach=_LIVE)
 
     def _type(self, path: str, *, follow: bool = True) -> str | None:
         try:
@@ -168,31 +206,43 @@ class TorchFileSystem(AbstractFileSystem):
                 raise
             return None
 
-    def _entries(self, directory: str, depth: int | None) -> Iterator[Details]:
-        """Follows links. One that leads nowhere, or to a directory above itself, has the type "link"."""
-        for entry in self._agent.entries(directory, depth):
-            path = join(directory, entry.path)
+    def _entries(self, directory: str, depth: int | None, reach: _Reach) -> Iterator[Details]:
+        """A link that is not followed, leads nowhere, or to a directory above itself, has the type "link"."""
+        entries = self._agent.entries(directory, depth, skip_snapshots=depth != 1)
+        may_have_snapshots = reach != _ALL and any(entry.version == FROZEN_VERSION for entry in entries)
+        has_snapshots = may_have_snapshots and self._agent.stat(directory)["version"] != FROZEN_VERSION
+        for entry in entries:
+            path, name = join(directory, entry.path), basename(entry.path)
+            levels_left = None if depth is None else depth - entry.path.count("/") - 1
+            if has_snapshots and entry.version == FROZEN_VERSION:
+                if any(fnmatchcase(name, pattern) for pattern in reach.snapshots):
+                    yield details_of(path, entry._asdict())
+                    yield from self._entries(path, levels_left, reach) if levels_left != 0 else ()
+                continue
             if entry.type != "link":
                 yield details_of(path, entry._asdict())
                 continue
-            target = self.info(path) if self.exists(path) else None
+            target = self.info(path) if (reach.links is None or name in reach.links) and self.exists(path) else None
             is_directory = target is not None and target["type"] == "directory"
             if target is None or (is_directory and any(self.info(above)["ino"] == target["ino"] for above in _parents(path))):
                 yield details_of(path, entry._asdict(), islink=True)
                 continue
             yield target
-            levels_left = None if depth is None else depth - entry.path.count("/") - 1
             if is_directory and levels_left != 0:
-                yield from self._entries(path, levels_left)
+                yield from self._entries(path, levels_left, reach)
 
     def _is_pattern(self, path: str) -> bool:
         """A name such as `model[1].pt` means itself, if it exists."""
         return has_magic(path) and not self.lexists(path)
 
-    def _matches(self, pattern: str, maxdepth: int | None = None) -> dict[str, Details]:
-        if found := self.glob(pattern, maxdepth, detail=True):
-            return found
-        raise OSError(errno.ENOENT, "no file matches", url_of(pattern))
+    def _sources(self, pattern: str, maxdepth: int | None) -> dict[str, Details]:
+        """The matches that are read or copied. Only a name with `@` matches a snapshot."""
+        return self.glob(pattern, maxdepth, detail=True, _reach=_reach_of(pattern))
+
+    def _victims(self, pattern: str, maxdepth: int | None = None) -> dict[str, Details]:
+        """The matches that are removed or moved. No wildcard leads through a link."""
+        reach = _listed_reach_of(pattern)._replace(links=tuple(_names_from_wildcard(path_of(pattern))[:-1]))
+        return _required(self.glob(pattern, maxdepth, detail=True, _reach=reach), pattern)
 
     # Open files
 
@@ -251,8 +301,8 @@ class TorchFileSystem(AbstractFileSystem):
         """The bytes of one file, or a dictionary for a list, a pattern or a tree. It has no directories that were only found."""
         paths: list[str] = []
         for each in _as_list(path):
-            is_pattern = self._is_pattern(each)
-            for name, details in (self._matches(each, maxdepth) if is_pattern else {path_of(each): None}).items():
+            found = _required(self._sources(each, maxdepth), each) if self._is_pattern(each) else {path_of(each): None}
+            for name, details in found.items():
                 if recursive and (self.isdir(name) if details is None else details["type"] == "directory"):
                     paths += self.find(name, maxdepth)
                 elif details is None or details["type"] != "directory":
@@ -409,9 +459,12 @@ class TorchFileSystem(AbstractFileSystem):
             source = path_of(given)
             if self._is_pattern(given):
                 top = next(above for above in _parents(source) if not has_magic(above))
-                matches = [name for name, each in self._matches(given).items() if recursive or each["type"] != "directory"]
-                for name in _outermost(set(matches) - {top}):
-                    self._move(name, join(target, relpath(name, top)))
+                matches = [name for name, each in self._victims(given).items() if recursive or each["type"] != "directory"]
+                moves = {name: join(target, relpath(name, top)) for name in _outermost(set(matches) - {top})}
+                if any(dirname(moved) != target for moved in moves.values()):
+                    refuse_losses(target, moves.values(), partial(remote_names, self._agent), renames=True)
+                for name, moved in moves.items():
+                    self._move(name, moved)
             elif into and source != target and not (given.endswith("/") and self.isdir(source)):
                 self._move(source, join(target, basename(source)))
             else:
@@ -442,7 +495,7 @@ class TorchFileSystem(AbstractFileSystem):
         paths = {
             name
             for each in _as_list(path)
-            for name in (self._matches(each, maxdepth) if self._is_pattern(each) else [path_of(each)])
+            for name in (self._victims(each, maxdepth) if self._is_pattern(each) else [path_of(each)])
         }
         if "/" in paths and recursive:
             raise OSError(errno.EPERM, "the root cannot be removed: name its entries", url_of("/"))
@@ -462,6 +515,26 @@ class TorchFileSystem(AbstractFileSystem):
         for directory in sorted([top, *(name for name, kind in types.items() if kind == "directory")], reverse=True):
             if not self._agent.entries(directory):
                 self._agent.rmdir(directory)
+
+
+def _names_from_wildcard(pattern: str) -> list[str]:
+    return list(dropwhile(lambda name: not has_magic(name), pattern.split("/")))
+
+
+def _reach_of(pattern: str) -> _Reach:
+    return _Reach(tuple(name for name in _names_from_wildcard(path_of(pattern)) if "@" in name))
+
+
+def _listed_reach_of(pattern: str) -> _Reach:
+    """A pattern for the names in one directory has what `ls` has."""
+    names = _names_from_wildcard(path_of(pattern))
+    return _ALL if len(names) == 1 and "**" not in names[0] else _reach_of(pattern)
+
+
+def _required(matches: dict[str, Details], pattern: str) -> dict[str, Any]:
+    if not matches:
+        raise OSError(errno.ENOENT, "no file matches", url_of(pattern))
+    return matches
 
 
 def _is_single(path: Any) -> bool:

@@ -9,6 +9,7 @@ import tempfile
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import accumulate, chain, groupby, repeat
 from operator import itemgetter, methodcaller, sub
@@ -20,11 +21,13 @@ from torchvision.datasets import folder
 
 from torchfs._client.agent import Agent, agent_for, contents
 from torchfs._client.listing import Listing
-from torchfs._client.urls import is_url, path_of, url_of
+from torchfs._client.tree_walk import TreeWalk
+from torchfs._client.urls import is_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.listed_files import ListedFiles, ListsFiles
 from torchfs.mount import PathLike
+from torchfs.notices import warn
 
 # A subclass that defines one of these gets the lists of torchvision.
 _OF_SAMPLES = frozenset({"make_dataset", "samples", "imgs", "targets"})
@@ -36,6 +39,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
     With a URL as `root`, the paths of the samples are URLs, and a batch is read in one request. A `loader` other than the
     default gets the path of a temporary copy. `meta` names the metadata nodes of the cluster, as for `--meta`.
     Without `is_valid_file`, what macOS has added is left out: `._*` and `__MACOSX`.
+    Snapshots below `root` are left out. If `root` is in one, reading raises OSError (ESTALE) once it leads to another.
     The lists `samples`, `imgs` and `targets` are made at their first use.
     """
 
@@ -43,6 +47,8 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
     _skips_macos = True
     # Set while the constructor of torchvision runs, which would make a tuple for each sample.
     _defers_samples = False
+    # Set while the constructor runs.
+    _walk: TreeWalk | None = None
     # The target of each class that has samples, and the index behind its last sample.
     _class_targets: list[int]
     _class_ends: list[int]
@@ -64,12 +70,23 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         # torchvision before 0.18 lacks this argument.
         optional = {"allow_empty": True} if allow_empty else {}
         self._defers_samples = is_compact = _has_plain_samples(type(self))
-        super().__init__(root, transform, target_transform, loader, is_valid_file, **optional)
-        del self._defers_samples
-        if is_compact:
-            del self.samples, self.imgs, self.targets
-            if not (is_url(self.root) and self._list_by_url(is_valid_file, allow_empty)):
-                self._keep(self.make_dataset(self.root, self.class_to_idx, self.extensions, is_valid_file, **optional))
+        walk = self._walk = TreeWalk(self._agent, _root_of(root))
+        self._snapshot_root = walk.snapshot
+        try:
+            with self._reading():
+                super().__init__(root, transform, target_transform, loader, is_valid_file, **optional)
+                del self._defers_samples
+                if is_compact:
+                    del self.samples, self.imgs, self.targets
+                    if not (is_url(self.root) and self._list_by_url(walk, is_valid_file, allow_empty)):
+                        self._keep(self.make_dataset(self.root, self.class_to_idx, self.extensions, is_valid_file, **optional))
+        finally:
+            del self._walk
+            # Also before an error, which links that dangle may explain.
+            walk.report()
+        if not len(self.samples if self._files is None else self._files):
+            reason = "is_valid_file accepts none" if is_valid_file else walk.why_empty(self.extensions)
+            warn(f"the dataset of {walk.root} has no samples in the directories of its classes: {reason}")
 
     @cached_property
     def samples(self) -> list[tuple[str, int]]:
@@ -93,15 +110,21 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
 
     def __getitem__(self, index: int) -> tuple[Any, Any]:
         files = self._files
-        if files is None:
-            return folder.ImageFolder.__getitem__(self, index)
-        return self._transformed(self.loader(files[index]), self._listed_target(index))
+        with self._reading():
+            if files is None:
+                return folder.ImageFolder.__getitem__(self, index)
+            image = self.loader(files[index])
+        return self._transformed(image, self._listed_target(index))
 
     def find_classes(self, directory: PathLike) -> tuple[list[str], dict[str, int]]:
-        found = _directories_in(self._agent, path_of(directory)) if is_url(directory) else super().find_classes(directory)[0]
+        with self._walking(directory) as walk:
+            found = sorted(entry.path[:-1] for entry in walk.top_directories())
+        if self._has_mixin("find_classes", directory):
+            found = [name for name in super().find_classes(directory)[0] if f"{name}/" not in walk.snapshots]
         classes = [name for name in found if not (self._skips_macos and is_of_macos(f"{name}/"))]
         if not classes:
-            raise FileNotFoundError(errno.ENOENT, "there is no directory of a class", os.fspath(directory))
+            reason = ", and snapshots are left out" if walk.snapshots else ""
+            raise FileNotFoundError(errno.ENOENT, f"there is no directory of a class{reason}", os.fspath(directory))
         return classes, {name: number for number, name in enumerate(classes)}
 
     def make_dataset(
@@ -114,18 +137,33 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
     ) -> list[tuple[str, int]]:
         if self._defers_samples:
             return []
-        make = self._samples_by_url if is_url(directory) else super().make_dataset
+        make = super().make_dataset if self._has_mixin("make_dataset", directory) else self._walked_samples
         samples = make(directory, class_to_idx, extensions, is_valid_file, **optional)
-        skipped = len(url_of(directory) if is_url(directory) else os.path.expanduser(directory))
+        skipped = len(_root_of(directory))
         return [each for each in samples if not is_of_macos(each[0][skipped:])] if self._skips_macos else samples
 
-    def _list_by_url(self, is_valid_file: Callable[[str], bool] | None, allow_empty: bool) -> bool:
-        """Takes the samples from one listing. Returns False if it lacks some, because it follows no links."""
+    def _has_mixin(self, method: str, directory: PathLike) -> bool:
+        """Whether a class of the program lists this local directory, in place of torchvision."""
+        later = type(self).__mro__[type(self).__mro__.index(ImageFolder) + 1 :]
+        return not is_url(directory) and next(each for each in later if method in vars(each)) is not folder.DatasetFolder
+
+    @contextmanager
+    def _walking(self, directory: PathLike) -> Iterator[TreeWalk]:
+        """The constructor has one walk, so that it warns once."""
+        if self._walk and self._walk.root == _root_of(directory):
+            yield self._walk
+            return
+        walk = TreeWalk(self._agent, _root_of(directory))
+        yield walk
+        walk.report()
+
+    def _list_by_url(self, walk: TreeWalk, is_valid_file: Callable[[str], bool] | None, allow_empty: bool) -> bool:
+        """Takes the samples from one listing of the agent. Returns False if that does not have exactly those."""
         classes = sorted(self.class_to_idx.items())
-        if any(name in ("", ".", "..") or "/" in name for name, _ in classes):
+        if any(name in ("", ".", "..") or "/" in name or "@" in name for name, _ in classes):
             return False
-        prefix, listing = os.path.join(self.root, ""), self._agent.list_files(path_of(self.root))
-        if listing.links:
+        prefix, listing = os.path.join(self.root, ""), walk.plain_listing()
+        if listing is None:
             return False
         numbers, empty = array("I"), []
         self._class_targets, self._class_ends = [], []
@@ -163,39 +201,47 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
     def _listed_targets(self) -> Iterator[int]:
         return chain.from_iterable(map(repeat, self._class_targets, map(sub, self._class_ends, [0, *self._class_ends])))
 
-    def _samples_by_url(
+    def _walked_samples(
         self,
         directory: PathLike,
-        class_to_idx: dict[str, int],
-        extensions: tuple[str, ...] | None,
+        class_to_idx: dict[str, int] | None,
+        extensions: str | tuple[str, ...] | None,
         is_valid_file: Callable[[str], bool] | None,
-        **optional: bool,
+        allow_empty: bool = False,
     ) -> list[tuple[str, int]]:
+        if not class_to_idx or (extensions is None) == (is_valid_file is None):
+            raise ValueError("make_dataset takes at least one class, and either extensions or is_valid_file")
+        suffixes = (extensions,) if isinstance(extensions, str) else tuple(extensions or ())
         samples, empty = [], []
-        for name, target in sorted(class_to_idx.items()):
-            root = os.path.join(path_of(directory), name)
-            paths = _files_below(self._agent, root) if _is_directory(self._agent, root) else ()
-            urls = map(url_of, sorted(paths, key=lambda path: path.rpartition("/")))
-            valid = [url for url in urls if (is_valid_file(url) if is_valid_file else url.lower().endswith(extensions or ()))]
-            samples += [(url, target) for url in valid]
-            if not valid:
-                empty.append(name)
-        if empty and not optional.get("allow_empty"):
-            raise _no_files(directory, empty, extensions)
+        with self._walking(directory) as walk:
+            prefix, listed = os.path.join(walk.root, ""), {entry.path[:-1]: entry for entry in walk.top_directories()}
+            # A subclass may name other directories.
+            tops = {name: listed.get(name) or walk.directory(name) for name in sorted(class_to_idx)}
+            trees = map(walk.below, walk.children(filter(None, tops.values())), filter(None, tops.values()))
+            for name, top in tops.items():
+                files = (prefix + entry.path for entry in (next(trees) if top else ()) if entry.identity is None)
+                paths = sorted(files, key=methodcaller("rpartition", "/"))
+                valid = [path for path in paths if (is_valid_file(path) if is_valid_file else path.lower().endswith(suffixes))]
+                samples += [(path, class_to_idx[name]) for path in valid]
+                if not valid:
+                    empty.append(name)
+        if empty and not allow_empty:
+            raise _no_files(directory, empty, suffixes)
         return samples
 
     def _samples_at_once(self, indices: Sequence[int]) -> list[Any]:
         if not isinstance(self.loader, _UrlLoader):
             return [ImageFolder.__getitem__(self, index) for index in indices]
         files = self._files
-        if files is not None and is_url(files.prefix):
-            names = files.names(indices)
-            urls, found = [files.prefix + name for name in names], files.read(self._agent, names)
-            targets = list(map(self._listed_target, indices))
-        else:
-            chosen = [self.samples[index] for index in indices]
-            urls, targets = [url for url, _ in chosen], [target for _, target in chosen]
-            found = contents(read(self._agent, urls))
+        with self._reading():
+            if files is not None and is_url(files.prefix):
+                names = files.names(indices)
+                urls, found = [files.prefix + name for name in names], files.read(self._agent, names)
+                targets = list(map(self._listed_target, indices))
+            else:
+                chosen = [self.samples[index] for index in indices]
+                urls, targets = [url for url, _ in chosen], [target for _, target in chosen]
+                found = contents(read(self._agent, urls))
         return [self._transformed(self.loader.decode(content, url), target) for content, url, target in zip(found, urls, targets)]
 
     def _transformed(self, image: Any, target: Any) -> tuple[Any, Any]:
@@ -252,31 +298,9 @@ def _as_walked(listing: Listing, numbers: range) -> Sequence[int]:
 
 def _no_files(directory: PathLike, classes: list[str], extensions: tuple[str, ...] | None) -> OSError:
     kind = f"file that ends with {', '.join(extensions)}" if extensions else "valid file"
-    return FileNotFoundError(errno.ENOENT, f"the classes {', '.join(classes)} have no {kind}", url_of(directory))
+    return FileNotFoundError(errno.ENOENT, f"the classes {', '.join(classes)} have no {kind}", _root_of(directory))
 
 
-def _directories_in(agent: Agent, root: str) -> list[str]:
-    return sorted(
-        entry.path
-        for entry in agent.entries(root)
-        if entry.type == "directory" or (entry.type == "link" and _is_directory(agent, os.path.join(root, entry.path)))
-    )
-
-
-def _files_below(agent: Agent, directory: str) -> Iterator[str]:
-    """All but directories, as os.walk finds them if it follows links."""
-    for entry in agent.entries(directory, None):
-        path = f"{directory}/{entry.path}"
-        if entry.type == "link" and _is_directory(agent, path):
-            yield from _files_below(agent, path)
-        elif entry.type != "directory":
-            yield path
-
-
-def _is_directory(agent: Agent, path: str) -> bool:
-    try:
-        return agent.stat(path)["type"] == "directory"
-    except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
-            return False
-        raise
+def _root_of(directory: PathLike) -> str:
+    """As the paths of samples begin."""
+    return url_of(directory) if is_url(directory) else os.path.expanduser(os.fsdecode(directory))

@@ -12,7 +12,15 @@ from typing import Any, NamedTuple
 from torchfs._client.agent import agent_for
 from torchfs._client.urls import is_url, url_of
 from torchfs._datasets.batches import ReadsBatches
-from torchfs._datasets.indexed_files import IndexedFile, add_checksums, file_version, listed_versions, note_mounts, read_indexed
+from torchfs._datasets.indexed_files import (
+    IndexedFile,
+    add_checksums,
+    file_version,
+    listed_versions,
+    note_mounts,
+    read_indexed,
+    warn_of_live_files,
+)
 from torchfs.mount import PathLike
 from torchfs.notices import warn
 
@@ -39,6 +47,8 @@ class RecordIndex(Sequence[Record]):
 
     def __init__(self, records: Iterable[tuple[PathLike, int, int]] = (), *, meta: str | None = None) -> None:
         self._fill(records, meta, {})
+        if not len(self):
+            warn("the index has no records, because none were given. An iterator yields its records only once")
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -80,7 +90,9 @@ class RecordIndex(Sequence[Record]):
                     failure = failure or error
         except OSError as error:
             failure = error
-        add_checksums([(file, self._versions[number]) for number, file in others if number in self._versions])
+        taken = [(file, self._versions[number]) for number, file in others if number in self._versions]
+        add_checksums(taken)
+        warn_of_live_files(self._agent, taken)
         if failure:
             warn(f"the index takes the versions of {len(self.files) - len(self._versions)} files at their first read: {failure}")
 

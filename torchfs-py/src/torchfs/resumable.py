@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -13,6 +13,8 @@ import torch
 import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
+from torchfs._client.frozen import SnapshotRoot
+from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
 from torchfs._datasets.fingerprints import fingerprint
 from torchfs._datasets.snapshot_ids import snapshot_ids
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
@@ -51,6 +53,7 @@ class ResumableSampler(DistributedSampler):
     _identity: Mapping[str, int] = {}
     # The ids of the snapshots that the dataset reads.
     _snapshot = ""
+    _snapshot_roots: Sequence[SnapshotRoot] = ()
     # With `window`: the keys that it adds to the state, and the order.
     _window_sizes: Mapping[str, int] = {}
     _window_order: WindowOrder | None = None
@@ -85,6 +88,8 @@ class ResumableSampler(DistributedSampler):
         elif sample_bytes is not None:
             raise ValueError("sample_bytes= has no effect without window=")
         self._identify()
+        self._snapshot_roots = snapshot_roots(dataset)
+        bind_loaders(dataset, self._snapshot_roots)
         self._snapshot = snapshot_ids(dataset)
         if not pad and not drop_last:
             self.total_size = len(dataset)
@@ -236,6 +241,8 @@ class ResumableSampler(DistributedSampler):
 
     def _begin(self) -> Iterator[int]:
         """Begins a pass, and returns the samples of this rank."""
+        # A spawned process has a copy of the dataset.
+        bind_loaders(self.dataset, self._snapshot_roots)
         self._move(self.epoch, self._start if self._resumes else 0)
         self._resumes, self._requested_epoch = False, None
         self._drawn_for_workers = _called_for_workers()

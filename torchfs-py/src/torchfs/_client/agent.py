@@ -21,6 +21,12 @@ from torchfs._client.urls import url_of
 _Result = TypeVar("_Result")
 Content = Union[bytes, OSError]
 
+# The version of every file and directory in a snapshot.
+FROZEN_VERSION = 2**63 - 1
+
+# The errors of a path that leads nowhere. A cluster that does not answer is not among them.
+NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES})
+
 # How often a request is sent, if agents end before they answer.
 _ATTEMPTS = 4
 
@@ -100,20 +106,64 @@ class Agent:
         answer = self.request({"op": "stat", "path": path, "no_follow": not follow}, path=path, repeatable=True)
         return {**answer["attributes"], **({"target": answer["target"]} if answer.get("target") else {})}
 
-    def entries(self, path: str, depth: int | None = 1) -> list[Entry]:
-        """What is in a directory, down to `depth` levels, with relative paths in any order. Links are not followed."""
+    def entries(self, path: str, depth: int | None = 1, *, skip_snapshots: bool = False) -> list[Entry]:
+        """What is in a directory, down to `depth` levels, with relative paths. Parents come first. Links are not followed.
+
+        skip_snapshots: a snapshot below a live directory is listed, but its content is not.
+        """
 
         def receive(connection: Connection) -> tuple[list[Entry], Header]:
             found: list[Entry] = []
             while True:
                 answer = connection.receive()
-                found += [Entry(*each[: len(Entry._fields)]) for each in answer.get("entries", ())]
+                found += _entries_in(answer, "entries")
                 if not answer.get("more"):
                     return found, answer
 
-        (found, answer), _ = self._exchange({"op": "list", "path": path, "depth": depth}, (), receive, path, repeatable=True)
+        header = {"op": "list", "path": path, "depth": depth, **({"skip_snapshots": True} if skip_snapshots else {})}
+        (found, answer), _ = self._exchange(header, (), receive, path, repeatable=True)
+        if "unknown field `skip_snapshots`" in answer.get("error", {}).get("message", ""):
+            # An agent of an earlier release.
+            found = self.entries(path, depth)
+            if self.stat(path)["version"] == FROZEN_VERSION:
+                return found
+            frozen = {each.path for each in found if each.version == FROZEN_VERSION and each.type == "directory"}
+            return [each for each in found if each.path.rpartition("/")[0] not in frozen]
         _check(answer, path)
         return found
+
+    def list_directories(self, paths: Sequence[str]) -> list[tuple[list[Entry], list[Entry]]]:
+        """For each directory: its entries without links, and its links with the attributes of what they lead to.
+
+        A link that leads nowhere has its own attributes.
+        """
+        results: list[tuple[list[Entry], list[Entry]]] = [([], []) for _ in paths]
+        try:
+            for part in header_parts(paths):
+                header = {"op": "list_directories", "paths": list(paths[part])}
+                for answer in self.answers(header, path=paths[part.start], repeatable=True)[:-1]:
+                    plain, links = results[part.start + answer["index"]]
+                    plain += _entries_in(answer, "entries")
+                    links += _entries_in(answer, "links")
+        except OSError as error:
+            # One by one also works with an agent of an earlier release, and an error names its own directory.
+            if error.errno not in (errno.EOPNOTSUPP, *NOWHERE):
+                raise
+            return list(map(self._list_directory, paths))
+        return results
+
+    def _list_directory(self, path: str) -> tuple[list[Entry], list[Entry]]:
+        def followed(link: Entry) -> Entry:
+            try:
+                target = self.stat(os.path.join(path, link.path))
+            except OSError as error:
+                if error.errno not in NOWHERE:
+                    raise
+                return link
+            return Entry(link.path, *(target[field] for field in Entry._fields[1:]))
+
+        found = self.entries(path)
+        return [each for each in found if each.type != "link"], [followed(each) for each in found if each.type == "link"]
 
     def list_files(self, path: str) -> Listing:
         """The regular files below a directory, in the order of the bytes of their paths. Links are not followed."""
@@ -133,6 +183,15 @@ class Agent:
 
     def rename(self, source: str, target: str, *, exclusive: bool = False) -> None:
         self._request_for_pair({"op": "rename", "exclusive": exclusive}, source, target)
+
+    def exchange(self, one: str, other: str) -> None:
+        """Swaps two names atomically."""
+        self._request_for_pair({"op": "rename", "exchange": True}, one, other)
+
+    def settings(self, paths: Sequence[str]) -> list[list[str]]:
+        """The names of the quota and policies that each directory has itself."""
+        headers = ({"op": "settings", "paths": list(paths[part])} for part in header_parts(paths))
+        return [each for header in headers for each in self.request(header, path=paths[0], repeatable=True)["settings"]]
 
     def copy(self, source: str, target: str, *, exclusive: bool = False, parents: bool = False) -> Header:
         return self._request_for_pair({"op": "copy", "exclusive": exclusive, "parents": parents}, source, target)["attributes"]
@@ -371,14 +430,17 @@ def _receive_listing(connection: Connection) -> tuple[Listing, Header]:
         sizes += little_endian(array("Q", payload[: 8 * count]))
         text.append(memoryview(payload)[12 * count :], little_endian(array("I", payload[8 * count : 12 * count])))
         if not answer.get("more"):
-            listing = Listing(text.joined(), text.starts, "surrogateescape", sizes, answer.get("links", 0), answer.get("digest"))
-            return listing, answer
+            details = answer.get("links", 0), answer.get("digest"), answer.get("special_files")
+            return Listing(text.joined(), text.starts, "surrogateescape", sizes, *details), answer
+
+
+def _entries_in(answer: Header, field: str) -> list[Entry]:
+    return [Entry(*each[: len(Entry._fields)]) for each in answer.get(field, ())]
 
 
 def _listing_of(entries: list[Entry]) -> Listing:
     files = sorted((each for each in entries if each.type == "file"), key=lambda each: each.path.encode(errors="surrogateescape"))
-    listing = Listing.of((each.path for each in files), "surrogateescape")
-    return replace(listing, sizes=array("Q", (each.size for each in files)), links=sum(each.type == "link" for each in entries))
+    return replace(Listing.of_sizes((each.path, each.size) for each in files), links=sum(each.type == "link" for each in entries))
 
 
 def _check(answer: Header, path: str | None) -> Header:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from array import array
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate, islice
 
 # So many paths are Python objects at a time.
@@ -26,6 +26,8 @@ class Listing:
     links: int = 0
     # Lets an order consist of indices. An agent of an earlier release has none.
     digest: str | None = None
+    # The number of pipes, sockets and devices, which are not listed. An agent of an earlier release does not tell it.
+    special_files: int | None = None
 
     @staticmethod
     def of(names: Iterable[str], errors: str = "surrogatepass") -> Listing:
@@ -33,6 +35,18 @@ class Listing:
         while some := [f"{name}\0".encode(errors=errors) for name in islice(remaining, NAMES_AT_ONCE)]:
             text.append(b"".join(some), accumulate(map(len, some)))
         return Listing(text.joined(), text.starts, errors)
+
+    @staticmethod
+    def of_sizes(files: Iterable[tuple[str, int]]) -> Listing:
+        """For the paths and sizes of files in the cluster."""
+        sizes = array("Q")
+
+        def names() -> Iterator[str]:
+            for name, size in files:
+                sizes.append(size)
+                yield name
+
+        return replace(Listing.of(names(), "surrogateescape"), sizes=sizes)
 
     def __len__(self) -> int:
         return len(self.starts) - 1

@@ -15,6 +15,7 @@ from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.file_formats import START_BYTES, foreign_format, foreign_to_tokens
 from torchfs._datasets.indexed_files import IndexedFile, read_indexed
 from torchfs._datasets.record_files import Files, indexed_files
+from torchfs.notices import warn
 from torchfs.records import RECORD_BYTES_MAX, Range, RecordIndex
 
 _NPY_MAGIC = b"\x93NUMPY"
@@ -90,7 +91,7 @@ def token_records(
     length, step, header_bytes = index(length), index(length if stride is None else stride), index(header_bytes)
     if length < 1 or step < 1 or header_bytes < 0:
         raise ValueError(f"length and stride are at least 1, and header_bytes at least 0: not {length}, {step}, {header_bytes}")
-    agent, found = agent_for(meta), []
+    agent, found, tokens_max = agent_for(meta), [], 0
     for file, version, start in _with_starts(agent, files, (".bin", ".npy")):
         if header := _npy_header(agent, file, version, start):
             offset, kind, shape = header
@@ -110,6 +111,9 @@ def token_records(
                 raise ValueError(f"the {size} bytes of {file} are not a header of {offset} bytes and whole tokens of {kind}")
         rows = len(range(0, tokens - length + 1, step))
         found.append(_Rows(file, version, offset, step * kind.itemsize, rows, kind, (length,)))
+        tokens_max = max(tokens_max, tokens)
+    if found and tokens_max < length:
+        warn(f"the index has no records: one has {length} tokens and spans no files, and the longest file has {tokens_max}")
     return _ArrayIndex(agent, found)
 
 
@@ -128,6 +132,8 @@ def npy_records(files: Files, *, meta: str | None = None) -> RecordIndex:
         if not shape:
             raise ValueError(f"{file} holds a single value, and has no rows")
         found.append(_Rows(file, version, offset, math.prod(shape[1:]) * dtype.itemsize, shape[0], dtype, shape[1:]))
+    if found and not any(each.rows for each in found):
+        warn(f"the index has no records: its arrays have no rows, such as {found[0].file}")
     return _ArrayIndex(agent, found)
 
 

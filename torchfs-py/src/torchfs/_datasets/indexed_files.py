@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import ast
 import errno
 import os
-import re
 import stat
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
-from itertools import groupby
+from itertools import chain, groupby
 
-from torchfs._client.agent import Agent, Content, path_column, range_columns
+from torchfs._client.agent import FROZEN_VERSION, Agent, Content, Entry, path_column, range_columns
+from torchfs._client.frozen import RemovedFileError as RemovedFileError
+from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
+from torchfs._client.frozen import StaleFileError as StaleFileError
 from torchfs._client.handles import OpenFile
 from torchfs._client.urls import PREFIX, is_url, path_of
 from torchfs.mount import find_mount
@@ -30,21 +31,10 @@ _LISTED_FILES_MIN = 256
 # The checksums of the local files of one index cover this much, in whole pages.
 _HEAD_BYTES_MAX, _ALL_HEADS_BYTES_MAX, _PAGE_BYTES = 1 << 20, 32 << 20, 4096
 
+# Most directories with `@` that are examined for one list of paths. Live data may have one for each mail address.
+CANDIDATES_MAX = 256
+
 _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR)
-
-
-class StaleFileError(OSError):
-    """ESTALE. A DataLoader rebuilds the error of a worker from its traceback alone, which would lose `errno` and `filename`."""
-
-    def __init__(self, *arguments: object) -> None:
-        if len(arguments) == 1 and (found := re.search(r"""\[Errno \d+\] [^:\n]*: (['"].*)\s*\Z""", str(arguments[0]))):
-            with suppress(SyntaxError, ValueError):
-                arguments = (errno.ESTALE, str(arguments[0]).rstrip(), ast.literal_eval(found[1]))
-        super().__init__(*arguments)
-
-
-class RemovedFileError(StaleFileError, FileNotFoundError):
-    """ESTALE for a file that no longer exists."""
 
 
 class IndexedFile:
@@ -108,10 +98,29 @@ def listed_versions(agent: Agent, paths: Iterable[str]) -> dict[str, IndexedFile
     found = {}
     for directory, names in directories.items():
         with suppress(FileNotFoundError, NotADirectoryError):
-            for its in agent.entries(path_of(directory)) if len(names) >= _LISTED_FILES_MIN else ():
+            for its in chain(*agent.list_directories([path_of(directory)])[0]) if len(names) >= _LISTED_FILES_MIN else ():
                 if its.type == "file" and its.path in names:
-                    found[f"{directory}/{its.path}"] = IndexedFile(its.inode, its.size, its.mtime_ns, version=its.version)
+                    found[f"{directory}/{its.path}"] = listed_version(its)
     return found
+
+
+def listed_version(entry: Entry) -> IndexedFile:
+    return IndexedFile(entry.inode, entry.size, entry.mtime_ns, version=entry.version)
+
+
+def warn_of_live_files(agent: Agent, files: Sequence[tuple[str, IndexedFile]]) -> None:
+    """For files that the user has named: warns of those whose paths lead into a snapshot, and by a link out of it."""
+    by_directory: dict[str, list[str]] = {}
+    for path, version in files:
+        if not version.key or struct.unpack("<3Q", version.key)[1] != FROZEN_VERSION:
+            by_directory.setdefault(path[: path.rfind("/") + 1], []).append(path)
+    # The common directory may be a link to a snapshot.
+    candidates = {os.path.commonprefix(list(by_directory)).rpartition("/")[0]} - {""}
+    candidates.update(sorted({each for directory in by_directory for each in marked_directories(directory)})[:CANDIDATES_MAX])
+    roots = tuple(f"{each}/" for each in candidates if each != "torchfs:/" and SnapshotRoot.find(agent, each))
+    inside = (path for directory, paths in by_directory.items() if directory.startswith(roots) for path in paths)
+    if live := [path for path in inside if is_url(path) or not is_frozen_locally(path)]:
+        warn_of_live_links(len(live), live[0])
 
 
 def note_mounts(files: Iterable[str]) -> None:

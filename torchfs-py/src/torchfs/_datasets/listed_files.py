@@ -5,16 +5,20 @@ from __future__ import annotations
 import os
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import chain, compress, repeat
 from operator import gt
 from typing import Any
 
 from torchfs._client.agent import Agent, contents
+from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.listing import Listing, spans
 from torchfs._client.urls import PREFIX
 from torchfs._datasets.batches import ReadsBatches
 from torchfs._datasets.file_formats import is_of_macos, may_be_of_macos
+
+_LIVE = nullcontext()
 
 
 @dataclass(frozen=True, repr=False)
@@ -87,6 +91,17 @@ class ListsFiles(ReadsBatches):
     # The attributes that replace `_listed`.
     _LISTS: tuple[str, ...] = ()
     _listed: ListedFiles
+    # Only for a root in a snapshot.
+    _snapshot_root: SnapshotRoot | None = None
+
+    def _reading(self) -> AbstractContextManager[None]:
+        """A block that reads samples. It ends with ESTALE if they may be of another snapshot."""
+        return _LIVE if self._snapshot_root is None else self._snapshot_root.reading()
+
+    def _one_by_one(self, indices: Sequence[int]) -> list[Any]:
+        # The `__getitem__` of a subclass may read the files itself.
+        with self._reading():
+            return super()._one_by_one(indices)
 
     @property
     def _files(self) -> ListedFiles | None:

@@ -6,22 +6,27 @@ import errno
 import os
 import re
 from collections.abc import Iterable
+from contextlib import nullcontext
 from fnmatch import fnmatchcase
+from functools import partial
+from itertools import chain
 from typing import Union
 
 from torchfs._client.agent import Agent
-from torchfs._client.urls import is_url, path_of
+from torchfs._client.tree_walk import TreeEntry, TreeWalk
 from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.indexed_files import (
     IndexedFile,
     add_checksums,
     current_version,
     file_version,
-    listed_versions,
+    listed_version,
     note_mounts,
     read_indexed,
+    warn_of_live_files,
 )
 from torchfs.mount import PathLike
+from torchfs.notices import warn
 from torchfs.records import absolute
 
 Files = Union[PathLike, Iterable[PathLike]]
@@ -35,23 +40,19 @@ _WINDOW_BYTES_MIN, _WINDOW_BYTES_MAX = 2 << 10, 4 << 20
 
 def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
     """The path and version of each file. A directory stands for the files below it with `suffixes`, a pattern for its matches."""
-    found = []
+    found: list[tuple[str, IndexedFile]] = []
+    named: list[tuple[str, IndexedFile]] = []
     for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
         if _WILDCARD.search(given) and not _exists(agent, given):
-            paths, absent = _matches(agent, given), "no file matches"
+            found += _matches(agent, given)
         elif (version := current_version(agent, given)) is None:
-            below = (path for path in _below(agent, given) if not is_of_macos(path[len(given) :]))
-            paths = [path for path in below if path.lower().endswith(suffixes)]
-            absent = f"no file in the directory ends with {' or '.join(suffixes)}"
+            found += _below(agent, given, suffixes)
         else:
             found.append((given, version))
-            continue
-        listed = listed_versions(agent, paths)
-        paths.sort(key=os.fsencode)
-        regular = [(path, version) for path in paths if (version := listed.get(path) or current_version(agent, path))]
-        if not regular:
-            raise FileNotFoundError(errno.ENOENT, absent, given)
-        found += regular
+            named.append((given, version))
+    warn_of_live_files(agent, named)
+    if not found:
+        warn("the index has no records, because its list of files is empty")
     # A file that is named twice has one version.
     versions = dict(found)
     add_checksums(list(versions.items()))
@@ -103,24 +104,41 @@ def _exists(agent: Agent, path: str) -> bool:
     return True
 
 
-def _below(agent: Agent, directory: str) -> list[str]:
-    if is_url(directory):
-        return [os.path.join(directory, entry.path) for entry in agent.entries(path_of(directory), None)]
-    return [os.path.join(parent, name) for parent, _, names in os.walk(directory, onerror=_raise) for name in names]
+def _below(agent: Agent, directory: str, suffixes: tuple[str, ...]) -> list[tuple[str, IndexedFile]]:
+    walk = TreeWalk(agent, directory)
+    chosen = [entry for entry in walk.files() if entry.path.lower().endswith(suffixes) and not is_of_macos(entry.path)]
+    if not chosen:
+        walk.report()
+        raise FileNotFoundError(errno.ENOENT, f"no file in the directory can be indexed: {walk.why_empty(suffixes)}", directory)
+    return _with_versions(agent, walk, chosen)
 
 
-def _raise(error: OSError) -> None:
-    raise error
+def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
+    """The files that match, as in a shell. Only a name with `@` matches a snapshot."""
+    names = pattern.split("/")
+    first = next(at for at, name in enumerate(names) if _WILDCARD.search(name))
+    walk = TreeWalk(agent, absolute("/".join(names[:first]) + "/"))
+    found = [walk.top] if walk.directory("") else []
+    for name in names[first:]:
+        directories = [entry for entry in found if entry.identity or entry is walk.top]
+        listed = walk.children(directories, with_snapshots="@" in name, selects=partial(_is_match, name))
+        found = list(chain.from_iterable(listed))
+    if chosen := [entry for entry in found if entry.identity is None]:
+        return _with_versions(agent, walk, chosen)
+    reason = ", and only a name with @ matches a snapshot" if walk.snapshots else ""
+    reason = ", only special files or links that dangle" if walk.left_out else reason
+    raise FileNotFoundError(errno.ENOENT, f"no file matches{reason}", pattern)
 
 
-def _matches(agent: Agent, pattern: str) -> list[str]:
-    """The existing paths that match, as in a shell."""
-    parent, name = pattern.rsplit("/", 1)
-    found = []
-    for directory in _matches(agent, parent) if _WILDCARD.search(parent) else [parent]:
-        try:
-            names = [each.path for each in agent.entries(path_of(directory))] if is_url(pattern) else os.listdir(directory or "/")
-        except (FileNotFoundError, NotADirectoryError):
-            continue
-        found += [f"{directory}/{each}" for each in names if fnmatchcase(each, name) and (each[0] != "." or name[0] == ".")]
-    return found
+def _is_match(pattern: str, name: str) -> bool:
+    return fnmatchcase(name, pattern) and (name[0] != "." or pattern[0] == ".")
+
+
+def _with_versions(agent: Agent, walk: TreeWalk, entries: list[TreeEntry]) -> list[tuple[str, IndexedFile]]:
+    paths = [walk.path(entry.path) for entry in entries]
+    # The files must not be of two snapshots.
+    with walk.snapshot.reading() if walk.snapshot else nullcontext():
+        attributes = (entry.attributes for entry in entries)
+        versions = [listed_version(its) if its else file_version(agent, path) for path, its in zip(paths, attributes)]
+    walk.report()
+    return list(zip(paths, versions))

@@ -11,13 +11,11 @@ from torchfs._client.agent import Agent, agent_for
 from torchfs._client.mount_table import MountTable
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import is_url, path_of
+from torchfs._datasets.indexed_files import CANDIDATES_MAX
 from torchfs._datasets.listed_files import ListedFiles
 from torchfs._datasets.record_orders import _records_of
 from torchfs.files import _is_concatenated, _is_subset, agent_of, paths_of
 from torchfs.notices import warn
-
-# Most directories with `@` that are examined for one list of paths. Live data may have one for each mail address.
-_CANDIDATES_MAX = 256
 
 
 def snapshot_ids(dataset: Any) -> str:
@@ -79,5 +77,5 @@ def _directories_of(paths: Iterable[str]) -> set[str]:
         common = os.path.commonprefix(list(directories))
         common = common[: common.rfind("/") + 1]
         marked = {each[: each.index("/", at) + 1] for each in directories if (at := each.find("@", len(common))) >= 0}
-        found.update([common, *sorted(marked)[:_CANDIDATES_MAX]])
+        found.update([common, *sorted(marked)[:CANDIDATES_MAX]])
     return found

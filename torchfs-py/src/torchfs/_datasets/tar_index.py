@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any
 
 from torchfs._client.agent import agent_for
+from torchfs._client.tree_walk import why_none_ends_with
 from torchfs._datasets.file_formats import is_of_macos
 from torchfs._datasets.indexed_files import IndexedFile
 from torchfs._datasets.record_files import Files, HeaderReader, indexed_files
@@ -86,7 +87,11 @@ def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | N
                     _check_range(file, member)
                     yield member.name, file, member.offset, member.size
 
-    return TarIndex(named(), meta, _known=dict(archives))
+    index = TarIndex(named(), meta, _known=dict(archives))
+    if archives and not index:
+        names = _first_names(archives, meta)
+        warn(f"the index has no records: {why_none_ends_with(wanted, names) if names else 'its archives have no files'}")
+    return index
 
 
 def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
@@ -103,7 +108,17 @@ def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
                 fields = list(_fields(file, group).values())
                 yield key, file, fields[0].start, padded(fields[-1].offset + fields[-1].size) - fields[0].start
 
-    return _SampleIndex(named(), meta, _known=dict(archives))
+    index = _SampleIndex(named(), meta, _known=dict(archives))
+    if archives and not index:
+        names = _first_names(archives, meta)
+        reason = f"a field of a sample has a name like 7.jpg, unlike {names[0]!r}" if names else "its archives have no files"
+        warn(f"the index has no records: {reason}")
+    return index
+
+
+def _first_names(archives: list[tuple[str, IndexedFile]], meta: str | None) -> list[str]:
+    members = (member for file, version in archives for member in _members(file, version, meta))
+    return list(islice((member.name for member in members if member.kind == "file"), 1000))
 
 
 def _members(file: str, version: IndexedFile, meta: str | None) -> Iterator[TarMember]:

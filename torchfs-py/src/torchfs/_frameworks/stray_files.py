@@ -57,7 +57,8 @@ def _report() -> None:
     if path := _new_file(os.path.join(_first_directory, _NAME)) or _new_file(_NAME):
         warnings.warn(
             f"torchfs: {path!r} is on the local disk, NOT in the cluster: a library took a URL for a local path. "
-            "Copy the files with `torchfs put -r`, and give that library a local directory or one on a mount",
+            "Store the files with `torchfs.upload` or `torchfs put -r`, "
+            "and give that library a local directory or one on a mount",
             RuntimeWarning,
             stacklevel=1,
         )

@@ -10,11 +10,13 @@ import weakref
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any, Callable, TypeVar
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from torchfs._datasets.bound_loaders import bind_loaders
+from torchfs._datasets.identity_map import IdentityMap
 from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.named_plan import with_rank
 from torchfs._orders.samples import SampleFiles, whole
@@ -27,7 +29,6 @@ from torchfs.notices import quietly, warn
 from torchfs.resumable import ResumableSampler
 
 _Loader = TypeVar("_Loader")
-_Value = TypeVar("_Value")
 
 
 def announce(
@@ -62,6 +63,8 @@ def announce(
             raise TypeError("paths= is for datasets with indices: an iterable dataset tells its shards itself")
         hook = announce_shards(loader if inner is None else inner, with_rank(name or "shards"), mount)
         hook.set_epoch(epoch or 0)
+        if inner is not None:
+            bind_loaders(inner.dataset, hook.snapshot_roots)
         if inner is not None and (epoch is not None or not _streams.get(inner.dataset)):
             _streams[inner.dataset] = _Stream(hook, epoch or 0)
             install()
@@ -125,6 +128,7 @@ class Training:
 def register(dataset: Any, request: Request) -> None:
     """Announces all loaders of `dataset` from now on."""
     _requests[dataset] = request
+    bind_loaders(dataset, request.files.snapshot_roots)
     install()
 
 
@@ -250,6 +254,7 @@ def _begin_stream(loader: Any) -> None:
     stream = _streams.get(loader.dataset)
     if stream is None and role:
         stream = _streams[loader.dataset] = _Stream(announce_shards(loader, with_rank(role.label)))
+        bind_loaders(loader.dataset, stream.hook.snapshot_roots)
     if stream:
         own = getattr(loader.dataset, "epoch", 0)
         epoch = role.epoch if role else own if isinstance(own, int) and own > 0 else stream.next_epoch
@@ -269,6 +274,7 @@ def _files_of(dataset: Any, role: Role) -> SampleFiles:
                 "a list with the path of each sample"
             )
         _files[dataset] = files
+        bind_loaders(dataset, files.snapshot_roots)
     return files
 
 
@@ -298,28 +304,10 @@ class _Registration:
         return _Registration, self._arguments
 
 
-class _IdentityMap(Generic[_Value]):
-    """A WeakKeyDictionary for objects with any equality. Objects without weak references, such as lists, are kept."""
-
-    def __init__(self) -> None:
-        self._entries: dict[int, tuple[Any, _Value]] = {}
-
-    def get(self, key: Any) -> _Value | None:
-        entry = self._entries.get(id(key))
-        return None if entry is None else entry[1]
-
-    def __setitem__(self, key: Any, value: _Value) -> None:
-        number, entries = id(key), self._entries
-        try:
-            entries[number] = weakref.ref(key, lambda _: entries.pop(number, None)), value
-        except TypeError:
-            entries[number] = key, value
-
-
 _trainings: weakref.WeakSet[Training] = weakref.WeakSet()
-_announcers: _IdentityMap[Announcer] = _IdentityMap()
+_announcers: IdentityMap[Announcer] = IdentityMap()
 # By dataset.
-_requests: _IdentityMap[Request] = _IdentityMap()
-_files: _IdentityMap[SampleFiles] = _IdentityMap()
-_streams: _IdentityMap[_Stream] = _IdentityMap()
-_prepared: _IdentityMap[Callable[[], Any]] = _IdentityMap()
+_requests: IdentityMap[Request] = IdentityMap()
+_files: IdentityMap[SampleFiles] = IdentityMap()
+_streams: IdentityMap[_Stream] = IdentityMap()
+_prepared: IdentityMap[Callable[[], Any]] = IdentityMap()

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 from operator import index
 from typing import Any
 
+from torchfs._client.frozen import SnapshotRoot
 from torchfs._client.urls import is_url
+from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.file_orders import FileLines, file_lines
 from torchfs._datasets.record_orders import RecordLines, record_indexes
 from torchfs._orders.orders import follows_names
@@ -29,6 +31,9 @@ class SampleFiles:
     Raises TypeError if the dataset does not tell its paths.
     """
 
+    # For `bind_loaders`.
+    snapshot_roots: Sequence[SnapshotRoot] = ()
+
     def __init__(self, dataset: Any, paths: Iterable[PathLike] | None = None, mount: PathLike | None = None) -> None:
         if isinstance(paths, (str, bytes)):
             raise TypeError(f"paths= is the path of each sample, not one: {paths!r}")
@@ -36,6 +41,7 @@ class SampleFiles:
             raise TypeError("the dataset is missing: pass it, or the path of each sample as paths=")
         samples = dataset if paths is None else list(paths)
         self.lines: Any = []
+        self.snapshot_roots = snapshot_roots(samples)
         if record_indexes(samples):
             self._find_records(samples)
             return

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import torch
 from torch.utils.data import get_worker_info
 
+from torchfs._client.frozen import SnapshotRoot
 from torchfs._orders.orders import NamedOrder
 from torchfs.files import name_files
 from torchfs.mount import Mount, find_mount
@@ -17,8 +18,9 @@ from torchfs.notices import warn
 class ShardReader:
     """What the workers of one dataset need to announce their shards. It reaches them as a part of the dataset."""
 
-    def __init__(self, mount: Mount, label: str) -> None:
+    def __init__(self, mount: Mount, label: str, snapshot_roots: Iterable[SnapshotRoot] = ()) -> None:
         self.mount = mount
+        self.snapshot_roots = list(snapshot_roots)
         self.label = label
         # In shared memory, so that persistent workers see changes.
         self._epoch = torch.zeros((), dtype=torch.int64, device="cpu").share_memory_()

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._orders.orders import require_names
 from torchfs._orders.shard_reader import NotAnnounced, ShardReader, mount_of
 from torchfs.mount import Mount, PathLike
@@ -22,6 +23,7 @@ class ShardHook:
 
     def __init__(self, readers: list[ShardReader]) -> None:
         self.readers = readers
+        self.snapshot_roots = [root for reader in readers for root in reader.snapshot_roots]
 
     def set_epoch(self, epoch: int) -> None:
         """Sets the number under which the next orders are announced. The epoch of the datasets stays as it is."""
@@ -43,10 +45,11 @@ def announce_shards(source: Any, label: str, mount: PathLike | None = None) -> S
     """
 
     def new_reader(paths: Iterable[str]) -> ShardReader:
+        paths = list(paths)
         found = mount_of(paths if mount is None else [os.fspath(mount)])
         found = mount if isinstance(mount, Mount) else found
         require_names(found)
-        return ShardReader(found, label)
+        return ShardReader(found, label, snapshot_roots(paths))
 
     datasets = list(_sharded_datasets(source))
     if not datasets:

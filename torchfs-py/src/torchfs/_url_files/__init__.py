@@ -1,4 +1,4 @@
-"""Files by URL: the open files and the batches of the fsspec file system.
+"""Files by URL: the open files and the batches of the fsspec file system, `download` and `upload`.
 
 Its modules in `torchfs` itself: `checkpoint`, `filesystem`.
 It may import: `_client`.

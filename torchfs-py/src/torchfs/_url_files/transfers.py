@@ -7,6 +7,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from glob import has_magic
 from posixpath import dirname
 from typing import Any
@@ -16,6 +17,7 @@ from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import other_paths
 
 from torchfs._client.urls import path_of
+from torchfs._url_files.target_links import Lookup, local_names, refuse_losses, remote_names
 
 # Larger files are streamed one by one.
 _SMALL_BYTES_MAX = 4 << 20
@@ -29,7 +31,7 @@ _COPIED_BYTES_MAX = 1 << 30
 
 def get(fs: Any, source: Any, target: Any, callback: Any, **options: Any) -> None:
     view = _ListingView(fs)
-    pairs = _pairs(view, source, target, os.path.isdir, make_path_posix, **options)
+    pairs = _pairs(view, source, target, os.path.isdir, make_path_posix, local_names, **options)
     callback.set_size(len(pairs))
     made = set()
     for remote, local, content in callback.wrap(view.read_small_files(pairs)):
@@ -47,7 +49,7 @@ def get(fs: Any, source: Any, target: Any, callback: Any, **options: Any) -> Non
 
 
 def put(fs: Any, source: Any, target: Any, callback: Any, mode: str, **options: Any) -> None:
-    pairs = _pairs(LocalFileSystem(), source, target, fs.isdir, path_of, **options)
+    pairs = _pairs(LocalFileSystem(), source, target, fs.isdir, path_of, partial(remote_names, fs._agent), **options)
     callback.set_size(len(pairs))
     # Storing a file makes its directories.
     parents = {dirname(path_of(remote)) for _, remote in pairs}
@@ -67,7 +69,7 @@ def put(fs: Any, source: Any, target: Any, callback: Any, mode: str, **options: 
 
 def copy(fs: Any, source: Any, target: Any, *, ignore_missing: bool, **options: Any) -> None:
     view = _ListingView(fs)
-    pairs = _pairs(view, source, target, fs.isdir, path_of, **options)
+    pairs = _pairs(view, source, target, fs.isdir, path_of, partial(remote_names, fs._agent), **options)
     for batch in view.copy_batches([(path_of(old), path_of(new)) for old, new in pairs]):
         left = batch
         if not fs._intrans:
@@ -85,6 +87,7 @@ def _pairs(
     target: Any,
     is_directory: Callable[[str], bool],
     normalize: Callable[[str], str],
+    lookup: Lookup,
     *,
     recursive: bool,
     maxdepth: int | None,
@@ -109,7 +112,10 @@ def _pairs(
         return list(zip(paths, other_paths(paths, target)))
     into = not source.endswith("/") and (target.endswith("/") or is_directory(normalize(target))) if is_single else False
     keeps_name = len(paths) == 1 if is_single and patterns else into
-    return list(zip(paths, other_paths(paths, normalize(target), exists=keeps_name, flatten=not is_single)))
+    pairs = list(zip(paths, other_paths(paths, normalize(target), exists=keeps_name, flatten=not is_single)))
+    named = set(given)
+    refuse_losses(normalize(target).rstrip("/") or "/", (new for old, new in pairs if old not in named), lookup)
+    return pairs
 
 
 def _expand(fs: Any, path: str, is_pattern: bool, recursive: bool, maxdepth: int | None) -> Iterator[str]:
@@ -143,9 +149,14 @@ class _ListingView(AbstractFileSystem):
         if path in self._listed and self._listed[path]["type"] == "file":
             found = {path: self._listed[path]}
         else:
-            found = self._fs.find(path, maxdepth, withdirs, detail=True)
+            found = self._fs._find_live(path, maxdepth, withdirs)
             self._listed.update(found)
         return found if detail else list(found)
+
+    def glob(self, path: str, maxdepth: int | None = None, **_: Any) -> list[str]:
+        found = self._fs._sources(path, maxdepth)
+        self._listed.update(found)
+        return list(found)
 
     def exists(self, path: str, **_: Any) -> bool:
         return self._fs.exists(path)

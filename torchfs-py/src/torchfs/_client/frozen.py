@@ -1,0 +1,106 @@
+"""Which paths are in a snapshot, by URL and on a mount. `SnapshotRoot` notices when such a path leads elsewhere."""
+
+from __future__ import annotations
+
+import ast
+import errno
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent
+from torchfs._client.mount_table import MountTable
+from torchfs._client.urls import is_url, path_of
+from torchfs.notices import warn
+
+_ATTRIBUTE = "user.torchfs.frozen"
+
+
+class StaleFileError(OSError):
+    """ESTALE. A DataLoader rebuilds the error of a worker from its traceback alone, which would lose `errno` and `filename`."""
+
+    def __init__(self, *arguments: object) -> None:
+        if len(arguments) == 1 and (found := re.search(r"""\[Errno \d+\] [^:\n]*: (['"].*)\s*\Z""", str(arguments[0]))):
+            with suppress(SyntaxError, ValueError):
+                arguments = (errno.ESTALE, str(arguments[0]).rstrip(), ast.literal_eval(found[1]))
+        super().__init__(*arguments)
+
+
+class RemovedFileError(StaleFileError, FileNotFoundError):
+    """ESTALE for a file that no longer exists."""
+
+
+class SnapshotRoot(NamedTuple):
+    """A URL or an absolute path that leads to a directory in a snapshot. No other snapshot has its inode."""
+
+    agent: Agent
+    path: str
+    inode: int
+
+    @staticmethod
+    def find(agent: Agent, path: str) -> SnapshotRoot | None:
+        """None for live data, and for a path that leads nowhere."""
+        try:
+            if is_url(path):
+                its = agent.stat(path_of(path))
+                return SnapshotRoot(agent, path, its["inode"]) if its["version"] == FROZEN_VERSION else None
+            inode = os.stat(path).st_ino
+            return SnapshotRoot(agent, os.path.abspath(path), inode) if is_frozen_locally(path) else None
+        except OSError as error:
+            if error.errno not in NOWHERE:
+                raise
+            return None
+
+    def check(self) -> None:
+        """Raises ESTALE unless the path still leads to the same directory. Then so it did for all earlier reads."""
+        try:
+            inode = self.agent.stat(path_of(self.path))["inode"] if is_url(self.path) else os.stat(self.path).st_ino
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
+                raise
+            raise RemovedFileError(errno.ESTALE, "the snapshot was removed since the dataset was made", self.path) from None
+        if inode != self.inode:
+            message = "the path no longer leads to the snapshot that the dataset was made of, so make the dataset again"
+            raise StaleFileError(errno.ESTALE, message, self.path)
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Checks after the block, also after an error: another snapshot may lack a file, or have one that cannot be decoded."""
+        try:
+            yield
+        except Exception:
+            self.check()
+            raise
+        self.check()
+
+
+def is_frozen_locally(path: str) -> bool:
+    """Whether a local path leads into a snapshot. Warns if a mount cannot tell."""
+    if not hasattr(os, "getxattr"):
+        return False
+    try:
+        return os.getxattr(path, _ATTRIBUTE) == b"1"
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.ENOTSUP, errno.EPERM, *NOWHERE):
+            raise
+        # The name of a snapshot has `@`.
+        if error.errno == errno.ENODATA and "@" in os.path.realpath(path) and "@" in (MountTable().locate(path) or ("", ""))[1]:
+            warn(
+                "the mount is too old to tell snapshots from other directories, so a dataset neither leaves them out nor "
+                "notices that one is replaced: mount it again with a newer torchfs"
+            )
+        return False
+
+
+def marked_directories(path: str) -> Iterator[str]:
+    """`path` and the directories above it, as far as their names have `@` like that of a snapshot."""
+    return (path[: name.end()] for name in re.finditer(r"@[^/]*", path))
+
+
+def warn_of_live_links(count: int, example: str) -> None:
+    warn(
+        f"symbolic links lead out of the snapshot to live data, which can change ({count}, such as {example}): "
+        "make a snapshot of a directory that contains their targets, with relative links"
+    )

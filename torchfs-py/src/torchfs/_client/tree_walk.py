@@ -1,0 +1,232 @@
+"""`TreeWalk`: the one rule for what is below a dataset, on a local disk, on a mount and by URL.
+
+Links are followed. Snapshots in a live directory are left out. So are special files, and links that dangle or loop, but
+with a warning.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
+from itertools import islice
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
+from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
+from torchfs._client.listing import Listing
+from torchfs._client.urls import PREFIX, is_url, path_of
+from torchfs.notices import warn
+
+# The directories of one request.
+_DIRECTORIES_AT_ONCE = 128
+
+_USABLE = ("file", "directory")
+
+
+class TreeEntry(NamedTuple):
+    """A file or directory, or what a link leads to. The path is relative to the root, and that of a directory ends with `/`."""
+
+    path: str
+    # The device and inode of a directory.
+    identity: tuple[int, int] | None = None
+    is_frozen: bool = False
+    # Only by URL.
+    attributes: Entry | None = None
+
+
+# An entry, whether it is a link, and whether it is or leads to a file or directory.
+_Scanned = tuple[TreeEntry, bool, bool]
+
+
+class TreeWalk:
+    """The tree below a URL or a local directory. It notes what it leaves out, for `report`.
+
+    follows_links: if false, links and special files are no entries, and nothing is noted about them.
+    """
+
+    def __init__(self, agent: Agent, root: str, *, follows_links: bool = True) -> None:
+        self.root, self._agent, self._follows_links = root, agent, follows_links
+        # Taken before anything is listed, so that it also shows a replacement during the walk.
+        self.snapshot = SnapshotRoot.find(agent, root)
+        self.top = TreeEntry("", is_frozen=self.snapshot is not None)
+        # Paths relative to the root.
+        self.left_out: list[str] = []
+        self.snapshots: list[str] = []
+        self.live_links: list[str] = []
+
+    def listing(self) -> Listing:
+        """All files, in the order of the bytes of their paths."""
+        if not is_url(self.root):
+            return Listing.of(entry.path for entry in self.files())
+        if (plain := self.plain_listing()) is not None:
+            return plain
+        return Listing.of_sizes((entry.path, entry.attributes.size) for entry in self.files() if entry.attributes)
+
+    def plain_listing(self) -> Listing | None:
+        """The agent's own listing of a URL, which takes no object for a file. None if it differs from `files`."""
+        found = self._agent.list_files(path_of(self.root))
+        # An agent that counts no special files is of an earlier release, and also lists snapshots.
+        has_snapshots = found.special_files is None and self.snapshot is None and b"@" in found.text
+        return None if has_snapshots or (self._follows_links and (found.links or found.special_files)) else found
+
+    def files(self) -> Iterator[TreeEntry]:
+        return (entry for entry in self.entries() if entry.identity is None)
+
+    def entries(self) -> Iterator[TreeEntry]:
+        """All files and directories, in the order of the bytes of their paths."""
+        return self.below(next(self.children([self.top])), self.top)
+
+    def below(self, children: list[TreeEntry], parent: TreeEntry) -> Iterator[TreeEntry]:
+        """The `children` of a directory, each followed by all that is below it."""
+        above = {*self._identities_above, parent.identity} - {None}
+        levels = [self._level(children, above, None)]
+        while levels:
+            entries, listings, identity = levels[-1]
+            for entry in entries:
+                yield entry
+                if entry.identity is not None:
+                    above.add(entry.identity)
+                    levels.append(self._level(next(listings), above, entry.identity))
+                    break
+            else:
+                above.discard(identity)
+                levels.pop()
+
+    def top_directories(self) -> list[TreeEntry]:
+        """The directories in the root."""
+        (found,) = self.children([self.top])
+        return [entry for entry in self._without_loops(found, set(self._identities_above)) if entry.identity]
+
+    def directory(self, path: str) -> TreeEntry | None:
+        """A directory that the user has named, also if it is a snapshot. None if there is none."""
+        whole = self.path(path)
+        if (identity := self._identity(whole)) is None:
+            return None
+        return TreeEntry(os.path.join(path, ""), identity, SnapshotRoot.find(self._agent, whole) is not None)
+
+    def children(
+        self, directories: Iterable[TreeEntry], *, with_snapshots: bool = False, selects: Callable[[str], bool] | None = None
+    ) -> Iterator[list[TreeEntry]]:
+        """The sorted entries of each directory. `selects` chooses among their names."""
+        scan = self._scan_remote if is_url(self.root) else self._scan_local
+        for parent, listed in scan(iter(directories)):
+            found = []
+            for entry, is_link, is_usable in listed:
+                if selects and not selects(entry.path[len(parent.path) :].rstrip("/")):
+                    continue
+                if not self._follows_links and (is_link or not is_usable):
+                    continue
+                if not is_usable:
+                    self.left_out.append(entry.path)
+                elif entry.is_frozen and not (parent.is_frozen or is_link or with_snapshots):
+                    self.snapshots.append(entry.path)
+                else:
+                    found.append(entry)
+                    if parent.is_frozen and not entry.is_frozen:
+                        self.live_links.append(entry.path)
+            # The slash sorts a directory as its files.
+            yield sorted(found, key=lambda entry: os.fsencode(entry.path))
+
+    def path(self, relative: str) -> str:
+        """The URL or local path of an entry."""
+        return os.path.join(self.root, relative.rstrip("/")) if relative else self.root
+
+    def report(self) -> None:
+        """Warns of what was left out, and of live data behind a snapshot."""
+        if left_out := sorted(set(self.left_out)):
+            warn(f"special files and links that dangle or loop are left out ({len(left_out)}, such as {self.path(left_out[0])})")
+        if live := sorted(set(self.live_links)):
+            warn_of_live_links(len(live), self.path(live[0]))
+        elif self.snapshot is None and any(SnapshotRoot.find(self._agent, each) for each in marked_directories(self.root)):
+            warn_of_live_links(1, self.root)
+
+    def why_empty(self, suffixes: tuple[str, ...] = ()) -> str:
+        """The likely reason why no file is a sample. It walks again."""
+        names = [entry.path for entry in islice(self.files(), 1000)]
+        if names:
+            return why_none_ends_with(suffixes, names)
+        if self.snapshots:
+            return f"it has only snapshots, which are left out: name one, such as {self.path(self.snapshots[0])}"
+        return "it has only special files, and links that dangle or loop" if self.left_out else "it has no files"
+
+    def _level(
+        self, entries: list[TreeEntry], above: set[tuple[int, int] | None], identity: tuple[int, int] | None
+    ) -> tuple[Iterator[TreeEntry], Iterator[list[TreeEntry]], tuple[int, int] | None]:
+        entries = self._without_loops(entries, above)
+        return iter(entries), self.children(entry for entry in entries if entry.identity), identity
+
+    def _without_loops(self, entries: list[TreeEntry], above: set[tuple[int, int] | None]) -> list[TreeEntry]:
+        self.left_out += [entry.path for entry in entries if entry.identity in above]
+        return [entry for entry in entries if entry.identity not in above]
+
+    @cached_property
+    def _identities_above(self) -> list[tuple[int, int] | None]:
+        """Those of the root and of the directories that contain it. A link to one of these loops."""
+        path = PurePosixPath(path_of(self.root) if is_url(self.root) else os.path.abspath(self.root))
+        prefix, paths = PREFIX if is_url(self.root) else "", (path, *path.parents) if self._follows_links else ()
+        return [identity for each in paths if (identity := self._identity(f"{prefix}{each}"))]
+
+    def _identity(self, directory: str) -> tuple[int, int] | None:
+        try:
+            if is_url(directory):
+                its = self._agent.stat(path_of(directory))
+                return (0, its["inode"]) if its["type"] == "directory" else None
+            status = os.stat(directory)
+        except OSError as error:
+            if error.errno not in NOWHERE:
+                raise
+            return None
+        return (status.st_dev, status.st_ino) if stat.S_ISDIR(status.st_mode) else None
+
+    def _scan_remote(self, directories: Iterator[TreeEntry]) -> Iterator[tuple[TreeEntry, list[_Scanned]]]:
+        while some := list(islice(directories, _DIRECTORIES_AT_ONCE)):
+            listed = self._agent.list_directories([path_of(self.path(each.path)) for each in some])
+            for parent, (plain, links) in zip(some, listed):
+                found = [(_remote_entry(parent, its), False, its.type in _USABLE) for its in plain]
+                yield parent, found + [(_remote_entry(parent, its), True, its.type in _USABLE) for its in links]
+
+    def _scan_local(self, directories: Iterator[TreeEntry]) -> Iterator[tuple[TreeEntry, list[_Scanned]]]:
+        for parent in directories:
+            with os.scandir(self.path(parent.path)) as listed:
+                found = [_scanned_locally(parent, its) for its in listed]
+            yield parent, found
+
+
+def why_none_ends_with(suffixes: tuple[str, ...], names: Iterable[str]) -> str:
+    """The likely reason why none of these files is a sample."""
+    if not suffixes:
+        return "no suffix is given"
+    if "" in suffixes:
+        return "it has only files that macOS has added"
+    if wildcard := next((each for each in suffixes if "*" in each or "?" in each), None):
+        return f"a suffix is the end of a name, and no pattern: write {os.path.splitext('_' + wildcard)[1] or '.png'!r}"
+    present = sorted({os.path.splitext(name)[1].lower() or "no suffix" for name in names})
+    return f"no file ends with {' or '.join(suffixes)}, but some have {', '.join(present[:8])}"
+
+
+def _remote_entry(parent: TreeEntry, its: Entry) -> TreeEntry:
+    path, is_frozen = parent.path + its.path, its.version == FROZEN_VERSION
+    return TreeEntry(f"{path}/", (0, its.inode), is_frozen) if its.type == "directory" else TreeEntry(path, None, is_frozen, its)
+
+
+def _scanned_locally(parent: TreeEntry, its: os.DirEntry[str]) -> _Scanned:
+    path, is_frozen = parent.path + its.name, parent.is_frozen
+    if its.is_file(follow_symlinks=False):
+        return TreeEntry(path, None, is_frozen), False, True
+    is_link = its.is_symlink()
+    try:
+        status = its.stat()
+    except OSError as error:
+        if not is_link or error.errno not in NOWHERE:
+            raise
+        return TreeEntry(path), True, False
+    if stat.S_ISREG(status.st_mode):
+        return TreeEntry(path, None, is_frozen and is_frozen_locally(its.path)), is_link, True
+    if not stat.S_ISDIR(status.st_mode):
+        return TreeEntry(path), is_link, False
+    if is_link or (not is_frozen and "@" in its.name):
+        is_frozen = is_frozen_locally(its.path)
+    return TreeEntry(f"{path}/", (status.st_dev, status.st_ino), is_frozen), is_link, True
