@@ -64,6 +64,7 @@ def linked(fs, nodes, tmp_path):
 def test_no_wildcard_removes_or_moves_through_a_link(pattern, fs, linked):
     _, top = linked
     fs.mv(f"{top}/d/{pattern}", f"{top}/moved")
+    assert below(top, fs.find(f"{top}/pool")) == PRECIOUS
     fs.mv(f"{top}/moved/{pattern}", f"{top}/d")
     fs.rm(f"{top}/d/{pattern}", recursive=True)
     assert not fs.exists(f"{top}/d/own/0")
