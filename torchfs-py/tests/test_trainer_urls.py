@@ -1,5 +1,6 @@
 """Trainers and URLs: checkpoints reach the cluster, or the user learns that they would not."""
 
+import json
 import os
 from functools import partial
 from pathlib import Path
@@ -90,6 +91,7 @@ def test_the_newest_save_is_kept_and_resumed_after_a_rollback_and_a_copy(fs, tmp
             trainer = trainer_for(str(tmp_path / f"from-{start}"), [checkpoints], max_steps=end, save_total_limit=limit)
             trainer.train(resume_from_checkpoint=checkpoints.download(trainer.args, start))
             assert set(names(fs, f"{url}/run")) == {f"checkpoint-{step}" for step in kept}
+            assert json.loads(fs.cat(f"{url}/run/checkpoint-{end}/trainer_state.json"))["max_steps"] == end
         fs.copy(f"{url}/run", f"{url}/copy", recursive=True)
         fs.get(f"{url}/run", str(tmp_path / "moved"), recursive=True)
         fs.put(str(tmp_path / "moved"), f"{url}/moved", recursive=True)

@@ -16,7 +16,7 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from torchfs._client.urls import is_url, url_of
+from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._frameworks.stray_files import intended_url, refuse_mangled, remove_empty_directories
 from torchfs._frameworks.write_checks import HIDDEN_PREFIX, check_writable
 
@@ -125,9 +125,21 @@ class CheckpointCallback(TrainerCallback):
         saves = self._saves()
         self._fs.pipe_file(f"{partial}/{_SEQUENCE}", b"%d\n" % (max(saves.values(), default=0) + 1))
         if step in saves:
-            self._fs.mv(self._path(step), self._hidden_path())
-        self._fs.mv(partial, self._path(step))
+            self._replace(partial, self._path(step))
+        else:
+            self._fs.mv(partial, self._path(step))
         self._fs.sync()
+
+    def _replace(self, new: str, old: str) -> None:
+        """The old checkpoint gets a hidden name."""
+        try:
+            self._fs._agent.exchange(path_of(new), path_of(old))
+        except OSError as error:
+            # An agent of an earlier release knows no exchange, and needs two steps.
+            if "unknown field `exchange`" not in str(error):
+                raise
+            self._fs.mv(old, self._hidden_path())
+            self._fs.mv(new, old)
 
     def _remove_outdated(self, state: Any, limit: int | None) -> None:
         """The new checkpoint and the best one always stay."""
