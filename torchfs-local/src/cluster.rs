@@ -300,7 +300,7 @@ impl LocalCluster {
                 metas: self.meta_addrs(),
                 data: self.data.join(format!("store-{number}")),
                 capacity: self.store_capacity,
-                // Each node gets a host of its own, so that placement spreads over all of them.
+                // The label names the directory. The nodes share their address, so they count as one machine.
                 domain: format!("host=store-{number}").parse()?,
                 advertise: None,
                 // All nodes share one directory, so the disk of a single node cannot be missing.

@@ -21,6 +21,7 @@ mod gauges;
 mod identity;
 pub mod kv;
 mod leader_tasks;
+mod machines;
 mod member_requests;
 pub mod node;
 mod node_security;

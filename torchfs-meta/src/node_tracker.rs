@@ -37,6 +37,8 @@ pub struct NodeTracker {
     last_contact: BTreeMap<NodeId, Instant>,
     /// Damaged and missing shards of each node in this term.
     bad_shards: BTreeMap<NodeId, u32>,
+    /// The host names that nodes have reported in this term.
+    host_names: BTreeMap<NodeId, String>,
     turns: NodeTurns,
     /// Stripe ids that are reserved for this leader.
     pub stripes: StripeIdPool,
@@ -71,6 +73,7 @@ impl NodeTracker {
             reported: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             bad_shards: BTreeMap::new(),
+            host_names: BTreeMap::new(),
             turns: NodeTurns::default(),
             stripes: StripeIdPool::default(),
         }
@@ -94,6 +97,17 @@ impl NodeTracker {
     /// Records that a node registered or reported.
     pub fn note_contact(&mut self, node: NodeId, now: Instant) {
         self.last_contact.insert(node, now);
+    }
+
+    /// Records the host name of a node.
+    pub fn note_host_name(&mut self, node: NodeId, name: String) {
+        self.host_names.insert(node, name);
+    }
+
+    /// The host names that nodes have reported.
+    #[must_use]
+    pub fn host_names(&self) -> &BTreeMap<NodeId, String> {
+        &self.host_names
     }
 
     /// Excludes a delay of this leader from the silence of all nodes. Their messages of that time may still be unread.

@@ -1,5 +1,6 @@
 //! The leader's part of repair: surveys the state regularly, and answers storage nodes from the plan.
 
+use crate::machines::MachineMap;
 use crate::repair_planner::{RepairTargets, STRIPES_MAX};
 use crate::service::MetadataServer;
 use crate::state::{self, BalancePlan, NodeAvailability};
@@ -18,7 +19,7 @@ impl MetadataServer {
             return Ok(());
         }
         let Some(round) = self.repairs.lock().for_term(term).begin_survey(begin) else { return Ok(()) };
-        let nodes = state::nodes(&*self.state.view()?)?;
+        let (nodes, machines) = self.located_nodes(term)?;
         let available = self.availability(term, &nodes);
         let survey = self.read(move |view| state::repair_survey(view, &available, STRIPES_MAX, round)).await?;
         for (&node, _) in survey.leaving.iter().filter(|(node, shards)| **shards == 0 && is_replaced(**node, &nodes)) {
@@ -27,7 +28,7 @@ impl MetadataServer {
             }
         }
         // Repair comes first.
-        let balance = if survey.shards == 0 { self.plan_balance(term, &nodes).await? } else { None };
+        let balance = if survey.shards == 0 { self.plan_balance(term, &nodes, machines).await? } else { None };
         let mut repairs = self.repairs.lock();
         let repairs = repairs.for_term(term);
         let bad = repairs.new_bad_shards(&survey);
@@ -44,10 +45,22 @@ impl MetadataServer {
         Ok(())
     }
 
-    /// Plans the moves of a rebalancing. If nothing is left to move, it ends.
-    async fn plan_balance(&self, term: u64, nodes: &[NodeRecord]) -> Result<Option<BalancePlan>, MetaFault> {
+    /// Plans the moves of a rebalancing. Crowded stripes come before full nodes. If nothing is left to move, it ends.
+    async fn plan_balance(
+        &self,
+        term: u64,
+        nodes: &[NodeRecord],
+        machines: MachineMap,
+    ) -> Result<Option<BalancePlan>, MetaFault> {
         if !state::is_rebalancing(&*self.state.view()?)? {
             return Ok(None);
+        }
+        if machines.does_placement_matter() {
+            let targets = self.node_tracker.lock().for_term(term).candidates(nodes, &[], usize::MAX);
+            let plan = self.read(move |view| state::spread_plan(view, &machines, targets, STRIPES_MAX)).await?;
+            if !plan.moves.is_empty() {
+                return Ok(Some(plan));
+            }
         }
         let loads = self.node_tracker.lock().for_term(term).loads();
         let capacity = |node: &NodeRecord| loads.get(&node.id).map_or(node.capacity_bytes, |load| load.capacity_bytes);
@@ -55,6 +68,7 @@ impl MetadataServer {
         let nodes = nodes.to_vec();
         let plan = self.read(move |view| state::balance_plan(view, &nodes, &capacities, STRIPES_MAX)).await?;
         if plan.moves.is_empty() && self.repairs.lock().for_term(term).is_idle() {
+            self.forget_stripe_spread();
             self.proposer.propose_own(MetaOp::SetRebalancing(false)).await?;
             return Ok(None);
         }

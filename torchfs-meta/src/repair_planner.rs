@@ -5,7 +5,7 @@
 //! them ([`MetaOp::MoveShard`](torchfs_protocol::meta::MetaOp::MoveShard)). Only this report changes the state. So nothing
 //! is lost if a node or the leader fails: the next survey finds the shard again.
 //!
-//! When nothing needs repair, shards move in the same way from fuller nodes to emptier ones, if requested.
+//! When nothing needs repair, shards move in the same way to other machines and to emptier nodes, if requested.
 
 use crate::node_tracker::NodeTracker;
 use crate::state::{BalancePlan, RepairSurvey, RepairableStripe};
@@ -192,11 +192,11 @@ impl RepairPlanner {
         homeless
     }
 
-    /// Adds the moves of a plan that makes nodes equally full.
+    /// Adds the moves of a rebalancing. A stripe has one at a time, because each assumes that the other shards stay.
     pub fn add_balance(&mut self, plan: BalancePlan) {
         self.status.unbalanced_bytes = plan.bytes;
         for (node, next) in plan.moves {
-            if !self.assigned.contains_key(&next.shard()) {
+            if !(0..next.stripe.nodes.len()).any(|index| self.assigned.contains_key(&next.stripe.shard(index))) {
                 self.queues.entry(node).or_default().push_back(next);
             }
         }

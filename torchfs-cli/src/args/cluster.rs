@@ -18,6 +18,8 @@ The first line tells whether all files are safe:
   AT RISK     exit code 11: redundancy is missing, or damage is being repaired
   UNREADABLE  exit code 6: too few nodes are up; no data is lost
               exit code 7: data loss; some content cannot be restored
+It also tells how many nodes or machines may fail, judged by where the shards
+are. Nodes that share an address, a host name or a host= label are one machine.
 
 Columns for metadata nodes:
   meta      number of the node, as in `torchfs meta ls`
@@ -36,6 +38,7 @@ Columns for storage nodes:
   address   where clients and other nodes reach it
   state     up, DOWN, or draining: its shards move to other nodes
   version   release of its program; ? if it is down or cannot tell
+  machine   nodes on one machine fail together; ? if the cluster cannot tell
   domain    location of the machine (`torchfs store --domain`)
   used      bytes of its shards
   capacity  bytes that its shards may use
@@ -193,11 +196,11 @@ pub struct ScrubArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  torchfs rebalance            after storage nodes were added
+  torchfs rebalance            after storage nodes or machines were added
   torchfs rebalance --cancel
 
-New files go to the emptiest storage nodes without this command. It moves existing shards until all nodes are equally \
-full. Repair comes first, and `torchfs store --background-rate` limits the rate.")]
+New files go to the emptiest storage nodes without this command. It spreads stripes that have too many shards on one \
+machine, and then moves shards until all nodes are equally full. Repair comes first, and `torchfs store --background-rate` limits the rate.")]
 pub struct RebalanceArgs {
     /// Stop moving shards
     #[arg(long)]

@@ -120,9 +120,9 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
     metas.add_rows(status.metas.iter().map(|meta| meta_row(findings, meta)));
     output::write_table(out, &metas)?;
     writeln!(out)?;
-    let header = ["store", "address", "state", "version", "domain", "used", "capacity", "shards", "busy"];
-    let mut stores = table(&header, "><<<<>>>>");
-    stores.add_rows(findings.storage_nodes().iter().map(store_row));
+    let header = ["store", "address", "state", "version", "machine", "domain", "used", "capacity", "shards", "busy"];
+    let mut stores = table(&header, "><<<<<>>>>");
+    stores.add_rows(findings.storage_nodes().iter().map(|node| store_row(findings, node)));
     output::write_table(out, &stores)?;
     writeln!(out)?;
     if let Some(list) = findings.clients() {
@@ -171,13 +171,15 @@ pub fn meta_row(findings: &HealthFindings, meta: &MetaStatus) -> Vec<String> {
     vec![meta.id.to_string(), meta.addr.clone(), meta.state.clone(), version, disk, clock]
 }
 
-pub fn store_row(node: &StorageNode) -> Vec<String> {
+pub fn store_row(findings: &HealthFindings, node: &StorageNode) -> Vec<String> {
+    let machine = findings.machines().into_iter().flatten().find(|machine| machine.nodes.contains(&node.record.id));
     let load = |text: fn(meta::NodeLoad) -> String| node.load.map_or("?".to_owned(), text);
     vec![
         node.record.id.to_string(),
         printable(node.record.addr.as_bytes()),
         store_state(node.record.state).to_owned(),
         version_text(node.version.as_deref()),
+        machine.map_or("?".to_owned(), |machine| printable(machine.name.as_bytes())),
         printable(node.record.domain.to_string().as_bytes()),
         load(|load| size_text(load.used_bytes)),
         size_text(node.capacity_bytes),

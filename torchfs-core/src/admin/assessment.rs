@@ -1,12 +1,12 @@
 //! [`HealthReport`]: derives from the state of a cluster whether its files are safe.
 
 use super::findings::HealthFindings;
-use super::repair_status;
+use super::{machines, repair_status};
 use crate::ids::NodeId;
 use crate::layout::Profile;
-use crate::messages::{count_text, counted, short_time_text, size_text};
+use crate::messages::{count_text, counted, more_nodes_hint, short_time_text, size_text};
 use crate::meta::{
-    DelegationHolder, Health, MetaHealth, NodeState, RestoredBackup, Status, StoreStatus, VerdictFacts,
+    DelegationHolder, MetaHealth, NodeRecord, NodeState, RestoredBackup, Status, StoreStatus, VerdictFacts,
     WRITING_NODES_MIN, loads_without_room,
 };
 use crate::security::SecurityState;
@@ -60,7 +60,7 @@ impl fmt::Display for HealthReport {
 
 impl From<HealthFindings> for HealthReport {
     fn from(findings: HealthFindings) -> Self {
-        let (status, health) = (&findings.status, findings.health.as_ref());
+        let status = &findings.status;
         let (mut reasons, mut warnings) = match status.degraded_stripes {
             // No file needs a shard of the nodes that are down.
             0 => (Vec::new(), down_nodes(&findings)),
@@ -76,12 +76,16 @@ impl From<HealthFindings> for HealthReport {
         warnings.extend(findings.security.iter().filter_map(plain_access_warning));
         warnings.extend(findings.peers.warning());
         let verdict = verdict_of(&findings);
+        warnings.extend(machines::crowded_warning(&findings));
+        if verdict == Verdict::Healthy {
+            warnings.extend(machines::layout_warnings(&findings));
+        }
         let headline = match (verdict, findings.damaged_stripes()) {
-            (Verdict::Healthy, _) => format!("HEALTHY: {}", tolerance(health, "")),
+            (Verdict::Healthy, _) => format!("HEALTHY: {}", tolerance(&findings, "")),
             (Verdict::AtRisk, 0) if no_room.is_some() && reasons.len() == 1 => {
                 "AT RISK: no file can be written".to_owned()
             }
-            (Verdict::AtRisk, 0) => format!("AT RISK: {}", tolerance(health, "more ")),
+            (Verdict::AtRisk, 0) => format!("AT RISK: {}", tolerance(&findings, "more ")),
             (Verdict::AtRisk, damaged) => {
                 format!("AT RISK: {} damaged and under repair", counted(damaged, "stripe is", "stripes are"))
             }
@@ -121,8 +125,8 @@ fn unreadable(findings: &HealthFindings) -> String {
     }
 }
 
-fn tolerance(health: Option<&Health>, more: &str) -> String {
-    let Some(health) = health else {
+fn tolerance(findings: &HealthFindings, more: &str) -> String {
+    let Some(health) = &findings.health else {
         return "the metadata nodes run an earlier release, which cannot tell how many failures are tolerated"
             .to_owned();
     };
@@ -131,7 +135,8 @@ fn tolerance(health: Option<&Health>, more: &str) -> String {
         format!("{count} {more}{kind} node failure{plural}")
     };
     let (storage, meta) = (health.storage.failures_tolerated, health.meta_failures_tolerated());
-    format!("tolerates {} and {}", failures(storage, "storage"), failures(meta, "metadata"))
+    let machines = machines::tolerance_text(findings, more);
+    format!("tolerates {} and {}{machines}", failures(storage, "storage"), failures(meta, "metadata"))
 }
 
 /// Names a holder that has not returned its delegation within a second of the recall.
@@ -206,11 +211,10 @@ fn other_reasons(findings: &HealthFindings) -> Vec<String> {
     let metas = findings.health.iter().flat_map(|health| &health.metas);
     let damaged = metas.filter_map(|meta| Some((meta.id, meta.damage.as_ref()?)));
     reasons.extend(damaged.map(|(id, damage)| format!("metadata node {id}: {damage}")));
-    let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
-    if up == 0 && status.stores.is_empty() {
+    if status.stores.is_empty() {
         reasons.push("no storage node has registered: start one with `torchfs store`".to_owned());
-    } else if up < profile.shards() {
-        reasons.push(too_few_nodes(*profile, up));
+    } else {
+        reasons.extend(too_few_nodes(*profile, status.stores.iter().map(|store| &store.record)));
     }
     reasons
 }
@@ -266,8 +270,15 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
     Some(format!("{disks} {percent} % full, {left} are left: enlarge it or free space"))
 }
 
-/// The warning for a profile that needs more storage nodes than there are.
-pub(super) fn too_few_nodes(profile: Profile, nodes: usize) -> String {
+/// The warning for a profile that needs more storage nodes than are up.
+pub(super) fn too_few_nodes<'a>(
+    profile: Profile,
+    mut all: impl Iterator<Item = &'a NodeRecord> + Clone,
+) -> Option<String> {
+    let nodes = all.clone().filter(|node| node.state == NodeState::Up).count();
+    if nodes >= profile.shards() {
+        return None;
+    }
     // Every file survives the loss of one node, so even a small one needs two.
     let least = WRITING_NODES_MIN.max(usize::from(profile.data) + usize::from(profile.parity < 2));
     let wanted = profile.shards();
@@ -278,14 +289,19 @@ pub(super) fn too_few_nodes(profile: Profile, nodes: usize) -> String {
     } else {
         "new files survive fewer failures until there are more".to_owned()
     };
-    format!("{profile} wants {wanted} storage nodes and {nodes} are there: {until}")
+    // A node that is down needs a start, and no other profile.
+    let is_any_down = all.any(|node| node.state == NodeState::Down);
+    let hint = if is_any_down { String::new() } else { format!("; {}", more_nodes_hint(nodes)) };
+    Some(format!("{profile} wants {wanted} storage nodes and {nodes} are there: {until}{hint}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::loss::LossCheck;
     use super::*;
-    use crate::meta::{MetaStatus, NodeLoad, NodeRecord, StorageHealth, Timestamp};
+    use crate::meta::{
+        Health, MachineHealth, MetaStatus, NodeLoad, StorageHealth, StorageMachine, StripeSpread, Timestamp,
+    };
     use crate::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
 
     fn cluster(stores: &[NodeState], metas: &[&str]) -> Health {
@@ -320,7 +336,48 @@ mod tests {
     }
 
     fn findings(health: &Health) -> HealthFindings {
-        HealthFindings { health: Some(health.clone()), ..HealthFindings::new(health.status.clone(), health.profile) }
+        let (machines, base) = (Some(machines(6)), HealthFindings::new(health.status.clone(), health.profile));
+        HealthFindings { health: Some(health.clone()), machines, ..base }
+    }
+
+    /// Machines of which one may fail.
+    fn machines(count: u32) -> MachineHealth {
+        let machine = |number| StorageMachine { name: format!("s{number}"), nodes: vec![NodeId(number)] };
+        MachineHealth {
+            machines: (1..=count).map(machine).collect(),
+            metadata_failures_tolerated: 1,
+            new_file_failures_tolerated: 1,
+            safer_profile: None,
+            stripes: Some(StripeSpread { failures_tolerated: None, crowded_stripes: 0 }),
+        }
+    }
+
+    #[test]
+    fn the_headline_counts_machines_and_a_warning_names_the_remedy() {
+        let health = cluster(&[NodeState::Up; 6], &["leader", "follower", "follower"]);
+        let stored = |tolerated, crowded_stripes| {
+            let stripes = Some(StripeSpread { failures_tolerated: Some(tolerated), crowded_stripes });
+            Some(MachineHealth { stripes, ..machines(3) })
+        };
+        let unsafe_on = |count| MachineHealth { new_file_failures_tolerated: 0, ..machines(count) };
+        let two = MachineHealth { safer_profile: Profile::new(2, 2).ok(), ..unsafe_on(2) };
+        let none = ", but no machine failure";
+        for (machines, end, warning) in [
+            (stored(1, 0), ", or 1 machine failure", None),
+            (stored(0, 7), none, Some("7 stripes have too many shards on one machine: `torchfs rebalance`")),
+            (stored(0, 0), none, Some("some files have a profile that needs more machines")),
+            (Some(two), none, Some("`torchfs policy set / --ec 2+2`")),
+            (Some(MachineHealth { metadata_failures_tolerated: 0, ..machines(3) }), none, Some("`torchfs meta add`")),
+            (Some(unsafe_on(1)), ", but no machine failure: all storage nodes are on one machine", None),
+            (Some(MachineHealth { stripes: None, ..machines(3) }), "still counts how many machines may fail", None),
+            (None, "do not tell how many machines may fail", None),
+        ] {
+            let HealthReport { verdict, headline, warnings, .. } =
+                HealthFindings { machines, ..findings(&health) }.into();
+            assert!(verdict == Verdict::Healthy && headline.ends_with(end), "{headline}");
+            assert_eq!(warnings.len(), usize::from(warning.is_some()), "{warnings:?}");
+            assert!(warnings.concat().contains(warning.unwrap_or_default()), "{warnings:?}");
+        }
     }
 
     fn assess(health: &Health) -> HealthReport {
@@ -332,7 +389,10 @@ mod tests {
         use NodeState::{Down, Up};
         let three = ["leader", "follower", "follower"];
         let healthy = assess(&cluster(&[Up; 6], &three));
-        assert_eq!(healthy.headline, "HEALTHY: tolerates 2 storage node failures and 1 metadata node failure");
+        assert_eq!(
+            healthy.headline,
+            "HEALTHY: tolerates 2 storage node failures and 1 metadata node failure, or 1 machine failure"
+        );
         assert_eq!((healthy.verdict, healthy.reasons), (Verdict::Healthy, vec![]));
         let alone = assess(&cluster(&[Up; 6], &["leader"]));
         assert_eq!(
@@ -350,16 +410,20 @@ mod tests {
         one_down.status.degraded_stripes = 40;
         one_down.storage.failures_tolerated = 1;
         let at_risk = assess(&one_down);
-        assert_eq!(at_risk.headline, "AT RISK: tolerates 1 more storage node failure and 1 more metadata node failure");
+        assert_eq!(
+            at_risk.headline,
+            "AT RISK: tolerates 1 more storage node failure and 1 more metadata node failure, or 1 more machine failure"
+        );
         assert_eq!((at_risk.verdict, at_risk.reasons[0].as_str()), (Verdict::AtRisk, "storage node 3 (s3:1) is down"));
 
         let follower_down = assess(&cluster(&[Up; 6], &["leader", "follower", "down"]));
-        assert!(follower_down.headline.ends_with("and 0 more metadata node failures"), "{follower_down:?}");
+        assert!(follower_down.headline.contains("and 0 more metadata node failures"), "{follower_down:?}");
         assert_eq!(follower_down.verdict, Verdict::AtRisk);
 
         let few = assess(&cluster(&[Up; 3], &three));
         assert_eq!(few.verdict, Verdict::AtRisk);
         assert!(few.reasons[0].contains("4+2 wants 6 storage nodes and 3 are there"), "{few:?}");
+        assert!(few.reasons[0].contains("`torchfs policy set / --ec 2+1`"), "{few:?}");
         let none = assess(&cluster(&[], &three));
         assert!(none.reasons[0].contains("torchfs store"), "{none:?}");
         let all_down = assess(&cluster(&[Down; 6], &three));
@@ -387,7 +451,7 @@ mod tests {
         let expected =
             "metadata node 3 (m3:1) runs an older release: install the release of the other metadata nodes on it";
         assert_eq!(assess(&health).reasons, [expected]);
-        assert!(assess(&health).headline.ends_with("and 0 more metadata node failures"), "{:?}", assess(&health));
+        assert!(assess(&health).headline.contains("and 0 more metadata node failures"), "{:?}", assess(&health));
     }
 
     /// Regression: the address of a storage node could add a line "HEALTHY: all fine" to the status.

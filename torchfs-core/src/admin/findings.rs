@@ -7,7 +7,8 @@ use crate::group::CacheGroupInfo;
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
 use crate::meta::{
-    DelegationHolder, Health, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup, RetainedTotals, Status,
+    DelegationHolder, Health, MachineHealth, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup,
+    RetainedTotals, Status, StorageMachine,
 };
 use crate::rpc::PeerList;
 use crate::security::SecurityState;
@@ -40,6 +41,7 @@ pub struct HealthFindings {
     pub(super) loss: Option<LossCheck>,
     pub(super) peers: PeerVersions,
     pub(super) cache_groups: Vec<CacheGroupInfo>,
+    pub(super) machines: Option<MachineHealth>,
 }
 
 impl HealthFindings {
@@ -63,6 +65,7 @@ impl HealthFindings {
             loss,
             peers,
             cache_groups: Vec::new(),
+            machines: None,
         }
     }
 
@@ -70,6 +73,26 @@ impl HealthFindings {
     #[must_use]
     pub fn storage_nodes(&self) -> Vec<StorageNode> {
         self.status.stores.iter().map(|store| StorageNode::new(store, self.repair.as_ref(), &self.peers)).collect()
+    }
+
+    /// How many machines may fail, whichever they are, with all files and the metadata still available. `None` if the
+    /// metadata nodes run an earlier release, or while the leader counts the stripes of a large cluster.
+    #[must_use]
+    pub fn machine_failures_tolerated(&self) -> Option<u32> {
+        let (health, machines) = (self.health.as_ref()?, self.machines.as_ref()?);
+        let most = machines.metadata_failures_tolerated.min(machines.new_file_failures_tolerated);
+        let most = most.min(health.storage.failures_tolerated);
+        match machines.stripes {
+            Some(stripes) => Some(stripes.failures_tolerated.map_or(most, |stored| stored.min(most))),
+            None => (most == 0).then_some(0),
+        }
+    }
+
+    /// The machines of the storage nodes. `None` if the metadata nodes run an earlier release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn machines(&self) -> Option<&[StorageMachine]> {
+        self.machines.as_ref().map(|health| health.machines.as_slice())
     }
 
     /// The clients that are connected to the leader.

@@ -65,6 +65,7 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
             origins: if_known(client.meta().origin_totals()).await,
             holders: if_known(client.meta().delegation_holders()).await,
             cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
+            machines: if_known(client.meta().machine_health()).await,
             status,
             health,
             peers,

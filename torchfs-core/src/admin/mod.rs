@@ -9,7 +9,7 @@
 //! # async fn example() -> torchfs_core::Result<()> {
 //! let client = Client::connect_default().await?;
 //! let health = admin::health(&client).await?;
-//! println!("{health}"); // HEALTHY: tolerates 2 storage node failures and 1 metadata node failure
+//! println!("{health}"); // HEALTHY: tolerates 2 storage node failures and 1 metadata node failure, or ...
 //!
 //! let mut check = admin::fsck(&client, "/data", CheckDepth::Data, Default::default()).await?;
 //! while let Some(file) = check.next_finding().await? {
@@ -32,6 +32,7 @@ mod findings;
 mod fsck;
 mod health;
 mod loss;
+mod machines;
 mod members;
 mod nodes;
 mod peers;

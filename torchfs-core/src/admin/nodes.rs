@@ -38,8 +38,7 @@ pub async fn storage_nodes(client: &Client) -> Result<Vec<StorageNode>> {
 
 /// A sentence on the consequences if a profile needs more storage nodes than are up.
 pub async fn profile_warning(client: &Client, profile: Profile) -> Result<Option<String>> {
-    let up = client.meta().map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count();
-    Ok((up < profile.shards()).then(|| too_few_nodes(profile, up)))
+    Ok(too_few_nodes(profile, client.meta().map().await?.nodes.iter()))
 }
 
 /// Begins to move the shards of a node to other nodes. It gets no new ones.
@@ -120,7 +119,7 @@ pub async fn remove_node(client: &Client, node: NodeId, mut on_delay: impl FnMut
     Ok(())
 }
 
-/// Begins or ends moving shards from fuller storage nodes to emptier ones.
+/// Begins or ends moving shards: from machines with too many of one stripe, and from fuller storage nodes to emptier ones.
 pub async fn set_rebalancing(client: &Client, is_rebalancing: bool) -> Result<()> {
     client.meta().apply_for_done(MetaOp::SetRebalancing(is_rebalancing)).await
 }

@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Stripe, StripeShape};
+use crate::messages::{hinted, more_nodes_hint};
 use crate::meta::{NodeState, StoreStatus};
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::{ShardStores, no_space, node_is_full};
@@ -395,7 +396,9 @@ impl<'a> StripeWrite<'a> {
         reasons.dedup();
         if reasons.is_empty() {
             let least = usize::from(profile.data) + usize::from(profile.parity < 2);
-            reasons.push(format!("{} nodes accept writes, at least {least} are needed", self.spread.nodes().len()));
+            let nodes = self.spread.nodes().len();
+            let message = format!("{message}: {nodes} nodes accept writes, at least {least} are needed");
+            return hinted(Error::new(ErrorKind::Unavailable, message), more_nodes_hint(nodes));
         }
         let message = format!("{message}: {}; see 'torchfs status'", reasons.join("; "));
         match self.spread.failed().values().any(Error::is_busy) {

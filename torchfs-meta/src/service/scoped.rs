@@ -89,6 +89,10 @@ impl MetaService for ScopedService {
         self.server.identify_client(client, peer);
     }
 
+    fn identify_store(&self, beat: &Heartbeat, peer: Option<ConnectedClient>) {
+        self.server.identify_store(beat, peer);
+    }
+
     fn scoped(self: Arc<Self>, _token: TokenId) -> Option<Arc<dyn MetaService>> {
         None
     }

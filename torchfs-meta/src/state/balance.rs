@@ -69,7 +69,7 @@ pub fn balance_plan(
 }
 
 /// Calls `each` for the stripes in use until it returns false.
-fn each_stripe(tx: &Tx<'_>, mut each: impl FnMut(&StripeRecord) -> bool) -> TxResult<()> {
+pub(super) fn each_stripe(tx: &Tx<'_>, mut each: impl FnMut(&StripeRecord) -> bool) -> TxResult<()> {
     for entry in tx.entries(&[keys::STRIPES], &keys::end_of(&[keys::STRIPES]), PAGE) {
         let record: StripeRecord = entry.and_then(|(key, bytes)| decode(&key, &bytes))?;
         if record.garbage_since.is_none() && !each(&record) {

@@ -110,7 +110,7 @@ pub fn garbage_bytes(view: &dyn KvRead) -> Result<u64> {
 }
 
 /// How many bytes of each stripe belong to inodes without a name.
-fn of_orphans(tx: &Tx<'_>) -> TxResult<BTreeMap<StripeId, u64>> {
+pub(super) fn of_orphans(tx: &Tx<'_>) -> TxResult<BTreeMap<StripeId, u64>> {
     let mut all = BTreeMap::new();
     let add = |_, live: BTreeMap<_, _>| live.into_iter().for_each(|(id, bytes)| *all.entry(id).or_default() += bytes);
     each_orphan(tx, &keys::end_of(&[keys::ORPHANS]), add)?;

@@ -18,7 +18,7 @@ use std::fmt::Debug;
 pub struct Candidate {
     /// Its number.
     pub node: NodeId,
-    /// Its failure domain.
+    /// Its failure domain. Nodes on one machine have the same `host`, which need not be that of their labels.
     pub domain: FailureDomain,
     /// Bytes that it may use.
     pub capacity_bytes: u64,

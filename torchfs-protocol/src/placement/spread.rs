@@ -1,7 +1,7 @@
 //! Shared by the policies: the choice over failure domains from ranked nodes, and a stable hash.
 //!
-//! A domain is a path of levels from the widest down, so `rack=r1` in two zones is two racks. Below its host, a node is
-//! its own domain. Nodes without a value at a level share one unnamed domain there.
+//! A domain is a path of levels from the widest down, so `rack=r1` in two zones is two racks. Below the last level, a node
+//! is its own domain. Nodes without a value at a level share one unnamed domain there.
 
 use super::domain::LEVELS;
 use super::{Candidate, FailureDomain, PlacementPolicy, Placing};

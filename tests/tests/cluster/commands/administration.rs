@@ -48,6 +48,8 @@ fn json_is_complete_and_true() {
     assert_eq!((status["stores"].as_array().map(Vec::len), &status["stores"][0]["state"]), (Some(3), &"up".into()));
     assert_eq!((&status["files"], &status["bytes"]), (&Value::from(1), &Value::from(200_000)));
     assert_eq!(status["degraded_stripes"], 0);
+    assert_eq!(status["machines"][0]["ids"], serde_json::json!([1, 2, 3]), "one address, whatever the labels are");
+    assert_eq!((&status["machine_failures_tolerated"], &status["verdict"]), (&0.into(), &"healthy".into()));
     for store in status["stores"].as_array().expect("stores") {
         assert_eq!(store["domain"], format!("host=store-{}", store["id"]), "numbered like its directory");
     }

@@ -94,12 +94,13 @@ fn storage_nodes(findings: &HealthFindings) -> Html {
             NodeState::Draining => "warning",
             NodeState::Down => "bad",
         };
-        let mut row = with_state(&store_row(node), class);
+        let mut row = with_state(&store_row(findings, node), class);
         row.push(node.load.map(|load| limit_bar(load.used_bytes, node.capacity_bytes)).unwrap_or_default());
         row
     };
-    let header = ["node", "address", "state", "version", "domain", "used", "capacity", "shards", "busy", "fill"];
-    table(&header, "><<<<>>>><", findings.storage_nodes().iter().map(row))
+    let header =
+        ["node", "address", "state", "version", "machine", "domain", "used", "capacity", "shards", "busy", "fill"];
+    table(&header, "><<<<<>>>><", findings.storage_nodes().iter().map(row))
 }
 
 fn clients(findings: &HealthFindings) -> Html {

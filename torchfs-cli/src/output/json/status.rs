@@ -4,7 +4,7 @@ use super::affected_file;
 use serde::Serialize;
 use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StorageNode, Verdict};
 use torchfs_core::group::{CacheGroupInfo, CacheNode};
-use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus};
+use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus, StorageMachine};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
 /// `status --json`.
@@ -31,6 +31,10 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         lost_stripes: health.map(|_| findings.lost_stripes()),
         /// Stripes with too many damaged shards, which are restored block by block.
         damaged_stripes: health.map(|_| findings.damaged_stripes()),
+        /// With all files and the metadata still available. Also null while the leader counts the stripes.
+        machine_failures_tolerated: findings.machine_failures_tolerated(),
+        /// The machines of the storage nodes. Null if the metadata nodes run an earlier release.
+        machines: findings.machines().map(|machines| machines.iter().map(machine).collect::<Vec<_>>()),
         leader: object! { id: status.leader.0, addr: leader.map_or("", |meta| &meta.addr) },
         metas: status.metas.iter().map(|meta| metadata_node(meta, findings)).collect::<Vec<_>>(),
         stores: findings.storage_nodes().into_iter().map(storage_node).collect::<Vec<_>>(),
@@ -65,6 +69,11 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         #[serde(flatten)]
         affected: affected.map(|files| object! { affected_files: files.collect::<Vec<_>>() }),
     }
+}
+
+/// A machine with the numbers of its storage nodes.
+fn machine(machine: &StorageMachine) -> impl Serialize {
+    object! { name: &machine.name, ids: machine.nodes.iter().map(|node| node.0).collect::<Vec<_>>() }
 }
 
 fn cache_group(group: &CacheGroupInfo) -> impl Serialize {

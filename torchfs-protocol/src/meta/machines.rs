@@ -1,0 +1,40 @@
+//! [`MachineHealth`]: which storage nodes fail together, and how many such failures the cluster survives.
+
+use crate::ids::NodeId;
+use crate::layout::Profile;
+use serde::{Deserialize, Serialize};
+
+/// Storage nodes that share an address, a host name or a `host=` label.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageMachine {
+    pub name: String,
+    pub nodes: Vec<NodeId>,
+}
+
+/// How many machines may fail, whichever they are. Nodes that are down count as failed already.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineHealth {
+    /// The machines of all storage nodes.
+    pub machines: Vec<StorageMachine>,
+    /// With a majority of the metadata nodes left.
+    pub metadata_failures_tolerated: u32,
+    /// For a new file with the profile of the root directory.
+    pub new_file_failures_tolerated: u32,
+    /// If that is 0: a profile with which new files survive the failure of a machine.
+    pub safer_profile: Option<Profile>,
+    /// `None` while the leader counts.
+    pub stripes: Option<StripeSpread>,
+}
+
+/// How the stripes of files are spread over machines.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StripeSpread {
+    /// The machine failures that the weakest readable stripe survives. `None` if machines lower no stripe's tolerance
+    /// below that for storage nodes.
+    pub failures_tolerated: Option<u32>,
+    /// Whole stripes that would survive more machine failures after a rebalancing.
+    pub crowded_stripes: u64,
+}
