@@ -3,7 +3,6 @@
 //! They are committed after a second, before any other change, and before a request that would show their file. Bytes
 //! leave the memory only when they are stored. Snapshots wait for them.
 
-use crate::append_hold::AppendHold;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -12,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::client::QueueMarkGuard;
+use torchfs_core::client::{AppendHold, QueueMarkGuard};
 use torchfs_core::meta::{Attr, Resolved};
 use torchfs_core::{BatchEntry, Client, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
 

@@ -5,7 +5,6 @@
 //! the places of sockets.
 
 mod answer;
-mod append_hold;
 mod appends;
 mod connection;
 mod frame;

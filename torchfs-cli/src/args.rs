@@ -212,7 +212,7 @@ pub enum CliCommand {
     Repair(RepairArgs),
     /// Let storage nodes verify all their shards now, or show the progress
     Scrub(ScrubArgs),
-    /// Move shards from fuller storage nodes to emptier ones
+    /// Spread shards evenly over machines and storage nodes
     Rebalance(RebalanceArgs),
     /// Store small files together that were written one by one. Saves up to half of their space
     Compact(CompactArgs),
@@ -330,7 +330,8 @@ pub struct StoreArgs {
     /// all free space as its own [default: free space of the disk]
     #[arg(long, value_name = "SIZE", value_parser = CacheSize::of_disk)]
     pub capacity: Option<CacheSize>,
-    /// Location of the machine; the shards of a stripe are spread over as many locations as possible
+    /// Location of the machine; the shards of a stripe are spread over as many locations as possible. Without host=,
+    /// nodes that share a host name are one machine. Nodes that share an address always are
     #[arg(long, value_name = "host=H,rack=R", default_value = "", hide_default_value = true)]
     pub domain: FailureDomain,
     /// Join the cluster that printed this token (`torchfs token create store`). Needed at the first start only, and not
@@ -399,6 +400,7 @@ Mount options for -o, as in fstab(5):
   commit=SECONDS           how often data appended to open files is committed
                            (default 5; 0: only by close and fsync)
   local_lock=all           locks hold on this machine only and cost no requests
+  hide_snapshots           leave snapshots out of directory listings
   instance_credentials     read lazily imported files with the role of this
                            cloud machine
   hard                     wait while the cluster does not answer (default)

@@ -23,6 +23,17 @@ pub(crate) fn hinted(error: Error, hint: impl Into<String>) -> Error {
     Error::caused(error.kind(), error.to_string(), Hint(hint.into())).with_detail(error.detail())
 }
 
+/// What helps if a profile needs more storage nodes than these.
+pub(crate) fn more_nodes_hint(nodes: usize) -> String {
+    let start = "start more storage nodes with `torchfs store`";
+    let (data, parity) = match nodes {
+        ..2 => return start.to_owned(),
+        2..4 => (nodes - 1, 1),
+        _ => (nodes.min(6) - 2, 2),
+    };
+    format!("run `torchfs policy set / --ec {data}+{parity}` (or name the directory that has the profile), or {start}")
+}
+
 /// The text of an error without its hint, and the hint. Commands print it on a line of its own.
 pub fn split_hint(error: &Error) -> (String, Option<&str>) {
     let hint = error.source().and_then(|source| source.downcast_ref::<Hint>()).map(|hint| hint.0.as_str());

@@ -5,8 +5,10 @@
 
 mod health;
 mod holders;
+mod machines;
 mod numbers;
 mod recalls;
+mod room;
 mod scoped;
 mod snapshots;
 
@@ -25,6 +27,7 @@ use crate::state::{self, Totals};
 use crate::stripe_ids::RESERVE;
 use async_trait::async_trait;
 use health::SurveyCache;
+use machines::SpreadCache;
 use numbers::TermNumbers;
 use parking_lot::Mutex;
 use recalls::RecallTracker;
@@ -78,6 +81,7 @@ pub struct MetadataServer {
     pub(crate) open_files: Mutex<OpenFileTracker>,
     pub(crate) client_activity: Mutex<ClientActivity>,
     surveys: SurveyCache,
+    spread: SpreadCache,
     /// Allows one removal of a storage node at a time.
     pub(crate) removing: Semaphore,
     /// Allows one change of the metadata nodes at a time.
@@ -120,6 +124,7 @@ impl MetadataServer {
             open_files,
             client_activity: Mutex::default(),
             surveys: SurveyCache::default(),
+            spread: SpreadCache::default(),
             removing: Semaphore::new(1),
             changing_members: Semaphore::new(1),
             backup: OpenBackup::default(),
@@ -340,7 +345,7 @@ impl MetadataServer {
         let delegates = recalls::delegated_directory(&command.op).is_some();
         let (client, changes_namespace) = (command.request.client, !command.op.touches().is_empty());
         let is_lock = command.op.ops().iter().any(|op| matches!(op, MetaOp::SetLock { .. }));
-        if (is_lock || delegates) && self.consensus.leading().is_some() {
+        if (is_lock || delegates || recalls::holds_appends(&command.op)) && self.consensus.leading().is_some() {
             self.client_activity.lock().note(client);
         }
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
@@ -389,6 +394,14 @@ impl MetadataServer {
                 Ok(answer)
             }
             ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
+            ExtendedQuery::Machines => Ok(ExtendedAnswer::Machines(self.machine_health(term).await?)),
+            ExtendedQuery::WriteRoom { profile, bytes, .. } => {
+                let mut answer = state::query_extended(&*self.state.view()?, token, &query)?;
+                if let ExtendedAnswer::WriteRoom(room) = &mut answer {
+                    room.storage = self.storage_room(term, profile, bytes).await?;
+                }
+                Ok(answer)
+            }
             ExtendedQuery::Origin(_)
             | ExtendedQuery::OriginObjects(_)
             | ExtendedQuery::OriginTotals
@@ -397,6 +410,7 @@ impl MetadataServer {
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::Snapshots(_)
+            | ExtendedQuery::SnapshotSource(_)
             | ExtendedQuery::TokenDescriptions
             | ExtendedQuery::IsDelegated(_) => {
                 Ok(self.read(move |view| state::query_extended(view, token, &query)).await?)
@@ -481,7 +495,7 @@ impl MetaService for MetadataServer {
         let term = self.read_barrier().await?;
         // The ids belong to this node even if another node leads by now, because Raft ordered their reservation.
         let ids = self.stripe_ids(term, request.stripes).await?;
-        let records = state::nodes(&*self.state.view()?)?;
+        let (records, _) = self.located_nodes(term)?;
         {
             // One lock for both steps. Otherwise another request could take the space that this one has found.
             let mut tracker = self.node_tracker.lock();
@@ -564,6 +578,15 @@ impl MetaService for MetadataServer {
 
     fn identify_client(&self, client: ClientId, peer: &dyn Fn() -> Option<ConnectedClient>) {
         self.recalls.lock().holders.identify(client, peer);
+    }
+
+    fn identify_store(&self, beat: &Heartbeat, peer: Option<ConnectedClient>) {
+        if let Some(host) = peer.map(|peer| peer.info.host).filter(|host| !host.is_empty())
+            && let Some(term) = self.consensus.leading()
+            && self.node_uuid(beat.node) == Some(beat.uuid)
+        {
+            self.node_tracker.lock().for_term(term).note_host_name(beat.node, host);
+        }
     }
 
     fn scoped(self: Arc<Self>, token: TokenId) -> Option<Arc<dyn MetaService>> {

@@ -13,12 +13,14 @@
 //! | `files` | open files: reads, writes, commits, locks |
 //! | `writing` | the way of new bytes into stripes: staging, small writes, uploads |
 //! | `write_back` | the queue of changes that are accepted and not committed |
+//! | `append_hold` | makes snapshots wait for the appends of an agent |
 //! | `recovery` | writes and queues that could not be committed |
 //! | `orders` | announced epochs and records, warming, pins |
 //! | `batch` | reads of many files or ranges at once |
 //! | `lazy` | filling of lazily imported files |
 //! | `vfs`, `stats` | hooks for mounts; statistics |
 
+mod append_hold;
 mod batch;
 mod builder;
 mod connection;
@@ -35,6 +37,8 @@ mod write_back;
 mod writing;
 
 pub use crate::namespace::{LockRelease, LockTable};
+#[doc(hidden)]
+pub use append_hold::AppendHold;
 pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot};
 pub use builder::ClientBuilder;
 pub use files::async_io::{FileReader, FileWriter};
@@ -79,8 +83,8 @@ use crate::patience::Patience;
 use crate::serial::SerialMutex;
 use crate::stripe::StripeIo;
 use connection::ClusterConnection;
+use files::credit::WriteCredits;
 use files::reporter::OpenFileReporter;
-use files::room::WriteCredits;
 use files::table::OpenFiles;
 use files::unstored::UnstoredFiles;
 use futures::future::BoxFuture;

@@ -58,6 +58,7 @@ mod scope_test;
 mod security;
 mod sequence;
 mod snapshot;
+mod spread;
 mod standalone;
 #[cfg(test)]
 mod state_test;
@@ -80,7 +81,7 @@ pub use balance::{BalancePlan, balance_plan, is_rebalancing};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
 pub use dedup::is_answered;
-pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations};
+pub(crate) use delegation::{blocking_delegation, delegated_profiles, delegations, holders_of_appends};
 pub use format::format_level;
 pub use fsck::fsck;
 pub(crate) use health::{StripeCounts, root_profile, stripe_counts};
@@ -97,6 +98,7 @@ pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub(crate) use security::{has_scope, is_unlisted};
 pub(crate) use snapshot::{SnapshotHost, run_snapshot_work};
+pub(crate) use spread::{spread_plan, stripe_spread};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
@@ -336,6 +338,10 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
             quota::set(tx, *ino, *quota, path).map(|()| OpReply::Done.into())
         }
         ExtendedOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(|()| OpReply::Done.into()),
+        ExtendedOp::HoldAppends { delegation, directory } => {
+            delegation::hold_appends(tx, *delegation, *directory).map(|()| OpReply::Done.into())
+        }
+        ExtendedOp::AbandonDelegation(id) => delegation::abandon(tx, times, *id).map(|()| OpReply::Done.into()),
         ExtendedOp::Snapshot(op) => snapshot::run(tx, times, op),
         ExtendedOp::CreateToken(token, description) => {
             security::create_described(tx, times.wall, token, description).map(|()| OpReply::Done.into())
@@ -358,7 +364,8 @@ fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<Exten
             return delegation::reserve_inodes(tx, *id).map(|first| ExtendedResponse::ReservedInodes(InodeId(first)));
         }
         AddedOp::ReturnDelegation(id) => delegation::give_back(tx, *id).map(done),
-        AddedOp::RecallDelegation { delegation, revokes } => delegation::recall(tx, *delegation, *revokes).map(done),
+        AddedOp::RecallDelegation { delegation, revokes: false } => delegation::recall(tx, *delegation).map(done),
+        AddedOp::RecallDelegation { delegation, revokes: true } => delegation::revoke(tx, times, *delegation).map(done),
         AddedOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must be the first operation of a batch"),
     };
     reply.map(ExtendedResponse::from)

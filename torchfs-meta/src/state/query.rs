@@ -15,7 +15,7 @@ use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{
     Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply,
-    TOTALS_MAX, VersionListing,
+    TOTALS_MAX, VersionListing, WriteRoom,
 };
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
@@ -82,7 +82,9 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         ExtendedQuery::OriginObjects(ids) => ExtendedAnswer::OriginObjects(origin::objects(tx, ids)?),
         ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(origin::totals(tx)?),
         ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(delegation::setting(tx, *ino)?),
-        ExtendedQuery::Holders => return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot answer this")),
+        ExtendedQuery::Holders | ExtendedQuery::Machines => {
+            return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot answer this"));
+        }
         ExtendedQuery::IsDelegated(id) => ExtendedAnswer::IsDelegated(delegation::exists(tx, *id)?),
         ExtendedQuery::Names { holder, query } => {
             ExtendedAnswer::Names(query_names(view, token, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
@@ -92,6 +94,10 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
             ExtendedAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
         }
         ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(quota::room(tx, *ino)?),
+        ExtendedQuery::WriteRoom { ino, .. } => {
+            ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::room(tx, *ino)?.bytes, ..WriteRoom::default() })
+        }
+        ExtendedQuery::SnapshotSource(ino) => ExtendedAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),
         ExtendedQuery::Quotas { after } => ExtendedAnswer::Quotas(quota::list(tx, *after)?),
         ExtendedQuery::Snapshots(query) => ExtendedAnswer::Snapshots(snapshot::answer(tx, query)?),
         ExtendedQuery::TokenDescriptions => ExtendedAnswer::TokenDescriptions(security::descriptions(tx)?),

@@ -112,13 +112,13 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
     }
     match op {
         ExtendedOp::Added(AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. })
+        | ExtendedOp::HoldAppends { directory: ino, .. }
         | ExtendedOp::Snapshot(
             SnapshotOp::SetDigest { root: ino, .. } | SnapshotOp::Begin { parent: ino, source: None, .. },
         ) => require(tx, *ino, Write),
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
-        ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. }) => {
-            Ok(())
-        }
+        ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. })
+        | ExtendedOp::AbandonDelegation(_) => Ok(()),
         // Other clients would fetch the object with their credentials, and store it where the sender can read it.
         ExtendedOp::Added(AddedOp::CreateLazy { .. }) => refuse(tx, "import lazily"),
         ExtendedOp::Snapshot(
@@ -190,8 +190,12 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             ids.iter().take(ORIGIN_OBJECTS_MAX).try_for_each(|id| check_object(tx, *id))
         }
         ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
+        ExtendedQuery::WriteRoom { ino, .. } => require(tx, *ino, Write),
+        ExtendedQuery::SnapshotSource(ino) => require(tx, *ino, Read),
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
+        // It describes nodes, as the status does.
+        ExtendedQuery::Machines => Ok(()),
         // Their answers leave out what is not in the scope.
         ExtendedQuery::Names { .. }
         | ExtendedQuery::WriteBack(_)

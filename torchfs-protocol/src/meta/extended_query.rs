@@ -3,11 +3,14 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
+use super::machines::MachineHealth;
+use super::op::FORMAT_LEVEL_0_4;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::query::{MetaQuery, QueryReply};
-use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, TreeTotals};
+use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, TreeTotals, WriteRoom};
 use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
 use crate::ids::{ClientId, InodeId};
+use crate::layout::Profile;
 use crate::security::{FORMAT_LEVEL_SCOPES, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +53,17 @@ pub enum ExtendedQuery {
     Snapshots(SnapshotQuery),
     /// The tokens that have a name or a scope.
     TokenDescriptions,
+    /// What a writer may add to a file, or to a new one in a directory. Fails as a commit would if the sender may not
+    /// write there, and with `NoSpace` if the storage nodes can neither take nor make room for a stripe of `bytes`.
+    WriteRoom {
+        ino: InodeId,
+        profile: Profile,
+        bytes: u64,
+    },
+    /// The directory that a directory of a snapshot was copied from.
+    SnapshotSource(InodeId),
+    /// The machines of the storage nodes, and how many of them may fail.
+    Machines,
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -68,6 +82,9 @@ pub enum ExtendedAnswer {
     Quotas(Vec<QuotaUsage>),
     Snapshots(SnapshotAnswer),
     TokenDescriptions(Vec<(TokenId, TokenDescription)>),
+    WriteRoom(WriteRoom),
+    SnapshotSource(InodeId),
+    Machines(MachineHealth),
 }
 
 impl ExtendedQuery {
@@ -86,8 +103,10 @@ impl ExtendedQuery {
             ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
                 Some(FORMAT_LEVEL_QUOTAS)
             }
+            ExtendedQuery::Machines => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
+            ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
         }
     }
 }

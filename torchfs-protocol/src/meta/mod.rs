@@ -22,6 +22,7 @@ pub mod hooked;
 mod internal_op;
 mod leases;
 mod lock;
+mod machines;
 mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
@@ -74,11 +75,15 @@ pub use health::{
 pub use internal_op::InternalOp;
 pub use leases::Leases;
 pub use lock::{FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner};
+#[doc(hidden)]
+pub use machines::{MachineHealth, StorageMachine, StripeSpread};
 pub use members::{BACKUP_HOLD, BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
 pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
 #[doc(hidden)]
 pub use old_encodings::StoredOutcome;
+#[doc(hidden)]
+pub use op::FORMAT_LEVEL_0_4;
 pub use op::{
     FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, MetaOp,
     OpReply, OpRules, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level,
@@ -87,7 +92,10 @@ pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use origin::{FORMAT_LEVEL_ORIGINS, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 pub use query::{MetaQuery, QueryReply};
 #[doc(hidden)]
-pub use quota::{FORMAT_LEVEL_QUOTAS, LimitRoom, QuotaExcess, QuotaRoom, TOTALS_MAX, TreeTotals, quota_exceeded};
+pub use quota::{
+    FORMAT_LEVEL_QUOTAS, LimitRoom, QuotaExcess, QuotaRoom, StorageRoom, TOTALS_MAX, TreeTotals, WriteRoom,
+    quota_exceeded,
+};
 pub use quota::{Quota, QuotaUsage};
 #[doc(hidden)]
 pub use recall_waits::RecallWaits;

@@ -73,7 +73,10 @@ impl ExtendedQuery {
             ExtendedQuery::TreeTotals(_)
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
+            | ExtendedQuery::Machines
             | ExtendedQuery::Snapshots(_)
+            | ExtendedQuery::WriteRoom { .. }
+            | ExtendedQuery::SnapshotSource(_)
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
         }
     }
@@ -93,7 +96,10 @@ impl ExtendedAnswer {
             ExtendedQuery::TreeTotals(_)
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
+            | ExtendedQuery::Machines
             | ExtendedQuery::Snapshots(_)
+            | ExtendedQuery::WriteRoom { .. }
+            | ExtendedQuery::SnapshotSource(_)
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
         }
     }
@@ -114,7 +120,10 @@ impl ExtendedAnswer {
             ExtendedAnswer::TreeTotals(_)
             | ExtendedAnswer::QuotaRoom(_)
             | ExtendedAnswer::Quotas(_)
+            | ExtendedAnswer::Machines(_)
             | ExtendedAnswer::Snapshots(_)
+            | ExtendedAnswer::WriteRoom(_)
+            | ExtendedAnswer::SnapshotSource(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),
         }
     }

@@ -143,8 +143,19 @@ impl QuotaRoom {
 pub struct WriteRoom {
     /// The limit on bytes with the least room.
     pub quota: Option<LimitRoom>,
-    /// Whether the storage nodes have room for only a few more stripes.
-    pub is_storage_short: bool,
+    pub storage: StorageRoom,
+}
+
+/// Whether the storage nodes can take a stripe.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageRoom {
+    #[default]
+    Ample,
+    /// They can, but only a few more.
+    Short,
+    /// They cannot, but deleted data is giving way. Whether that suffices shows later.
+    BeingFreed,
 }
 
 /// What is below a directory, without the directory itself; or a change of that.

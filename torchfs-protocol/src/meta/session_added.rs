@@ -4,13 +4,16 @@
 
 #[cfg(doc)]
 use super::AddedQuery;
+use super::machines::MachineHealth;
 use super::session::{expect_variant, unexpected};
 use super::{
     AddedOp, DelegationHolder, DelegationId, ExtendedAnswer, ExtendedQuery, MetaSession, OriginId, OriginObject,
     OriginObjectId, OriginRecord, OriginTotals, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals, WriteBackSetting,
+    WriteRoom,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
+use crate::layout::Profile;
 use crate::security::{TokenDescription, TokenId};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +126,20 @@ impl MetaSession {
         Ok(totals)
     }
 
+    /// [`ExtendedQuery::WriteRoom`]. Metadata of earlier releases tells only the quotas.
+    ///
+    /// # Errors
+    /// The error of the query.
+    #[doc(hidden)]
+    pub async fn write_room(&self, ino: InodeId, profile: Profile, bytes: u64) -> Result<WriteRoom> {
+        match self.store().query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                Ok(WriteRoom { quota: self.quota_room(ino).await?.bytes, ..WriteRoom::default() })
+            }
+            answer => expect_variant!(answer?, ExtendedAnswer::WriteRoom(room) => room),
+        }
+    }
+
     /// [`ExtendedQuery::QuotaRoom`]. Metadata of earlier releases has no quotas.
     ///
     /// # Errors
@@ -150,6 +167,16 @@ impl MetaSession {
                 page => quotas.extend(page),
             }
         }
+    }
+
+    /// [`ExtendedQuery::Machines`].
+    ///
+    /// # Errors
+    /// The error of the query; `Unsupported` with metadata of earlier releases.
+    #[doc(hidden)]
+    pub async fn machine_health(&self) -> Result<MachineHealth> {
+        let answer = self.store().query_extended(ExtendedQuery::Machines).await?;
+        expect_variant!(answer, ExtendedAnswer::Machines(health) => health)
     }
 
     /// [`ExtendedQuery::TokenDescriptions`]. Metadata of earlier releases has none.

@@ -207,6 +207,18 @@ impl MetaStore for Subdirectory {
                 self.to_inner(&mut ino);
                 self.inner.query_extended(ExtendedQuery::QuotaRoom(ino)).await
             }
+            ExtendedQuery::WriteRoom { mut ino, profile, bytes } => {
+                self.to_inner(&mut ino);
+                self.inner.query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await
+            }
+            ExtendedQuery::SnapshotSource(mut ino) => {
+                self.to_inner(&mut ino);
+                let mut answer = self.inner.query_extended(ExtendedQuery::SnapshotSource(ino)).await?;
+                if let ExtendedAnswer::SnapshotSource(source) = &mut answer {
+                    self.to_outer(source);
+                }
+                Ok(answer)
+            }
             ExtendedQuery::TreeTotals(mut directories) => {
                 directories.iter_mut().for_each(|ino| self.to_inner(ino));
                 self.inner.query_extended(ExtendedQuery::TreeTotals(directories)).await
@@ -226,7 +238,7 @@ impl MetaStore for Subdirectory {
                 self.inner.query_extended(ExtendedQuery::Snapshots(query)).await
             }
             // It describes the whole cluster.
-            ExtendedQuery::TokenDescriptions => self.inner.query_extended(query).await,
+            ExtendedQuery::Machines | ExtendedQuery::TokenDescriptions => self.inner.query_extended(query).await,
             // Neither these queries nor their answers have the number of a file or directory.
             ExtendedQuery::Origin(_)
             | ExtendedQuery::OriginObjects(_)

@@ -194,8 +194,9 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
         ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
             Permission::ReadFiles
         }
-        ExtendedQuery::Snapshots(_) => Permission::ReadFiles,
-        ExtendedQuery::TokenDescriptions => Permission::ReadCluster,
+        ExtendedQuery::Snapshots(_) | ExtendedQuery::SnapshotSource(_) => Permission::ReadFiles,
+        ExtendedQuery::WriteRoom { .. } => Permission::ChangeFiles,
+        ExtendedQuery::Machines | ExtendedQuery::TokenDescriptions => Permission::ReadCluster,
     }
 }
 

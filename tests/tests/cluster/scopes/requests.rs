@@ -292,6 +292,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             ([YES, EMPTY, EMPTY, EMPTY], ExtendedQuery::WriteBack(file)),
         ],
         ExtendedQuery::Holders => [([EMPTY; 4], ExtendedQuery::Holders)],
+        ExtendedQuery::Machines => [(ANYWHERE, ExtendedQuery::Machines)],
         ExtendedQuery::IsDelegated(_) => [(ANYWHERE, ExtendedQuery::IsDelegated(DELEGATION))],
         ExtendedQuery::Names { .. } => [
             (READ, names(MetaQuery::Lookup { parent: directory, name: name("file") })),
@@ -305,6 +306,10 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (STAT, ExtendedQuery::QuotaRoom(directory)),
             (READ, ExtendedQuery::QuotaRoom(file)),
         ],
+        ExtendedQuery::WriteRoom { .. } => [
+            (WRITE, ExtendedQuery::WriteRoom { ino: file, profile: Profile::DEFAULT, bytes: 1 }),
+        ],
+        ExtendedQuery::SnapshotSource(_) => [(READ, ExtendedQuery::SnapshotSource(at.snapshot_root))],
         ExtendedQuery::Quotas { .. } => [(ANYWHERE, ExtendedQuery::Quotas { after: None })],
         ExtendedQuery::TokenDescriptions => [(ANYWHERE, ExtendedQuery::TokenDescriptions)],
         Snapshots(SnapshotQuery::List { .. }) => [(ANYWHERE, Snapshots(SnapshotQuery::List { after: None }))],
@@ -436,6 +441,8 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
             (NOWHERE, Added(AddedOp::RecallDelegation { delegation, revokes: true })),
         ],
         Added(AddedOp::ReturnDelegation(_)) => [(ANYWHERE, Added(AddedOp::ReturnDelegation(delegation)))],
+        ExtendedOp::HoldAppends { .. } => [(WRITE, ExtendedOp::HoldAppends { delegation, directory: parent })],
+        ExtendedOp::AbandonDelegation(_) => [(ANYWHERE, ExtendedOp::AbandonDelegation(delegation))],
         ExtendedOp::SetQuota { .. } => [
             (NOWHERE, ExtendedOp::SetQuota { ino: parent, quota: Quota::default(), path: at.path.to_owned() }),
         ],

@@ -6,6 +6,7 @@
 pub(super) mod async_io;
 pub(super) mod commit;
 mod copy;
+pub(super) mod credit;
 mod deferred_attrs;
 mod holes;
 mod lock;
@@ -13,7 +14,7 @@ pub(super) mod options;
 pub(super) mod periodic;
 mod read;
 pub(super) mod reporter;
-pub(super) mod room;
+mod room;
 pub(super) mod shared;
 mod staging_room;
 pub(super) mod table;

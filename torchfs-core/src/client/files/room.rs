@@ -4,80 +4,28 @@
 //! is admitted, and the commit decides.
 
 use super::File;
-use super::shared::OpenFileState;
+use super::credit::WriteCredit;
+use super::shared::{BackgroundUploads, OpenFileState};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::size_text;
-use crate::meta::{WriteRoom, quota_exceeded};
+use crate::meta::{StorageRoom, WriteRoom, quota_exceeded};
 use crate::settings::PACK_BYTES_MAX;
-use parking_lot::Mutex;
 use rangemap::RangeSet;
-use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
-
-/// How long an answer admits writes. Other clients use the same room meanwhile.
-const CREDIT_TIME: Duration = Duration::from_secs(1);
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a write waits for an answer.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 
+/// How long a write waits for the space of deleted data, and the time between two questions for it.
+const FREEING_DEADLINE: Duration = Duration::from_secs(120);
+const FREEING_PAUSE: Duration = Duration::from_millis(250);
+
 /// While storage is short, a writer asks again whenever its unsent bytes have doubled, and at most once for so many.
 const SHORT_CREDIT_BYTES_MIN: u64 = 4096;
-
-/// Directories whose room is remembered.
-const DIRECTORIES_MAX: usize = 1024;
-
-/// Bytes that may be written without a question.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::client) struct WriteCredit {
-    bytes: u64,
-    until: Instant,
-    /// [`WriteCredits::committed_bytes`] before the question.
-    committed_bytes: u64,
-}
-
-/// What a client knows about the room for new files.
-#[derive(Debug, Default)]
-pub(in crate::client) struct WriteCredits {
-    /// By how much commits have enlarged files, in any directory. Every credit shrinks by that.
-    committed_bytes: AtomicU64,
-    directories: Mutex<HashMap<InodeId, WriteCredit>>,
-}
-
-impl WriteCredits {
-    pub fn note_committed(&self, bytes: u64) {
-        self.committed_bytes.fetch_add(bytes, Relaxed);
-    }
-
-    /// Call this when a commit has shown that the answers are outdated.
-    pub fn forget(&self) {
-        self.directories.lock().clear();
-    }
-
-    fn unlimited(&self) -> WriteCredit {
-        let committed_bytes = self.committed_bytes.load(Relaxed);
-        WriteCredit { bytes: u64::MAX, until: Instant::now() + CREDIT_TIME, committed_bytes }
-    }
-
-    /// The rest of a credit after so many bytes, if it covers them.
-    fn spend(&self, credit: WriteCredit, bytes: u64) -> Option<WriteCredit> {
-        let rest = credit.bytes.checked_sub(bytes)?;
-        let is_covered = rest >= self.committed_bytes.load(Relaxed) - credit.committed_bytes;
-        (is_covered && Instant::now() < credit.until).then_some(WriteCredit { bytes: rest, ..credit })
-    }
-
-    fn remember(&self, directory: InodeId, credit: WriteCredit) {
-        let mut directories = self.directories.lock();
-        if directories.len() >= DIRECTORIES_MAX {
-            directories.clear();
-        }
-        directories.insert(directory, credit);
-    }
-}
 
 impl File {
     /// Checks that a commit could store the file with these bytes.
@@ -85,20 +33,22 @@ impl File {
     /// # Errors
     /// `NoSpace` for a quota and for full storage nodes, `PermissionDenied` if the token may not write the file.
     pub(super) async fn admit(&self, range: Range<u64>) -> Result<()> {
-        let size = {
+        let (size, is_paused) = {
             let mut state = self.open.state();
             let len = range.end - range.start;
             state.credit = state.credit.and_then(|credit| self.client.inner.credits.spend(credit, len));
             if state.credit.is_some() || len == 0 {
                 return Ok(());
             }
-            state.size().max(range.end)
+            (state.size().max(range.end), state.background_uploads == BackgroundUploads::Paused)
         };
         // Nothing is delegated near a limit.
         if size <= PACK_BYTES_MAX && self.is_private() {
             return Ok(());
         }
-        let credit = match Box::pin(self.credit_of_directory(size)).await {
+        // After a failed upload, the answer for the directory is outdated.
+        let shared = if is_paused { None } else { Box::pin(self.credit_of_directory(size)).await };
+        let credit = match shared {
             Some(credit) => credit,
             None => Box::pin(self.own_credit(range)).await?,
         };
@@ -114,14 +64,13 @@ impl File {
     /// One question serves all new files of a directory, as long as each fits with its whole `size`.
     async fn credit_of_directory(&self, size: u64) -> Option<WriteCredit> {
         let (credits, (directory, _)) = (&self.client.inner.credits, self.open.name.get()?);
-        let known = credits.directories.lock().get(directory).copied().filter(|known| Instant::now() < known.until);
-        if let Some(known) = known {
+        if let Some(known) = credits.of_directory(*directory) {
             return credits.spend(known, size);
         }
         let unlimited = credits.unlimited();
         let credit = match self.ask_for_room(*directory, 1).await.ok()? {
-            Some(room) if room.is_storage_short => WriteCredit { bytes: 0, ..unlimited },
-            Some(room) => WriteCredit { bytes: room.quota.map_or(u64::MAX, |quota| quota.free), ..unlimited },
+            Some(room) if room.storage != StorageRoom::Ample => unlimited.at_most(0),
+            Some(room) => unlimited.at_most(room.quota.map_or(u64::MAX, |quota| quota.free)),
             None => credits.unlimited(),
         };
         credits.remember(*directory, credit);
@@ -144,12 +93,19 @@ impl File {
     }
 
     async fn compare_with_room(&self, range: &Range<u64>) -> Result<WriteCredit> {
-        let (mut credit, unsent) = (self.client.inner.credits.unlimited(), unsent_bytes(&self.open.state(), range));
-        let Some(room) = self.ask_for_room(self.ino(), unsent).await? else {
-            return Ok(self.client.inner.credits.unlimited());
+        let (credits, began) = (&self.client.inner.credits, Instant::now());
+        let unsent = unsent_bytes(&self.open.state(), range);
+        let (mut credit, room) = loop {
+            let credit = credits.unlimited();
+            match self.ask_for_room(self.ino(), unsent).await? {
+                None => return Ok(credits.unlimited()),
+                Some(room) if room.storage != StorageRoom::BeingFreed => break (credit, room),
+                Some(_) if began.elapsed() < FREEING_DEADLINE => sleep(FREEING_PAUSE).await,
+                Some(_) => return Err(Error::new(ErrorKind::NoSpace, "the storage nodes are still full")),
+            }
         };
-        if room.is_storage_short {
-            credit.bytes = unsent.max(SHORT_CREDIT_BYTES_MIN);
+        if room.storage != StorageRoom::Ample {
+            credit = credit.at_most(unsent.max(SHORT_CREDIT_BYTES_MIN));
         }
         let Some(quota) = room.quota else { return Ok(credit) };
         let (before, after) = allocated_bytes(&self.open.state(), range);
@@ -158,7 +114,7 @@ impl File {
             let file = self.ino();
             return Err(quota_exceeded(&format!("file {file} needs {needed} more, and {free} of {limit} are free")));
         };
-        Ok(WriteCredit { bytes: credit.bytes.min(rest), ..credit })
+        Ok(credit.at_most(rest))
     }
 
     /// `None` without an answer: writes go on during an outage.

@@ -1,7 +1,7 @@
 //! [`SharedFile`]: the state that all opens of one inode through one client share. It does no I/O; one short lock guards
 //! it.
 
-use super::room::WriteCredit;
+use super::credit::WriteCredit;
 use crate::client::writing::overlay::{FilePiece, Overlay, PieceSource};
 use crate::client::writing::sequential::SequentialWrites;
 use crate::client::writing::staging::{BLOCK_BYTES, Block, FILE_MEMORY_BYTES_MAX, PreferredStorage, Staging};

@@ -149,6 +149,8 @@ impl StripeUpload {
                 // The bytes are still staged. The next commit sends them again and reports the failure if it persists.
                 state.overlay.stop_sending(|upload| upload == self.upload);
                 state.background_uploads = BackgroundUploads::Paused;
+                // The cluster may be full, which the next write must find out.
+                state.credit = None;
             }
         }
     }

@@ -74,6 +74,9 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     /// Tells which peer a client is, after a change or watch of it. `peer` is costly, so only holders are asked for it.
     #[doc(hidden)]
     fn identify_client(&self, _client: ClientId, _peer: &dyn Fn() -> Option<ConnectedClient>) {}
+    /// Tells which peer sends a heartbeat, before it is answered.
+    #[doc(hidden)]
+    fn identify_store(&self, _beat: &Heartbeat, _peer: Option<ConnectedClient>) {}
     /// The service for the clients of a token with a scope. If there is none, all their requests are refused.
     #[doc(hidden)]
     fn scoped(self: Arc<Self>, _token: TokenId) -> Option<Arc<dyn MetaService>> {
@@ -149,6 +152,7 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
         ExtendedQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
         ExtendedQuery::Quotas { .. }
+        | ExtendedQuery::Machines
         | ExtendedQuery::Snapshots(SnapshotQuery::List { .. })
         | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
         ExtendedQuery::Origin(_)
@@ -158,6 +162,8 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         | ExtendedQuery::Holders
         | ExtendedQuery::IsDelegated(_)
         | ExtendedQuery::QuotaRoom(_)
+        | ExtendedQuery::WriteRoom { .. }
+        | ExtendedQuery::SnapshotSource(_)
         | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::Names { .. } => 0,
     }
@@ -327,7 +333,10 @@ impl MetaHandler {
             MetaRpcRequest::Allocate { request } => MetaRpcResponse::Allocate(
                 requests.watch(&requests.metadata_writes, meta.allocate(request), is_failure).await,
             ),
-            MetaRpcRequest::Heartbeat { beat } => MetaRpcResponse::Heartbeat(meta.heartbeat(beat).await),
+            MetaRpcRequest::Heartbeat { beat } => {
+                meta.identify_store(&beat, self.entry.client());
+                MetaRpcResponse::Heartbeat(meta.heartbeat(beat).await)
+            }
             MetaRpcRequest::Watch { watch } => {
                 meta.identify_client(watch.client, &|| self.entry.client());
                 MetaRpcResponse::Watch(meta.watch(watch).await)

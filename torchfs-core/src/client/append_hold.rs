@@ -1,16 +1,18 @@
-//! [`AppendHold`]: tells metadata in which directories appends are gathered, so that a snapshot waits for them.
+//! [`AppendHold`]: tells metadata in which directories an agent gathers appends, so that a snapshot waits for them.
 //!
 //! It is a delegation of a client of its own, and ends with each commit. So it needs no recall.
 
+use super::Client;
+use crate::ids::InodeId;
+use crate::meta::{AddedOp, DelegationId, ExtendedOp, MetaOp, MetaSession};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::{AddedOp, DelegationId, ExtendedOp, MetaOp, MetaSession};
-use torchfs_core::{Client, InodeId};
 
 /// How long an append or its commit waits for metadata here.
 const DEADLINE: Duration = Duration::from_secs(2);
 
+/// The hold of one agent.
 #[derive(Debug)]
 pub struct AppendHold {
     session: MetaSession,
@@ -21,6 +23,8 @@ pub struct AppendHold {
 }
 
 impl AppendHold {
+    /// Holds nothing yet.
+    #[must_use]
     pub fn new(client: &Client) -> Self {
         let session = MetaSession::new(client.meta().store().clone());
         let delegation = DelegationId::first();
@@ -47,6 +51,8 @@ impl AppendHold {
         }
     }
 
+    /// Whether a release is needed.
+    #[must_use]
     pub fn is_requested(&self) -> bool {
         self.is_requested
     }
