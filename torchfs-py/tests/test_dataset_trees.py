@@ -127,6 +127,7 @@ TREES = {
     "in a snapshot": Tree({"a/1": "d/b/0"}, lambda top: link(top / "d/a/1", "../b/0"), ("d",), "d@v1"),
     "links out of a snapshot": Tree(LINKED, make_links, ("d",), "d@v1", "lead out of the snapshot"),
     "hidden": Tree({"a/.1": "d/a/.1", "b/.x/0": "d/b/.x/0"}, lambda top: write(top, "d/a/.1", "d/b/.x/0", "d/a/._0")),
+    "unfinished uploads": Tree(make=lambda top: write(top, "d/.torchfs-upload-1/0", "d/a/.torchfs-upload-2/0")),
     "empty": Tree(make=make_empty),
     "lazy": Tree({"lazy/0": "d/lazy/0"}),
 }
@@ -363,6 +364,31 @@ def test_a_loader_delivers_no_sample_of_a_later_snapshot(change, fs, point):
         assert (raised.value.errno, raised.value.filename.rstrip("/").removesuffix("/a")) == (errno.ESTALE, f"{root}/{name}")
         if kind == "workers":
             batches._shutdown_workers()
+
+
+@pytest.mark.parametrize("linked", ["directory", "file"])
+def test_a_snapshot_behind_links_in_a_live_directory_is_not_replaced_unnoticed(linked, fs, point):
+    top = new_directory(fs)
+    mounted = Path(point + top)
+
+    def publish(day):
+        fs.pipe(f"{top}/pool/a/0.png", day)
+        return torchfs.snapshot(f"torchfs://{top}/pool", "v1")
+
+    first = publish(b"monday")
+    wait_until((mounted / "pool@v1").exists)
+    path, target = ("split/a", "../pool@v1/a") if linked == "directory" else ("split/a/0.png", "../../pool@v1/a/0.png")
+    (mounted / path).parent.mkdir(parents=True)
+    (mounted / path).symlink_to(target)
+    kinds = (torchfs.file_dataset, partial(torchfs.ImageFolder, loader=content), partial(OwnSamples, loader=content))
+    datasets = [make(f"{root}/split") for make in kinds for root in (mounted, f"torchfs://{top}")]
+    assert all(b"monday" in pickle.dumps(dataset[0]) for dataset in datasets)
+    first.remove()
+    publish(b"friday")
+    wait_until(lambda: (mounted / "split/a/0.png").exists() and content(mounted / "split/a/0.png") == b"friday")
+    for dataset in datasets:
+        with pytest.raises(OSError, match="snapshot.*pool@v1"):
+            dataset[0]
 
 
 def test_a_live_dataset_reads_what_replaces_its_directory(fs, point):

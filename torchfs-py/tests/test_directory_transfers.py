@@ -135,6 +135,13 @@ def test_bad_arguments_are_explained(url, new, tmp_path):
     assert files_in(torchfs.download(url)) == OLD
 
 
+def test_a_download_that_would_lack_a_file_is_refused(nodes, url, new):
+    (new / "gone").symlink_to("nowhere")
+    nodes.run("put", "-r", new, url.removeprefix("torchfs://") + "-2")
+    with pytest.raises(OSError, match="dangles.*gone"):
+        torchfs.download(f"{url}-2")
+
+
 def test_a_copy_is_fetched_again_only_after_a_change(agent, fs, url):
     first = torchfs.download(url)
     with counted(agent) as counts:

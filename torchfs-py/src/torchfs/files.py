@@ -49,9 +49,10 @@ class FileDataset(ListsFiles):
             # Raises if the process of the mount was killed. A directory outside of a mount is fine.
             find_mount(self.root)
         walk = TreeWalk(agent_for(meta), self.root)
-        self._snapshot_root, wanted = walk.snapshot, lower_suffixes(suffixes)
+        self._snapshot_roots, wanted = walk.snapshot_roots(), lower_suffixes(suffixes)
         with self._reading():
             found = walk.listing()
+        self._snapshot_roots = walk.snapshot_roots()
         walk.report()
         files = ListedFiles(os.path.join(self.root, ""), found, range(len(found))).with_suffixes(wanted)
         if not files:

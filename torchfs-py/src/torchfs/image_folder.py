@@ -21,7 +21,7 @@ from torchvision.datasets import folder
 
 from torchfs._client.agent import Agent, agent_for, contents
 from torchfs._client.listing import Listing
-from torchfs._client.tree_walk import TreeWalk
+from torchfs._client.tree_walk import UPLOAD_PREFIX, TreeWalk
 from torchfs._client.urls import is_url, url_of
 from torchfs._datasets.batches import read
 from torchfs._datasets.file_formats import is_of_macos
@@ -71,7 +71,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         optional = {"allow_empty": True} if allow_empty else {}
         self._defers_samples = is_compact = _has_plain_samples(type(self))
         walk = self._walk = TreeWalk(self._agent, _root_of(root))
-        self._snapshot_root = walk.snapshot
+        self._snapshot_roots = walk.snapshot_roots()
         try:
             with self._reading():
                 super().__init__(root, transform, target_transform, loader, is_valid_file, **optional)
@@ -84,6 +84,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
             del self._walk
             # Also before an error, which links that dangle may explain.
             walk.report()
+        self._snapshot_roots = walk.snapshot_roots()
         if not len(self.samples if self._files is None else self._files):
             reason = "is_valid_file accepts none" if is_valid_file else walk.why_empty(self.extensions)
             warn(f"the dataset of {walk.root} has no samples in the directories of its classes: {reason}")
@@ -120,7 +121,8 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         with self._walking(directory) as walk:
             found = sorted(entry.path[:-1] for entry in walk.top_directories())
         if self._has_mixin("find_classes", directory):
-            found = [name for name in super().find_classes(directory)[0] if f"{name}/" not in walk.snapshots]
+            named = super().find_classes(directory)[0]
+            found = [name for name in named if f"{name}/" not in walk.snapshots and not name.startswith(UPLOAD_PREFIX)]
         classes = [name for name in found if not (self._skips_macos and is_of_macos(f"{name}/"))]
         if not classes:
             reason = ", and snapshots are left out" if walk.snapshots else ""

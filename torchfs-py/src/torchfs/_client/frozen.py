@@ -6,8 +6,8 @@ import ast
 import errno
 import os
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent
@@ -74,6 +74,15 @@ class SnapshotRoot(NamedTuple):
             self.check()
             raise
         self.check()
+
+
+@contextmanager
+def reading(roots: Iterable[SnapshotRoot]) -> Iterator[None]:
+    """`SnapshotRoot.reading` for each of several."""
+    with ExitStack() as checks:
+        for root in roots:
+            checks.enter_context(root.reading())
+        yield
 
 
 def is_frozen_locally(path: str) -> bool:

@@ -1,11 +1,12 @@
 """`TreeWalk`: the one rule for what is below a dataset, on a local disk, on a mount and by URL.
 
-Links are followed. Snapshots in a live directory are left out. So are special files, and links that dangle or loop, but
-with a warning.
+Links are followed. Snapshots in a live directory and unfinished uploads are left out. So are special files, and links that
+dangle or loop, but with a warning.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -17,11 +18,15 @@ from typing import NamedTuple
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
 from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
 from torchfs._client.listing import Listing
+from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import PREFIX, is_url, path_of
 from torchfs.notices import warn
 
 # The directories of one request.
 _DIRECTORIES_AT_ONCE = 128
+
+# `upload` has the new directory under such a name until the exchange, and the old one after it.
+UPLOAD_PREFIX = ".torchfs-upload-"
 
 _USABLE = ("file", "directory")
 
@@ -56,6 +61,8 @@ class TreeWalk:
         self.left_out: list[str] = []
         self.snapshots: list[str] = []
         self.live_links: list[str] = []
+        # The links in live directories that may lead into a snapshot.
+        self._links: list[str] = []
 
     def listing(self) -> Listing:
         """All files, in the order of the bytes of their paths."""
@@ -70,7 +77,8 @@ class TreeWalk:
         found = self._agent.list_files(path_of(self.root))
         # An agent that counts no special files is of an earlier release, and also lists snapshots.
         has_snapshots = found.special_files is None and self.snapshot is None and b"@" in found.text
-        return None if has_snapshots or (self._follows_links and (found.links or found.special_files)) else found
+        differs = self._follows_links and (found.links or found.special_files or UPLOAD_PREFIX.encode() in found.text)
+        return None if has_snapshots or differs else found
 
     def files(self) -> Iterator[TreeEntry]:
         return (entry for entry in self.entries() if entry.identity is None)
@@ -117,6 +125,8 @@ class TreeWalk:
             for entry, is_link, is_usable in listed:
                 if selects and not selects(entry.path[len(parent.path) :].rstrip("/")):
                     continue
+                if entry.identity and self._follows_links and entry.path.startswith(UPLOAD_PREFIX, len(parent.path)):
+                    continue
                 if not self._follows_links and (is_link or not is_usable):
                     continue
                 if not is_usable:
@@ -127,12 +137,20 @@ class TreeWalk:
                     found.append(entry)
                     if parent.is_frozen and not entry.is_frozen:
                         self.live_links.append(entry.path)
+                    elif is_link and not parent.is_frozen and (entry.is_frozen or not (entry.attributes or entry.identity)):
+                        self._links.append(entry.path)
             # The slash sorts a directory as its files.
             yield sorted(found, key=lambda entry: os.fsencode(entry.path))
 
     def path(self, relative: str) -> str:
         """The URL or local path of an entry."""
         return os.path.join(self.root, relative.rstrip("/")) if relative else self.root
+
+    def snapshot_roots(self) -> tuple[SnapshotRoot, ...]:
+        """The snapshot of the root, and those that the links of live directories have led to so far."""
+        links = [self.path(each) for each in self._links]
+        paths = self._snapshot_urls(links) if is_url(self.root) else _marked_targets(links)
+        return tuple(filter(None, (self.snapshot, *(SnapshotRoot.find(self._agent, each) for each in sorted(paths)))))
 
     def report(self) -> None:
         """Warns of what was left out, and of live data behind a snapshot."""
@@ -143,6 +161,12 @@ class TreeWalk:
         elif self.snapshot is None and any(SnapshotRoot.find(self._agent, each) for each in marked_directories(self.root)):
             warn_of_live_links(1, self.root)
 
+    def require_whole(self) -> None:
+        """For a copy, which must lack nothing."""
+        if self.left_out:
+            reason = "this is a special file or a link that dangles or loops, so the copy would not be whole"
+            raise OSError(errno.EINVAL, reason, self.path(self.left_out[0]))
+
     def why_empty(self, suffixes: tuple[str, ...] = ()) -> str:
         """The likely reason why no file is a sample. It walks again."""
         names = [entry.path for entry in islice(self.files(), 1000)]
@@ -151,6 +175,15 @@ class TreeWalk:
         if self.snapshots:
             return f"it has only snapshots, which are left out: name one, such as {self.path(self.snapshots[0])}"
         return "it has only special files, and links that dangle or loop" if self.left_out else "it has no files"
+
+    def _snapshot_urls(self, urls: list[str]) -> set[str]:
+        try:
+            return {each.url for each in snapshots_of(self._agent, list(map(path_of, urls))) if isinstance(each, Snapshot)}
+        except OSError as error:
+            if error.errno != errno.EOPNOTSUPP:
+                raise
+            warn(f"if a snapshot behind the link {urls[0]} is replaced, that goes unnoticed: {error.strerror}")
+            return set()
 
     def _level(
         self, entries: list[TreeEntry], above: set[tuple[int, int] | None], identity: tuple[int, int] | None
@@ -205,6 +238,16 @@ def why_none_ends_with(suffixes: tuple[str, ...], names: Iterable[str]) -> str:
         return f"a suffix is the end of a name, and no pattern: write {os.path.splitext('_' + wildcard)[1] or '.png'!r}"
     present = sorted({os.path.splitext(name)[1].lower() or "no suffix" for name in names})
     return f"no file ends with {' or '.join(suffixes)}, but some have {', '.join(present[:8])}"
+
+
+def _marked_targets(links: Iterable[str]) -> set[str]:
+    """The directories that have `@` in their name, and in which these local links end."""
+    directories = set()
+    for path in links:
+        while os.path.islink(path):
+            path = os.path.join(os.path.dirname(path), os.readlink(path))
+        directories.add(path if os.path.isdir(path) else os.path.dirname(path))
+    return {marked for each in directories for marked in marked_directories(os.path.realpath(each))}
 
 
 def _remote_entry(parent: TreeEntry, its: Entry) -> TreeEntry:

@@ -6,12 +6,11 @@ Such a dataset reads by itself, and a sampler runs ahead of the reads. So the ch
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
 from functools import cache, wraps
 from typing import Any
 
 from torchfs._client.agent import Agent, agent_for
-from torchfs._client.frozen import SnapshotRoot
+from torchfs._client.frozen import SnapshotRoot, reading
 from torchfs._datasets.identity_map import IdentityMap
 from torchfs._datasets.listed_files import ListsFiles
 from torchfs._datasets.record_orders import _records_of
@@ -48,8 +47,8 @@ def _unchecked_roots(dataset: Any) -> Iterator[SnapshotRoot]:
             yield from _unchecked_roots(part)
     elif isinstance(dataset, ListsFiles):
         # A ConcatDataset calls the `__getitem__` of a subclass directly.
-        if dataset._snapshot_root and not type(dataset).__getitem__.__module__.startswith("torchfs."):
-            yield dataset._snapshot_root
+        if not type(dataset).__getitem__.__module__.startswith("torchfs."):
+            yield from dataset._snapshot_roots
     else:
         yield from filter(None, (_root_at(agent, directory) for agent, directory in _directories(dataset)))
 
@@ -71,9 +70,7 @@ def _install() -> None:
         roots = _roots.get(dataset) or _roots.get(getattr(dataset, "__dict__", {}).get("dataset"))
         if not roots:
             return plain(iterator)
-        with ExitStack() as checks:
-            for root in roots:
-                checks.enter_context(root.reading())
+        with reading(roots):
             return plain(iterator)
 
     _BaseDataLoaderIter.__next__ = checked

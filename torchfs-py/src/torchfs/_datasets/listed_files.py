@@ -12,7 +12,7 @@ from operator import gt
 from typing import Any
 
 from torchfs._client.agent import Agent, contents
-from torchfs._client.frozen import SnapshotRoot
+from torchfs._client.frozen import SnapshotRoot, reading
 from torchfs._client.listing import Listing, spans
 from torchfs._client.urls import PREFIX
 from torchfs._datasets.batches import ReadsBatches
@@ -91,12 +91,11 @@ class ListsFiles(ReadsBatches):
     # The attributes that replace `_listed`.
     _LISTS: tuple[str, ...] = ()
     _listed: ListedFiles
-    # Only for a root in a snapshot.
-    _snapshot_root: SnapshotRoot | None = None
+    _snapshot_roots: tuple[SnapshotRoot, ...] = ()
 
     def _reading(self) -> AbstractContextManager[None]:
         """A block that reads samples. It ends with ESTALE if they may be of another snapshot."""
-        return _LIVE if self._snapshot_root is None else self._snapshot_root.reading()
+        return reading(self._snapshot_roots) if self._snapshot_roots else _LIVE
 
     def _one_by_one(self, indices: Sequence[int]) -> list[Any]:
         # The `__getitem__` of a subclass may read the files itself.

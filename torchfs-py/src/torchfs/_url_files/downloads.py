@@ -72,6 +72,7 @@ def _current_copy(agent: Agent, url: str, place: Path) -> Path:
         try:
             walk = TreeWalk(agent, url)
             tree = _tree(walk)
+            walk.require_whole()
             version = _version(tree)
             copy = place / version
             if any(tree.values()) and not _is_intact(copy):

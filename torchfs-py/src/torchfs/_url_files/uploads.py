@@ -12,13 +12,10 @@ from posixpath import dirname, join
 from torchfs._client import handles
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, agent_for
 from torchfs._client.connection import Header
-from torchfs._client.tree_walk import TreeWalk
+from torchfs._client.tree_walk import UPLOAD_PREFIX, TreeWalk
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs.mount import PathLike
 from torchfs.notices import warn
-
-# The new directory until the exchange, and the old one after it.
-_HIDDEN_PREFIX = ".torchfs-upload-"
 
 # After this time without a change, a hidden directory counts as that of a killed process.
 _ABANDONED_SECONDS = 24 * 3600
@@ -43,7 +40,7 @@ def upload(directory: PathLike, url: PathLike, *, meta: str | None = None) -> No
     paths = _source_paths(walk)
     old = _replaceable(agent, target)
     missing = _missing_parents(agent, target)
-    hidden = join(dirname(target), _HIDDEN_PREFIX + uuid.uuid4().hex)
+    hidden = join(dirname(target), UPLOAD_PREFIX + uuid.uuid4().hex)
     try:
         with agent.durable():
             _make_hidden(agent, hidden, target, old["mode"] if old else 0o777)
@@ -63,9 +60,7 @@ def upload(directory: PathLike, url: PathLike, *, meta: str | None = None) -> No
 def _source_paths(walk: TreeWalk) -> list[str]:
     """Relative to the root. Those of directories end with `/`."""
     paths = [entry.path for entry in walk.entries()]
-    if walk.left_out:
-        reason = "this is a special file or a link that dangles or loops, so the upload would not be whole"
-        raise OSError(errno.EINVAL, reason, walk.path(walk.left_out[0]))
+    walk.require_whole()
     if all(path.endswith("/") for path in paths):
         raise OSError(errno.ENOENT, f"there is nothing to upload: {walk.why_empty()}", walk.root)
     return paths
@@ -128,7 +123,7 @@ def _make_hidden(agent: Agent, hidden: str, target: str, mode: int) -> None:
 
 def _remove_abandoned(agent: Agent, parent: str) -> None:
     limit_ns = time.time_ns() - _ABANDONED_SECONDS * 10**9
-    names = [each.path for each in agent.entries(parent) if each.path.startswith(_HIDDEN_PREFIX) and each.mtime_ns < limit_ns]
+    names = [each.path for each in agent.entries(parent) if each.path.startswith(UPLOAD_PREFIX) and each.mtime_ns < limit_ns]
     agent.remove([join(parent, name) for name in names], recursive=True)
 
 
