@@ -63,7 +63,10 @@ impl NamedFormat {
             begins_with("<!--,<head,<meta,<title,<script,<style,<link,<div,<center,<h1,<h2,<h3,<p>,<pre,<br,<b>")
                 || (text.starts_with('<') && (self == NamedFormat::Data || text.contains("<html")))
         };
-        let is_page = is_document || (has_page_type(headers) && (self == NamedFormat::Binary || has_markup()));
+        let is_document = is_document || (self >= NamedFormat::Data && begins_with("<!--") && text.contains("<html"));
+        let is_message = self == NamedFormat::Binary && begins_with("{") && has_type(headers, "application/json");
+        let is_page =
+            is_document || is_message || (has_page_type(headers) && (self == NamedFormat::Binary || has_markup()));
         if is_text && is_page {
             let message = "the server sends a web page, and not the file; it may need a login, or be out of order";
             return Err(Error::new(ErrorKind::Protocol, message));
@@ -83,8 +86,11 @@ impl NamedFormat {
 }
 
 fn has_page_type(headers: &HeaderMap) -> bool {
-    let named = header(headers, "content-type").unwrap_or_default().to_ascii_lowercase();
-    named.starts_with("text/html") || named.starts_with("application/xhtml")
+    has_type(headers, "text/html") || has_type(headers, "application/xhtml")
+}
+
+fn has_type(headers: &HeaderMap, start: &str) -> bool {
+    header(headers, "content-type").unwrap_or_default().to_ascii_lowercase().starts_with(start)
 }
 
 fn last_name(path: &str) -> String {

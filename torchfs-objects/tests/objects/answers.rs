@@ -51,7 +51,9 @@ async fn a_page_is_content_only_under_a_name_that_allows_it() {
         ("a.parquet", bytes, page),
         ("a.parquet", html, "Too many connections"),
         ("a.JPG?size=2", html, ""),
+        ("a.parquet", "application/json", r#"{"error": "rate limit"}"#),
         ("a.csv", html, "<br /><b>Warning</b>"),
+        ("a.csv", "text/csv", "<!-- proxy -->\n<html>"),
         ("a.jsonl", "text/plain", "\u{feff}<html lang=en>"),
         ("a.txt", html, page),
         ("a.rare", "application/xhtml+xml", "<?xml version='1.0'?><html>"),
@@ -68,6 +70,8 @@ async fn a_page_is_content_only_under_a_name_that_allows_it() {
         ("a.csv", html, "a,b\n1,<html>"),
         ("a.parquet", html, "PAR1\x15\0"),
         ("a.tar", bytes, "<html>\0\0"),
+        ("a.bin", bytes, "{}"),
+        ("a.json", "application/json", r#"{"error": "rate limit"}"#),
     ];
     for (name, kind, body) in refused.into_iter().chain(copied) {
         let server = MockServer::start(move |_| MockResponse::new(200, body).header("content-type", kind));
