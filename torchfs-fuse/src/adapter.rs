@@ -235,8 +235,9 @@ impl Filesystem for Adapter {
             return reply.error(Errno::EINVAL);
         };
         let (name, new_parent, new_name) = (convert::name(name), self.ino(new_parent), convert::name(new_name));
+        let caller = Caller(request.pid());
         self.answer(call(TracedOp::Rename, request, parent), reply, |volume, parent| async move {
-            volume.rename((parent, name?), (new_parent, new_name?), mode).await
+            volume.rename((parent, name?), (new_parent, new_name?), mode, caller).await
         });
     }
 

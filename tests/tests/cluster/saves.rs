@@ -27,9 +27,12 @@ fn what_does_not_fit_a_quota_replaces_nothing() {
         "head -c 2000 /dev/zero > good",
         "head -c 2000 /dev/zero > next; mv next good",
         "mkdir run; head -c 2000 /dev/zero > run/weights; mv run last",
+        // It copies the file if the rename fails.
+        r#"echo a > next; head -c 2000 /dev/zero >> next; python3 -c 'import shutil; shutil.move("next", "good")'"#,
     ] {
         assert_eq!((shell(line), stored("good")), (Some(1), "good".to_owned()), "{line}");
     }
+    assert_eq!(shell("grep -q a next"), Some(0), "other programs read what is stored");
     assert_eq!(shell("echo new > next && mv next good && rm -r run"), Some(0));
     assert_eq!(stored("good"), "new\n");
 

@@ -8,6 +8,7 @@ mod content;
 pub mod inode_files;
 mod listing;
 mod locks;
+mod refused_renames;
 mod request;
 mod xattrs;
 
@@ -15,7 +16,7 @@ pub use listing::ListedEntry;
 pub use request::{FallocateMode, OpenRequest, SeekTarget, WritePosition};
 
 use crate::control::{self, ControlFile, MountReport, MountStats, OutageStats, ScheduleFile};
-use crate::fs::caller::WriterProcesses;
+use crate::fs::caller::{Caller, WriterProcesses};
 use crate::fs::handles::{AccessMode, Handle, Handles, OpenFile, OpenSchedule, RecentListings};
 use crate::fs::kernel_cache::KernelCache;
 use crate::fs::kernel_release::KernelRelease;
@@ -26,6 +27,7 @@ use crate::fs::special::{
 };
 use inode_files::InodeFiles;
 use parking_lot::Mutex;
+use refused_renames::RefusedRenames;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -108,6 +110,7 @@ pub struct Volume {
     pub recorder: Arc<TraceRecorder>,
     /// The last known attributes of the root.
     root: Mutex<Option<Attr>>,
+    refused_renames: RefusedRenames,
     schedule: ScheduleFile,
     control: ControlFile,
     /// The files that are read without an open, on a read-only mount.
@@ -137,6 +140,7 @@ impl Volume {
             hides_snapshots: AtomicBool::new(false),
             recorder,
             root: Mutex::default(),
+            refused_renames: RefusedRenames::default(),
             schedule,
             control,
             files: InodeFiles::default(),
@@ -385,6 +389,9 @@ impl Volume {
             refuse_frozen(&file.attr())?;
         }
         if request.access == AccessMode::Read {
+            if self.refused_renames.has(request.caller) && self.client.vfs().has_unstored_files() {
+                Box::pin(self.client.vfs().require_stored(&file.attr())).await?;
+            }
             file.begin_reading();
         }
         self.opened(file, request).await
@@ -433,7 +440,15 @@ impl Volume {
         self.client.namespace().rmdir(parent, name).await
     }
 
-    pub async fn rename(&self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode) -> Result<()> {
+    pub async fn rename(&self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode, by: Caller) -> Result<()> {
+        let renamed = self.commit_and_rename(from, to, mode).await;
+        if renamed.is_err() && self.client.vfs().has_unstored_files() {
+            self.refused_renames.add(by);
+        }
+        renamed
+    }
+
+    async fn commit_and_rename(&self, from: (InodeId, Name), to: (InodeId, Name), mode: RenameMode) -> Result<()> {
         ControlInode::refuse_name_change(from.0, &from.1)?;
         ControlInode::refuse_name_change(to.0, &to.1)?;
         let writers = self.handles.writable_files();

@@ -299,8 +299,13 @@ impl OpenFileState {
 
     /// The reason why a commit would replace whole content by a part of what was written.
     pub fn commit_obstacle(&self) -> Option<Error> {
-        let refusal = self.refusal.as_ref().filter(|_| self.visible() < self.latest.attr.size);
+        let refusal = self.refusal.as_ref().filter(|_| self.drops_content());
         self.lost.as_ref().or(refusal.map(|(_, error)| error)).cloned()
+    }
+
+    /// Whether committed content is cut off.
+    pub fn drops_content(&self) -> bool {
+        self.visible() < self.latest.attr.size
     }
 
     pub fn is_only_emptied(&self) -> bool {

@@ -10,9 +10,15 @@ use crate::ids::{InodeId, Version};
 use crate::meta::{Attr, FileKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Failures that are remembered.
 const FILES_MAX: usize = 4096;
+
+/// How long a file that has kept its old content cannot be renamed. The failed save may have reused a temporary name.
+/// A later rename is that of someone who means the old content.
+const OLD_CONTENT_TIME: Duration = Duration::from_secs(60);
 
 /// A failure counts until the file is removed or gets another version.
 #[derive(Clone, Debug)]
@@ -22,6 +28,8 @@ struct UnstoredFile {
     /// Known if this client has created the file.
     directory: Option<InodeId>,
     error: Error,
+    /// Only if the version is the content from before the save.
+    expiry: Option<Instant>,
 }
 
 /// The latest failures, oldest first.
@@ -30,9 +38,7 @@ pub(in crate::client) struct UnstoredFiles(Mutex<VecDeque<UnstoredFile>>);
 
 impl UnstoredFile {
     fn refusal(&self) -> Error {
-        self.error
-            .clone()
-            .context(format!("the content of file {} is not stored; write it again or remove it", self.ino))
+        self.error.clone().context(format!("what was last written to file {} is not stored; write it again", self.ino))
     }
 }
 
@@ -46,22 +52,27 @@ impl File {
     /// Records that the committed version is not what the writer has saved.
     pub(super) fn note_unstored(&self, error: Error) {
         let (ino, version) = (self.ino(), self.latest().attr.version);
+        let is_replaced = self.open.state().drops_content();
         let mut files = self.client.inner.unstored.0.lock();
         let earlier = files.iter().rposition(|file| file.ino == ino).and_then(|at| files.remove(at));
+        let is_partial = earlier.as_ref().is_some_and(|it| it.version == version && it.expiry.is_none());
+        let expiry = (is_replaced && !is_partial).then(|| Instant::now() + OLD_CONTENT_TIME);
         let directory = self.open.name.get().map(|(directory, _)| *directory).or(earlier.and_then(|it| it.directory));
         if files.len() == FILES_MAX {
             files.pop_front();
         }
-        files.push_back(UnstoredFile { ino, version, directory, error });
+        files.push_back(UnstoredFile { ino, version, directory, error, expiry });
     }
 }
 
 impl Vfs<'_> {
-    /// Whether [`Vfs::require_stored`] may fail for any inode.
+    /// Whether [`Vfs::require_stored`] may fail for any inode. Call it first: it forgets failures that have expired.
     #[doc(hidden)]
     #[must_use]
     pub fn has_unstored_files(self) -> bool {
-        !self.client.inner.unstored.0.lock().is_empty()
+        let mut files = self.client.inner.unstored.0.lock();
+        files.retain(|file| file.expiry.is_none_or(|expiry| Instant::now() < expiry));
+        !files.is_empty()
     }
 
     /// Checks a file or directory before it gets another name.

@@ -107,3 +107,21 @@ async fn a_part_of_a_save_replaces_nothing() {
     client.write_file("/next/below/file", "whole").await.expect("writes");
     client.rename("/next", "/last").await.expect("renames");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_file_that_has_kept_its_old_content_can_be_renamed_later() {
+    let client = client().await;
+    client.write_file("/old", "old").await.expect("writes");
+    limit(&client, 10).await;
+    for (path, head) in [("/old", "head"), ("/new", "head"), ("/new", "")] {
+        let file = client.create(path).await.expect("creates");
+        file.write_at(0, head.into()).await.expect("fits");
+        assert!(is_over_quota(file.write_at(4, Bytes::from_static(b"a long body")).await));
+        file.close().await.ok();
+        assert!(is_over_quota(client.rename(path, "/moved").await));
+    }
+    tokio::time::sleep(std::time::Duration::from_secs(61)).await;
+    assert!(is_over_quota(client.rename("/new", "/moved").await));
+    client.rename("/old", "/moved").await.expect("renames");
+    assert_eq!(client.read_file("/moved").await.expect("reads"), "old");
+}

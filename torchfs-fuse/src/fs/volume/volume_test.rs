@@ -85,7 +85,7 @@ async fn a_written_file_is_visible_to_others_after_close_and_stays_readable_with
     assert_eq!(other.read_file("/new").await.expect("read"), "content");
 
     volume
-        .rename((InodeId::ROOT, name("new")), (InodeId::ROOT, name("old")), RenameMode::Replace)
+        .rename((InodeId::ROOT, name("new")), (InodeId::ROOT, name("old")), RenameMode::Replace, Caller::default())
         .await
         .expect("renamed");
     assert_eq!(volume.lookup(InodeId::ROOT, name("old")).await.expect("found").ino, attr.ino);
