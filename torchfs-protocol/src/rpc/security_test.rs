@@ -574,7 +574,7 @@ async fn a_known_address_with_another_authority_gets_no_plain_connection() {
 #[tokio::test]
 async fn credentials_are_found_although_one_node_lacks_their_authority() {
     let (home, own) = (tempfile::tempdir().expect("a directory"), authority());
-    let servers = [serve(&authority(), META[0]).await, serve(&own, META[1]).await];
+    let servers = [serve(&authority(), META[0]).await, serve(&own, META[0]).await];
     let (keyring, mut addrs) = (Keyring::at(home.path().join("keys")), servers.each_ref().map(|it| it.addr.clone()));
     keyring.save(&KnownCluster::administered(&own, addrs.to_vec()).expect("credentials")).expect("saved");
     for _ in 0..4 {
