@@ -7,7 +7,7 @@ use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
     AttrChange, DelegationId, ExtendedQuery, FileKind, IfExists, MetaQuery, NewInode, NewKind, ORIGIN_OBJECTS_MAX,
-    OriginObjectId, QueryReply, RESERVED_INODES, RenameMode, RestoredBackup, SequenceStep,
+    OriginObjectId, QueryReply, Quota, RESERVED_INODES, RenameMode, RestoredBackup, SequenceStep,
 };
 use torchfs_protocol::{ClientId, MetaId, RequestId, Version};
 
@@ -233,6 +233,26 @@ fn a_recalled_holder_commits_and_a_revoked_one_does_not() {
     assert_eq!(state.run(more).expect_err("has ended").kind(), ErrorKind::Stale);
     assert_eq!(state.reserve(FIRST).expect_err("has ended").kind(), ErrorKind::Stale);
     state.machine.run(create(state.held, "b", None)).expect("the name is free");
+}
+
+#[test]
+fn a_setting_recalls_only_the_delegations_that_inherit_it() {
+    let settings: [fn(InodeId) -> MetaOp; 3] = [
+        |ino| MetaOp::SetProfile { ino, profile: None },
+        |ino| AddedOp::SetWriteBack { ino, write_back: Some(false) }.into(),
+        |ino| ExtendedOp::SetQuota { ino, quota: Quota::new(Some(1 << 40), None), path: "/d".into() }.into(),
+    ];
+    for setting in settings {
+        let mut state = DelegatedState::new();
+        state.machine.run(setting(state.free)).expect("sets");
+        assert_eq!(state.table(), [(FIRST, false)], "beside the delegation");
+        state.run(delegate(FIRST, false, state.held)).expect("goes on");
+        state.send(setting(state.held).into()).expect("sets");
+        assert_eq!(state.table(), [(FIRST, true)], "its own directory");
+    }
+    let mut state = DelegatedState::new();
+    state.machine.run(settings[1](InodeId::ROOT)).expect("sets");
+    assert_eq!(state.table(), [(FIRST, true)], "above the delegation");
 }
 
 /// Otherwise two holders that remove each other's files would wait for each other.
