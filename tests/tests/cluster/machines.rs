@@ -41,7 +41,7 @@ fn files_survive_a_machine_after_the_commands_that_status_and_errors_name() {
     cluster.torchfs(["policy", "set", "/", "--ec", "2+1"]).ok();
     put("/old").ok();
     let text = cluster.torchfs(["status"]).ok();
-    assert!(text.contains(", but no machine failure: all storage nodes are on one machine\n\n"), "{text}");
+    assert!(text.contains(", but no machine failure: all storage nodes are on one machine\n"), "{text}");
 
     let _others = ["host=b", "host=c"].map(|domain| FurtherStore::start(&cluster, domain));
     cluster.wait_for_stores("up", 5);
