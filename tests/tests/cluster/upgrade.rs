@@ -283,6 +283,7 @@ fn upgrade_metadata_node(cluster: &mut Cluster, number: usize) {
     wait_until("the metadata node is back", || {
         let status = cluster.status();
         let metas = status["metas"].as_array().cloned().unwrap_or_default();
+        eprintln!("{metas:?}");
         metas.len() == 3 && metas.iter().all(|meta| meta["state"] == "leader" || meta["state"] == "follower")
     });
 }

@@ -68,6 +68,8 @@ struct ProcessState {
     greeted: BTreeSet<MetaId>,
     /// The peers that reported that they do not vote yet, with the time of the report.
     joining: BTreeMap<MetaId, Instant>,
+    /// The latest start of each peer that reported that it votes. Its earlier reports may still arrive.
+    voting: BTreeMap<MetaId, u128>,
 }
 
 impl Incarnations {
@@ -280,11 +282,12 @@ impl Incarnations {
             Ok(met)
         })?;
         if met != PeerMatch::Outdated {
-            let joining = &mut self.process.lock().joining;
+            let mut process = self.process.lock();
             if peer.admitted {
-                joining.remove(&peer.from);
-            } else {
-                joining.insert(peer.from, Instant::now());
+                process.joining.remove(&peer.from);
+                process.voting.insert(peer.from, peer.start);
+            } else if process.voting.get(&peer.from) != Some(&peer.start) {
+                process.joining.insert(peer.from, Instant::now());
             }
         }
         Ok(met)
@@ -354,6 +357,19 @@ mod tests {
         assert_eq!(node.start_of(MetaId(1)), Some(12));
         assert_eq!(meet(&node, &peer(7, &[11, 12, 31])), PeerMatch::Same);
         assert_eq!(meet(&node, &peer(7, &[11, 12, 32])), PeerMatch::Outdated, "the other one was faster");
+    }
+
+    /// A greeting of the peer may overtake its answer to one of this node.
+    #[test]
+    fn a_late_introduction_does_not_make_a_voter_a_joining_node() {
+        let directory = tempfile::tempdir().expect("directory");
+        let node = open(directory.path(), 2);
+        for introduction in [joining(7, &[10]), peer(7, &[10]), joining(7, &[10])] {
+            node.meet(&introduction).expect("writes");
+        }
+        assert!(node.joining(MetaId(1)).is_none());
+        node.meet(&joining(8, &[20])).expect("writes");
+        assert!(node.joining(MetaId(1)).is_some());
     }
 
     #[test]

@@ -178,9 +178,12 @@ impl Consensus {
                 Ok(peers) => peers.clone(),
                 Err(error) => return stopped(error),
             };
+            let was_admitted = self.incarnations.is_admitted();
             for (peer, answer) in join_all(peers.iter().map(|id| async { (*id, self.greet(*id).await) })).await {
                 match answer {
                     Err(error) if error.kind() == ErrorKind::Exists => return error,
+                    // The greeting may have said that this node does not vote.
+                    _ if was_admitted != self.incarnations.is_admitted() => {}
                     // A silent peer sends a greeting itself when it is back.
                     _ => self.peers.greeted(peer),
                 }
