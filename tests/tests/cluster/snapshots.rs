@@ -208,7 +208,7 @@ fn a_warm_mount_asks_metadata_nothing_while_a_large_snapshot_is_built() {
     write_small_files(&fixture.path("first"), 3, 50, 5000);
     write_small_files(&fixture.path("more"), 1, 1000, 1000);
     run(fixture.command(["put", "-r"]).arg(fixture.path("first")).arg("/data")).ok();
-    fixture.ok(["snapshot", "/data", "v3"]);
+    fixture.run(["snapshot", "/data", "v3"]).ok();
     for number in 0..17 {
         run(fixture.command(["put", "-r"]).arg(fixture.path("more")).arg(format!("/data/more-{number}"))).ok();
     }

@@ -18,9 +18,8 @@ The first line tells whether all files are safe:
   AT RISK     exit code 11: redundancy is missing, or damage is being repaired
   UNREADABLE  exit code 6: too few nodes are up; no data is lost
               exit code 7: data loss; some content cannot be restored
-It also tells how many nodes or machines may fail, judged by where the
-shards are. Nodes that share an address, a host name or a host= label are
-one machine.
+It also tells how many nodes or machines may fail, judged by where the shards are. Nodes that share an \
+address, a host name or a host= label are one machine.
 
 Columns for metadata nodes:
   meta      number of the node, as in `torchfs meta ls`
