@@ -6,7 +6,7 @@
 mod unstored;
 
 pub(crate) use unstored::holders_of_appends;
-pub(super) use unstored::{abandon, hold_appends, is_lost_since, needed_for_snapshot, recall_for_snapshot, revoke};
+pub(super) use unstored::{abandon, hold_appends, in_tree, is_lost_since, recall_in_tree, revoke};
 
 use super::directory_setting::WRITE_BACK;
 use super::inode::{self, edit_counters};
@@ -232,11 +232,6 @@ pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
     if exists(tx, id)? { tx.put(keys::recall(id.notice), &()) } else { Ok(()) }
 }
 
-/// Recalls all delegations, because their holders rely on the settings of directories above theirs.
-pub(super) fn recall_all(tx: &mut Tx<'_>) -> TxResult<()> {
-    table(tx)?.into_values().try_for_each(|record| tx.put(keys::recall(record.id.notice), &()))
-}
-
 /// Ends the chosen delegations.
 pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) -> bool) -> TxResult<()> {
     let (ended, kept): (DelegationTable, _) =
@@ -253,7 +248,7 @@ pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) ->
 /// See [`AddedOp::SetWriteBack`].
 pub(super) fn set_write_back(tx: &mut Tx<'_>, ino: InodeId, write_back: Option<bool>) -> TxResult<()> {
     inode::changeable_directory(tx, ino)?;
-    recall_all(tx)?;
+    recall_in_tree(tx, ino)?;
     WRITE_BACK.set(tx, ino, write_back)
 }
 

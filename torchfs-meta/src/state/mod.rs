@@ -297,7 +297,7 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         MetaOp::SetXattr { ino, name, value, mode } => xattr::set(tx, times, *ino, name, value, *mode).map(done),
         MetaOp::RemoveXattr { ino, name } => xattr::remove(tx, times, *ino, name).map(done),
         MetaOp::SetProfile { ino, profile } => {
-            delegation::recall_all(tx)?;
+            delegation::recall_in_tree(tx, *ino)?;
             inode::set_profile(tx, times, *ino, *profile).map(done)
         }
         MetaOp::NestedBatch(_) => match op.extended() {
@@ -334,7 +334,7 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
     match op {
         ExtendedOp::Added(op) => run_added(tx, times, op),
         ExtendedOp::SetQuota { ino, quota, path } => {
-            delegation::recall_all(tx)?;
+            delegation::recall_in_tree(tx, *ino)?;
             quota::set(tx, *ino, *quota, path).map(|()| OpReply::Done.into())
         }
         ExtendedOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(|()| OpReply::Done.into()),

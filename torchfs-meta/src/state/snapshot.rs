@@ -130,7 +130,7 @@ fn build(tx: &mut Tx<'_>, times: EntryTimes, number: u64, attempt: u32, step: &B
         BuildStep::Start => {
             record.phase = SnapshotPhase::Building;
             frozen::edit_summary(tx, |summary| summary.hold = StripeHold::On)?;
-            delegation::recall_for_snapshot(tx, record.source)?;
+            delegation::recall_in_tree(tx, record.source)?;
         }
         BuildStep::Copy(parts) => copy::add_parts(tx, times, number, &mut record, parts)?,
         BuildStep::Finish { .. } => {

@@ -2,7 +2,7 @@
 //!
 //! The rule: a snapshot waits for the delegations in its source, and fails if one of them ends without its changes.
 
-use super::{DelegationRecord, DelegationTable, HOLDERS_MAX, end, give_back, put_own, recall, recall_all, table};
+use super::{DelegationRecord, DelegationTable, HOLDERS_MAX, end, give_back, put_own, recall, table};
 use crate::kv::KvRead;
 use crate::state::tx::{Tx, TxResult, fail};
 use crate::state::{EntryTimes, inode, keys, quota};
@@ -92,20 +92,22 @@ fn reaches_into(tx: &Tx<'_>, record: &DelegationRecord, tree: InodeId) -> TxResu
     Ok(above.contains(&tree) || record.has_reserved(tree))
 }
 
-/// The delegations whose changes a snapshot of `source` needs.
-pub(in crate::state) fn needed_for_snapshot(tx: &Tx<'_>, source: InodeId) -> TxResult<Vec<DelegationId>> {
+/// The delegations whose changes a snapshot of `tree` needs, and whose holders rely on its settings.
+pub(in crate::state) fn in_tree(tx: &Tx<'_>, tree: InodeId) -> TxResult<Vec<DelegationId>> {
     let mut needed = Vec::new();
     for record in with_appends(tx)?.into_values() {
-        needed.extend(reaches_into(tx, &record, source)?.then_some(record.id));
+        needed.extend(reaches_into(tx, &record, tree)?.then_some(record.id));
     }
     Ok(needed)
 }
 
-pub(in crate::state) fn recall_for_snapshot(tx: &mut Tx<'_>, source: InodeId) -> TxResult<()> {
-    if tx.format_level()? < FORMAT_LEVEL_0_4 {
-        return recall_all(tx);
-    }
-    needed_for_snapshot(tx, source)?.into_iter().try_for_each(|id| recall(tx, id))
+pub(in crate::state) fn recall_in_tree(tx: &mut Tx<'_>, tree: InodeId) -> TxResult<()> {
+    // Nodes of earlier releases recall all, and every node must reach the same state.
+    let recalled = match tx.format_level()? >= FORMAT_LEVEL_0_4 {
+        true => in_tree(tx, tree)?,
+        false => table(tx)?.into_values().map(|record| record.id).collect(),
+    };
+    recalled.into_iter().try_for_each(|id| recall(tx, id))
 }
 
 /// Ends a delegation whose holder does not return it.

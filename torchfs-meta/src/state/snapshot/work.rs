@@ -3,7 +3,7 @@
 use super::jobs::{self, SnapshotJobs};
 use super::reader::SourceReader;
 use crate::kv::KvRead;
-use crate::state::delegation::{blocking_delegation, delegations, is_lost_since, needed_for_snapshot};
+use crate::state::delegation::{blocking_delegation, delegations, in_tree, is_lost_since};
 use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::TreeTable;
 use crate::state::record::StripeHold;
@@ -126,7 +126,7 @@ impl BuildJob<'_> {
                 );
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
-            if !needed_for_snapshot(&Tx::new(&*view), source)?.iter().any(|id| earlier.contains(id)) {
+            if !in_tree(&Tx::new(&*view), source)?.iter().any(|id| earlier.contains(id)) {
                 return Ok(view);
             }
             drop(view);

@@ -120,6 +120,14 @@ impl NamespaceModel {
         self.delegations.iter_mut().for_each(|(holder, held)| held.is_recalled |= is_chosen(*holder, held.id));
     }
 
+    /// Recalls the delegations that inherit the settings of a directory.
+    pub(super) fn recall_in_tree(&mut self, tree: InodeId) {
+        let is_in_tree = |ino: &InodeId| self.entries(*ino).is_ok() && self.upwards(*ino).any(|above| above == tree);
+        let inherits = |held: &&ModelDelegation| held.has_reserved(tree) || held.directories.iter().any(is_in_tree);
+        let recalled: Vec<DelegationId> = self.delegations.values().filter(inherits).map(|held| held.id).collect();
+        self.recall(|_, id| recalled.contains(&id));
+    }
+
     /// The notice and number of each delegation, and whether it is recalled. Watching clients see when one changes.
     pub(super) fn notices(&self) -> BTreeSet<(InodeId, u64, bool)> {
         self.delegations.values().map(|held| (held.id.notice, held.id.number, held.is_recalled)).collect()

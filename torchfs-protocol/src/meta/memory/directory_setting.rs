@@ -48,7 +48,7 @@ impl NamespaceModel {
         let now = self.now;
         let inode = self.inode_mut(ino)?;
         (inode.profile, inode.ctime) = (profile, now);
-        self.recall(|_, _| true);
+        self.recall_in_tree(ino);
         Ok(())
     }
 
@@ -81,7 +81,7 @@ impl NamespaceModel {
     pub(super) fn set_write_back(&mut self, directory: InodeId, write_back: Option<bool>) -> Result<()> {
         self.entries(directory)?;
         set_own(&mut self.write_backs, directory, write_back)?;
-        self.recall(|_, _| true);
+        self.recall_in_tree(directory);
         Ok(())
     }
 }

@@ -69,7 +69,7 @@ impl NamespaceModel {
 
     pub(super) fn set_quota(&mut self, ino: InodeId, quota: Quota) -> Result<()> {
         self.entries(ino)?;
-        self.recall(|_, _| true);
+        self.recall_in_tree(ino);
         self.quotas.insert(ino, quota);
         self.quotas.retain(|_, quota| *quota != Quota::default());
         Ok(())
