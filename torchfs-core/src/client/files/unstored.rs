@@ -17,7 +17,7 @@ use tokio::time::Instant;
 const FILES_MAX: usize = 4096;
 
 /// How long a file that has kept its old content cannot be renamed. The failed save may have reused a temporary name.
-/// A later rename is that of someone who means the old content.
+/// After this time, a rename is no longer part of that save, and moves the old content.
 const OLD_CONTENT_TIME: Duration = Duration::from_secs(60);
 
 /// A failure counts until the file is removed or gets another version.

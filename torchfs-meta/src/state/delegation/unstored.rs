@@ -1,4 +1,4 @@
-//! What a snapshot must know about closed files that only a client has: who holds them, and which are lost.
+//! Closed files that only a client has: the delegations of a tree that may hold some, and those that were lost.
 //!
 //! The rule: a snapshot waits for the delegations in its source, and fails if one of them ends without its changes.
 
