@@ -310,12 +310,13 @@ def revoked_token(admin, name):
     yield
 
 
+# "full" is first: what the others replace would give way in it, and all writers would race for that room.
 REFUSALS = {
+    "full": (full_cluster, ()),
     "none": (no_refusal, ()),
     "quota": (quota, ()),
     "scope": (no_refusal, ("--write", "/elsewhere", "--read", "/scope")),
     "revoked": (revoked_token, ()),
-    "full": (full_cluster, ()),
 }
 
 
@@ -369,7 +370,6 @@ def test_a_save_is_whole_or_fails_and_keeps_the_old_one(name, admin, old_saves, 
     ]
     assert not wrong, "\n".join(wrong)
     failed = {cell: error for cell, error in errors.items() if error is not None}
-    # In a full cluster, deleted data may make room for a few.
     assert not failed if name == "none" else len(failed) > len(errors) / 2
 
 

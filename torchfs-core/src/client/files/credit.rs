@@ -3,7 +3,7 @@
 use crate::ids::InodeId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -33,6 +33,8 @@ impl WriteCredit {
 pub(in crate::client) struct WriteCredits {
     /// By how much commits have enlarged files, in any directory. Every credit shrinks by that.
     committed_bytes: AtomicU64,
+    /// Whether the last question has shown that the storage nodes are nearly full.
+    pub is_storage_short: AtomicBool,
     directories: Mutex<HashMap<InodeId, WriteCredit>>,
 }
 

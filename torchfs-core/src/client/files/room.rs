@@ -14,17 +14,20 @@ use crate::meta::{StorageRoom, WriteRoom, quota_exceeded};
 use crate::settings::PACK_BYTES_MAX;
 use rangemap::RangeSet;
 use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a write waits for an answer.
+/// How long a write waits for an answer; and for one that may well be a refusal, because storage was short at the last.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+const SHORT_ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long a write waits for the space of deleted data, and the time between two questions for it.
 const FREEING_DEADLINE: Duration = Duration::from_secs(120);
 const FREEING_PAUSE: Duration = Duration::from_millis(250);
 
-/// While storage is short, a writer asks again whenever its unsent bytes have doubled, and at most once for so many.
+/// A writer asks for its unsent bytes and this part more, at least the minimum. While storage is short, that is its credit.
+const SHORT_CREDIT_PART: u64 = 8;
 const SHORT_CREDIT_BYTES_MIN: u64 = 4096;
 
 impl File {
@@ -95,9 +98,10 @@ impl File {
     async fn compare_with_room(&self, range: &Range<u64>) -> Result<WriteCredit> {
         let (credits, began) = (&self.client.inner.credits, Instant::now());
         let unsent = unsent_bytes(&self.open.state(), range);
+        let spare = (unsent / SHORT_CREDIT_PART).max(SHORT_CREDIT_BYTES_MIN);
         let (mut credit, room) = loop {
             let credit = credits.unlimited();
-            match self.ask_for_room(self.ino(), unsent).await? {
+            match self.ask_for_room(self.ino(), unsent + spare).await? {
                 None => return Ok(credits.unlimited()),
                 Some(room) if room.storage != StorageRoom::BeingFreed => break (credit, room),
                 Some(_) if began.elapsed() < FREEING_DEADLINE => sleep(FREEING_PAUSE).await,
@@ -105,7 +109,7 @@ impl File {
             }
         };
         if room.storage != StorageRoom::Ample {
-            credit = credit.at_most(unsent.max(SHORT_CREDIT_BYTES_MIN));
+            credit = credit.at_most(spare);
         }
         let Some(quota) = room.quota else { return Ok(credit) };
         let (before, after) = allocated_bytes(&self.open.state(), range);
@@ -121,10 +125,18 @@ impl File {
     async fn ask_for_room(&self, ino: InodeId, bytes: u64) -> Result<Option<WriteRoom>> {
         let meta = self.client.meta();
         let (None, Ok(profile)) = (meta.outage(), self.open.profile()) else { return Ok(None) };
-        match timeout(ANSWER_DEADLINE, meta.write_room(ino, profile, bytes)).await {
+        let is_short = &self.client.inner.credits.is_storage_short;
+        let deadline = if is_short.load(Relaxed) { SHORT_ANSWER_DEADLINE } else { ANSWER_DEADLINE };
+        let answer = match timeout(deadline, meta.write_room(ino, profile, bytes)).await {
             Ok(Err(error)) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::PermissionDenied) => Err(error),
             answer => Ok(answer.ok().and_then(Result::ok)),
-        }
+        };
+        let has_shown_shortage = match &answer {
+            Ok(room) => room.is_some_and(|room| room.storage != StorageRoom::Ample),
+            Err(error) => error.kind() == ErrorKind::NoSpace,
+        };
+        is_short.store(has_shown_shortage, Relaxed);
+        answer
     }
 }
 

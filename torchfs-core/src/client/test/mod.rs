@@ -19,6 +19,7 @@ mod periodic;
 mod quotas;
 mod recover;
 mod sequential;
+mod short_storage;
 mod snapshots;
 mod versions;
 mod write_back;
