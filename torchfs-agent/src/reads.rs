@@ -31,7 +31,9 @@ pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[
             return Err(RequestError::invalid("a handle has its version: leave out `versions`"));
         }
         drop(split_paths(payload, 0)?);
-        return Ok(peer.agent.handles.file(handle)?.open_batch(&ranges));
+        let file = peer.agent.handles.file(handle)?;
+        file.check_access().await?;
+        return Ok(file.open_batch(&ranges));
     }
     let is_single = count > 0 && !payload.is_empty() && !payload.contains(&0);
     let paths = split_paths(payload, if is_single { 1 } else { count })?;

@@ -9,6 +9,7 @@ mod group;
 mod import;
 mod meta;
 mod mount_options;
+mod permissions;
 mod quota;
 mod refusal;
 mod sim;
@@ -33,10 +34,11 @@ pub use group::{GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, Grou
 pub use import::ImportArgs;
 pub use meta::{MetaAction, MetaArgs, MetaNodeArgs};
 pub use mount_options::{MountOption, translate_mount_helper};
+pub use permissions::{ChmodArgs, ChownArgs, ModeChange};
 pub use quota::{QuotaAction, QuotaArgs, QuotaLimit};
 pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
-pub use snapshot::{SnapshotAction, SnapshotArgs, SnapshotDigestArgs, SnapshotRestoreArgs};
+pub use snapshot::{SnapshotAction, SnapshotArgs, SnapshotCreateArgs, SnapshotDigestArgs, SnapshotRestoreArgs};
 pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};
@@ -200,6 +202,10 @@ pub enum CliCommand {
     Df(DfArgs),
     /// Create links
     Ln(LnArgs),
+    /// Change the mode of files and directories
+    Chmod(ChmodArgs),
+    /// Change the owner or group of files and directories
+    Chown(ChownArgs),
     /// Show whether all files are readable and fully redundant, and the state of all nodes
     Status(StatusArgs),
     /// Serve a read-only page for browsers: health, nodes, space, clients, and the epochs of a mount or agent
@@ -496,11 +502,11 @@ Existing files are listed by inode number: `find /mnt/torchfs -inum N` finds the
 If the file has changed since, its unsaved writes can only be appended (--append) or stored as a new file. A new file \
 has zeros where the previous content is missing.
 
-In a directory with write-back, a mount or agent queues changes. If the cluster refuses them, the whole queue is one \
+In a directory with write-back, a mount or agent queues changes. If the cluster refuses them, those of a job are one \
 entry here. `put ID` repeats its changes in place, up to one that would replace a file that was stored later; the next \
 run continues there. `put ID /DIR` stores its files below /DIR, in subdirectories directory-INODE. The queue of a killed \
-process is listed as lost, and can only be dropped. Until the entry is gone, that mount or agent refuses all changes, and \
-so does the next one with its cache directory.")]
+process is listed as lost, and can only be dropped. Until the entry is gone, that mount or agent refuses the changes of \
+the job and in its directories, and so does the next one with its cache directory.")]
 pub struct RecoverArgs {
     /// Cache directory of the mount [default: those of all running mounts and agents, and all below /var/cache/torchfs
     /// or ~/.cache/torchfs, and below $TORCHFS_CACHE_DIR]

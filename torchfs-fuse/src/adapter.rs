@@ -14,7 +14,7 @@ pub use notifier::FuseNotifier;
 use crate::fs::caller::{Caller, WritingThread};
 use crate::fs::handles::{AccessMode, Handle, OpenDir};
 use crate::fs::signals::{ExitingThreads, Interrupts};
-use crate::fs::special::{COMMIT_ATTRIBUTE, ControlInode};
+use crate::fs::special::{COMMIT_ATTRIBUTE, CREDENTIALS_ATTRIBUTE, ControlInode};
 use crate::fs::volume::{ListedEntry, SeekTarget, Volume};
 use bytes::Bytes;
 use convert::{call, caller, new_inode, open_request};
@@ -577,6 +577,11 @@ impl Filesystem for Adapter {
             return self.commit_all(call(TracedOp::Fsyncdir, request, ino), reply);
         }
         self.answer(call(TracedOp::Getxattr, request, ino), reply, |volume, ino| async move {
+            if name == CREDENTIALS_ATTRIBUTE {
+                volume.client.reload_credentials().await;
+                volume.follow_token().await;
+                return Ok(Vec::new());
+            }
             if name == CLUSTER_ATTRIBUTE {
                 return Ok(volume.client.namespace().cluster_id().await?.to_string().into());
             }

@@ -20,11 +20,14 @@
 mod adapter;
 mod attach;
 mod control_mount;
+mod credentials;
 mod fs;
 mod mount_process;
 mod unmount;
 
 pub use attach::{RemountOptions, remount};
+#[doc(hidden)]
+pub use credentials::reload_credentials;
 pub use mount_process::MountHolder;
 pub use torchfs_core::config::mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
 pub use torchfs_core::control;

@@ -18,6 +18,7 @@ use crate::metrics::{
     LabeledMetric, SERVER_READ_BYTES, SERVER_REQUEST_FAILURES, SERVER_REQUEST_SECONDS, SERVER_WRITTEN_BYTES,
 };
 use crate::rpc::Payload;
+use crate::security::TokenId;
 use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
@@ -200,6 +201,10 @@ impl MetaStore for Observed<dyn MetaStore> {
     /// Not counted, because no program waits for it.
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<()> {
         self.inner.report_open_files(report).await
+    }
+
+    fn token(&self) -> Option<TokenId> {
+        self.inner.token()
     }
 
     async fn change_members(&self, request: MembersRequest) -> Result<MembersReply> {

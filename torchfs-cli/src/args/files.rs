@@ -150,12 +150,16 @@ pub struct StatArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
-  torchfs mkdir -p /datasets/imagenet/train")]
+Examples:
+  torchfs mkdir -p /datasets/imagenet/train
+  torchfs mkdir -p -m 777 /teams/vision        all users of a mount may create files there")]
 pub struct MkdirArgs {
     /// Create missing parent directories; an existing directory is no error
     #[arg(short, long)]
     pub parents: bool,
+    /// The mode of a new PATH, as for `torchfs chmod`, without the umask
+    #[arg(short, long, value_parser = super::ModeChange::parse)]
+    pub mode: Option<super::ModeChange>,
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<OsString>,
 }

@@ -4,7 +4,7 @@ mod identity;
 mod launch;
 mod status;
 
-use super::unsaved::check_unsaved_writes;
+use super::unsaved::{check_own_writes, check_unsaved_writes};
 use super::{cannot_connect, disk_bytes, make_files_private, metas, metrics};
 use crate::args::{
     AgentAction, AgentArgs, AgentOptions, GROUP_LISTEN_VARIABLE, GROUP_SIZE_VARIABLE, GROUP_VARIABLE, GlobalArgs,
@@ -25,6 +25,9 @@ use torchfs_core::private_dir::{self, make_private};
 use torchfs_core::rpc::{ClientCredentials, PeerKind};
 use torchfs_core::security::Keyring;
 use torchfs_core::{Client, ClusterId, Context, IoContext, config};
+
+/// How long `torchfs connect` waits for agents.
+const GREETING_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long an agent may take to end.
 const END_DEADLINE: Duration = Duration::from_secs(30);
@@ -96,6 +99,12 @@ async fn locate(global: &GlobalArgs, group: Option<&str>) -> CommandResult<(Clus
     let group = group.map(|name| format!("{GROUP_VARIABLE}={name}")).unwrap_or_default();
     let identity = format!("{} {role} {:?} {}{group}", meta.cluster(), global.encryption, identity::of_job()?);
     Ok((meta.cluster(), AgentDirectory::of_user()?.files(&identity)?))
+}
+
+/// Greets the agents below this job's `TORCHFS_AGENT_DIR`, which makes them read their keyring.
+pub async fn reload_credentials() -> CommandResult {
+    // An agent that hangs reads it when it continues.
+    tokio::time::timeout(GREETING_DEADLINE, RunningAgent::all()).await.map_or(Ok(()), |agents| agents.map(drop))
 }
 
 /// An agent that runs.
@@ -341,7 +350,7 @@ async fn serve(
     // The next agent must not begin before this process has left the cache directory.
     std::mem::forget(running);
     // For a saved queue, this names the place.
-    client.cache_dir().map_or(Ok(()), |dir| check_unsaved_writes(dir, std::process::id()))?;
+    client.cache_dir().map_or(Ok(()), |dir| check_own_writes(dir, &client))?;
     Ok(served?)
 }
 

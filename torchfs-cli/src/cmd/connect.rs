@@ -32,7 +32,7 @@ async fn join(global: &GlobalArgs, keyring: &Keyring, token: Box<JoinToken>) -> 
     // The token decides what the client may do.
     let (credentials, _) = rpc::join(&token, Role::Client(ClientAccess::ReadWrite)).await?;
     let known = KnownCluster { credentials, metadata_addrs: token.metadata_addrs };
-    save(global, keyring, &known)?;
+    save(global, keyring, &known).await?;
     if known.credentials.is_scoped() && !global.quiet {
         // The credentials are saved, so the command has succeeded.
         match Box::pin(find_scope(global, keyring, &known)).await {
@@ -48,16 +48,23 @@ async fn join_with_secret(global: &GlobalArgs, keyring: &Keyring, file: &Path) -
     let hint = "a secret does not name its cluster: list the metadata nodes with --meta HOST:PORT,...";
     let metadata_addrs = metas(global).map_err(|failure| failure.hint(hint))?;
     match rpc::join_with_secret(&metadata_addrs, &secret, Role::Admin).await {
-        Ok((credentials, _)) => save(global, keyring, &KnownCluster { credentials, metadata_addrs }),
+        Ok((credentials, _)) => save(global, keyring, &KnownCluster { credentials, metadata_addrs }).await,
         Err(error) if error.kind().is_transient() => Err(CommandError::from(error).hint(unreachable_hint(global))),
         Err(error) => Err(error.into()),
     }
 }
 
-fn save(global: &GlobalArgs, keyring: &Keyring, known: &KnownCluster) -> CommandResult {
+/// Saves the credentials. Running mounts and agents use them when this returns.
+async fn save(global: &GlobalArgs, keyring: &Keyring, known: &KnownCluster) -> CommandResult {
     let path = keyring.save(known)?;
     let subject = known.credentials.subject();
     remark!(global, "connected to cluster {} as {}; credentials in {}", subject.cluster, subject.role, path.display());
+    let (mounts, agents) =
+        tokio::join!(torchfs_fuse::reload_credentials(&known.metadata_addrs), super::agent::reload_credentials());
+    // They read the keyring by themselves within some seconds.
+    if mounts.is_err() || agents.is_err() {
+        tracing::debug!("cannot tell all mounts and agents of the new credentials");
+    }
     Ok(())
 }
 

@@ -29,6 +29,7 @@ mod mv;
 mod node;
 mod objects;
 mod paths;
+mod permissions;
 mod pin;
 mod policy;
 mod put;
@@ -110,11 +111,16 @@ async fn run_to_end(cli: Cli) -> CommandResult {
     // With a handler, a write beyond `ulimit -f` fails instead of ending the process. The handler outlives its stream.
     drop(signal(SignalKind::from_raw(libc::SIGXFSZ)).io(|| "install a handler for SIGXFSZ")?);
     let (mut stop, connected) = (StopSignals::listen()?, cli.global.connected.clone());
+    // The commands that upload do this themselves, before their summary.
+    let frees_stripes = matches!(cli.command, CliCommand::Cp(_) | CliCommand::Compact(_));
     let outcome = dispatch(cli.command, &cli.global, &mut stop).await;
     let client = connected.lock().take();
     if let Some(client) = client {
         let is_interrupted = outcome.as_ref().is_err_and(|failure| failure.exit == Exit::Interrupted);
         stop.before(finish_filling(&client, if is_interrupted { CLEANUP_DEADLINE } else { FILL_DEADLINE })).await;
+        if frees_stripes {
+            client.release_uncommitted(CLEANUP_DEADLINE).await;
+        }
     }
     outcome
 }
@@ -171,6 +177,8 @@ fn dispatch<'a>(
         CliCommand::Ls(args) => stop.or_interrupted(ls::run(global, args)),
         CliCommand::Cat(args) => stop.or_interrupted(cat::run(global, args)),
         CliCommand::Stat(args) => stop.or_interrupted(stat::run(global, args)),
+        CliCommand::Chmod(args) => stop.or_interrupted(permissions::chmod(global, args)),
+        CliCommand::Chown(args) => stop.or_interrupted(permissions::chown(global, args)),
         CliCommand::Mkdir(args) => stop.or_interrupted(mkdir::run(global, args)),
         CliCommand::Mv(args) => stop.or_interrupted(mv::run(global, args)),
         CliCommand::Versions(args) => stop.or_interrupted(versions::run(global, args)),

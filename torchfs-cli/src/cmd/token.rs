@@ -1,14 +1,16 @@
 //! `torchfs token`: creates, lists and revokes tokens.
 
 use super::paths::{PatternScope, RemotePaths, no_directory};
-use super::{connect, stat_if_exists};
-use crate::args::{GlobalArgs, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
+use super::{connect, program, stat_if_exists};
+use crate::args::{GlobalArgs, RemotePath, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
 use crate::exit::{CommandError, CommandResult};
-use crate::output::{self, json, printable, short_time_text, table};
+use crate::output::{self, json, printable, shell_quoted, short_time_text, table};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 use torchfs_core::Client;
 use torchfs_core::admin::{self, TokenOptions};
+use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::is_loopback;
 use torchfs_core::security::{ClientAccess, TokenGrant};
 
@@ -16,6 +18,18 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// How long the tokens in the lines of `torchfs up` and `torchfs meta add` can be used.
 pub const TOKEN_LIFETIME: Duration = DAY.saturating_mul(30);
+
+/// What users of a mount need of a directory's mode.
+#[derive(Clone, Copy)]
+struct Permission {
+    bits: u32,
+    letters: &'static str,
+    verb: &'static str,
+}
+
+const PASS: Permission = Permission { bits: 0o1, letters: "x", verb: "enter" };
+const READ: Permission = Permission { bits: 0o5, letters: "rx", verb: "list" };
+const READ_WRITE: Permission = Permission { bits: 0o7, letters: "rwx", verb: "create files in" };
 
 pub async fn run(global: &GlobalArgs, args: TokenArgs) -> CommandResult {
     match args.action {
@@ -35,9 +49,9 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
         TokenRole::Meta => TokenGrant::Meta,
         TokenRole::Admin => TokenGrant::Admin,
     };
-    let (client, mut options) = match has_scope(&args) {
+    let (client, mut options, notes) = match has_scope(&args) {
         true => Box::pin(find_scope(global, &args)).await?,
-        false => (connect(global).await?, TokenOptions::default()),
+        false => (connect(global).await?, TokenOptions::default(), BTreeSet::new()),
     };
     if let Some(name) = args.name {
         options = options.name(name);
@@ -46,6 +60,9 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
     print_result!("{token}")?;
     if !global.quiet {
         note!("{}", next_step(args.role));
+        for text in notes {
+            note!("{text}");
+        }
         if token.metadata_addrs.iter().all(|addr| is_loopback(addr)) {
             note!(
                 "this token works on this machine only, because the cluster listens at {}. For other machines, restart it \
@@ -61,21 +78,47 @@ fn has_scope(args: &TokenCreateArgs) -> bool {
     !args.write.is_empty() || !args.read.is_empty()
 }
 
-/// Finds the directories that `--write` and `--read` mean, and their cluster.
-async fn find_scope(global: &GlobalArgs, args: &TokenCreateArgs) -> CommandResult<(Client, TokenOptions)> {
+/// Finds the directories that `--write` and `--read` mean, their cluster, and the notes on their modes.
+async fn find_scope(
+    global: &GlobalArgs,
+    args: &TokenCreateArgs,
+) -> CommandResult<(Client, TokenOptions, BTreeSet<String>)> {
     let given: Vec<_> = args.write.iter().chain(&args.read).collect();
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &given).await?;
-    let mut options = TokenOptions::default();
+    let (mut options, mut notes) = (TokenOptions::default(), BTreeSet::new());
     for (at, pattern) in paths.iter().enumerate() {
         let matches = client.expand_pattern(pattern, PatternScope::Existing).await;
         for path in matches.map_err(|error| CommandError::from(error).context(pattern))? {
-            if stat_if_exists(&client, &path).await?.is_none() {
-                return Err(no_directory(&path));
+            let Some(attr) = stat_if_exists(&client, &path).await? else { return Err(no_directory(&path)) };
+            if attr.kind == FileKind::Directory && !global.quiet {
+                let needed = if at < args.write.len() { READ_WRITE } else { READ };
+                notes.extend(notes_on_modes(&client, path.clone(), needed).await?);
             }
             options = if at < args.write.len() { options.write(path) } else { options.read(path) };
         }
     }
-    Ok((client, options))
+    Ok((client, options, notes))
+}
+
+/// Says which modes keep other Unix users from a directory of a scope. A directory that was given to a user or opened to
+/// a group counts as prepared.
+async fn notes_on_modes(client: &Client, mut path: RemotePath, mut needed: Permission) -> CommandResult<Vec<String>> {
+    let mut notes = Vec::new();
+    loop {
+        let Attr { uid, mode, .. } = client.stat(path.bytes()).await?;
+        let is_given = |bits: u32| bits & needed.bits == needed.bits;
+        if [0, client.owner().0].contains(&uid) && !is_given(mode >> 3) && !is_given(mode) {
+            let command = format!("{} chmod a+{} {}", program(), needed.letters, shell_quoted(path.bytes()));
+            notes.push(format!(
+                "on a mount, only user {uid} and root can {} {path}, which has mode {mode:o}. For other users: {command}",
+                needed.verb
+            ));
+        }
+        if path.bytes() == b"/" {
+            return Ok(notes);
+        }
+        (path, needed) = (path.parent(), PASS);
+    }
 }
 
 fn next_step(role: TokenRole) -> &'static str {

@@ -31,6 +31,6 @@ pub use location::ORIGIN_PART_BYTES;
 pub(crate) use location::{Location, OriginPart};
 pub use origin_objects::origin_record;
 pub use origin_parts::OriginStats;
-pub(crate) use origin_parts::{FetchedParts, FillMessage, FillPolicy, OriginParts, UnstoredPart};
+pub(crate) use origin_parts::{CopiedPart, FetchedParts, FillMessage, FillPolicy, OriginParts, UnstoredPart};
 pub use reader::RangeReader;
 pub(crate) use reader::StoredVersion;

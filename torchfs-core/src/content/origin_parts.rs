@@ -9,8 +9,9 @@ use super::origin_objects::OriginObjects;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::meta::{OriginObject, OriginObjectId};
+use crate::meta::{ContentChange, OriginObject, OriginObjectId};
 use crate::namespace::Namespace;
+use crate::security::TokenId;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
@@ -102,6 +103,8 @@ struct PartTable {
     fetched_at: Option<Instant>,
     /// The latest failure to store.
     failure: Option<(Instant, Error)>,
+    /// The token of the latest read. A failure says nothing about another one.
+    token: Option<TokenId>,
 }
 
 type PartKey = (FileKey, Range<u64>);
@@ -132,8 +135,19 @@ pub(crate) type FetchedParts = mpsc::UnboundedReceiver<FillMessage>;
 #[derive(Debug)]
 pub(crate) enum FillMessage {
     Part(UnstoredPart),
+    Copy(CopiedPart),
     /// A caller waits for the parts so far.
     Flush,
+}
+
+/// A fetched part that is stored for a copy of its file. The file itself stays lazy.
+#[derive(Debug)]
+pub(crate) struct CopiedPart {
+    pub part: OriginPart,
+    pub bytes: Bytes,
+    /// Gets the uncommitted extents and stripes.
+    pub written: oneshot::Sender<Result<ContentChange>>,
+    _memory: OwnedSemaphorePermit,
 }
 
 /// A fetched part. Readers get it from memory until it is [finished](UnstoredPart::finish).
@@ -148,11 +162,6 @@ pub(crate) struct UnstoredPart {
 }
 
 impl UnstoredPart {
-    /// Its share of the memory for parts.
-    pub fn weight(&self) -> u64 {
-        self.part.bytes().max(PART_BYTES_MIN)
-    }
-
     /// The recent failure because of which this part should not be tried.
     pub fn recent_failure(&self) -> Option<Error> {
         self.slot.table.lock().recent_failure().filter(|_| !self.is_requested)
@@ -175,6 +184,13 @@ impl UnstoredPart {
         drop(table);
         drop(self.slot);
         self.stored.send(outcome).ok();
+    }
+}
+
+impl OriginPart {
+    /// Its share of the memory for parts.
+    pub fn weight(&self) -> u64 {
+        self.bytes().max(PART_BYTES_MIN)
     }
 }
 
@@ -225,7 +241,10 @@ impl OriginParts {
     /// Returns some bytes of a part.
     pub(super) async fn read(&self, part: &OriginPart, wanted: Range<u64>) -> Result<PartContent> {
         let (mut pending, is_paused) = {
-            let table = self.shared.table.lock();
+            let (token, mut table) = (self.shared.namespace.token(), self.shared.table.lock());
+            if std::mem::replace(&mut table.token, token) != token {
+                table.failure = None;
+            }
             (table.pending.get(&key_of(part)).cloned(), table.recent_failure().is_some())
         };
         if pending.is_none() && self.policy == FillPolicy::Store && !is_paused {
@@ -255,6 +274,26 @@ impl OriginParts {
         content.await.map(|_| stored)
     }
 
+    /// Fetches a part for a copy of its file. The result waits until it is written, and has its extents and stripes.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub async fn copy(&self, part: &OriginPart) -> Result<impl Future<Output = Result<ContentChange>> + Send + use<>> {
+        let (memory, (written, change)) = (self.memory_for(part).await, oneshot::channel());
+        match self.shared.fetch(part, part.range.clone()).await? {
+            PartContent::Fetched(bytes) => {
+                let copied = CopiedPart { part: part.clone(), bytes, written, _memory: memory };
+                self.shared.queue.send(FillMessage::Copy(copied)).ok();
+            }
+            PartContent::Stored(range) => {
+                let extents = range.shared_extents(part.range.start).expect("no byte is only at the origin");
+                let stripes = range.split().iter().filter_map(FileRange::stripe).cloned().collect();
+                written.send(Ok(ContentChange { extents, stripes, ..ContentChange::nothing() })).ok();
+            }
+        }
+        Ok(shared_result(change))
+    }
+
     /// Stores the fetched parts without waiting for more.
     pub fn flush(&self) {
         self.shared.queue.send(FillMessage::Flush).ok();
@@ -269,11 +308,14 @@ impl OriginParts {
         join_all(stored).await;
     }
 
+    async fn memory_for(&self, part: &OriginPart) -> OwnedSemaphorePermit {
+        self.memory.clone().acquire_many_owned(part.weight() as u32).await.expect("the semaphore is never closed")
+    }
+
     /// Waits for memory, and starts to fetch a part unless it is pending.
     fn begin<'a>(&'a self, part: &'a OriginPart, purpose: FetchPurpose) -> BoxFuture<'a, PendingPart> {
         Box::pin(async move {
-            let memory = self.memory.clone().acquire_many_owned(part.bytes().max(PART_BYTES_MIN) as u32);
-            let memory = memory.await.expect("the semaphore is never closed");
+            let memory = self.memory_for(part).await;
             let mut table = self.shared.table.lock();
             if let Some(pending) = table.pending.get(&key_of(part)) {
                 return pending.clone();

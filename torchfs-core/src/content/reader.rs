@@ -45,6 +45,10 @@ impl RangeReader {
         RangeReader { namespace, stripes, origins, group, intent: ReadIntent::Unknown }
     }
 
+    pub(crate) fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
     /// A reader that bypasses the cache group, for bytes that are read to be written or checked.
     #[doc(hidden)]
     #[must_use]

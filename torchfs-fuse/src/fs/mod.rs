@@ -5,9 +5,11 @@
 
 pub mod caller;
 pub mod handles;
+pub mod job;
 pub mod kernel_cache;
 pub mod kernel_release;
 mod late_client;
+mod new_token;
 mod page_prefetcher;
 pub mod read_only_watcher;
 pub mod signals;

@@ -24,6 +24,7 @@ const UNLINKED_LISTS_MAX: usize = 64;
 
 /// Runs until it is dropped.
 pub async fn run(volume: &Arc<Volume>) {
+    volume.note_first_token().await;
     let (unlinked, maybe_unlinked) = mpsc::channel(UNLINKED_LISTS_MAX);
     let prefetcher = page_prefetcher::run(volume);
     tokio::join!(watch(volume, &unlinked), keep_unlinked(volume, maybe_unlinked), close_idle(volume), prefetcher);
@@ -67,10 +68,7 @@ fn with_names(volume: &Volume, changes: &WatchAnswer) -> Vec<InodeId> {
 /// Invalidates changed inodes and names in the kernel. If the list of changes is incomplete, invalidates everything.
 fn invalidate_changed(volume: &Volume, changes: WatchAnswer) {
     let kernel = &volume.kernel;
-    let Some(changed) = changes.changed else {
-        kernel.expire_all_names();
-        return kernel.inodes().into_iter().for_each(|ino| invalidate_inode(volume, ino));
-    };
+    let Some(changed) = changes.changed else { return invalidate_all(volume) };
     for change in changed.into_iter().flat_map(|changed| changed.what) {
         match change {
             ChangedObject::Inode(ino) if kernel.has(ino) => invalidate_inode(volume, ino),
@@ -78,6 +76,11 @@ fn invalidate_changed(volume: &Volume, changes: WatchAnswer) {
             ChangedObject::Inode(_) | ChangedObject::Name(..) => {}
         }
     }
+}
+
+pub(super) fn invalidate_all(volume: &Volume) {
+    volume.kernel.expire_all_names();
+    volume.kernel.inodes().into_iter().for_each(|ino| invalidate_inode(volume, ino));
 }
 
 /// Invalidates attributes, pages and listings. Leaves out pages that are being read: the kernel would wait for them,

@@ -29,6 +29,10 @@ pub const QUEUE_ATTRIBUTE: &str = "system.torchfs.queue";
 /// reads the trace would keep the mount in use. The value says whether there was a recording.
 pub const RECORDED_ATTRIBUTE: &str = "system.torchfs.recorded";
 
+/// Extended attribute of every file. Reading it makes the mount read its keyring, and follow a new token there. The value
+/// is empty.
+pub const CREDENTIALS_ATTRIBUTE: &str = "system.torchfs.credentials";
+
 /// Name of the directory.
 const DIRECTORY_NAME: &[u8] = b".torchfs";
 

@@ -41,6 +41,7 @@ use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, R
 use torchfs_core::metrics::{InstanceCounter, MOUNT_OPENS};
 use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::policy::DataFile;
+use torchfs_core::security::TokenId;
 use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result, UserCredentials};
 use torchfs_trace::TraceRecorder;
 
@@ -108,6 +109,8 @@ pub struct Volume {
     /// Whether listings leave out snapshots.
     pub hides_snapshots: AtomicBool,
     pub recorder: Arc<TraceRecorder>,
+    /// The token whose view the kernel has.
+    pub followed_token: tokio::sync::Mutex<Option<TokenId>>,
     /// The last known attributes of the root.
     root: Mutex<Option<Attr>>,
     refused_renames: RefusedRenames,
@@ -139,6 +142,7 @@ impl Volume {
             has_local_locks: settings.has_local_locks,
             hides_snapshots: AtomicBool::new(false),
             recorder,
+            followed_token: tokio::sync::Mutex::default(),
             root: Mutex::default(),
             refused_renames: RefusedRenames::default(),
             schedule,
@@ -218,7 +222,8 @@ impl Volume {
             }
             QUEUE_ATTRIBUTE => {
                 let queue = self.client.connected().and_then(Client::write_back_stats).unwrap_or_default();
-                Some(format!("{} {}", queue.queued_changes, queue.unsettled.join(" ")).into_bytes())
+                let (unsettled, inherited) = (queue.unsettled.join(" "), queue.inherited.join(" "));
+                Some(format!("{} {unsettled}\n{inherited}", queue.queued_changes).into_bytes())
             }
             RECORDED_ATTRIBUTE => Some(if self.recorder.stop() { b"yes".to_vec() } else { b"no".to_vec() }),
             _ => None,
@@ -263,6 +268,10 @@ impl Volume {
         match self.client.refresh(ino).await {
             Ok(None) => {}
             Ok(Some(attr)) => self.kernel.drop_older(&attr),
+            // The kernel must ask for each page, because a new token may not read the file.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                self.kernel.open_attr(ino).inspect(|attr| self.kernel.drop_now(attr));
+            }
             Err(error) => tracing::debug!("cannot refresh file {ino}, which may be outdated: {error}"),
         }
     }

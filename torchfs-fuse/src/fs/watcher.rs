@@ -5,7 +5,8 @@
 //! ending.
 
 use crate::fs::volume::Volume;
-use tokio::sync::mpsc;
+use std::sync::Arc;
+use tokio::sync::{Notify, mpsc};
 use torchfs_core::InodeId;
 use torchfs_core::meta::{ChangedObject, Name, WatchAnswer};
 
@@ -13,11 +14,14 @@ use torchfs_core::meta::{ChangedObject, Name, WatchAnswer};
 const PENDING_LISTS_MAX: usize = 64;
 
 /// Runs until it is dropped.
-pub async fn run(volume: &Volume) {
+pub async fn run(volume: &Arc<Volume>) {
+    volume.note_first_token().await;
+    let is_all_changed = Notify::new();
     let (inodes, changed_inodes) = mpsc::channel(PENDING_LISTS_MAX);
     let (names, changed_names) = mpsc::channel(PENDING_LISTS_MAX);
     tokio::join!(
-        watch(volume, &inodes, &names),
+        watch(volume, &inodes, &names, &is_all_changed),
+        follow_tokens(volume, &is_all_changed),
         invalidate_inodes(volume, changed_inodes),
         invalidate_names(volume, changed_names),
         volume.client.vfs().on_refusals(|refused| forget_refused(volume, refused)),
@@ -34,10 +38,27 @@ fn forget_refused(volume: &Volume, inodes: &[InodeId]) {
     volume.kernel.expire_all_names();
 }
 
-async fn watch(volume: &Volume, inodes: &mpsc::Sender<Vec<InodeId>>, names: &mpsc::Sender<Vec<(InodeId, Name)>>) {
+/// The client reports a new token as a change of everything.
+async fn follow_tokens(volume: &Arc<Volume>, is_all_changed: &Notify) {
+    loop {
+        is_all_changed.notified().await;
+        volume.follow_token().await;
+    }
+}
+
+async fn watch(
+    volume: &Volume,
+    inodes: &mpsc::Sender<Vec<InodeId>>,
+    names: &mpsc::Sender<Vec<(InodeId, Name)>>,
+    is_all_changed: &Notify,
+) {
     let mut changes = volume.client.namespace().subscribe();
     loop {
-        let (changed_inodes, changed_names) = cached(volume, changes.next().await);
+        let changes = changes.next().await;
+        if changes.changed.is_none() {
+            is_all_changed.notify_one();
+        }
+        let (changed_inodes, changed_names) = cached(volume, changes);
         if !changed_inodes.is_empty() {
             let _ = inodes.try_send(changed_inodes);
         }

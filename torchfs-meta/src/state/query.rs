@@ -5,8 +5,9 @@ use super::inode::{self, parent_of};
 use super::record::{InodeBody, InodeRecord};
 use super::scope_cache::Right;
 use super::tx::{BlockingDelegation, Tx, TxResult, fail};
+use super::unhashed::UnhashedCount;
 use super::{
-    ancestry, delegation, dir, extent, health, list, lock, moved, origin, quota, resolve, scope, scope_rules, security,
+    ancestry, delegation, extent, health, list, lock, moved, origin, quota, resolve, scope, scope_rules, security,
     snapshot, stripe, totals, undelete, version, xattr,
 };
 use crate::kv::KvRead;
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{
-    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply,
+    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply, QuotaRoom,
     TOTALS_MAX, VersionListing, WriteRoom,
 };
 use torchfs_protocol::security::TokenId;
@@ -80,6 +81,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         ExtendedQuery::OriginObjects(ids) => ExtendedAnswer::OriginObjects(origin::objects(tx, ids)?),
+        ExtendedQuery::UnhashedStripes => ExtendedAnswer::UnhashedStripes(UnhashedCount::read(tx)?.of_all()),
         ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(origin::totals(tx)?),
         ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(delegation::setting(tx, *ino)?),
         ExtendedQuery::Holders | ExtendedQuery::Machines => {
@@ -93,11 +95,17 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
             let delegated = delegation::directories(tx, &directories[..directories.len().min(TOTALS_MAX)])?;
             ExtendedAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
         }
+        // The totals of a passage are those of other scopes.
+        ExtendedQuery::QuotaRoom(ino) if !scope::permits(tx, *ino, Right::Read)? => {
+            ExtendedAnswer::QuotaRoom(QuotaRoom::default())
+        }
         ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(quota::room(tx, *ino)?),
         ExtendedQuery::WriteRoom { ino, .. } => {
             ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::room(tx, *ino)?.bytes, ..WriteRoom::default() })
         }
         ExtendedQuery::SnapshotSource(ino) => ExtendedAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),
+        ExtendedQuery::SnapshotUsage(directories) => ExtendedAnswer::SnapshotUsage(snapshot::usage(tx, directories)?),
+        ExtendedQuery::ScopeDirectories => ExtendedAnswer::ScopeDirectories(scope::readable_directories(tx)?),
         ExtendedQuery::Quotas { after } => ExtendedAnswer::Quotas(quota::list(tx, *after)?),
         ExtendedQuery::Snapshots(query) => ExtendedAnswer::Snapshots(snapshot::answer(tx, query)?),
         ExtendedQuery::TokenDescriptions => ExtendedAnswer::TokenDescriptions(security::descriptions(tx)?),
@@ -143,11 +151,15 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         MetaQuery::ReadLink(ino) => read_link(tx, *ino),
         MetaQuery::Xattr { ino, name } => {
             inode::get(tx, *ino)?;
+            if !scope::permits(tx, *ino, Right::Read)? {
+                return fail(ErrorKind::NoAttribute, format!("there is no attribute '{name}'"));
+            }
             xattr::get(tx, *ino, name).map(QueryReply::Bytes)
         }
         MetaQuery::Xattrs(ino) => {
             inode::get(tx, *ino)?;
-            xattr::names(tx, *ino).map(QueryReply::Names)
+            let is_readable = scope::permits(tx, *ino, Right::Read)?;
+            Ok(QueryReply::Names(if is_readable { xattr::names(tx, *ino)? } else { Vec::new() }))
         }
         MetaQuery::Profile(ino) => profile(tx, *ino),
         MetaQuery::Lock { ino, lock } => lock::conflict(tx, *ino, lock).map(QueryReply::Lock),
@@ -183,7 +195,9 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
 fn lookup(tx: &Tx<'_>, parent: InodeId, name: &Name) -> TxResult<QueryReply> {
     delegation::check_names(tx, parent)?;
     inode::directory(tx, parent)?;
-    let entry = dir::existing(tx, (parent, name))?;
+    let Some(entry) = scope::visible_entry(tx, (parent, name))? else {
+        return fail(ErrorKind::NotFound, format!("there is no '{name}'"));
+    };
     Ok(QueryReply::Attr(inode::get_named(tx, entry.ino)?.attr(entry.ino)))
 }
 

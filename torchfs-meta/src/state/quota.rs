@@ -1,5 +1,6 @@
 //! Sets and lists quotas, and answers queries for totals. `tree_totals.rs` enforces the limits.
 
+use super::keys::TreeTable;
 use super::record::EntryRecord;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail, successor};
@@ -19,12 +20,31 @@ pub(super) const PAGE_PATH_BYTES: usize = 256 << 10;
 /// See [`ExtendedOp::SetQuota`](torchfs_protocol::meta::ExtendedOp::SetQuota).
 pub(super) fn set(tx: &mut Tx<'_>, ino: InodeId, quota: Quota, path: &str) -> TxResult<()> {
     inode::changeable_directory(tx, ino)?;
-    if quota == Quota::default() {
+    store(tx, ino, quota, snapshot_limit(tx, ino)?, path)
+}
+
+/// See [`ExtendedOp::SetSnapshotQuota`](torchfs_protocol::meta::ExtendedOp::SetSnapshotQuota).
+pub(super) fn set_snapshot_limit(tx: &mut Tx<'_>, ino: InodeId, bytes: Option<u64>, path: &str) -> TxResult<()> {
+    inode::changeable_directory(tx, ino)?;
+    store(tx, ino, tree_totals::record(tx, ino)?.quota, bytes, path)
+}
+
+/// The limit on the bytes in the snapshots of a directory. `snapshot/account.rs` enforces it.
+pub(super) fn snapshot_limit(tx: &Tx<'_>, directory: InodeId) -> TxResult<Option<u64>> {
+    tx.get(&TreeTable::SnapshotLimits.key(directory.0))
+}
+
+fn store(tx: &mut Tx<'_>, ino: InodeId, quota: Quota, snapshot_bytes: Option<u64>, path: &str) -> TxResult<()> {
+    if quota == Quota::default() && snapshot_bytes.is_none() {
         return forget(tx, ino);
     }
     tree_totals::require_complete(tx)?;
     let label: String = path.chars().take(LABEL_CHARS_MAX).collect();
     tx.put(keys::quota(ino), &printable(label.as_bytes()))?;
+    match snapshot_bytes {
+        Some(bytes) => tx.put(TreeTable::SnapshotLimits.key(ino.0), &bytes)?,
+        None => tx.delete(TreeTable::SnapshotLimits.key(ino.0)),
+    }
     tree_totals::set_limits(tx, ino, quota)
 }
 
@@ -34,6 +54,7 @@ pub(super) fn forget(tx: &mut Tx<'_>, directory: InodeId) -> TxResult<()> {
         return Ok(());
     }
     tx.delete(keys::quota(directory));
+    tx.delete(TreeTable::SnapshotLimits.key(directory.0));
     tree_totals::set_limits(tx, directory, Quota::default())
 }
 
@@ -96,7 +117,7 @@ pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsa
     for entry in tx.entries(&from, &keys::end_of(&keys::quotas()), 1024) {
         let (key, label) = entry?;
         let ino = InodeId(keys::last_number(&key).unwrap_or_default());
-        if inode::is_named_directory(tx, ino)? && scope::permits(tx, ino, Right::Pass)? {
+        if inode::is_named_directory(tx, ino)? && scope::permits(tx, ino, Right::Read)? {
             let (record, path) =
                 (tree_totals::record(tx, ino)?, names.path(tx, ino, &decode::<String>(&key, &label)?)?);
             bytes += path.len();

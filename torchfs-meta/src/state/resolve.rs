@@ -68,10 +68,10 @@ impl PathWalk {
 
     /// Resolves one component. Returns the result if it was the last one and is not a directory.
     fn step(&mut self, tx: &Tx<'_>, name: Name, last: LastLink) -> TxResult<Option<Resolved>> {
-        scope::require_name(tx, (self.at, &name))?;
+        let entry = scope::visible_entry(tx, (self.at, &name))?;
         delegation::check_names(tx, self.at)?;
         let is_last = self.todo.is_empty();
-        let Some(entry) = inode::entry(tx, (self.at, &name))? else {
+        let Some(entry) = entry else {
             if is_last {
                 return Ok(Some(Resolved { parent: self.at, name: Some(name), attr: None }));
             }

@@ -5,7 +5,7 @@
 
 use super::record::{EntryRecord, InodeBody, InodeRecord};
 use super::scope_cache::{Right, ScopeCache};
-use super::tx::{Tx, TxResult, fail, successor};
+use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::{charges, frozen, inode, keys, version};
 use std::collections::BTreeSet;
 use torchfs_protocol::meta::{FileKind, Name};
@@ -24,6 +24,18 @@ pub(super) fn enter(tx: &mut Tx<'_>, token: Option<TokenId>) -> TxResult<()> {
         tx.scope = Some(ScopeCache::new(token, tx.get(&keys::token_description(token))?.unwrap_or_default()));
     }
     Ok(())
+}
+
+/// See [`ExtendedQuery::ScopeDirectories`](torchfs_protocol::meta::ExtendedQuery::ScopeDirectories).
+pub(super) fn readable_directories(tx: &Tx<'_>) -> TxResult<Vec<InodeId>> {
+    let (prefix, mut found) = (keys::token_descriptions(), BTreeSet::new());
+    for entry in tx.entries(&prefix, &keys::end_of(&prefix), 1024) {
+        let description: TokenDescription = entry.and_then(|(key, bytes)| decode(&key, &bytes))?;
+        for directory in description.scope {
+            found.extend(permits(tx, directory.ino, Right::Read)?.then_some(directory.ino));
+        }
+    }
+    Ok(found.into_iter().collect())
 }
 
 /// Marks the directories of a scope that no longer exist.
@@ -69,7 +81,15 @@ pub(super) fn is_of_removed_snapshot(tx: &Tx<'_>, ino: InodeId, inode: &InodeRec
         || inode.is_directory() && frozen::is_incomplete(tx, ino, inode)?)
 }
 
-/// Checks that the sender may learn whether a name exists.
+/// The entry of a name as queries show it. In a passage, a name that does not lead into the scope is missing.
+pub(super) fn visible_entry(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<Option<EntryRecord>> {
+    if permits(tx, location.0, Right::Read)? || is_passed_name(tx, location)? {
+        return inode::entry(tx, location);
+    }
+    require(tx, location.0, Right::Pass).map(|()| None)
+}
+
+/// Checks that an operation may tell the sender whether a name exists.
 pub(super) fn require_name(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<()> {
     if permits(tx, location.0, Right::Read)? || is_passed_name(tx, location)? || is_free_label(tx, location)? {
         return Ok(());

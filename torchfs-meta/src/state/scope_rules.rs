@@ -12,8 +12,8 @@ use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{
-    AddedOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind, IfExists,
-    LockAction, MetaOp, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, RequestChanges, SnapshotOp,
+    AddedOp, AllocationOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind,
+    IfExists, LockAction, MetaOp, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, RequestChanges, SnapshotOp,
     VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::security::TokenId;
@@ -114,26 +114,41 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
         ExtendedOp::Added(AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. })
         | ExtendedOp::HoldAppends { directory: ino, .. }
         | ExtendedOp::Snapshot(
-            SnapshotOp::SetDigest { root: ino, .. } | SnapshotOp::Begin { parent: ino, source: None, .. },
+            SnapshotOp::SetDigest { root: ino, .. }
+            | SnapshotOp::SetProtection { root: ino, is_protected: true }
+            | SnapshotOp::Begin { parent: ino, source: None, .. }
+            | SnapshotOp::BeginWith { parent: ino, source: None, .. },
         ) => require(tx, *ino, Write),
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
         ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. })
         | ExtendedOp::AbandonDelegation(_) => Ok(()),
+        // It passes over the stripes of other tokens.
+        ExtendedOp::Allocation(AllocationOp::Release(_)) => Ok(()),
         // Other clients would fetch the object with their credentials, and store it where the sender can read it.
         ExtendedOp::Added(AddedOp::CreateLazy { .. }) => refuse(tx, "import lazily"),
         ExtendedOp::Snapshot(
-            SnapshotOp::Begin { parent, source: Some(name), .. } | SnapshotOp::Remove { parent, name },
+            SnapshotOp::Begin { parent, source: Some(name), .. }
+            | SnapshotOp::BeginWith { parent, source: Some(name), .. }
+            | SnapshotOp::Remove { parent, name },
         ) => {
             scope::require_name(tx, (*parent, name))?;
             inode::entry(tx, (*parent, name))?.map_or(Ok(()), |entry| require(tx, entry.ino, Write))
         }
+        // An unfinished snapshot has no inode to check, so its cancellation checks its record. So does `Remove`.
+        ExtendedOp::Snapshot(SnapshotOp::Cancel(_)) => Ok(()),
         ExtendedOp::Snapshot(SnapshotOp::SetHashes(all)) => {
             all.iter().take(FROZEN_HASHES_MAX).try_for_each(|(ino, _)| require(tx, *ino, Write))
         }
         ExtendedOp::Added(AddedOp::CreateOrigin(_) | AddedOp::RecallDelegation { .. })
-        | ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean)
+        | ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))
+        | ExtendedOp::Snapshot(SnapshotOp::SetProtection { is_protected: false, .. })
         | ExtendedOp::SetQuota { .. }
+        | ExtendedOp::SetSnapshotQuota { .. }
         | ExtendedOp::CountEntries(_)
+        | ExtendedOp::RecoverScope(..)
+        | ExtendedOp::Allocation(
+            AllocationOp::Record { .. } | AllocationOp::Expire(_) | AllocationOp::Deleted { .. },
+        )
         | ExtendedOp::CreateToken(..) => refuse(tx, ADMINISTER),
     }
 }
@@ -143,9 +158,12 @@ pub(super) fn check_query(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<()> {
         return Ok(());
     }
     match query {
-        MetaQuery::Lookup { parent, name } => scope::require_name(tx, (*parent, name)),
-        // A listing leaves out other names, and a path is checked at each step.
-        MetaQuery::Attr(ino)
+        // A passage seems to have no other names, no extended attributes and no versions. A path is checked at each step.
+        MetaQuery::Lookup { parent: ino, .. }
+        | MetaQuery::Xattr { ino, .. }
+        | MetaQuery::Xattrs(ino)
+        | MetaQuery::Versions { ino, .. }
+        | MetaQuery::Attr(ino)
         | MetaQuery::List { ino, .. }
         | MetaQuery::Resolve { from: ino, .. }
         | MetaQuery::Profile(ino)
@@ -154,14 +172,7 @@ pub(super) fn check_query(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<()> {
             require(tx, *ino, Pass)?;
             require(tx, inode::parent_of(*ino, &inode::directory(tx, *ino)?)?, Pass)
         }
-        // The answer is empty. Clients ask for each name of a path.
-        MetaQuery::Versions { ino, name: Some(name), .. } if scope::is_passed_name(tx, (*ino, name))? => Ok(()),
-        MetaQuery::Open(ino)
-        | MetaQuery::ReadLink(ino)
-        | MetaQuery::Xattr { ino, .. }
-        | MetaQuery::Xattrs(ino)
-        | MetaQuery::Lock { ino, .. }
-        | MetaQuery::Versions { ino, .. } => require(tx, *ino, Read),
+        MetaQuery::Open(ino) | MetaQuery::ReadLink(ino) | MetaQuery::Lock { ino, .. } => require(tx, *ino, Read),
         MetaQuery::ShardHashes(_) | MetaQuery::NodeShards { .. } | MetaQuery::ShardMoves(_) => {
             refuse(tx, "list shards or their hashes")
         }
@@ -194,14 +205,16 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         ExtendedQuery::SnapshotSource(ino) => require(tx, *ino, Read),
         // These ids are hashes or random numbers, and the totals name no file.
         ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
-        // It describes nodes, as the status does.
-        ExtendedQuery::Machines => Ok(()),
+        // They describe nodes and stripes, as the status does.
+        ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes => Ok(()),
         // Their answers leave out what is not in the scope.
         ExtendedQuery::Names { .. }
         | ExtendedQuery::WriteBack(_)
         | ExtendedQuery::Holders
         | ExtendedQuery::TreeTotals(_)
         | ExtendedQuery::Quotas { .. }
+        | ExtendedQuery::SnapshotUsage(_)
+        | ExtendedQuery::ScopeDirectories
         | ExtendedQuery::Snapshots(_)
         | ExtendedQuery::TokenDescriptions => Ok(()),
     }

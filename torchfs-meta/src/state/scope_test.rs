@@ -6,9 +6,7 @@ use crate::kv::{Durability, Kv};
 use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::meta::{ContentChange, IfExists, MetaQuery, NewInode, NewKind};
-use torchfs_protocol::security::{
-    ClientAccess, NewToken, ScopeDirectory, SecurityOp, TokenDescription, TokenGrant, TokenRecord,
-};
+use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 
 /// A cluster with `/team`, `/secret`, and a token that may write the former.
 struct Team {
@@ -67,36 +65,20 @@ fn replaced_content_of_a_file_that_was_linked_into_the_scope_stays_outside() {
 }
 
 #[test]
-fn a_revoked_token_gives_way_once_its_certificates_have_expired() {
-    const DAY: i64 = 24 * 3600;
-    let new = |id| {
-        let lifetime = Duration::from_secs(3650 * DAY as u64);
-        NewToken { id: TokenId(id), ..NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), lifetime).0 }
+fn a_hidden_name_in_a_passage_gets_the_answers_of_a_missing_one() {
+    let Team { mut machine, token, .. } = Team::new();
+    let answers = |machine: &Machine| {
+        let resolve = |path: &str| MetaQuery::Resolve { from: InodeId::ROOT, path: path.into(), follow: true };
+        let mut queries = ["secret", "secret/", "secret/file", "secret/../team"].map(resolve).to_vec();
+        queries.push(MetaQuery::Versions { ino: InodeId::ROOT, name: Some(name("secret")), after: None });
+        queries.push(MetaQuery::Lookup { parent: InodeId::ROOT, name: name("secret") });
+        let answer = |query| query_in_scope(&machine.kv, Some(token), &query).map_err(|it| (it.kind(), it.to_string()));
+        queries.into_iter().map(answer).collect::<Vec<_>>()
     };
-    let (mut machine, mut batch) = (Machine::founded(), WriteBatch::default());
-    for token in (1..=4096).map(new) {
-        let mut record = TokenRecord::new(&token, time(100));
-        record.note_renewal(token.id, time(100)).expect("is valid");
-        batch.changes.push((keys::token(token.id), Some(tx::encode(&record).expect("encodes"))));
-    }
-    machine.kv.write(batch, Durability::Process).expect("writes");
-    machine.run(MetaOp::Security(SecurityOp::RevokeToken(TokenId(1)))).expect("revokes");
-    let mut create_on = |day: i64, id| {
-        machine.now = day * DAY;
-        machine.run(MetaOp::Security(SecurityOp::CreateToken(new(id)))).map(drop).map_err(|error| error.kind())
-    };
-    assert_eq!(create_on(366, 5000), Err(ErrorKind::TooLarge));
-    assert_eq!(create_on(368, 5000), Ok(()));
-    assert_eq!(create_on(368, 5001), Err(ErrorKind::TooLarge));
-}
-
-#[test]
-fn a_missing_snapshot_of_a_scope_directory_is_not_found() {
-    let Team { machine, token, .. } = Team::new();
-    let lookup =
-        |text| query_in_scope(&machine.kv, Some(token), &MetaQuery::Lookup { parent: InodeId::ROOT, name: name(text) });
-    let kinds = ["team@v1", "secret@v1", "other"].map(|text| lookup(text).expect_err("is missing").kind());
-    assert_eq!(kinds, [ErrorKind::NotFound, ErrorKind::PermissionDenied, ErrorKind::PermissionDenied]);
+    let hidden = answers(&machine);
+    assert!(matches!(hidden.last(), Some(Err((ErrorKind::NotFound, _)))), "{hidden:?}");
+    machine.run(MetaOp::Rmdir { parent: InodeId::ROOT, name: name("secret") }).expect("removes");
+    assert_eq!(answers(&machine), hidden);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 mod added_op;
 mod added_query;
+mod allocation_op;
 mod appended;
 mod cache;
 #[cfg(any(test, feature = "test-util"))]
@@ -52,6 +53,8 @@ mod versions;
 
 pub use added_op::AddedOp;
 pub use added_query::AddedQuery;
+#[doc(hidden)]
+pub use allocation_op::{ALLOCATION_OP_STRIPES_MAX, AllocationOp, ReleaseCause};
 pub(crate) use appended::Appended;
 #[doc(hidden)]
 pub use delegation::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, RESERVED_INODES, WRITE_BACK_INODE};
@@ -94,9 +97,9 @@ pub use query::{MetaQuery, QueryReply};
 #[doc(hidden)]
 pub use quota::{
     FORMAT_LEVEL_QUOTAS, LimitRoom, QuotaExcess, QuotaRoom, StorageRoom, TOTALS_MAX, TreeTotals, WriteRoom,
-    quota_exceeded,
+    quota_exceeded, with_quota_detail,
 };
-pub use quota::{Quota, QuotaUsage};
+pub use quota::{Quota, QuotaUsage, SnapshotUsage};
 #[doc(hidden)]
 pub use recall_waits::RecallWaits;
 pub use repair::{RepairStatus, ShardMove};
@@ -106,8 +109,9 @@ pub use session::MetaSession;
 pub use session_layer::SessionLayer;
 #[doc(hidden)]
 pub use snapshot::{
-    BuildStep, ContentHash, FORMAT_LEVEL_SNAPSHOTS, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart, SnapshotAnswer,
-    SnapshotOp, SnapshotQuery, snapshot_name,
+    BuildStep, ContentHash, FORMAT_LEVEL_SNAPSHOTS, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart,
+    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotDetails, SnapshotOp, SnapshotQuery, check_snapshot_message,
+    snapshot_name,
 };
 pub use snapshot::{SnapshotInfo, SnapshotState, SnapshotTotals};
 pub use subdirectory::Subdirectory;
@@ -126,6 +130,7 @@ pub use versions::{
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClientId;
+use crate::security::TokenId;
 use async_trait::async_trait;
 use std::fmt::Debug;
 
@@ -194,6 +199,12 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
     #[doc(hidden)]
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
         ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?)
+    }
+
+    /// The token with which requests are sent from now on. Answers that another token has got are invalid for it.
+    #[doc(hidden)]
+    fn token(&self) -> Option<TokenId> {
+        None
     }
 }
 

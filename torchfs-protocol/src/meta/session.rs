@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::{ClientId, InodeId, RequestId};
 use crate::layout::Profile;
-use crate::security::{SecurityOp, SecurityState};
+use crate::security::{SecurityOp, SecurityState, TokenId};
 use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE};
 use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
@@ -78,6 +78,11 @@ pub(super) use expect_variant;
 impl RequestSender {
     fn layer(&self) -> Option<Arc<dyn SessionLayer>> {
         self.layer.get()?.upgrade()
+    }
+
+    async fn admit(&self, ops: &[MetaOp]) -> Result<()> {
+        let Some(layer) = self.layer().filter(|layer| !layer.is_empty()) else { return Ok(()) };
+        layer.admit(ops).await
     }
 
     async fn send(&self, op: MetaRequest) -> Result<ExtendedResponse> {
@@ -182,6 +187,7 @@ impl MetaSession {
 
     fn apply_boxed(&self, op: MetaOp) -> BoxFuture<'_, Result<OpReply>> {
         Box::pin(async move {
+            self.sender.admit(std::slice::from_ref(&op)).await?;
             let commit_guard = self.uncommitted.begin_commit(std::slice::from_ref(&op))?;
             let answer = waiting_for(WaitCause::Metadata, async {
                 if op.rules().is_batched { self.gather.ask(op).await } else { self.sender.send_single(op).await }
@@ -195,7 +201,9 @@ impl MetaSession {
     /// As [`MetaSession::apply`], for operations with an answer of their own. They are neither queued nor batched.
     #[doc(hidden)]
     pub async fn apply_extended(&self, op: ExtendedOp) -> Result<ExtendedResponse> {
-        waiting_for(WaitCause::Metadata, self.sender.send(MetaOp::from(op).into())).await
+        let op = MetaOp::from(op);
+        self.sender.admit(std::slice::from_ref(&op)).await?;
+        waiting_for(WaitCause::Metadata, self.sender.send(op.into())).await
     }
 
     /// As [`MetaSession::apply`], for operations that answer with an inode.
@@ -220,6 +228,7 @@ impl MetaSession {
     /// # Errors
     /// The error of the whole batch. The answers contain the errors of the operations.
     pub async fn batch(&self, ops: Vec<MetaOp>) -> Result<Vec<Result<OpReply>>> {
+        self.sender.admit(&ops).await?;
         let commit_guard = self.uncommitted.begin_commit(&ops)?;
         let count = ops.len();
         let answer = waiting_for(WaitCause::Metadata, self.sender.send_batch(ops)).await;
@@ -621,6 +630,12 @@ impl MetaSession {
 /// For callers that remember large answers in a form of their own.
 #[doc(hidden)]
 impl MetaSession {
+    /// [`MetaStore::token`]. What a caller remembers is valid only for the token that it had before its query.
+    #[must_use]
+    pub fn token(&self) -> Option<TokenId> {
+        self.store().token()
+    }
+
     /// Tells an observer of all changes from now on, while it exists.
     pub fn observe(&self, observer: Weak<dyn ChangeObserver>) {
         self.sender.cache.observe(observer);

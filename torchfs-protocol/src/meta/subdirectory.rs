@@ -10,6 +10,7 @@ use super::{
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
+use crate::security::TokenId;
 use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use async_trait::async_trait;
 use std::sync::Arc;
@@ -223,6 +224,17 @@ impl MetaStore for Subdirectory {
                 directories.iter_mut().for_each(|ino| self.to_inner(ino));
                 self.inner.query_extended(ExtendedQuery::TreeTotals(directories)).await
             }
+            ExtendedQuery::SnapshotUsage(mut directories) => {
+                directories.iter_mut().for_each(|ino| self.to_inner(ino));
+                self.inner.query_extended(ExtendedQuery::SnapshotUsage(directories)).await
+            }
+            ExtendedQuery::ScopeDirectories => {
+                let mut answer = self.inner.query_extended(query).await?;
+                if let ExtendedAnswer::ScopeDirectories(directories) = &mut answer {
+                    directories.iter_mut().for_each(|ino| self.to_outer(ino));
+                }
+                Ok(answer)
+            }
             ExtendedQuery::Quotas { .. } => {
                 Err(Error::new(ErrorKind::Unsupported, "only a client of the whole file system can list its quotas"))
             }
@@ -234,11 +246,14 @@ impl MetaStore for Subdirectory {
                         return Err(Error::new(ErrorKind::Unsupported, message));
                     }
                     SnapshotQuery::Progress(_) | SnapshotQuery::Totals | SnapshotQuery::Hashes(_) => {}
+                    SnapshotQuery::Details(_) => {}
                 }
                 self.inner.query_extended(ExtendedQuery::Snapshots(query)).await
             }
             // It describes the whole cluster.
-            ExtendedQuery::Machines | ExtendedQuery::TokenDescriptions => self.inner.query_extended(query).await,
+            ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
+                self.inner.query_extended(query).await
+            }
             // Neither these queries nor their answers have the number of a file or directory.
             ExtendedQuery::Origin(_)
             | ExtendedQuery::OriginObjects(_)
@@ -267,6 +282,10 @@ impl MetaStore for Subdirectory {
 
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<()> {
         self.inner.report_open_files(report).await
+    }
+
+    fn token(&self) -> Option<TokenId> {
+        self.inner.token()
     }
 
     async fn change_members(&self, request: MembersRequest) -> Result<MembersReply> {

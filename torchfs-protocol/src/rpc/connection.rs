@@ -253,9 +253,12 @@ where
         Ok((live.clone(), is_new))
     }
 
-    /// Whether a cache node was checked against credentials that are replaced by now. The new ones may have another scope.
+    /// Whether the peer knows this process by another token than its present one. A cache node is checked again after any
+    /// change of the credentials.
     fn is_outdated(&self, live: &EstablishedConnection<Req, Resp>) -> bool {
-        self.service == WireService::Cache && !Arc::ptr_eq(&live.security, &self.endpoint.security().borrow())
+        let present = self.endpoint.security().borrow();
+        !Arc::ptr_eq(&live.security, &present)
+            && (self.service == WireService::Cache || live.security.token() != present.token())
     }
 
     async fn dial(&self) -> Result<EstablishedConnection<Req, Resp>> {

@@ -11,7 +11,8 @@ use super::{Socket, WireService, socket};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId, NodeUuid};
 use crate::security::{
-    self, AuthorityFingerprint, Role, SeenCertificates, TlsConfig, TlsCredentials, TokenId, TransportMode,
+    self, AuthorityFingerprint, Role, ScopeDirectory, SeenCertificates, TlsConfig, TlsCredentials, TokenId,
+    TransportMode,
 };
 use futures::future::BoxFuture;
 use std::future::poll_fn;
@@ -52,6 +53,8 @@ impl Default for Endpoint {
 pub(super) struct Accepted {
     pub(super) stream: SecureStream,
     pub(super) peer: Peer,
+    /// The directories that its certificate names.
+    pub(super) scope: Vec<ScopeDirectory>,
     pub(super) welcomed: Welcomed,
 }
 
@@ -132,6 +135,11 @@ impl Endpoint {
     #[must_use]
     pub fn is_scoped(&self) -> bool {
         self.security.borrow().tls.as_ref().and_then(|tls| tls.credentials()).is_some_and(TlsCredentials::is_scoped)
+    }
+
+    /// The token of its present certificate.
+    pub(super) fn token(&self) -> Option<TokenId> {
+        self.security.borrow().token()
     }
 
     /// The token of its present certificate, if that has a scope.
@@ -285,7 +293,12 @@ async fn accept_tls(
             // A client of another cluster does not say which one.
             let missed = security::is_other_authority(&error).then_some(ClusterId(0));
             let welcomed = Welcomed { service: None, missed };
-            return Some(Accepted { stream: SecureStream::Left(stream), peer: Peer::Unknown, welcomed });
+            return Some(Accepted {
+                stream: SecureStream::Left(stream),
+                peer: Peer::Unknown,
+                scope: Vec::new(),
+                welcomed,
+            });
         }
     };
     let (_, session) = stream.get_ref();
@@ -293,8 +306,10 @@ async fn accept_tls(
     let peer = TlsConfig::peer(session.peer_certificates())
         .ok()?
         .map_or(Peer::Unknown, |(subject, id)| Peer::Certified(subject, id));
+    let certificate = session.peer_certificates().and_then(<[_]>::first).filter(|_| peer.scoped_token().is_some());
+    let scope = certificate.map(ScopeDirectory::in_certificate).unwrap_or_default();
     let welcomed = handshake::welcome(&mut stream, offered, own).await;
-    Some(Accepted { stream: after_handshake(stream.into(), mode), peer, welcomed })
+    Some(Accepted { stream: after_handshake(stream.into(), mode), peer, scope, welcomed })
 }
 
 async fn accept_plain(
@@ -315,7 +330,7 @@ async fn accept_plain(
     if welcomed.service.is_none() {
         let_read_refusal(&mut stream).await;
     }
-    Some(Accepted { stream: SecureStream::Left(stream), peer: Peer::Plain, welcomed })
+    Some(Accepted { stream: SecureStream::Left(stream), peer: Peer::Plain, scope: Vec::new(), welcomed })
 }
 
 /// Closes a connection after the client has read the last message. Otherwise unread bytes of the client would cause a

@@ -5,6 +5,7 @@
 
 mod attempt_failures;
 mod cluster_search;
+mod format_level;
 mod groups;
 mod handler;
 mod introduction;
@@ -16,7 +17,7 @@ pub use handler::MetaService;
 use super::connection::Connection;
 use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use super::handshake::Greeted;
-use super::hash_support::{self, HashSupport};
+use super::hash_support;
 use super::{Endpoint, LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
@@ -24,20 +25,22 @@ use crate::ids::ClusterId;
 use crate::meta::{
     Allocate, Allocation, Appended, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_HASHES,
     Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport,
-    QueryReply, Watch, WatchAnswer, check_format_level,
+    QueryReply, Watch, WatchAnswer, quota_exceeded,
 };
 use crate::patience::Patience;
+use crate::security::TokenId;
 use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE};
 use crate::shard::space_is_being_freed;
 use crate::waits::WaitCause;
 use async_trait::async_trait;
 use attempt_failures::AttemptFailures;
 use cluster_search::find_cluster;
+use format_level::KnownFormatLevel;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -74,9 +77,7 @@ pub struct MetaClient {
     endpoint: Endpoint,
     nodes: Mutex<NodeConnections>,
     patience: Patience,
-    hash_support: HashSupport,
-    /// The highest format level that a node has reported.
-    format_level: AtomicU32,
+    format_level: KnownFormatLevel,
     member_query: member_addrs::MemberQuery,
 }
 
@@ -148,45 +149,13 @@ impl MetaClient {
                 endpoint,
                 nodes: Mutex::new(NodeConnections { all, next }),
                 patience: Patience::default(),
-                hash_support: HashSupport::default(),
-                format_level: AtomicU32::new(0),
+                format_level: KnownFormatLevel::default(),
                 member_query: member_addrs::MemberQuery::default(),
             };
-            client.supports_hashes().await;
+            // After a failure, the first request that depends on the level asks again.
+            drop(client.probe_format_level(&client.target(), PROBE_DEADLINE).await);
             Ok(client)
         })
-    }
-
-    /// Whether the cluster stores the hashes of shards.
-    async fn supports_hashes(&self) -> bool {
-        if self.hash_support.begin_request()
-            && let Some(level) = self.probe_format_level().await
-        {
-            self.hash_support.note_level(level);
-        }
-        // Scopes came after hashes. A client with a scope can neither read nor commit without them.
-        self.hash_support.is_known() || self.endpoint.is_scoped()
-    }
-
-    /// Asks one node once.
-    fn probe_format_level(&self) -> BoxFuture<'_, Option<u32>> {
-        Box::pin(async move {
-            let answer = self.target().call(|| MetaMessage::Base(MetaRpcRequest::FormatLevel {}), PROBE_DEADLINE).await;
-            format_level_in(answer.ok()?)
-        })
-    }
-
-    /// Refuses an extended operation or query below its format level. A node of an earlier release cannot decode it, and
-    /// would close the connection without a reason.
-    async fn require_format_level(&self, needed: u32) -> Result<()> {
-        if self.format_level.load(Ordering::Relaxed) >= needed {
-            return Ok(());
-        }
-        let take = |reply| format_level_in(reply).map(Ok);
-        let attempt = || self.ask_once(&|| MetaRpcRequest::FormatLevel {}, take, META_DEADLINE);
-        let active = self.patience.repeat(WaitCause::Metadata, attempt).await?;
-        self.format_level.fetch_max(active, Ordering::Relaxed);
-        check_format_level(needed, active)
     }
 
     /// Makes changes and queries wait for a leader. The same request is repeated, so a change is made once.
@@ -396,10 +365,6 @@ fn is_final(kind: ErrorKind) -> bool {
     matches!(kind, TooLarge | InvalidInput | PermissionDenied | NameTooLong | Unsupported)
 }
 
-fn format_level_in(reply: MetaReply) -> Option<u32> {
-    if let MetaReply::Base(MetaRpcResponse::FormatLevel(level)) = reply { Some(level) } else { None }
-}
-
 fn query_request(query: MetaQuery, with_hashes: bool) -> MetaRpcRequest {
     if with_hashes { MetaRpcRequest::QueryWithHashes { query } } else { MetaRpcRequest::Query { query } }
 }
@@ -431,7 +396,7 @@ impl MetaStore for MetaClient {
         if command.op.ops().iter().any(|op| op.extended().is_some()) {
             self.require_format_level(command.op.format_level()).await?;
         }
-        if command.op.format_level() >= FORMAT_LEVEL_HASHES && !self.supports_hashes().await {
+        if command.op.format_level() >= FORMAT_LEVEL_HASHES && !self.supports_hashes().await? {
             hash_support::remove_from_request(&mut command.op);
         }
         let make = |node: Greeted| match node.is_extended {
@@ -465,7 +430,7 @@ impl MetaStore for MetaClient {
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        let with_hashes = hash_support::asks_for_stripes(&query) && self.supports_hashes().await;
+        let with_hashes = hash_support::asks_for_stripes(&query) && self.supports_hashes().await?;
         let make = || query_request(query.clone(), with_hashes);
         let attempt = || self.ask_once(&make, query_reply_in, META_DEADLINE);
         self.patience.repeat(WaitCause::Metadata, attempt).await
@@ -476,7 +441,7 @@ impl MetaStore for MetaClient {
             self.require_format_level(level).await?;
         }
         let with_hashes = matches!(&query, ExtendedQuery::Names { query, .. } if hash_support::asks_for_stripes(query))
-            && self.supports_hashes().await;
+            && self.supports_hashes().await?;
         let make = |node: Greeted| match node.is_extended {
             true => Ok(MetaMessage::New(ExtendedRpcRequest::Query(query.clone()))),
             false => Ok(MetaMessage::Base(query_request(query.to_base()?, with_hashes))),
@@ -498,9 +463,13 @@ impl MetaStore for MetaClient {
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
         let make = || MetaRpcRequest::Allocate { request: request.clone() };
         self.ask_once(&make, taking!(Allocate), ALLOCATE_PATIENCE).await.map_err(|error| {
-            // The encoding of an error does not say whether it is busy, and writers wait longer for those.
-            let busy = space_is_being_freed();
-            if error.to_string() == busy.to_string() { busy } else { error }
+            // The encoding of an error does not say whether it is busy, for which writers wait longer, or of a quota.
+            let (text, busy, quota) = (error.to_string(), space_is_being_freed(), quota_exceeded(""));
+            match text.starts_with(&quota.to_string()) {
+                true => error.with_detail(quota.detail()),
+                false if text == busy.to_string() => busy,
+                false => error,
+            }
         })
     }
 
@@ -514,6 +483,10 @@ impl MetaStore for MetaClient {
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
         let make = || MetaRpcRequest::Watch { watch };
         self.ask_once(&make, taking!(Watch), META_DEADLINE).await
+    }
+
+    fn token(&self) -> Option<TokenId> {
+        self.endpoint.token()
     }
 
     async fn change_members(&self, request: MembersRequest) -> Result<MembersReply> {

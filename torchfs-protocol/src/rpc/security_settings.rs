@@ -18,6 +18,11 @@ pub struct Security {
 }
 
 impl Security {
+    /// The token of the own certificate.
+    pub(super) fn token(&self) -> Option<TokenId> {
+        Some(self.tls.as_ref()?.credentials()?.subject().token)
+    }
+
     /// The authorities whose certificates are accepted.
     pub(super) fn trusted(&self) -> &[CertificateDer<'static>] {
         self.tls.as_ref().map_or(&[], |tls| tls.authority().trusted())

@@ -132,13 +132,15 @@ async fn a_user_works_within_the_scope() {
     wait_until("all is well", || user(&cluster, "status --files").code == Some(0));
     let tokens = parsed(&user(&cluster, "token ls --json"));
     assert!(tokens["tokens"].as_array().is_some_and(|all| all.len() == 1 && all[0]["name"] == "vision"), "{tokens}");
+    for line in ["cat /teams/secret/large", "cp /teams/secret/large /teams/vision/", "fsck /teams/secret"] {
+        user(&cluster, line).failed_with(exit::NOT_FOUND);
+    }
     for line in [
-        "cat /teams/secret/large",
-        "cp /teams/secret/large /teams/vision/",
         "put tree/large /datasets/",
         "rm /datasets/tree/large",
         "mkdir /teams/new",
-        "fsck /teams/secret",
+        "mkdir /teams/secret",
+        "chmod 700 /teams",
         "repair /teams/vision",
         "quota set /teams/vision --bytes 1P",
         "token create client --write /teams/vision",
@@ -185,9 +187,8 @@ async fn a_mount_shows_the_scope_and_status_shows_its_token() {
         admin(&cluster, &format!("get -r /{directory}/tree copy-{number}")).ok();
         assert_same_content(&cluster.dir().join("tree"), &cluster.dir().join(format!("copy-{number}")));
     }
-    // The mount may know from its listing that the name does not lead into the scope.
     let hidden = fs::read(mount.join("teams/secret/large")).expect_err("is outside the scope").kind();
-    assert!(matches!(hidden, ErrorKind::PermissionDenied | ErrorKind::NotFound), "{hidden}");
+    assert_eq!(hidden, ErrorKind::NotFound);
     for refused in [
         fs::write(mount.join("datasets/new"), "new"),
         fs::remove_file(mount.join("datasets/tree/large")),

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::meta::{
-    AddedOp, Allocate, Allocation, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash, ExtendedAnswer,
-    ExtendedOp, ExtendedQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest, LockAction,
-    MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewKind, NodeLoad, NodeRecord, OpenFilesReport,
-    OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode, SnapshotAnswer, SnapshotOp,
-    SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
+    AddedOp, Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash,
+    ExtendedAnswer, ExtendedOp, ExtendedQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest,
+    LockAction, MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewKind, NodeLoad, NodeRecord,
+    OpenFilesReport, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode,
+    SnapshotAnswer, SnapshotOp, SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
 };
 use torchfs_core::rpc::{
     Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peers_of, renew,
@@ -58,6 +58,9 @@ const NOWHERE: Rule = [NO; 4];
 const WRITE: Rule = [YES, NO, NO, NO];
 const READ: Rule = [YES, YES, NO, NO];
 const STAT: Rule = [YES, YES, YES, NO];
+/// A passage seems not to have it.
+const CONTAINED: Rule = [YES, YES, EMPTY, NO];
+const MISSING: Rule = [EMPTY, EMPTY, EMPTY, NO];
 const SETTING: Rule = [YES, YES, EITHER, NO];
 const FILTERED: Rule = [YES, YES, HIDDEN, HIDDEN];
 /// The client gets a delegation only where it may write.
@@ -204,10 +207,10 @@ fn queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
     let resolve = |from, path: &str| MetaQuery::Resolve { from, path: path.into(), follow: true };
     rows!(Query(MetaQuery) {
         MetaQuery::Lookup { .. } => [
-            (READ, MetaQuery::Lookup { parent: directory, name: name("file") }),
+            (CONTAINED, MetaQuery::Lookup { parent: directory, name: name("file") }),
             (STAT, MetaQuery::Lookup { parent: directory, name: name("inner") }),
-            (STAT, MetaQuery::Lookup { parent: InodeId::ROOT, name: name(&at.path[1..]) }),
-            ([EMPTY, EMPTY, NO, NO], MetaQuery::Lookup { parent: directory, name: name("missing") }),
+            ([YES, YES, YES, EMPTY], MetaQuery::Lookup { parent: InodeId::ROOT, name: name(&at.path[1..]) }),
+            (MISSING, MetaQuery::Lookup { parent: directory, name: name("missing") }),
         ],
         MetaQuery::Attr(_) => [
             (STAT, MetaQuery::Attr(directory)),
@@ -227,31 +230,31 @@ fn queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
             (READ, list(at.snapshot_root, true)),
         ],
         MetaQuery::Resolve { .. } => [
-            (STAT, resolve(InodeId::ROOT, at.path)),
-            (READ, resolve(InodeId::ROOT, &format!("{}/file", at.path))),
-            (READ, resolve(context.own.directory, &format!("..{}/file", at.path))),
+            ([YES, YES, YES, EMPTY], resolve(InodeId::ROOT, at.path)),
+            ([YES, YES, EMPTY, EMPTY], resolve(InodeId::ROOT, &format!("{}/file", at.path))),
+            ([YES, YES, EMPTY, EMPTY], resolve(context.own.directory, &format!("..{}/file", at.path))),
             (STAT, resolve(directory, "..")),
-            (READ, resolve(directory, "link")),
-            (READ, resolve(directory, "missing")),
-            (READ, resolve(directory, "empty/../inner")),
+            (CONTAINED, resolve(directory, "link")),
+            (MISSING, resolve(directory, "missing")),
+            (CONTAINED, resolve(directory, "empty/../inner")),
         ],
         MetaQuery::Parent(_) => [(STAT, MetaQuery::Parent(directory)), (READ, MetaQuery::Parent(at.snapshot_root))],
         MetaQuery::ReadLink(_) => [(READ, MetaQuery::ReadLink(at.link))],
         MetaQuery::Xattr { .. } => [
             (READ, MetaQuery::Xattr { ino: file, name: label() }),
-            (SETTING, MetaQuery::Xattr { ino: directory, name: label() }),
+            (CONTAINED, MetaQuery::Xattr { ino: directory, name: label() }),
         ],
-        MetaQuery::Xattrs(_) => [(READ, MetaQuery::Xattrs(file)), (SETTING, MetaQuery::Xattrs(directory))],
+        MetaQuery::Xattrs(_) => [(READ, MetaQuery::Xattrs(file)), (CONTAINED, MetaQuery::Xattrs(directory))],
         MetaQuery::Profile(_) => [(READ, MetaQuery::Profile(file)), (SETTING, MetaQuery::Profile(directory))],
         MetaQuery::Retention(_) => [(SETTING, MetaQuery::Retention(directory))],
         MetaQuery::Lock { .. } => [(READ, MetaQuery::Lock { ino: file, lock: exclusive_lock(context.sender) })],
         MetaQuery::Versions { .. } => [
             (READ, MetaQuery::Versions { ino: file, name: None, after: None }),
             // `undelete` asks this for each directory of its path.
-            ([EMPTY, EMPTY, EMPTY, NO], MetaQuery::Versions { ino: directory, name: Some(name("inner")), after: None }),
-            ([YES, YES, HIDDEN, NO], MetaQuery::Versions { ino: directory, name: None, after: None }),
+            (MISSING, MetaQuery::Versions { ino: directory, name: Some(name("inner")), after: None }),
+            (CONTAINED, MetaQuery::Versions { ino: directory, name: None, after: None }),
             (
-                [YES, YES, HIDDEN, NO],
+                CONTAINED,
                 MetaQuery::Versions { ino: directory, name: Some(name(&format!("{} 0", at.marker))), after: None }
             ),
         ],
@@ -292,12 +295,13 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             ([YES, EMPTY, EMPTY, EMPTY], ExtendedQuery::WriteBack(file)),
         ],
         ExtendedQuery::Holders => [([EMPTY; 4], ExtendedQuery::Holders)],
+        ExtendedQuery::UnhashedStripes => [(ANYWHERE, ExtendedQuery::UnhashedStripes)],
         ExtendedQuery::Machines => [(ANYWHERE, ExtendedQuery::Machines)],
         ExtendedQuery::IsDelegated(_) => [(ANYWHERE, ExtendedQuery::IsDelegated(DELEGATION))],
         ExtendedQuery::Names { .. } => [
-            (READ, names(MetaQuery::Lookup { parent: directory, name: name("file") })),
+            (CONTAINED, names(MetaQuery::Lookup { parent: directory, name: name("file") })),
             (STAT, names(MetaQuery::List { ino: directory, after: None, limit: 100, extents: true })),
-            (READ, names(MetaQuery::Resolve { from: directory, path: b"file".to_vec(), follow: true })),
+            (CONTAINED, names(MetaQuery::Resolve { from: directory, path: b"file".to_vec(), follow: true })),
             ([INVALID; 4], names(MetaQuery::Open(file))),
         ],
         ExtendedQuery::TreeTotals(_) => [([YES, YES, EMPTY, EMPTY], ExtendedQuery::TreeTotals(vec![directory]))],
@@ -310,6 +314,8 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (WRITE, ExtendedQuery::WriteRoom { ino: file, profile: Profile::DEFAULT, bytes: 1 }),
         ],
         ExtendedQuery::SnapshotSource(_) => [(READ, ExtendedQuery::SnapshotSource(at.snapshot_root))],
+        ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
+        ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],
         ExtendedQuery::Quotas { .. } => [(ANYWHERE, ExtendedQuery::Quotas { after: None })],
         ExtendedQuery::TokenDescriptions => [(ANYWHERE, ExtendedQuery::TokenDescriptions)],
         Snapshots(SnapshotQuery::List { .. }) => [(ANYWHERE, Snapshots(SnapshotQuery::List { after: None }))],
@@ -318,6 +324,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
         Snapshots(SnapshotQuery::OfDirectory(_)) => [
             (FILTERED, Snapshots(SnapshotQuery::OfDirectory(at.snapshot_root))),
         ],
+        Snapshots(SnapshotQuery::Details(_)) => [(FILTERED, Snapshots(SnapshotQuery::Details(vec![at.snapshot])))],
         Snapshots(SnapshotQuery::Totals) => [(ANYWHERE, Snapshots(SnapshotQuery::Totals))],
         Snapshots(SnapshotQuery::Hashes(_)) => [(FILTERED, Snapshots(SnapshotQuery::Hashes(vec![at.frozen.ino])))],
     })
@@ -446,11 +453,35 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         ExtendedOp::SetQuota { .. } => [
             (NOWHERE, ExtendedOp::SetQuota { ino: parent, quota: Quota::default(), path: at.path.to_owned() }),
         ],
+        ExtendedOp::SetSnapshotQuota { .. } => [
+            (NOWHERE, ExtendedOp::SetSnapshotQuota { ino: parent, bytes: Some(0), path: at.path.to_owned() }),
+        ],
+        ExtendedOp::Allocation(_) => [
+            (ANYWHERE, ExtendedOp::Allocation(AllocationOp::Release(Vec::new()))),
+            (NOWHERE, ExtendedOp::Allocation(AllocationOp::Expire(Vec::new()))),
+        ],
+        ExtendedOp::RecoverScope(..) => [(NOWHERE, ExtendedOp::RecoverScope(new_token().id, Vec::new()))],
         ExtendedOp::CountEntries(_) => [(NOWHERE, ExtendedOp::CountEntries(1))],
         ExtendedOp::CreateToken(..) => [(NOWHERE, ExtendedOp::CreateToken(new_token(), TokenDescription::default()))],
         // Hashes and digests are written once, so a reader could spoil them for everybody.
         Snapshot(SnapshotOp::SetHashes(_)) => [(WRITE, Snapshot(SnapshotOp::SetHashes(vec![(at.frozen.ino, HASH)])))],
         Snapshot(SnapshotOp::SetDigest { .. }) => [(WRITE, Snapshot(SnapshotOp::SetDigest { root, digest: HASH }))],
+        Snapshot(SnapshotOp::Cancel(_)) => [([INVALID, NO, NO, NO], Snapshot(SnapshotOp::Cancel(at.snapshot)))],
+        // The directory is no snapshot. A protected one could not be removed by the next row.
+        Snapshot(SnapshotOp::SetProtection { .. }) => [
+            ([INVALID, NO, NO, NO], Snapshot(SnapshotOp::SetProtection { root: parent, is_protected: true })),
+            (NOWHERE, Snapshot(SnapshotOp::SetProtection { root, is_protected: false })),
+        ],
+        Snapshot(SnapshotOp::BeginWith { .. }) => [
+            (WRITE, Snapshot(SnapshotOp::BeginWith {
+                parent,
+                source: Some(name(at.marker)),
+                label: "v3".to_owned(),
+                parent_path: at.path.to_owned(),
+                details: torchfs_core::meta::SnapshotDetails::default(),
+            })),
+        ],
+        Snapshot(SnapshotOp::Clear(_)) => [(NOWHERE, Snapshot(SnapshotOp::Clear(at.snapshot)))],
         Snapshot(SnapshotOp::Remove { .. }) => [
             (WRITE, Snapshot(SnapshotOp::Remove { parent, name: name(&format!("{}@v1", at.marker)) })),
         ],
@@ -530,6 +561,8 @@ impl Answer {
     fn of_query(reply: QueryReply) -> Self {
         let is_empty = match &reply {
             QueryReply::Versions(listing) => listing.versions.is_empty(),
+            QueryReply::Resolved(resolved) => resolved.attr.is_none(),
+            QueryReply::Names(names) => names.is_empty(),
             QueryReply::StripeRecords(records) => records.iter().flatten().all(|record| record.hashes.is_empty()),
             _ => false,
         };
@@ -538,13 +571,16 @@ impl Answer {
 
     fn of_extended(answer: ExtendedAnswer) -> Self {
         let is_empty = match &answer {
+            ExtendedAnswer::Names(reply) => Answer::of_query(reply.clone()).is_empty,
             ExtendedAnswer::OriginObjects(objects) => objects.is_empty(),
             ExtendedAnswer::WriteBack(setting) => !setting.is_on,
             ExtendedAnswer::Holders(holders) => holders.is_empty(),
             ExtendedAnswer::TreeTotals(totals) => totals.iter().all(Option::is_none),
+            ExtendedAnswer::SnapshotUsage(usage) => usage.iter().all(Option::is_none),
             ExtendedAnswer::Quotas(quotas) => quotas.is_empty(),
             ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) => found.is_empty(),
             ExtendedAnswer::Snapshots(SnapshotAnswer::Hashes(hashes)) => hashes.iter().all(Option::is_none),
+            ExtendedAnswer::Snapshots(SnapshotAnswer::Details(all)) => all.iter().all(Option::is_none),
             ExtendedAnswer::TokenDescriptions(found) => found.is_empty(),
             _ => false,
         };

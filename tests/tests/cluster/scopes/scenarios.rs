@@ -10,9 +10,10 @@ use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{
     AddedOp, Attr, ChangedObject, ContentChange, ExtendedOp, ExtendedResponse, LeaseRequest, LockAction, MetaOp, Quota,
-    RenameMode, SequenceStep, SnapshotOp, Watch,
+    QuotaRoom, RenameMode, SequenceStep, SnapshotOp, Watch,
 };
 use torchfs_core::rpc::renew;
+use torchfs_core::security::{ClientAccess, TokenGrant};
 use torchfs_core::{Client, ErrorKind, InodeId, Result, Version};
 use torchfs_tests::{Cluster, wait_until_ok};
 
@@ -72,6 +73,12 @@ fn assert_denied<T: Debug>(result: Result<T>) {
     assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
 }
 
+#[track_caller]
+fn assert_missing<T: Debug>(result: Result<T>) {
+    let error = result.expect_err("is hidden in a passage");
+    assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
+}
+
 async fn names_in(client: &Client, path: &str) -> Vec<String> {
     client.list(path).await.expect(path).iter().map(|entry| entry.name.to_string()).collect()
 }
@@ -99,7 +106,7 @@ async fn paths_and_symbolic_links(team: &Team) {
     client.mkdir_all("/teams/vision/a/b").await.expect("passes the directories that exist");
     assert_eq!(client.mkdir("/teams/vision").await.expect_err("exists").kind(), ErrorKind::Exists);
     for path in ["/teams/secret", "/teams/missing", "/teams/vision/../secret/file", "/teams/secret/../vision"] {
-        assert_denied(client.stat(path).await);
+        assert_missing(client.stat(path).await);
     }
     assert_denied(client.mkdir("/teams/new").await);
     // The nearest directory of the scope counts.
@@ -109,8 +116,8 @@ async fn paths_and_symbolic_links(team: &Team) {
     {
         let link = format!("/teams/vision/{link}");
         client.symlink(target, &link).await.expect("a link is only text");
-        assert_denied(client.read_file(&link).await);
-        assert_denied(client.write_file(&link, "changed").await);
+        assert_missing(client.read_file(&link).await);
+        assert_missing(client.write_file(&link, "changed").await);
     }
     client.symlink("/datasets", "/teams/vision/data").await.expect("links");
     assert_eq!(text_of(client, "/teams/vision/data/file").await, "dataset");
@@ -151,7 +158,7 @@ async fn earlier_versions(team: &Team) {
         assert_denied(client.drop_versions(versions.clone()).await);
         assert_eq!(admin.versions(&path).await.expect("lists"), versions);
     }
-    assert_denied(client.versions("/teams/secret/deleted").await);
+    assert!(client.versions("/teams/secret/deleted").await.unwrap_or_default().is_empty());
     assert_eq!(client.versions("/datasets/deleted").await.expect("lists").len(), 1);
 
     // A version belongs to the directory in which it has ended.
@@ -249,9 +256,7 @@ async fn renames_with_a_warm_cache(team: &Team) {
     admin.rename("/teams/vision", "/archive/vision").await.expect("moves");
     admin.rename(FOREIGN, "/teams/vision").await.expect("moves");
     assert_eq!(names_in(client, "/").await, ["archive", "datasets"]);
-    // The client may know from its listing that the name does not lead into the scope.
-    let hidden = client.read_file("/teams/vision/file").await.expect_err("is outside the scope");
-    assert!(matches!(hidden.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound), "{hidden}");
+    assert_missing(client.read_file("/teams/vision/file").await);
     client.write_file("/archive/vision/file", "changed").await.expect("writes");
 }
 
@@ -263,6 +268,7 @@ async fn no_change_reaches_out_of_the_scope() {
     Box::pin(sequences(&team)).await;
     Box::pin(write_back(&team)).await;
     Box::pin(snapshots(&team)).await;
+    Box::pin(daily_compaction(&team)).await;
     Box::pin(quotas(&team)).await;
     Box::pin(renewal_and_revocation(&team)).await;
     assert_eq!(names_in(&team.admin, FOREIGN).await, ["file"]);
@@ -380,7 +386,7 @@ async fn snapshots(team: &Team) {
     assert_eq!(text_of(client, "/teams/vision@v1/fixed/file").await, "is kept");
     assert_eq!(text_of(client, "/datasets@v1/file").await, "dataset");
     for path in ["/teams/secret@v1/file", "/teams@v1/secret/file"] {
-        assert_denied(client.read_file(path).await);
+        assert_missing(client.read_file(path).await);
         assert_denied(session.open(ino(admin, path).await).await);
     }
     assert_eq!(names_in(client, "/teams").await, ["vision", "vision@v1"]);
@@ -392,20 +398,23 @@ async fn snapshots(team: &Team) {
 
 async fn quotas(team: &Team) {
     let (admin, client) = (&team.admin, &team.holder.client);
-    for path in ["/teams/vision", FOREIGN] {
+    for path in ["/teams/vision", FOREIGN, "/teams"] {
         admin.set_quota(path, Quota::new(Some(1), None)).await.expect("sets");
     }
     assert_denied(client.set_quota("/teams/vision", Quota::default()).await);
     assert!(client.write_file("/teams/vision/more", "more").await.is_err_and(|error| error.is_over_quota()));
     let listed = client.quotas().await.expect("lists");
     assert_eq!(listed.iter().map(|usage| String::from_utf8_lossy(&usage.path)).collect::<Vec<_>>(), ["/teams/vision"]);
+    let teams = ino(admin, "/teams").await;
+    assert_ne!(admin.meta().quota_room(teams).await.expect("answers"), QuotaRoom::default());
+    assert_eq!(client.meta().quota_room(teams).await.expect("answers"), QuotaRoom::default());
 }
 
 async fn renewal_and_revocation(team: &Team) {
     let (credentials, _) = renew(&[team.cluster.meta_addr(0)], &team.holder.endpoint, CLIENT).await.expect("renews");
     let renewed = Box::pin(TokenHolder::with_credentials(&team.cluster, credentials)).await;
     assert_eq!(text_of(&renewed.client, "/datasets/file").await, "dataset");
-    assert_denied(renewed.client.read_file("/teams/secret/file").await);
+    assert_missing(renewed.client.read_file("/teams/secret/file").await);
 
     admin::revoke_token(&team.admin, renewed.token).await.expect("revokes");
     for holder in [&team.holder, &renewed] {
@@ -416,4 +425,33 @@ async fn renewal_and_revocation(team: &Team) {
         wait_until_ok("the token is refused", is_refused).await;
     }
     assert_denied(renew(&[team.cluster.meta_addr(0)], &renewed.endpoint, CLIENT).await);
+}
+
+/// Regression: it needed an attribute of the root, so a cluster with only the mounts of teams was never compacted.
+async fn daily_compaction(Team { admin, holder, .. }: &Team) {
+    let directories =
+        ["vision/loose", "vision/loose/public", "vision/fixed/loose", "other"].map(|it| format!("/teams/{it}"));
+    for directory in &directories {
+        admin.mkdir_all(directory).await.expect("creates");
+        for number in 0..4 {
+            admin.write_file(format!("{directory}/{number}"), vec![number; 30_000]).await.expect("writes");
+        }
+    }
+    let (grant, guests) = (TokenGrant::Client(ClientAccess::ReadOnly), TokenOptions::default().read(&directories[1]));
+    admin::create_token_with(admin, grant, super::LIFETIME, &guests).await.expect("creates the token");
+    let later = (SystemTime::now() + std::time::Duration::from_secs(7200)).into();
+    let report = torchfs_transfer::compact_if_due(&holder.client, later).await.expect("compacts").expect("is due");
+    assert!(report.failed.is_empty(), "{report:?}");
+    let mut stripes = Vec::new();
+    for directory in &directories {
+        let mut own = std::collections::BTreeSet::new();
+        for number in 0..4 {
+            let file = ino(admin, &format!("{directory}/{number}")).await;
+            own.insert(admin.meta().open(file).await.expect("opens").1.extents[0].stripe);
+        }
+        stripes.push(own);
+    }
+    assert_eq!(stripes.iter().map(|own| own.len()).collect::<Vec<_>>(), [1, 1, 4, 4]);
+    assert_ne!(stripes[0], stripes[1], "guests could read the other files of the team");
+    assert!(torchfs_transfer::compact_if_due(&holder.client, later).await.expect("answers").is_none());
 }

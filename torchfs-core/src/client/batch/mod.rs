@@ -206,6 +206,12 @@ impl FileSnapshot {
         &self.attr
     }
 
+    /// [`File::check_access`]. A caller that outlasts a token calls it before each batch.
+    #[doc(hidden)]
+    pub async fn check_access(&self) -> Result<()> {
+        self.open.check_access().await
+    }
+
     /// Reads ranges, each with an offset and a length as in [`BatchEntry::range`]. A single range passes through the cache,
     /// which reads ahead of a sequential reader. Of several ranges, only their own bytes are fetched.
     #[must_use]

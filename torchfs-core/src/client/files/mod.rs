@@ -3,6 +3,7 @@
 //! `read` combines uncommitted writes with the committed version, `write` stages bytes and uploads full stripes, and
 //! `commit` makes them visible. `room` refuses writes that cannot fit, and `unstored` renames of files that lack some.
 
+mod access;
 pub(super) mod async_io;
 pub(super) mod commit;
 mod copy;
@@ -28,6 +29,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::Attr;
 use crate::policy::DataFile;
+use crate::security::TokenId;
 use crate::settings::FILE_BYTES_MAX;
 use crate::waits::note_read;
 use bytes::Bytes;
@@ -72,11 +74,14 @@ pub(super) struct ReaderState {
     /// The cache entry of the version that was read last.
     cache_entry: Mutex<Option<(FileKey, Option<Arc<CachedFile>>)>>,
     pub lock: OnceLock<Arc<OpenLock>>,
+    /// The last token that was permitted to read the file.
+    token: Mutex<Option<TokenId>>,
 }
 
 impl File {
     pub(super) fn new(client: Client, open: Arc<SharedFile>, mode: OpenMode) -> Self {
-        File { client, open, reader: Arc::default(), mode }
+        let reader = Arc::new(ReaderState { token: client.namespace().token().into(), ..ReaderState::default() });
+        File { client, open, reader, mode }
     }
 
     /// The inode number.

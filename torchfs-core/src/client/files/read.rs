@@ -39,6 +39,7 @@ impl File {
     fn read_at_boxed(&self, offset: u64, len: usize) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             note_read();
+            self.check_access().await?;
             // Reads the newest version that this client knows. If that fails, asks metadata for a newer one.
             let attempt = || async move {
                 loop {
@@ -98,7 +99,7 @@ impl File {
 
     /// Whether metadata knows a newer version than `base`, or other stripes of it. This file then reads from there.
     async fn is_outdated(&self, base: &FileContent) -> bool {
-        if base.is_queued() && self.client.drain_queue().await.is_err() {
+        if base.is_queued() && self.client.drain_queue().await.is_err() && self.open.state().lost.is_some() {
             return false;
         }
         self.client.namespace().session().forget(self.ino());

@@ -1,15 +1,18 @@
 //! [`Filler`]: stores what a client has fetched from origins. Files keep their versions, so caches stay valid.
+//!
+//! Parts for copies are packed and written in the same way, and committed by their copies.
 
 use crate::client::orders::catalog::Catalogs;
 use crate::client::writing::bulk::WrittenContent;
 use crate::client::writing::small_writes::{SmallWrites, write_group};
-use crate::content::{FetchedParts, FillMessage, UnstoredPart};
+use crate::content::{CopiedPart, FetchedParts, FillMessage, OriginPart, UnstoredPart};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
 use crate::layout::Stripe;
 use crate::meta::{ContentChange, MetaOp};
 use crate::namespace::Namespace;
 use crate::stripe::StripeIo;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Small parts are stored when they have this [weight](UnstoredPart::weight). With one more part and with padding,
+/// Small parts are stored when they have this [weight](OriginPart::weight). With one more part and with padding,
 /// they still fit into one stripe of the default profile, and their commits into one batch.
 const GROUP_BYTES: u64 = 12 << 20;
 
@@ -56,29 +59,51 @@ impl Filler {
     }
 }
 
+/// Parts that are stored together: one large part, or any number of small ones.
+#[derive(Debug, Default)]
+struct PartGroup {
+    fills: Vec<UnstoredPart>,
+    copies: Vec<CopiedPart>,
+    weight: u64,
+}
+
+impl PartGroup {
+    fn add(&mut self, message: FillMessage) {
+        self.weight += part_of(&message).map_or(0, OriginPart::weight);
+        match message {
+            FillMessage::Part(part) => self.fills.push(part),
+            FillMessage::Copy(part) => self.copies.push(part),
+            FillMessage::Flush => {}
+        }
+    }
+}
+
+fn part_of(message: &FillMessage) -> Option<&OriginPart> {
+    match message {
+        FillMessage::Part(UnstoredPart { part, .. }) | FillMessage::Copy(CopiedPart { part, .. }) => Some(part),
+        FillMessage::Flush => None,
+    }
+}
+
 async fn run(mut fetched: FetchedParts, writer: Arc<PartWriter>) {
-    let (mut small, mut weight, mut due, mut stores) = (Vec::new(), 0, None, JoinSet::new());
+    let (mut small, mut due, mut stores) = (PartGroup::default(), None, JoinSet::new());
     loop {
         let message = match due {
             Some(due) => timeout_at(due, fetched.recv()).await.unwrap_or(Some(FillMessage::Flush)),
             None => fetched.recv().await,
         };
-        let group = match message {
-            None => return,
-            Some(FillMessage::Part(large)) if !SmallWrites::takes(large.part.bytes()) => vec![large],
-            Some(message) => {
-                if let FillMessage::Part(part) = message {
-                    weight += part.weight();
-                    small.push(part);
-                    due.get_or_insert_with(|| Instant::now() + GROUP_WAIT);
-                    if weight < GROUP_BYTES {
-                        continue;
-                    }
-                }
-                (weight, due) = (0, None);
-                std::mem::take(&mut small)
+        let Some(message) = message else { return };
+        let (bytes, mut group) = (part_of(&message).map(OriginPart::bytes), PartGroup::default());
+        if bytes.is_some_and(|bytes| !SmallWrites::takes(bytes)) {
+            group.add(message);
+        } else {
+            small.add(message);
+            if bytes.is_some() && small.weight < GROUP_BYTES {
+                due.get_or_insert_with(|| Instant::now() + GROUP_WAIT);
+                continue;
             }
-        };
+            (group, due) = (std::mem::take(&mut small), None);
+        }
         while stores.try_join_next().is_some() {}
         if stores.len() >= STORES_MAX {
             stores.join_next().await;
@@ -88,21 +113,22 @@ async fn run(mut fetched: FetchedParts, writer: Arc<PartWriter>) {
 }
 
 impl PartWriter {
-    /// Stores one large part, or any number of small ones.
-    async fn store(self: Arc<Self>, group: Vec<UnstoredPart>) {
-        let mut parts = Vec::with_capacity(group.len());
-        for part in group {
+    /// Fills and copies share no stripe, because a fill that comes too late discards its own.
+    async fn store(self: Arc<Self>, group: PartGroup) {
+        let _uncommitted = self.uncommitted.read().await;
+        let written = self.write(group.copies.iter().map(|copy| (&copy.part, &copy.bytes)).collect()).await;
+        for (copy, written) in group.copies.into_iter().zip(written) {
+            // The copy may have been cancelled.
+            copy.written.send(written).ok();
+        }
+        let mut parts = Vec::with_capacity(group.fills.len());
+        for part in group.fills {
             match part.recent_failure() {
                 Some(error) => part.finish(Err(error)),
                 None => parts.push(part),
             }
         }
-        let _uncommitted = self.uncommitted.read().await;
-        let written = match &parts[..] {
-            [] => return,
-            [only] => vec![self.write_alone(only).await],
-            several => self.write_packed(several).await,
-        };
+        let written = self.write(parts.iter().map(|fill| (&fill.part, &fill.bytes)).collect()).await;
         let mut commits = Vec::with_capacity(parts.len());
         for (part, written) in parts.into_iter().zip(written) {
             match written {
@@ -115,18 +141,22 @@ impl PartWriter {
         }
     }
 
-    async fn write_alone(&self, part: &UnstoredPart) -> Result<ContentChange> {
-        let stripes = self.stripes.write_all(part.part.file.profile, part.bytes.clone()).await?;
-        Ok(WrittenContent::in_stripes(stripes, part.part.range.start).into_change(0))
-    }
-
-    async fn write_packed(&self, parts: &[UnstoredPart]) -> Vec<Result<ContentChange>> {
-        let contents = parts.iter().map(|part| (part.part.file.profile, part.bytes.clone())).collect();
-        let mut changes = Vec::with_capacity(parts.len());
-        for (part, written) in parts.iter().zip(write_group(&self.stripes, contents).await) {
-            changes.push(written.map(|place| place.written(part.bytes.len()).into_change(part.part.range.start)));
+    async fn write(&self, parts: Vec<(&OriginPart, &Bytes)>) -> Vec<Result<ContentChange>> {
+        match parts[..] {
+            [] => Vec::new(),
+            [(part, bytes)] => {
+                let stripes = self.stripes.write_all(part.file.profile, bytes.clone()).await;
+                vec![stripes.map(|stripes| WrittenContent::in_stripes(stripes, part.range.start).into_change(0))]
+            }
+            _ => {
+                let contents = parts.iter().map(|&(part, bytes)| (part.file.profile, bytes.clone())).collect();
+                let mut changes = Vec::with_capacity(parts.len());
+                for ((part, bytes), written) in parts.into_iter().zip(write_group(&self.stripes, contents).await) {
+                    changes.push(written.map(|place| place.written(bytes.len()).into_change(part.range.start)));
+                }
+                changes
+            }
         }
-        changes
     }
 
     /// Replaces the parts by their copies. If another client was first, its copy becomes garbage.

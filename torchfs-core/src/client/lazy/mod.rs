@@ -5,8 +5,8 @@ pub(super) mod filler;
 use super::{Client, File, ListedVersion, VersionDepth};
 use crate::content::{FileContent, FileRange, ListedStripes, OriginPart};
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
-use crate::ids::InodeId;
-use crate::meta::FileKind;
+use crate::ids::{FileKey, InodeId};
+use crate::meta::{ContentChange, FileKind, MetaOp};
 use crate::namespace::walk::{TreePage, TreePages};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
@@ -55,7 +55,7 @@ impl File {
     /// files it does nothing.
     ///
     /// # Errors
-    /// Those of a read from the origin, and of a commit.
+    /// Those of a read from the origin, and of a commit. `PermissionDenied` if the token may only read the file.
     pub async fn fill(&self, range: Range<u64>) -> Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             let file = self.latest();
@@ -150,6 +150,7 @@ impl Client {
     }
 
     /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.
+    /// The result for one that the token may not fill has new stripes, which the copy commits.
     #[doc(hidden)]
     pub async fn stored_versions(&self, inodes: &[InodeId]) -> Vec<Result<FileContent>> {
         let pace = FillPace::for_files(inodes.len());
@@ -167,15 +168,51 @@ impl Client {
                 return Ok(file);
             }
             let range = file.range(0..file.attr.size)?;
-            match self.fill_range(&range, &Progress::default(), pace).await {
+            let stored = match self.fill_range(&range, &Progress::default(), pace).await {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied && self.is_scoped() => {
+                    self.copy_from_origin(&file, &range, pace).await.map(Some)
+                }
+                filled => filled.map(|()| None),
+            };
+            match stored {
+                Ok(Some(copy)) => return Ok(copy),
                 Err(error) if error.kind() == ErrorKind::Stale => {}
-                filled => filled?,
+                filled => drop(filled?),
             }
         }
         Err(Error::new(ErrorKind::Conflict, "the file keeps changing while it is filled"))
     }
 
+    /// The same content, with uncommitted stripes in place of the parts of a range that are at the origin.
+    async fn copy_from_origin(&self, file: &FileContent, range: &FileRange, pace: FillPace) -> Result<FileContent> {
+        let origins = self.content().origins();
+        let copy = |part: OriginPart| {
+            async move {
+                let written = origins.copy(&part).await?;
+                if pace == FillPace::AtOnce {
+                    origins.flush();
+                }
+                written.await
+            }
+            .boxed()
+        };
+        let _retained = self.retain_uncommitted();
+        let copies: Vec<_> = range.origin_parts().cloned().map(copy).collect();
+        let (mut copies, mut all) = (stream::iter(copies).buffer_unordered(PARTS_MAX), ContentChange::nothing());
+        while let Some(change) = copies.try_next().await? {
+            self.stripes().adopt(&change.stripes);
+            all.extents.extend(change.extents);
+            all.stripes.extend(change.stripes);
+        }
+        Ok(file.changed(&all, file.attr.clone()))
+    }
+
     async fn fill_range(&self, range: &FileRange, progress: &Progress, pace: FillPace) -> Result<()> {
+        if let Some(part) = range.origin_parts().next().filter(|_| self.is_scoped()) {
+            // An empty move is refused like a fill, but before anything is fetched and written.
+            let FileKey { ino, version } = part.file.key;
+            self.namespace().apply(MetaOp::MoveExtents { ino, version, change: ContentChange::nothing() }).await?;
+        }
         let origins = self.content().origins();
         let fill = |part: OriginPart| {
             async move {

@@ -13,6 +13,7 @@ use crate::layout::Stripe;
 use crate::meta::{Attr, FileKind, Timestamp};
 use crate::namespace::Namespace;
 use crate::policy::{Dataset, ENTRIES_MAX};
+use crate::security::TokenId;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
@@ -66,6 +67,8 @@ pub(in crate::client) struct Catalog {
     scope: Scope,
     /// The user who may read the files in the dataset.
     reader: UserCredentials,
+    /// Another token may see other files in the same directories.
+    token: Option<TokenId>,
     dataset: Arc<Dataset>,
     /// By this a cache group knows the dataset.
     dataset_id: AtomicU64,
@@ -214,7 +217,7 @@ impl Catalog {
     /// are opened.
     pub fn is_current<'a>(&'a self, namespace: &'a Namespace) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            if self.is_outdated.load(Ordering::Relaxed) {
+            if self.is_outdated.load(Ordering::Relaxed) || self.token != namespace.token() {
                 return false;
             }
             let paths = self.scope.paths();
@@ -305,9 +308,10 @@ impl Catalogs {
         })
     }
 
-    /// The location of this version of a small file, if a catalog contains it.
-    pub fn read(&self, key: FileKey) -> Option<FileRange> {
-        self.known().iter().rev().find_map(|catalog| catalog.read(key))
+    /// The location of this version of a small file, if a catalog of the present token contains it.
+    pub fn read(&self, namespace: &Namespace, key: FileKey) -> Option<FileRange> {
+        let token = namespace.token();
+        self.known().iter().rev().filter(|catalog| catalog.token == token).find_map(|catalog| catalog.read(key))
     }
 
     /// The id of the latest dataset with this version of a file.

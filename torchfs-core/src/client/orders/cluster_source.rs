@@ -89,7 +89,7 @@ impl ClusterSource {
             return None;
         }
         let is_small = coming.size() <= SMALL_BYTES_MAX && coming.is_untouched();
-        if is_small && let Some(range) = self.catalogs.read(coming.key()) {
+        if is_small && let Some(range) = self.catalogs.read(self.reader.namespace(), coming.key()) {
             return Some((coming, FileLocation::Range(range)));
         }
         let found = self.base(&coming).await.and_then(|base| match is_small && coming.size() > 0 {

@@ -227,7 +227,7 @@ async fn fill_group(reader: RangeReader, catalogs: Arc<Catalogs>, selection: War
 
 /// All bytes of a file. `None` if it has changed or metadata fails, so it counts as missing in the group.
 async fn locate(reader: &RangeReader, catalogs: &Catalogs, file: DataFile) -> Option<FileRange> {
-    if let Some(range) = catalogs.read(file.key) {
+    if let Some(range) = catalogs.read(reader.namespace(), file.key) {
         return Some(range);
     }
     let content = reader.open(file.key.ino).await.ok().filter(|content| content.key() == file.key)?;

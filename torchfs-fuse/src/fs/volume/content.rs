@@ -70,6 +70,7 @@ impl Volume {
         self.client.namespace().locks().check_writable(open.file.ino())?;
         let is_mapped = caller.is_none();
         if let Some(caller) = caller {
+            self.client.vfs().require_settled(open.file.ino()).await?;
             open.writers.add(caller);
         }
         let file = open.change();
@@ -154,7 +155,7 @@ impl Volume {
         };
         let commits = stream::iter(self.handles.writable_files()).map(commit).buffer_unordered(COMMITS_MAX);
         let committed: Result<()> = commits.collect::<Vec<_>>().await.into_iter().collect();
-        committed.and(self.client.sync().await)
+        committed.and(self.client.sync_all_jobs().await)
     }
 
     async fn announce(&self, open: &OpenSchedule) -> Result<()> {
@@ -233,7 +234,12 @@ impl Volume {
         target.writers.add(caller.into());
         // The copy names the stripes of the source, and a notification about their compaction may have been dropped.
         self.refresh(source.file.ino()).await;
-        source.file.fill(from.1..from.1.saturating_add(bytes)).await?;
+        source.file.check_access().await?;
+        match source.file.fill(from.1..from.1.saturating_add(bytes)).await {
+            // The token may only read a lazy file. After the `Unsupported` below, the kernel reads and writes the bytes.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+            filled => filled?,
+        }
         source.file.copy_range(from.1, target.change(), to.1, bytes)
     }
 

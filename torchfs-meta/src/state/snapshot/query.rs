@@ -1,5 +1,6 @@
 //! Answers queries about snapshots.
 
+use super::details;
 use super::jobs::SnapshotJobs;
 use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
@@ -8,7 +9,8 @@ use crate::state::scope_cache::Right;
 use crate::state::tx::{Tx, TxResult, decode, fail, successor};
 use crate::state::{inode, scope, totals, tree_totals};
 use torchfs_protocol::meta::{
-    FROZEN_HASHES_MAX, SnapshotAnswer, SnapshotInfo, SnapshotQuery, SnapshotState, SnapshotTotals, TreeTotals,
+    FROZEN_HASHES_MAX, SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotInfo, SnapshotQuery, SnapshotState,
+    SnapshotTotals, TreeTotals, with_quota_detail,
 };
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -21,7 +23,8 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
         SnapshotQuery::List { after } => SnapshotAnswer::Snapshots(list(tx, *after, names)?),
         SnapshotQuery::Progress(number) => SnapshotAnswer::Snapshots(vec![progress(tx, *number, names)?]),
         SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) => {
-            scope::require(tx, *ino, Right::Read)?;
+            // A passage is in no snapshot.
+            scope::require(tx, *ino, Right::Pass)?;
             inode::directory(tx, *ino)?;
             let is_wanted =
                 |record: &SnapshotRecord| record.root == Some(*ino) || *query == SnapshotQuery::OfDirectory(*ino);
@@ -42,7 +45,24 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
             };
             SnapshotAnswer::Hashes(files.iter().map(hash).collect::<TxResult<_>>()?)
         }
+        SnapshotQuery::Details(numbers) if numbers.len() > SNAPSHOT_DETAILS_MAX => {
+            let message =
+                format!("{} snapshots in one query; at most {SNAPSHOT_DETAILS_MAX} are possible", numbers.len());
+            return fail(ErrorKind::InvalidInput, message);
+        }
+        SnapshotQuery::Details(numbers) => {
+            let details = |&number: &u64| match frozen::snapshot(tx, number)? {
+                Some(record) if is_shown(tx, &record)? => Ok(Some(details::of(tx, number)?.details)),
+                _ => Ok(None),
+            };
+            SnapshotAnswer::Details(numbers.iter().map(details).collect::<TxResult<_>>()?)
+        }
     })
+}
+
+fn is_shown(tx: &Tx<'_>, record: &SnapshotRecord) -> TxResult<bool> {
+    let is_own = record.root.map_or(Ok(false), |root| scope::permits(tx, root, Right::Read))?;
+    Ok(is_own || scope::shows_snapshot(tx, record.source, record.parent)?)
 }
 
 /// See [`ExtendedQuery::SnapshotSource`](torchfs_protocol::meta::ExtendedQuery::SnapshotSource).
@@ -71,8 +91,7 @@ fn list(tx: &Tx<'_>, after: Option<u64>, names: &mut DirectoryPaths) -> TxResult
     for entry in tx.entries(&from, &table.end(), PAGE_SNAPSHOTS) {
         let (key, value) = entry?;
         let record: SnapshotRecord = decode(&key, &value)?;
-        let is_own = record.root.map_or(Ok(false), |root| scope::permits(tx, root, Right::Read))?;
-        if is_own || scope::shows_snapshot(tx, record.source, record.parent)? {
+        if is_shown(tx, &record)? {
             let info = describe(tx, keys::last_number(&key).unwrap_or_default(), &record, names)?;
             bytes += info.path.len();
             found.push(info);
@@ -87,7 +106,9 @@ fn list(tx: &Tx<'_>, after: Option<u64>, names: &mut DirectoryPaths) -> TxResult
 fn progress(tx: &Tx<'_>, number: u64, names: &mut DirectoryPaths) -> TxResult<SnapshotInfo> {
     let failure = SnapshotJobs::read(tx)?.failures.into_iter().find(|failure| failure.number == number);
     match (failure, frozen::snapshot(tx, number)?) {
-        (Some(failure), _) if scope::shows_snapshot(tx, failure.source, failure.parent)? => Err(failure.error.into()),
+        (Some(failure), _) if scope::shows_snapshot(tx, failure.source, failure.parent)? => {
+            Err(with_quota_detail(failure.error).into())
+        }
         (_, Some(record)) if scope::shows_snapshot(tx, record.source, record.parent)? => {
             describe(tx, number, &record, names)
         }
@@ -112,6 +133,6 @@ fn describe(tx: &Tx<'_>, number: u64, record: &SnapshotRecord, names: &mut Direc
     (info.files, info.bytes) = (TreeTotals::clamped(below.files + below.others), TreeTotals::clamped(below.allocated));
     info.expected_files =
         if state == SnapshotState::Ready { info.files } else { record.expected_files.max(info.files) };
-    (info.added_bytes, info.digest) = (record.added_bytes, record.digest);
+    (info.added_bytes, info.digest) = (record.added_bytes, details::trusted_digest(tx, number, record)?);
     Ok(info)
 }

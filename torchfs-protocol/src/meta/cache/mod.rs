@@ -4,6 +4,8 @@
 //! change. `docs/decisions/0011-leases.md` explains why.
 //!
 //! While no leader answers, the cache answers without a lease. Such an answer may be outdated.
+//!
+//! Answers belong to the token that has got them. With another token, everything has changed.
 
 mod answer_part;
 mod answers;
@@ -20,7 +22,8 @@ use super::{
 use crate::error::{ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
 use crate::metrics::{CLIENT_METADATA_HITS, InstanceCounter};
-use crate::serial::SerialMutex;
+use crate::security::TokenId;
+use crate::serial::{SerialGuard, SerialMutex};
 use crate::settings::{LEADER_SILENCE_MAX, LEASE, LEASE_IDLE, LEASE_MARGIN};
 use crate::waits::{WaitCause, waiting_for};
 use answer_part::Moment;
@@ -81,6 +84,10 @@ struct CacheState {
     has_left: bool,
     /// The last request of this client whose outcome is unknown.
     lost: Option<u64>,
+    /// The token of the answers.
+    token: Option<TokenId>,
+    /// Whether the token has changed since the last answer to a watch.
+    has_new_token: bool,
 }
 
 impl CacheState {
@@ -164,12 +171,12 @@ impl SentRequest<'_> {
     fn answered(mut self, answer: &Result<ExtendedResponse>) {
         self.is_answered = answer.as_ref().map_or_else(is_decided, |_| true);
         match answer {
-            Ok(ExtendedResponse::Base(response)) => self.cache.state.lock().answers.done(self.at, &self.op, response),
+            Ok(ExtendedResponse::Base(response)) => self.cache.state().answers.done(self.at, &self.op, response),
             // The operation has changed nothing that is cached.
             Ok(ExtendedResponse::ReservedInodes(_) | ExtendedResponse::SnapshotBegun(_)) => {}
             // Another client has created or removed the name, and this client does not know it yet.
             Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {
-                self.cache.state.lock().answers.forget(&self.op.touches());
+                self.cache.state().answers.forget(&self.op.touches());
             }
             Err(_) => {}
         }
@@ -179,7 +186,7 @@ impl SentRequest<'_> {
 impl Drop for SentRequest<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
-            let mut state = self.cache.state.lock();
+            let mut state = self.cache.state();
             state.lost = state.lost.max(Some(self.request));
             state.answers.forget(&self.op.touches());
         }
@@ -189,11 +196,26 @@ impl Drop for SentRequest<'_> {
 impl MetaCache {
     pub fn new(store: Arc<dyn MetaStore>) -> Self {
         let hits = InstanceCounter::new(&CLIENT_METADATA_HITS);
-        MetaCache { store, state: SerialMutex::default(), hits, holder: OnceLock::new() }
+        let state = SerialMutex::<CacheState>::default();
+        state.lock().token = store.token();
+        MetaCache { store, state, hits, holder: OnceLock::new() }
+    }
+
+    /// Locks the state, which then has no answer of an earlier token.
+    fn state(&self) -> SerialGuard<'_, CacheState> {
+        let mut state = self.state.lock();
+        let token = self.store.token();
+        if state.token != token {
+            (state.token, state.has_new_token, state.lease) = (token, true, None);
+            if state.seen.is_some() {
+                state.answers.forget_all();
+            }
+        }
+        state
     }
 
     pub fn set_limit(&self, bytes: usize) {
-        self.state.lock().answers.set_limit(CacheLimit { bytes });
+        self.state().answers.set_limit(CacheLimit { bytes });
     }
 
     /// Names the client in later queries.
@@ -209,21 +231,21 @@ impl MetaCache {
 
     /// Whether the lease holds. Asking keeps it from becoming idle.
     pub fn has_lease(&self) -> bool {
-        let mut state = self.state.lock();
+        let mut state = self.state();
         state.asked = Some(Instant::now());
         state.has_lease()
     }
 
     /// Whether the cache may answer now. Asking keeps the lease from becoming idle.
     pub fn may_recall(&self) -> bool {
-        let mut state = self.state.lock();
+        let mut state = self.state();
         state.asked = Some(Instant::now());
         state.seen.is_some() && state.may_recall()
     }
 
     /// Tells an observer all that the cache forgets from now on.
     pub fn observe(&self, observer: Weak<dyn ChangeObserver>) {
-        self.state.lock().answers.observe(observer);
+        self.state().answers.observe(observer);
     }
 
     /// Sends a query to the store, and does not cache the answer.
@@ -233,7 +255,7 @@ impl MetaCache {
 
     /// Returns the cached answer if the lease holds.
     pub fn leased_answer(&self, query: &MetaQuery) -> Option<Result<QueryReply>> {
-        let mut state = self.state.lock();
+        let mut state = self.state();
         if state.has_lease() { state.answers.answer(query) } else { None }
     }
 
@@ -249,17 +271,17 @@ impl MetaCache {
 
     /// For how long no leader has answered.
     pub fn outage(&self) -> Option<Duration> {
-        self.state.lock().silent_since.map(|since| since.elapsed())
+        self.state().silent_since.map(|since| since.elapsed())
     }
 
     /// Forgets the cached answers about these objects.
     pub fn forget(&self, changes: &[ChangedObject]) {
-        self.state.lock().answers.forget(changes);
+        self.state().answers.forget(changes);
     }
 
     /// [`MetaStore::apply`].
     pub async fn apply(&self, command: Command) -> Result<ExtendedResponse> {
-        let (op, request, at) = (command.op.clone(), command.request.sequence, self.state.lock().answers.now());
+        let (op, request, at) = (command.op.clone(), command.request.sequence, self.state().answers.now());
         let sent = SentRequest { cache: self, op, request, at, is_answered: false };
         let answer = self.store.apply_extended(command).await;
         sent.answered(&answer);
@@ -269,7 +291,7 @@ impl MetaCache {
     /// [`MetaStore::query`].
     pub async fn query(self: &Arc<Self>, query: MetaQuery) -> Result<QueryReply> {
         let asked = {
-            let mut state = self.state.lock();
+            let mut state = self.state();
             state.asked = Some(Instant::now());
             if let Some(answer) = state.recall(&query) {
                 self.hits.add(1);
@@ -295,7 +317,7 @@ impl MetaCache {
                 Ok(answer) => answer,
                 Err(recalled) => return recalled,
             };
-            let mut state = self.state.lock();
+            let mut state = self.state();
             if let MetaQuery::Lookup { parent, name } = &query
                 && let Some(page) = state.page_ahead(*parent, name, &answer)
             {
@@ -310,7 +332,7 @@ impl MetaCache {
     async fn recall_in_silence(&self, query: &MetaQuery) -> Result<QueryReply> {
         loop {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
-            let mut state = self.state.lock();
+            let mut state = self.state();
             if state.silent_since.is_some()
                 && let Some(answer) = state.recall(query)
             {
@@ -322,7 +344,7 @@ impl MetaCache {
 
     /// Returns the inode that a name leads to, if it is cached.
     pub fn remembered(&self, parent: InodeId, name: &Name) -> Option<Attr> {
-        let mut state = self.state.lock();
+        let mut state = self.state();
         if !state.may_recall() {
             return None;
         }
@@ -343,27 +365,31 @@ impl MetaCache {
                 (MetaQuery::List { extents: true, .. }, Ok(QueryReply::Listing(listing))) => listing.entries.len(),
                 _ => 0,
             };
-            let mut state = cache.state.lock();
+            let mut state = cache.state();
             state.readahead.listed(directory, entries);
             state.answers.learn(asked, page, &answer);
         });
     }
 
-    /// [`MetaStore::watch`]. Its answers keep the cache correct. After an outage the answer does not contain the
-    /// changes, because callers may hold outdated answers from the cache.
+    /// [`MetaStore::watch`]. Its answers keep the cache correct. After an outage and with a new token, the answer does
+    /// not contain the changes, because callers may hold outdated answers from the cache.
     pub async fn watch(&self, Watch { client, seen: from, wish }: Watch) -> Result<WatchAnswer> {
         let (sent, slept) = (Instant::now(), slept());
-        let wish = if wish == LeaseRequest::Lease { self.state.lock().wish() } else { wish };
+        let wish = if wish == LeaseRequest::Lease { self.state().wish() } else { wish };
         let mut changes = tokio::select! {
             biased;
             changes = self.store.watch(Watch { client, seen: from, wish }) => changes?,
             never = self.note_silence() => match never {},
         };
-        let mut state = self.state.lock();
+        let mut state = self.state();
         state.answers.may_be_old = false;
         let silent_since = state.silent_since.take();
         if let Some(since) = silent_since {
             tracing::warn!("metadata answers again, after {} s", since.elapsed().as_secs());
+        }
+        // The feed of a token leaves out what is not in its scope, and this answer may be of either token.
+        if std::mem::take(&mut state.has_new_token) {
+            changes.changed = None;
         }
         let continues = state.seen.is_some_and(|seen| from.is_some_and(|from| from <= seen));
         match &changes.changed {
@@ -393,19 +419,19 @@ impl MetaCache {
         for _ in 0..SILENCE_STEPS {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
         }
-        self.state.lock().leader_is_silent(began);
+        self.state().leader_is_silent(began);
         pending().await
     }
 
     /// Renews the lease also without queries.
     pub fn keep_lease(&self) {
-        self.state.lock().keeps_lease = true;
+        self.state().keeps_lease = true;
     }
 
     /// Ends the lease for good. It expires after a [`LEASE`] in any case.
     pub async fn leave(&self, client: ClientId) {
         let had_lease = {
-            let mut state = self.state.lock();
+            let mut state = self.state();
             state.has_left = true;
             state.lease.take().is_some()
         };

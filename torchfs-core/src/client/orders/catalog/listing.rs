@@ -10,6 +10,7 @@ use crate::layout::Stripe;
 use crate::meta::{Attr, DirEntry, FileKind, Listing};
 use crate::namespace::{Namespace, shown};
 use crate::policy::{DataFile, Dataset, ENTRIES_MAX};
+use crate::security::TokenId;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -21,12 +22,12 @@ use std::sync::atomic::AtomicBool;
 
 /// Lists all files in a scope that `reader` may read. Missing directories count as empty, except the root of a tree.
 pub async fn list(namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Catalog> {
-    let (scope, reader) = (Arc::new(scope), Arc::new(reader.clone()));
+    let (scope, reader, token) = (Arc::new(scope), Arc::new(reader.clone()), namespace.token());
     let walk = CatalogWalk { namespace: namespace.clone(), scope, reader, stripes: Arc::default() };
     let listed = walk.run().await?;
     let CatalogWalk { scope, reader, stripes, .. } = walk;
     let stripes = std::mem::take(&mut *stripes.lock()).all;
-    blocking(move || assemble(Arc::unwrap_or_clone(scope), Arc::unwrap_or_clone(reader), listed, stripes)).await
+    blocking(move || assemble(Arc::unwrap_or_clone(scope), Arc::unwrap_or_clone(reader), token, listed, stripes)).await
 }
 
 struct CatalogWalk {
@@ -241,6 +242,7 @@ fn place_of(entry: &DirEntry, listed: &ListedStripes, stripes: &mut StripeTable)
 fn assemble(
     scope: Scope,
     reader: UserCredentials,
+    token: Option<TokenId>,
     mut listed: Vec<(DirectoryListing, Vec<u32>)>,
     stripes: Vec<Arc<Stripe>>,
 ) -> Result<Catalog> {
@@ -264,7 +266,7 @@ fn assemble(
     let is_outdated = AtomicBool::new(is_missing);
     let names = PathIndex::new(names);
     let dataset_id = dataset.id().into();
-    Ok(Catalog { scope, reader, dataset, dataset_id, files: numbers, names, directories, places, is_outdated })
+    Ok(Catalog { scope, reader, token, dataset, dataset_id, files: numbers, names, directories, places, is_outdated })
 }
 
 /// Moves the files of a directory and its subdirectories to `files`, in the order of their paths.

@@ -27,7 +27,7 @@ impl Client {
     ///
     /// The copy is one committed version of the source, with its holes, and appears atomically. A new file gets the
     /// permissions of the source without the umask. A replaced one keeps its own. Symbolic links are followed. A lazily
-    /// imported source is [filled](crate::File::fill) first.
+    /// imported source is [filled](crate::File::fill) first. If the token may only read it, the copy stores the bytes itself.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
