@@ -1,26 +1,28 @@
 //! [`GatheredAppends`]: frequent small appends wait in memory, and share a commit.
 //!
 //! They are committed after a second, before any other change, and before a request that would show their file. Bytes
-//! leave the memory only when they are stored. Snapshots wait for them.
+//! leave the memory only when they are stored. Snapshots wait for them. A failure concerns only their job, and the readers
+//! of their file.
 
 use bytes::Bytes;
+use futures::future::join_all;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::client::{AppendHold, QueueMarkGuard};
+use torchfs_core::client::{AppendHold, Job, QueueMarkGuard};
 use torchfs_core::meta::{Attr, Resolved};
-use torchfs_core::{BatchEntry, Client, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
+use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
 
 const REMEDY: &str = "the agent retries, and `torchfs agent stop` gives them up";
 
 /// How long appends wait for further ones.
 const GATHER_TIME: Duration = Duration::from_secs(1);
 
-/// Time between two attempts while a quota is exceeded. Each request for a change makes one too.
+/// Time between two attempts while a quota is exceeded. Each change of the job makes one too.
 const QUOTA_PAUSE: Duration = Duration::from_secs(10);
 
 /// An append is gathered only this long after the previous one to its file. So rare appends stay durable at once, and
@@ -38,9 +40,19 @@ pub struct GatheredAppends {
     /// See [`AgentState::writing`](crate::state::AgentState::writing).
     writing: Arc<RwLock<()>>,
     state: Mutex<AppendTable>,
-    /// Also the turn to gather or to commit: the hold may end only while nothing is gathered.
-    hold: tokio::sync::Mutex<AppendHold>,
+    /// Also the turn to gather or to commit: a hold may end only when its appends are stored.
+    holds: tokio::sync::Mutex<AppendHolds>,
     commit_needed: Notify,
+}
+
+#[derive(Debug)]
+struct AppendHolds {
+    /// For all jobs but the following.
+    common: AppendHold,
+    /// For each job whose appends were refused.
+    refused: BTreeMap<Job, AppendHold>,
+    /// Those that metadata may still have, although their appends are stored.
+    ended: Vec<AppendHold>,
 }
 
 #[derive(Debug, Default)]
@@ -49,10 +61,15 @@ struct AppendTable {
     recent: HashMap<InodeId, Instant>,
     pending: BTreeMap<InodeId, PendingAppend>,
     pending_bytes: usize,
-    /// Whether the latest commit has failed. Nothing is gathered then, so further appends get the error.
-    has_failed: bool,
-    /// Held while bytes are pending, so that the next agent knows of their loss.
-    mark: Option<QueueMarkGuard>,
+    /// The jobs whose latest commit has failed. They gather nothing, so their further appends get the error.
+    failures: BTreeMap<Job, AppendFailure>,
+}
+
+#[derive(Debug)]
+struct AppendFailure {
+    error: Error,
+    /// When the agent tries again by itself.
+    retry: Instant,
 }
 
 /// The gathered bytes of one file, with those that are being committed.
@@ -60,6 +77,10 @@ struct AppendTable {
 struct PendingAppend {
     /// Has the group and umask of the writer, in case another machine removes the file meanwhile.
     client: Client,
+    job: Job,
+    /// Held while bytes are pending, so that the next agent knows of their loss.
+    mark: QueueMarkGuard,
+    directory: InodeId,
     path: Vec<u8>,
     options: UploadOptions,
     bytes: Vec<u8>,
@@ -72,10 +93,11 @@ struct PendingAppend {
 impl GatheredAppends {
     /// Also returns the task that commits them in time.
     pub fn start(client: Client, writing: Arc<RwLock<()>>) -> (Arc<Self>, AbortOnDropHandle<()>) {
-        let (hold, commit_needed) = (AppendHold::new(&client).into(), Notify::new());
+        let holds = AppendHolds { common: AppendHold::new(&client), refused: BTreeMap::new(), ended: Vec::new() };
+        let (holds, commit_needed) = (holds.into(), Notify::new());
         let bytes_max = client.memory().for_agent().share_bytes(MemoryUse::AgentAppends) as usize;
         let appends =
-            Arc::new(GatheredAppends { client, bytes_max, writing, state: Mutex::default(), hold, commit_needed });
+            Arc::new(GatheredAppends { client, bytes_max, writing, state: Mutex::default(), holds, commit_needed });
         (appends.clone(), AbortOnDropHandle::new(tokio::spawn(appends.commit_continually())))
     }
 
@@ -83,34 +105,15 @@ impl GatheredAppends {
         loop {
             self.commit_needed.notified().await;
             sleep(GATHER_TIME).await;
-            let had_failed = self.state.lock().has_failed;
-            if let Err(error) = self.commit().await {
-                if !had_failed {
-                    tracing::warn!("{error}");
-                }
-                if error.is_over_quota() {
-                    self.pause_for_quota().await;
-                }
-                self.commit_needed.notify_one();
-                continue;
-            }
+            let due = self.state.lock().jobs(|_, failure| failure.retry <= Instant::now());
+            self.commit_jobs(&due).await;
             // An append that was not gathered after all leaves a hold, and so does a release without an answer.
-            let mut hold = self.hold.lock().await;
-            if self.is_empty() {
-                hold.release().await;
-                if hold.is_requested() {
-                    self.commit_needed.notify_one();
-                }
+            let mut holds = self.holds.lock().await;
+            Box::pin(self.release_unused(&mut holds)).await;
+            if !self.is_empty() || holds.common.is_requested() || !holds.ended.is_empty() {
+                self.commit_needed.notify_one();
             }
         }
-    }
-
-    /// Each attempt stores its data before metadata refuses it. That must not fill the cluster.
-    async fn pause_for_quota(&self) {
-        if let Ok(_alone) = self.writing.try_write() {
-            self.client.release_uncommitted(GATHER_TIME).await;
-        }
-        sleep(QUOTA_PAUSE).await;
     }
 
     /// Takes the bytes of an upload, if it is a small append that follows another one. The caller then drops it.
@@ -127,30 +130,29 @@ impl GatheredAppends {
             return false;
         }
         // A commit of its own reports an unsettled queue.
-        let Ok(Some(mark)) = client.hold_queue_mark(None).await else { return false };
-        let mut hold = self.hold.lock().await;
+        let Ok(Some(mark)) = client.hold_queue_mark(parent, file.ino).await else { return false };
+        let (job, mut holds) = (Job::current(), self.holds.lock().await);
         // A commit may have changed the size meanwhile.
         let Ok(file) = client.namespace().attr(file.ino).await else { return false };
         // The task also ends a hold that nothing uses.
         self.commit_needed.notify_one();
-        if self.state.lock().has_failed || !Box::pin(hold.cover(parent)).await {
+        if self.state.lock().failures.contains_key(&job) || !Box::pin(holds.common.cover(parent)).await {
             return false;
         }
         let (state, len) = (&mut *self.state.lock(), upload.buffered_bytes());
         let has_room = state.pending_bytes + len as usize <= self.bytes_max && state.pending.len() < FILES_MAX;
-        let is_other_name = state.pending.get(&file.ino).is_some_and(|pending| pending.path != path);
-        if len == 0 || !has_room || is_other_name {
+        let is_of_other = state.pending.get(&file.ino).is_some_and(|it| it.path != path || it.job != job);
+        if len == 0 || !has_room || is_of_other {
             return false;
         }
         let pending = state.pending.entry(file.ino).or_insert_with(|| {
-            let (client, path) = (client.clone(), path.to_vec());
-            PendingAppend { client, path, options, bytes: Vec::new(), end: file.size, unanswered: None }
+            let (client, path, bytes, end) = (client.clone(), path.to_vec(), Vec::new(), file.size);
+            PendingAppend { client, job, mark, directory: parent, path, options, bytes, end, unanswered: None }
         });
         pieces.iter().for_each(|piece| pending.bytes.extend_from_slice(piece));
         pending.end += len;
         state.pending_bytes += len as usize;
         state.recent.insert(file.ino, Instant::now());
-        state.mark = Some(mark);
         self.commit_needed.notify_one();
         true
     }
@@ -177,42 +179,108 @@ impl GatheredAppends {
 
     /// Commits if the file at a path has gathered bytes.
     pub async fn commit_file(&self, path: &[u8]) -> Result<()> {
-        let pending = self.pending_sizes();
-        if !pending.is_empty() && self.client.stat(path).await.is_ok_and(|file| pending.contains_key(&file.ino)) {
-            self.commit().await?;
+        if !self.is_empty()
+            && let Ok(file) = self.client.stat(path).await
+        {
+            self.commit_files([file.ino]).await?;
         }
         Ok(())
     }
 
-    /// Commits all bytes that are gathered now. Those of a failed commit stay for the next call.
+    /// Commits the bytes of these files. Fails if some of them are not stored.
+    pub async fn commit_files(&self, files: impl IntoIterator<Item = InodeId>) -> Result<()> {
+        let files: Vec<InodeId> = files.into_iter().collect();
+        let owners = || files.iter().filter_map(|ino| Some(self.state.lock().pending.get(ino)?.job)).collect();
+        self.commit_jobs(&owners()).await;
+        let owners = owners();
+        self.state.lock().error_of(&owners).map_or(Ok(()), Err)
+    }
+
+    /// Commits all bytes that are gathered now, except those of other jobs that have failed before. Fails if the
+    /// current job has some that are not stored. They stay for the next call.
     pub async fn commit(&self) -> Result<()> {
-        if self.is_empty() {
-            return Ok(());
-        }
-        let mut hold = self.hold.lock().await;
-        let _writing = self.writing.read().await;
-        let committed = Box::pin(self.commit_pending()).await;
-        self.state.lock().has_failed = committed.is_err();
-        match &committed {
-            Ok(()) => Box::pin(hold.release()).await,
-            Err(_) => Box::pin(hold.renew()).await,
-        }
-        committed.map_err(|error| error.context(format!("earlier appends are not stored ({REMEDY})")))
+        let own = Job::current();
+        let jobs = self.state.lock().jobs(|job, _| job == own);
+        self.commit_jobs(&jobs).await;
+        self.state.lock().error_of(&BTreeSet::from([own])).map_or(Ok(()), Err)
     }
 
-    /// The last commit of an agent. After a failure, `torchfs recover` lists the loss.
+    /// The last commit of an agent. After a failure, `torchfs recover` lists the loss of each job.
     pub async fn close(&self) -> Result<()> {
-        let Err(error) = self.commit().await else { return Ok(()) };
-        let mark = self.state.lock().mark.take();
-        if let Some(mark) = mark {
-            mark.lose(&error).await;
+        let jobs = self.state.lock().jobs(|_, _| true);
+        self.commit_jobs(&jobs).await;
+        for &job in &jobs {
+            let (error, mark) = {
+                let mut state = self.state.lock();
+                let error = state.error_of(&BTreeSet::from([job]));
+                let files = state.pending.values_mut().filter(|pending| pending.job == job);
+                (error, files.map(|pending| std::mem::take(&mut pending.mark)).reduce(QueueMarkGuard::merge))
+            };
+            if let (Some(error), Some(mark)) = (error, mark) {
+                mark.lose(&error).await;
+            }
         }
-        Err(error)
+        self.state.lock().error_of(&jobs).map_or(Ok(()), Err)
     }
 
-    async fn commit_pending(&self) -> Result<()> {
+    /// Commits the bytes of each job by themselves, and notes the failures.
+    async fn commit_jobs(&self, jobs: &BTreeSet<Job>) {
+        if jobs.is_empty() {
+            return;
+        }
+        let mut holds = self.holds.lock().await;
+        let _writing = self.writing.read().await;
+        let commits = jobs.iter().map(|job| job.scope(Box::pin(self.commit_pending(*job))));
+        let outcomes: Vec<(Job, Result<()>)> = jobs.iter().copied().zip(join_all(commits).await).collect();
+        outcomes.iter().for_each(|(job, outcome)| self.state.lock().note_outcome(*job, outcome.clone()));
+        for (job, outcome) in outcomes {
+            if let Err(error) = outcome {
+                Box::pin(self.keep_hold(&mut holds, job, &error)).await;
+            }
+        }
+        Box::pin(self.release_unused(&mut holds)).await;
+    }
+
+    /// Makes sure that snapshots still miss the appends of a job, after its commit has failed.
+    async fn keep_hold(&self, holds: &mut AppendHolds, job: Job, error: &Error) {
+        if let Some(own) = holds.refused.get(&job) {
+            own.renew().await;
+        } else if error.kind().is_transient() {
+            holds.common.renew().await;
+        } else {
+            let directories = |is_own: bool| -> BTreeSet<InodeId> {
+                let state = self.state.lock();
+                let files = state.pending.values().filter(|it| !holds.refused.contains_key(&it.job));
+                files.filter(|it| (it.job == job) == is_own).map(|it| it.directory).collect()
+            };
+            let (own, others) = (directories(true), directories(false));
+            let split = holds.common.split_off(&self.client, own).await;
+            holds.refused.insert(job, split);
+            // Both may have had the same directory.
+            for directory in others {
+                holds.common.cover(directory).await;
+            }
+        }
+    }
+
+    async fn release_unused(&self, holds: &mut AppendHolds) {
+        let pending = self.state.lock().jobs(|_, _| true);
+        let (refused, ended) =
+            std::mem::take(&mut holds.refused).into_iter().partition(|(job, _)| pending.contains(job));
+        holds.refused = refused;
+        holds.ended.extend(ended.into_values());
+        if pending.iter().all(|job| holds.refused.contains_key(job)) {
+            holds.common.release().await;
+        }
+        join_all(holds.ended.iter_mut().map(AppendHold::release)).await;
+        holds.ended.retain(AppendHold::is_requested);
+    }
+
+    async fn commit_pending(&self, job: Job) -> Result<()> {
         let (mut outcome, mut uploads, mut lengths) = (Ok(()), Vec::new(), Vec::new());
-        for ino in self.pending_sizes().into_keys() {
+        let files: Vec<InodeId> =
+            self.state.lock().pending.iter().filter(|(_, it)| it.job == job).map(|(ino, _)| *ino).collect();
+        for ino in files {
             match self.prepare(ino).await {
                 Ok(Some((upload, len))) => {
                     uploads.push(upload);
@@ -284,9 +352,25 @@ impl AppendTable {
         if pending.bytes.is_empty() {
             self.pending.remove(&ino);
         }
-        if self.pending.is_empty() {
-            self.mark = None;
+    }
+
+    fn note_outcome(&mut self, job: Job, outcome: Result<()>) {
+        let Err(error) = outcome else { return drop(self.failures.remove(&job)) };
+        let retry = Instant::now() + if error.is_over_quota() { QUOTA_PAUSE } else { Duration::ZERO };
+        let error = error.context(format!("earlier appends are not stored ({REMEDY})"));
+        if self.failures.insert(job, AppendFailure { error: error.clone(), retry }).is_none() {
+            tracing::warn!("{error}");
         }
+    }
+
+    /// The jobs with gathered bytes. Of those that have failed, only the chosen ones.
+    fn jobs(&self, is_chosen: impl Fn(Job, &AppendFailure) -> bool) -> BTreeSet<Job> {
+        let jobs = self.pending.values().map(|pending| pending.job);
+        jobs.filter(|job| self.failures.get(job).is_none_or(|failure| is_chosen(*job, failure))).collect()
+    }
+
+    fn error_of(&self, jobs: &BTreeSet<Job>) -> Option<Error> {
+        jobs.iter().find_map(|job| Some(self.failures.get(job)?.error.clone()))
     }
 }
 
@@ -298,117 +382,5 @@ fn or_absent<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use tempfile::TempDir;
-    use torchfs_core::ExistingFile;
-    use torchfs_core::cache::Cache;
-    use torchfs_core::shard::memory::MemoryStores;
-    use torchfs_meta::state::StandaloneMetaStore;
-
-    /// Has no timer, so the tests decide when it commits.
-    async fn start() -> (Arc<GatheredAppends>, Client, TempDir) {
-        let directory = tempfile::tempdir().unwrap();
-        let builder = Client::builder().cache(Cache::builder(directory.path().join("cache")));
-        let client =
-            builder.build_with(Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));
-        let client = client.await.unwrap();
-        client.allow_write_back().await;
-        let (appends, _timer) = GatheredAppends::start(client.clone(), Arc::default());
-        assert!(!appends.gather(&client, &upload(&client, "first ").await).await);
-        appends.note_committed(upload(&client, "first ").await.commit().await.unwrap().ino);
-        assert!(appends.gather(&client, &upload(&client, "second ").await).await);
-        (appends, client, directory)
-    }
-
-    async fn upload(client: &Client, bytes: impl Into<Bytes>) -> Upload {
-        let mut options = UploadOptions::default();
-        options.existing = ExistingFile::Append;
-        let mut upload = client.upload("/log", options).await.unwrap();
-        upload.write(bytes.into()).await.unwrap();
-        upload
-    }
-
-    async fn stored(client: &Client) -> Bytes {
-        client.read_batch(&[BatchEntry::file("/log")]).await.remove(0).unwrap()
-    }
-
-    #[tokio::test]
-    async fn gathered_bytes_follow_an_append_of_another_writer() {
-        let (appends, client, _directory) = start().await;
-        upload(&client, "other ").await.commit().await.unwrap();
-        appends.commit().await.unwrap();
-        assert_eq!(stored(&client).await, "first other second ");
-    }
-
-    #[tokio::test]
-    async fn a_failed_commit_keeps_its_bytes_and_ends_the_gathering() {
-        let (appends, client, _directory) = start().await;
-        client.rename("/log", "/away").await.unwrap();
-        client.mkdir("/log").await.unwrap();
-        assert_eq!(appends.commit().await.unwrap_err().kind(), ErrorKind::IsDirectory);
-        client.rmdir("/log").await.unwrap();
-        client.rename("/away", "/log").await.unwrap();
-        assert!(!appends.gather(&client, &upload(&client, "third").await).await);
-        appends.commit().await.unwrap();
-        assert_eq!(stored(&client).await, "first second ");
-    }
-
-    #[tokio::test]
-    async fn a_failure_at_the_end_fails_later_syncs() {
-        let (appends, client, _directory) = start().await;
-        client.unlink("/log").await.unwrap();
-        client.mkdir("/log").await.unwrap();
-        appends.close().await.unwrap_err();
-        client.sync().await.unwrap_err();
-    }
-
-    #[tokio::test]
-    async fn a_commit_without_an_answer_is_stored_once() {
-        for has_succeeded in [false, true] {
-            let (appends, client, _directory) = start().await;
-            let (unanswered, _) = appends.prepare(client.stat("/log").await.unwrap().ino).await.unwrap().unwrap();
-            if has_succeeded {
-                unanswered.commit().await.unwrap();
-            }
-            assert!(appends.gather(&client, &upload(&client, "third").await).await);
-            appends.commit().await.unwrap();
-            assert_eq!(stored(&client).await, "first second third");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_snapshot_waits_for_gathered_bytes() {
-        let (appends, client, _directory) = start().await;
-        let mut snapshot = Box::pin(client.create_snapshot("/", "v1"));
-        tokio::time::timeout(Duration::from_millis(300), &mut snapshot).await.expect_err("waits");
-        appends.commit().await.unwrap();
-        snapshot.await.unwrap();
-        assert_eq!(client.read_file("/@v1/log").await.unwrap(), "first second ");
-    }
-
-    #[tokio::test]
-    async fn memory_is_bounded() {
-        let (appends, client, _directory) = start().await;
-        let large = upload(&client, vec![0; 1 << 20]).await;
-        for count in 1..=16 {
-            assert_eq!(appends.gather(&client, &large).await, count < 16);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_log_with_a_commit_for_each_line_has_few_stripes() {
-        let (appends, client, _directory) = start().await;
-        let mut expected = String::from("first second ");
-        for step in 0..100 {
-            let line = format!("step {step}{}\n", " ".repeat(step * 7 % 23));
-            expected += &line;
-            assert!(appends.gather(&client, &upload(&client, line).await).await);
-            appends.commit().await.unwrap();
-        }
-        assert_eq!(stored(&client).await, expected);
-        let file = client.content().open(client.stat("/log").await.unwrap().ino).await.unwrap();
-        let extents = file.stripe_extents().unwrap().len();
-        assert!(extents < 30, "{extents}");
-    }
-}
+#[path = "appends_test.rs"]
+mod tests;

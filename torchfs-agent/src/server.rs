@@ -103,7 +103,7 @@ pub async fn serve(
     agent.handles.clear();
     let appended = agent.appends.close().await;
     tokio::join!(agent.release_discarded(), agent.client.namespace().leave());
-    let synced = agent.client.sync().await;
+    let synced = agent.client.sync_all_jobs().await;
     // Appends that were given up are no longer counted.
     synced.and(appended.inspect(|()| agent.confirm_stored()))
 }

@@ -16,6 +16,7 @@ use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::BatchReader;
 use torchfs_core::cache::AnsweredRequest;
+use torchfs_core::client::Job;
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::waits::measured;
 
@@ -40,6 +41,8 @@ struct AgentSession {
     /// Zero if the peer is in another pid namespace.
     process: u32,
     has_greeted: bool,
+    /// All peers that name none share one.
+    job: Job,
 }
 
 /// Serves a connection until it ends. Then closes its handles and withdraws the orders that end with it.
@@ -56,14 +59,14 @@ pub fn serve_connection(agent: Arc<AgentState>, socket: UnixStream, connection: 
         let client = agent.client.with_creator((credentials.uid(), credentials.gid()), agent.client.umask());
         let peer = AgentPeer { orders: agent.schedule.open(orders::USER), agent, connection, client };
         let process = credentials.pid().unwrap_or(0).cast_unsigned();
-        let mut session = AgentSession { peer, stream, process, has_greeted: false };
+        let mut session = AgentSession { peer, stream, process, has_greeted: false, job: Job::new("", None) };
         if let Err(error) = session.run().await {
             tracing::debug!(%error, process, "a connection has ended within a request");
         }
         let AgentPeer { agent, orders, .. } = session.peer;
         drop((session.stream, send_buffer));
-        let handles = agent.handles.remove_of_connection(connection);
-        tokio::join!(agent.close(handles), agent.schedule.withdraw_with(&agent.client, &orders));
+        drop(agent.handles.remove_of_connection(connection));
+        agent.schedule.withdraw_with(&agent.client, &orders).await;
     })
 }
 
@@ -83,7 +86,7 @@ impl AgentSession {
             agent.counters.requests.fetch_add(1, Relaxed);
             agent.counters.in_flight.fetch_add(1, Relaxed);
             let began = Instant::now();
-            let (answered, waits) = measured(Box::pin(self.answer(request, payload))).await;
+            let (answered, waits) = measured(self.job.scope(Box::pin(self.answer(request, payload)))).await;
             agent.counters.in_flight.fetch_sub(1, Relaxed);
             answered?;
             let answered = AnsweredRequest { thread: self.process, began, ended: Instant::now(), waits };
@@ -179,6 +182,7 @@ impl AgentSession {
         // The peer may be a new job, whose token has just replaced a revoked one.
         client.reload_credentials().await;
         self.peer.client = client.with_creator(client.owner(), request.umask.unwrap_or(client.umask()));
+        self.job = request.id.as_deref().map_or(self.job, |job| Job::new(job, Some(job)));
         self.has_greeted = true;
         serde_json::to_string(info).map_err(|error| RequestError::invalid(error.to_string()))
     }
@@ -203,7 +207,10 @@ async fn open_with_appends(peer: &AgentPeer, request: AgentRequest, payload: &[u
         if !batch.inodes().any(|ino| pending.contains_key(&ino)) {
             return Ok(batch);
         }
-        peer.agent.appends.commit().await?;
+        peer.agent
+            .appends
+            .commit_files(batch.inodes().filter(|ino| pending.contains_key(ino)).collect::<Vec<_>>())
+            .await?;
     }
     reads::open_batch(peer, request, payload).await
 }
@@ -213,12 +220,11 @@ async fn execute_change(peer: &AgentPeer, request: AgentRequest, payload: Bytes)
     if writes::gather(peer, &request).await {
         return Ok(with_queued(&EntryErrors::default().header()));
     }
-    // No change overtakes gathered appends, except removals: they make the room that a failed commit may have lacked.
+    // No change overtakes the job's appends, except removals: they make the room that a failed commit may have lacked.
     if let Err(error) = peer.agent.appends.commit().await
         && !matches!(request.op, AgentOp::Remove | AgentOp::Rmdir)
     {
-        let handles = request.handles.into_iter().flatten().filter_map(|handle| peer.agent.handles.remove(handle));
-        peer.agent.close(handles.collect()).await;
+        request.handles.into_iter().flatten().for_each(|handle| drop(peer.agent.handles.remove(handle)));
         return Err(error.into());
     }
     let queue = || peer.client.write_back_stats().unwrap_or_default();
@@ -240,7 +246,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
     }
     let work: BoxFuture<'_, RequestResult> = match request.op {
         AgentOp::Open => Box::pin(reads::open(peer, request)),
-        AgentOp::Close => Box::pin(writes::close(agent, request)),
+        AgentOp::Close => Box::pin(std::future::ready(writes::close(agent, request))),
         AgentOp::Stat => Box::pin(names::stat(client, request)),
         AgentOp::Settings => Box::pin(names::settings(client, request)),
         AgentOp::Mkdir => Box::pin(names::mkdir(client, request)),
@@ -251,12 +257,13 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Copy => Box::pin(writes::copy(peer, request)),
         AgentOp::CopyFiles => Box::pin(writes::copy_files(peer, request)),
         AgentOp::CreateCopy => Box::pin(writes::create_copy(peer, request)),
+        AgentOp::CheckRoom => Box::pin(writes::check_room(peer, request)),
         AgentOp::Create => Box::pin(writes::create(peer, request)),
         AgentOp::Write => Box::pin(writes::write(agent, request, payload)),
         AgentOp::Seal => Box::pin(writes::seal(agent, request)),
         AgentOp::Commit => Box::pin(writes::commit(peer, request)),
         AgentOp::Put => Box::pin(writes::put(peer, request, payload)),
-        AgentOp::Sync => Box::pin(writes::sync(agent)),
+        AgentOp::Sync => Box::pin(writes::sync(agent, request)),
         AgentOp::Announce => Box::pin(orders::announce(peer, payload)),
         AgentOp::AnnounceRecords => Box::pin(orders::announce_records(peer, request, payload)),
         AgentOp::AnnounceIndices => Box::pin(orders::announce_indices(peer, request, payload)),

@@ -6,7 +6,7 @@
 use crate::answer::{RequestError, RequestResult};
 use crate::appends::GatheredAppends;
 use crate::connection::AgentInfo;
-use crate::handles::{AgentHandle, HandleTable};
+use crate::handles::HandleTable;
 use crate::receipt::Receipt;
 use rustix::io::Errno;
 use std::path::Path;
@@ -132,7 +132,7 @@ impl AgentState {
             // In this order, because a commit may move appends into the queue.
             let has_appends = !self.appends.is_empty();
             let queue = self.client.write_back_stats().unwrap_or_default();
-            !has_appends && queue.queued_changes == 0 && queue.refusal.is_none()
+            !has_appends && queue.queued_changes == 0 && self.client.own_refusal().is_none()
         });
     }
 
@@ -143,20 +143,11 @@ impl AgentState {
             let entries = unsaved_writes(dir).unwrap_or_default();
             entries.iter().any(|entry| entry.is_queue() && !entry.is_lost() && entry.pid() == self.info.pid)
         };
-        let has_refused = queue.refused_changes > 0 && queue.refusal.is_some();
+        let has_refused = queue.refused_changes > 0 && self.client.own_refusal().is_some();
         !self.appends.is_empty() || (has_refused && !self.client.cache_dir().is_some_and(is_saved))
     }
 
-    /// Closes handles that were removed from the table.
-    pub async fn close(&self, handles: Vec<AgentHandle>) {
-        let has_uploads = handles.iter().any(|handle| matches!(handle, AgentHandle::Upload(_)));
-        drop(handles);
-        if has_uploads {
-            self.release_discarded().await;
-        }
-    }
-
-    /// Deletes the stripes of discarded uploads, unless another upload is open. The client cannot tell them apart.
+    /// Waits until the stripes of discarded uploads are freed, unless an upload is still open.
     pub async fn release_discarded(&self) {
         if let Ok(_alone) = self.writing.try_write() {
             self.client.release_uncommitted(RELEASE_DEADLINE).await;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use torchfs_core::meta::Attr;
-use torchfs_core::{ErrorKind, ExistingFile, Result, UploadOptions};
+use torchfs_core::{ErrorKind, ExistingFile, IfFound, Result, UploadOptions};
 
 /// Memory that a request for copies may need: the extents of a batch, or a stripe that its source has released.
 pub const COPY_BYTES: usize = 16 << 20;
@@ -27,6 +27,14 @@ fn options(request: &AgentRequest) -> RequestResult<UploadOptions> {
     };
     (options.mode, options.makes_parents) = (request.mode.unwrap_or(options.mode), request.parents);
     Ok(options)
+}
+
+pub async fn check_room(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let mut options = UploadOptions::default();
+    options.makes_parents = true;
+    let (path, size) = (required_path(request.path, "path")?, required(request.size, "size")?);
+    peer.client.upload(&path, options).await?.check_room(size).await?;
+    Ok(done())
 }
 
 pub async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
@@ -121,19 +129,15 @@ pub async fn commit(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
     if let (true, [Ok(file)]) = (request.gather, &results[..]) {
         agent.appends.note_committed(file.ino);
     }
-    let has_failed = results.iter().any(Result::is_err);
     for ((index, ..), result) in held.into_iter().zip(results) {
         result.err().into_iter().for_each(|error| errors.add(index, error));
-    }
-    if has_failed {
-        agent.release_discarded().await;
     }
     Ok(errors.header())
 }
 
-pub async fn close(agent: &AgentState, request: AgentRequest) -> RequestResult {
+pub fn close(agent: &AgentState, request: AgentRequest) -> RequestResult {
     let handles = required(request.handles, "handles")?;
-    agent.close(handles.into_iter().filter_map(|handle| agent.handles.remove(handle)).collect()).await;
+    handles.into_iter().for_each(|handle| drop(agent.handles.remove(handle)));
     Ok(done())
 }
 
@@ -166,9 +170,15 @@ fn count_small_file(agent: &AgentState, began: Instant, results: &[Result<Attr>]
     }
 }
 
-pub async fn sync(agent: &AgentState) -> RequestResult {
+pub async fn sync(agent: &AgentState, request: AgentRequest) -> RequestResult {
     let appended = agent.appends.commit().await;
     agent.client.sync().await.and(appended)?;
+    if let Some(path) = request.path
+        && let Some(found) = agent.client.stat(&path.0).await.if_found()?
+    {
+        agent.appends.commit_files([found.ino]).await?;
+        agent.client.vfs().sync_inode(found.ino).await?;
+    }
     Ok(done())
 }
 

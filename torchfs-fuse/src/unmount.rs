@@ -81,9 +81,10 @@ pub struct UnmountReport {
     pub holders: Option<Vec<MountHolder>>,
     /// Whether files that are open there may have uncommitted writes, because this process could not reach the mount.
     pub may_have_open_writes: bool,
-    /// The ids of the [queues](torchfs_core::WriteBackStats::unsettled) that made the mount's changes fail before the
-    /// unmount.
+    /// The ids of the [queues](torchfs_core::WriteBackStats::unsettled) that were not settled before the unmount.
     pub unsettled: Vec<String>,
+    /// Those of them that earlier processes have left.
+    pub inherited: Vec<String>,
 }
 
 /// Unmounts the TorchFS on a directory. Waits until all writes are committed or have failed, and the `torchfs` process
@@ -108,7 +109,8 @@ pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Res
     // A blocking thread: the kernel writes pages back through the mount's process before a call returns.
     let (mount, server) = blocking(move || start_unmount(&mountpoint, in_use)).await?;
     let unmounted = Unmounted { pid: server.pid, cache_dir: server.cache_dir };
-    let report = UnmountReport { unmounted, unsettled: server.unsettled, ..UnmountReport::default() };
+    let (unsettled, inherited) = (server.unsettled, server.inherited);
+    let report = UnmountReport { unmounted, unsettled, inherited, ..UnmountReport::default() };
     let Some(pid) = server.pid else { return Ok(report) };
     let (began, process) = (Instant::now(), server.process.as_ref());
     let is_served = || process.is_some_and(Process::is_serving);
@@ -187,7 +189,7 @@ fn start_unmount(mountpoint: &Path, in_use: BusyPolicy) -> Result<(MountInfo, Mo
         (MountStatus::Served(server), BusyPolicy::Refuse) => stop_recording_and_unmount(point).map(|()| server),
         (MountStatus::Served(server), BusyPolicy::Detach) => match stop_recording_and_unmount(point) {
             Ok(()) => Ok(server),
-            Err(_) if server.has_queued_changes || !server.unsettled.is_empty() => {
+            Err(_) if server.has_queued_changes || server.has_own_refusal() => {
                 sync_and_detach(point).map(|()| MountServer::default())
             }
             Err(_) => unmount_lazily(point).map(|()| MountServer::default()),
@@ -203,8 +205,13 @@ fn sync_and_detach(point: &Path) -> Result<()> {
     // A separate thread, because the mount waits for a cluster that does not answer.
     std::thread::spawn(move || drop(answer.send(std::fs::File::open(path).and_then(|root| root.sync_all()))));
     let synced = answered.recv_timeout(ANSWER_DEADLINE);
+    // That sync reports only the refusals of this process's job.
+    let is_refused = synced.is_ok() && matches!(mount_status(point), MountStatus::Served(it) if it.has_own_refusal());
     unmount_lazily(point)?;
     match synced {
+        Ok(Ok(())) if is_refused => {
+            Err(Error::new(ErrorKind::Io, "detached, but queued changes were not stored: see `torchfs recover`"))
+        }
         Ok(synced) => synced.io(|| "detached, but queued changes were not stored: see `torchfs recover`"),
         Err(_) => {
             let message = "detached, but its queued changes are not stored yet: its process waits for the cluster";
@@ -357,6 +364,13 @@ struct MountServer {
     cache_dir: Option<PathBuf>,
     has_queued_changes: bool,
     unsettled: Vec<String>,
+    inherited: Vec<String>,
+}
+
+impl MountServer {
+    fn has_own_refusal(&self) -> bool {
+        self.unsettled.iter().any(|id| !self.inherited.contains(id))
+    }
 }
 
 fn mount_status(point: &Path) -> MountStatus {
@@ -373,10 +387,12 @@ fn mount_status(point: &Path) -> MountStatus {
             let process = pid.and_then(|pid| Process::find(pid, path_in(PID_NAMESPACE_ATTRIBUTE).as_deref()));
             let queue =
                 String::from_utf8(read_attribute(&path, QUEUE_ATTRIBUTE).unwrap_or_default()).unwrap_or_default();
+            let (queue, inherited) = queue.split_once('\n').unwrap_or((&queue, ""));
+            let inherited = inherited.split_whitespace().map(str::to_owned).collect();
             let mut words = queue.split_whitespace();
             let has_queued_changes = words.next().is_some_and(|count| count != "0");
             let unsettled = words.map(str::to_owned).collect();
-            MountServer { pid, process, cache_dir: path_in(CACHE_ATTRIBUTE), has_queued_changes, unsettled }
+            MountServer { pid, process, cache_dir: path_in(CACHE_ATTRIBUTE), has_queued_changes, unsettled, inherited }
         });
         drop(answer.send(found));
     });

@@ -223,7 +223,10 @@ while not error_of(os.statvfs, {str(point)!r}):
         subprocess.run(["umount", "-l", point], check=False)
 
 
-def test_a_loss_fails_later_jobs_and_shows_in_the_status_until_it_is_dropped(job):
+WITH_FS = "import torchfs.filesystem\nfs = torchfs.filesystem.TorchFileSystem()"
+
+
+def test_a_loss_fails_later_jobs_only_in_its_directory_and_shows_in_the_status_until_it_is_dropped(job):
     def command(*arguments):
         words = [*(process_namespace() if "status" in arguments else []), BINARY, *arguments]
         return subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stdout
@@ -232,10 +235,45 @@ def test_a_loss_fails_later_jobs_and_shows_in_the_status_until_it_is_dropped(job
     done = job("lose('data')\nprint(error_of(write, '_SUCCESS'))")
     assert (done.returncode, "torchfs recover" in done.stdout) == (1, True), done
     with pytest.raises(OSError, match="torchfs recover"):
-        job.agent.sync()
+        job.agent.sync(job.directory)
+    body = """
+write('new/file')
+torchfs.sync()
+print(error_of(fs.pipe, f'{DIRECTORY}/_SUCCESS', b''), error_of(torchfs.sync, f'torchfs://{DIRECTORY}'))"""
+    done = job(body, WITH_FS)
+    assert (done.returncode, done.stdout.count("`torchfs recover --cache-dir")) == (0, 2), done
     cache = os.environ["TORCHFS_CACHE_DIR"]
     (own,) = json.loads(command("agent", "status", "--json"))
     command("agent", "stop")
     assert f"torchfs recover --cache-dir {cache}" in command("agent", "status")
     command("recover", "drop", *own["write_back"]["unsettled"])
-    assert job("write(DIRECTORY + '-next')").returncode == 0
+    assert job("write('_SUCCESS')").returncode == 0
+
+
+def test_appends_beyond_the_quota_of_one_job_stop_no_other_job(job, nodes):
+    nodes.run("quota", "set", job.directory, "--bytes", "100", tries=60, reason="counting")
+    body = """
+def append(path, data):
+    with fs.open(path, 'ab') as file:
+        file.write(data)
+"""
+    # Each append fits by itself. On a slow machine, the agent may commit the second before the third comes.
+    full = """
+for attempt in range(20):
+    for size in (1, 60, 60):
+        error_of(append, f'{DIRECTORY}/log', bytes(size))
+    if error := error_of(write, DIRECTORY + '-marker'):
+        sys.exit(print(error))
+    fs.rm(f'{DIRECTORY}/log')"""
+    done = job(body + full, WITH_FS)
+    assert (done.returncode, "earlier appends are not stored" in done.stdout) == (1, True), done
+    other = """
+write(DIRECTORY + '-other/model')
+for _ in range(3):
+    append(DIRECTORY + '-other/log', b'x')
+torchfs.sync()"""
+    try:
+        done = job(body + other, WITH_FS)
+        assert (done.returncode, done.stderr, nodes.run("cat", f"{job.directory}-other/log")) == (0, "", "xxx")
+    finally:
+        nodes.run("quota", "rm", job.directory)

@@ -4,7 +4,7 @@ use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::process::Command;
-use torchfs_tests::{run, small_mounted_or_skip};
+use torchfs_tests::{run, small_mounted_or_skip, wait_until};
 
 fn assert_over_quota(outcome: io::Result<()>, what: &str) {
     assert_eq!(outcome.expect_err(what).raw_os_error(), Some(Errno::DQUOT.raw_os_error()), "{what}");
@@ -56,4 +56,18 @@ fn what_does_not_fit_a_quota_replaces_nothing() {
     assert_eq!(stored("good"), "open", "a name never leads to less than was written");
     drop(file);
     assert_eq!((shell(": > good"), stored("good")), (Some(0), String::new()));
+
+    // With write-back and room at the target, the copy of `shutil.move` would be queued.
+    cluster.torchfs(["quota", "rm", "/"]).ok();
+    cluster.torchfs(["quota", "set", "/late", "--bytes", "1000"]).ok();
+    cluster.torchfs(["policy", "set", "/", "--write-back"]).ok();
+    let mut attempts = 0;
+    wait_until("the mount queues", || {
+        attempts += 1;
+        fs::write(mount.join(&format!("queued-{attempts}")), "good").expect("writes");
+        mount.stats()["write_back"]["directories"] != 0
+    });
+    let moved = format!(r#"python3 -c 'import shutil; shutil.move("late/next", "queued-{attempts}")'"#);
+    assert_eq!(shell(&format!("echo a > late/next; head -c 2000 /dev/zero >> late/next; {moved}")), Some(1));
+    assert_eq!(stored(&format!("queued-{attempts}")), "good");
 }

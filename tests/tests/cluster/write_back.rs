@@ -293,7 +293,7 @@ fn saved_ids(cluster: &Cluster, mount: &str) -> Vec<String> {
 
 #[track_caller]
 fn assert_refusing(directory: &Path) {
-    for script in ["mkdir refused", "sync ."] {
+    for script in ["touch refused", "sync ."] {
         let text = shell(directory, script).failed_with(1);
         assert!(text.contains("Input/output error"), "{script}: {text}");
     }
@@ -325,6 +325,9 @@ fn the_queue_of_a_revoked_holder_is_kept_until_it_is_recovered() {
     assert_refusing(&alone);
     assert_refusing(&shared);
     assert_refusing(whole.path());
+    // Another session is another job.
+    shell(whole.path(), "setsid -w sh -ec 'mkdir wb/next; echo new > wb/next/file; sync wb/next .'").ok();
+    shell(&shared, "setsid -w touch refused").failed_with(1);
 
     recover(&cluster, "part", &["put", &in_place]).ok();
     assert_eq!(content("/wb/alone"), QUEUED.as_bytes());
@@ -347,16 +350,17 @@ fn the_queue_of_a_revoked_holder_is_kept_until_it_is_recovered() {
 
 #[test]
 #[ignore = "long tier"]
-fn the_queue_of_a_killed_mount_fails_the_next_one_until_it_is_acknowledged() {
+fn the_queue_of_a_killed_mount_fails_its_directory_until_it_is_acknowledged() {
     let Some(cluster) = cluster_or_skip(&["synced", "killed"]) else { return };
     let umount = |mount: &Mount| run(cluster.command(["umount"]).arg(mount.path()));
     let mut mount = Mount::start(&cluster, "mnt");
-    shell(mount.path(), "echo old > old; echo data > wb/synced/data; sync .").ok();
+    shell(mount.path(), "echo data > wb/synced/data; sync .").ok();
     mount.crash();
     umount(&mount).ok();
     drop(mount);
 
     let mut mount = Mount::start(&cluster, "mnt");
+    shell(mount.path(), "echo old > wb/killed/old; sync .").ok();
     queue_files(&cluster, &[mount.join("wb/killed")]);
     assert!(saved_ids(&cluster, "mnt").is_empty(), "the queue of a running mount is not lost");
     mount.crash();
@@ -369,15 +373,20 @@ fn the_queue_of_a_killed_mount_fails_the_next_one_until_it_is_acknowledged() {
     recover(&cluster, "mnt", &["put", &id]).failed_with(exit::DATA_LOST);
 
     let mount = Mount::start(&cluster, "mnt");
-    umount(&mount).failed_with(exit::FAILED);
+    shell(mount.path(), "mkdir wb/next; echo new > wb/next/file; echo done > marker; sync wb/next .").ok();
+    let ended = umount(&mount);
+    assert!(ended.code == Some(0) && ended.stderr.contains("an earlier mount"), "{}", ended.stderr);
     drop(mount);
     let mount = Mount::start(&cluster, "mnt");
-    assert_refusing(mount.path());
-    shell(mount.path(), "rm old").failed_with(1);
-    assert_eq!(shell(mount.path(), "cat old").ok(), "old\n");
+    let killed = mount.join("wb/killed");
+    assert_refusing(&killed);
+    for script in ["rm old", "echo ignores its close >> old", "sync old", "mv ../killed ../published"] {
+        shell(&killed, script).failed_with(1);
+    }
+    assert_eq!(shell(&killed, "cat old").ok(), "old\n");
     assert_eq!(mount.stats()["write_back"]["unsettled"][0], id);
     recover(&cluster, "mnt", &["drop", &id]).ok();
-    shell(mount.path(), "echo done > marker; sync .").ok();
+    shell(&killed, "echo done > marker; sync .").ok();
     umount(&mount).ok();
 }
 

@@ -6,7 +6,7 @@ mod log_file;
 pub use log_file::LogFile;
 
 use super::compact::run_daily;
-use super::unsaved::check_unsaved_writes;
+use super::unsaved::check_own_writes;
 use super::{CLEANUP_DEADLINE, blocking, cannot_connect, disk_bytes, endpoint, make_files_private, metas, metrics};
 use crate::args::{GlobalArgs, MemorySize, MountArgs, MountOption};
 use crate::exit::{CommandError, CommandResult, Exit};
@@ -97,9 +97,9 @@ impl RunningMount {
         client.release_uncommitted(CLEANUP_DEADLINE).await;
         let cache_dir = client.cache_dir().unwrap_or(&self.cache_dir);
         ended?;
-        check_unsaved_writes(cache_dir, std::process::id())?;
-        // This reports the queues of earlier processes.
-        stop.or_interrupted(async { Ok(client.sync().await?) }).await
+        check_own_writes(cache_dir, client)?;
+        // This reports a queue that has no entry there.
+        stop.or_interrupted(async { Ok(client.sync_all_jobs().await?) }).await
     }
 
     async fn unmount(&self) -> CommandResult {

@@ -24,10 +24,10 @@ use torchfs_fuse::cache_dirs;
 const RANGES_SHOWN_MAX: usize = 3;
 
 const QUEUE_HINT: &str = "`torchfs recover put ID` repeats queued changes, and `drop ID` gives them up. Until then, \
-                          their mount or agent refuses all changes";
+                          their jobs and directories refuse changes on this machine";
 
 const LOST_HINT: &str = "check the files that were closed there since then, and acknowledge the loss with `torchfs \
-                         recover drop ID`. Until then, mounts and agents with this cache directory refuse all changes";
+                         recover drop ID`. Until then, their jobs and directories refuse changes on this machine";
 
 /// How long the list waits for the cluster, which only turns inode numbers into paths.
 const PATHS_DEADLINE: Duration = Duration::from_secs(3);

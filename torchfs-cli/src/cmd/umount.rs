@@ -1,6 +1,6 @@
 //! `torchfs umount`: unmounts and waits for uncommitted writes.
 
-use super::unsaved::check_entries;
+use super::unsaved::{check_entries, recover_command};
 use crate::args::UmountArgs;
 use crate::exit::{BatchResult, CommandError, CommandResult};
 use crate::output::printable;
@@ -24,7 +24,7 @@ async fn one(mountpoint: PathBuf, in_use: BusyPolicy) -> CommandResult {
     let shown = printable(mountpoint.as_os_str().as_bytes());
     // The message already contains the mountpoint and the next step.
     let report = unmount_with_report(mountpoint, in_use).await;
-    let UnmountReport { unmounted, holders, may_have_open_writes, unsettled, .. } =
+    let UnmountReport { unmounted, holders, may_have_open_writes, unsettled, inherited, .. } =
         report.map_err(|error| CommandError::from(error).without_hint())?;
     if let Some(holders) = holders {
         note!("unmounted {shown}; its process continues until the file system is unmounted everywhere:");
@@ -41,7 +41,11 @@ async fn one(mountpoint: PathBuf, in_use: BusyPolicy) -> CommandResult {
         }
     }
     let Some(cache_dir) = unmounted.cache_dir else { return Ok(()) };
+    if !inherited.is_empty() {
+        note!("an earlier mount has not stored its queued changes: see `{}`", recover_command(&cache_dir));
+    }
     let checked = check_entries(&cache_dir, |aside| match unmounted.pid {
+        Some(_) if inherited.iter().any(|id| id == aside.id()) => false,
         Some(pid) => aside.pid() == pid || unsettled.iter().any(|id| id == aside.id()),
         // A mount that was killed cannot say which queues were its own.
         None => aside.is_queue(),

@@ -3,6 +3,7 @@
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::output::counted;
 use std::path::Path;
+use torchfs_core::Client;
 use torchfs_core::cache::root_of_instance;
 use torchfs_core::client::{UnsavedWrite, unsaved_writes};
 use torchfs_core::text::shell_quoted;
@@ -15,12 +16,22 @@ pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
     check_entries(cache_dir, |aside| aside.pid() == pid)
 }
 
+/// The same for the client of this process. An earlier process may have had the same id, as in containers.
+pub fn check_own_writes(cache_dir: &Path, client: &Client) -> CommandResult {
+    let inherited = client.write_back_stats().unwrap_or_default().inherited;
+    check_entries(cache_dir, |aside| aside.pid() == std::process::id() && !inherited.iter().any(|id| id == aside.id()))
+}
+
+pub fn recover_command(cache_dir: &Path) -> String {
+    format!("torchfs recover --cache-dir {}", shell_quoted(root_of_instance(cache_dir)))
+}
+
 /// Fails if the cache directory of a process has an entry that counts.
 pub fn check_entries(cache_dir: &Path, counts: impl Fn(&UnsavedWrite) -> bool) -> CommandResult {
     let cache_dir = root_of_instance(cache_dir);
     let left = unsaved_writes(cache_dir)?.into_iter().filter(counts);
     let (queues, files): (Vec<_>, Vec<_>) = left.partition(UnsavedWrite::is_queue);
-    let command = format!("torchfs recover --cache-dir {}", shell_quoted(cache_dir));
+    let command = recover_command(cache_dir);
     if let Some(lost) = queues.iter().find(|queue| queue.is_lost()) {
         let message = format!("queued changes (write-back) may be lost: {}", lost.why());
         let hint = format!("`{command}` says when and where; `{command} drop {}` acknowledges it", lost.id());

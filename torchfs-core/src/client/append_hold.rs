@@ -43,12 +43,39 @@ impl AppendHold {
     }
 
     /// Call this after a failed commit. The delegation may have been revoked, and later snapshots lack the appends too.
-    pub async fn renew(&self) {
+    /// Returns whether all directories are held.
+    pub async fn renew(&self) -> bool {
         for &directory in &self.directories {
             if !self.send(ExtendedOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
-                return;
+                return false;
             }
         }
+        true
+    }
+
+    /// Gives the directories with refused appends a hold of their own, so that snapshots of the others need not wait
+    /// for them. Release this one afterwards.
+    pub async fn split_off(&mut self, client: &Client, refused: BTreeSet<InodeId>) -> AppendHold {
+        let mut split = AppendHold::new(client);
+        if self.directories == refused {
+            return std::mem::replace(self, split);
+        }
+        split.directories = refused;
+        split.is_requested = true;
+        // A snapshot waits only for the holds that existed at its request. An abandoned one makes it fail.
+        let is_known = split.renew().await && split.abandon().await;
+        if !is_known {
+            self.abandon().await;
+            self.renew().await;
+        }
+        split.renew().await;
+        split
+    }
+
+    async fn abandon(&mut self) -> bool {
+        let ended = self.delegation;
+        self.delegation.number += 1;
+        self.send(ExtendedOp::AbandonDelegation(ended).into()).await
     }
 
     /// Whether a release is needed.

@@ -57,13 +57,14 @@ pub use orders::warm::{WarmOrder, Warming};
 #[doc(hidden)]
 pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
+pub use paths::snapshots::SnapshotOptions;
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 pub use vfs::Vfs;
 #[doc(hidden)]
-pub use write_back::QueueMarkGuard;
+pub use write_back::{Job, QueueMarkGuard};
 pub use write_back::WriteBackStats;
 #[doc(hidden)]
 pub use writing::bulk;
@@ -103,6 +104,8 @@ use writing::Writing;
 pub struct Client {
     inner: Arc<Inner>,
     creator: FileCreator,
+    /// See [`Client::for_upload`].
+    upload_stripes: Option<StripeIo>,
 }
 
 /// Owner and permissions of the files that a client creates.
@@ -189,12 +192,12 @@ impl Client {
     /// Stripe I/O over the cluster's nodes.
     #[must_use]
     pub fn stripes(&self) -> &StripeIo {
-        &self.inner.stripes
+        self.upload_stripes.as_ref().unwrap_or(&self.inner.stripes)
     }
 
     /// Deletes stripes that this client has stored and that no file refers to, such as those of failed or abandoned
     /// writes. Takes at most `deadline`. Call it before the process ends; otherwise the cluster reclaims that space
-    /// after a day. A commit that still refers to such a stripe fails with `Stale`.
+    /// after a day, or after ten minutes for a token with a scope. A commit that still refers to such a stripe fails with `Stale`.
     pub async fn release_uncommitted(&self, deadline: Duration) {
         self.release_uncommitted_boxed(deadline).await;
     }
@@ -235,7 +238,7 @@ impl Client {
     }
 
     fn of(inner: Arc<Inner>) -> Client {
-        Client { creator: inner.creator, inner }
+        Client { creator: inner.creator, inner, upload_stripes: None }
     }
 }
 

@@ -5,6 +5,7 @@ use super::convert::KernelRequest;
 use super::errno::logged_errno;
 use super::reply::{ErrorReply, Reply, SizedXattrReply};
 use crate::fs::caller::Caller;
+use crate::fs::job::job_of;
 use crate::fs::kernel_cache::PermissionCheck;
 use crate::fs::special::ControlInode;
 use crate::fs::volume::Volume;
@@ -18,6 +19,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Waker};
 use std::time::Instant;
 use torchfs_core::cache::AnsweredRequest;
+use torchfs_core::client::Job;
 use torchfs_core::metrics::{Histogram, MOUNT_OPERATION_SECONDS};
 use torchfs_core::waits::{WaitCause, measured, waiting_for};
 use torchfs_core::{InodeId, Result};
@@ -61,7 +63,7 @@ impl Adapter {
         let mut task: BoxFuture<'static, ()> = Box::pin(async move {
             let mut work = pin!(measured(async {
                 waiting_for(WaitCause::Metadata, volume.client.wait()).await;
-                work.await.map_err(|error| logged_errno(call.op.name(), &error))
+                Job::scope_of_thread(caller.0, job_of, work).await.map_err(|error| logged_errno(call.op.name(), &error))
             }));
             // Requests that need no waiting never poll this.
             let signal = async { interrupts.watch(request.id, caller).ending_signal(|| volume.outage()).await };

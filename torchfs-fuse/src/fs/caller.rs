@@ -69,6 +69,14 @@ impl Caller {
         (field(9)? & PF_EXITING != 0).then(|| field(52).unwrap_or(0) & 0x7f)
     }
 
+    /// The session of the thread, and the time of its start in ticks since the boot.
+    pub fn session_and_start(self) -> Option<(u64, u64)> {
+        let stat = self.proc_file("stat")?;
+        let fields = stat.rsplit_once(") ")?.1;
+        let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse().ok();
+        Some((field(6)?, field(22)?))
+    }
+
     /// Whether the process has a descriptor for writing to a file with this number. Only the first descriptors count:
     /// those that shells redirect. False if /proc does not tell.
     pub fn writes_to(self, ino: InodeId) -> bool {

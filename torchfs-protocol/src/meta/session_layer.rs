@@ -2,7 +2,7 @@
 
 use super::name::Name;
 use super::types::Attr;
-use super::{ExtendedResponse, MetaQuery, MetaRequest, QueryReply, WatchAnswer};
+use super::{ExtendedResponse, MetaOp, MetaQuery, MetaRequest, QueryReply, WatchAnswer};
 use crate::error::Result;
 use crate::ids::InodeId;
 use async_trait::async_trait;
@@ -12,7 +12,7 @@ use std::fmt::Debug;
 #[async_trait]
 #[doc(hidden)]
 pub trait SessionLayer: Debug + Send + Sync {
-    /// Whether metadata has all accepted changes. Queries then skip the layer.
+    /// Whether metadata has all changes that were ever accepted. Queries then skip the layer.
     fn is_empty(&self) -> bool;
 
     /// Answers a query with the accepted changes.
@@ -20,6 +20,10 @@ pub trait SessionLayer: Debug + Send + Sync {
 
     /// The inode of a name with the accepted changes, if that is known without a request.
     fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr>;
+
+    /// Fails if operations could depend on accepted changes that are not stored. It runs in the task of their caller,
+    /// before they share a request with those of others.
+    async fn admit(&self, ops: &[MetaOp]) -> Result<()>;
 
     /// Sends a request after the accepted changes.
     async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse>;

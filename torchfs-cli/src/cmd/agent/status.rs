@@ -54,7 +54,7 @@ fn write_agent(out: &mut impl Write, agent: &RunningAgent, stats: &Value) -> Com
     }
     writeln!(out, "  socket   {socket}\n  log      {}", log.display())?;
     if let Some(refusal) = stats["write_back"]["refusal"].as_str() {
-        writeln!(out, "  refuses  changes and sync: {}", printable(refusal.as_bytes()))?;
+        writeln!(out, "  refuses  some changes and syncs: {}", printable(refusal.as_bytes()))?;
     }
     Ok(())
 }
@@ -73,7 +73,10 @@ fn write_left_queues(out: &mut impl Write, agents: &[(RunningAgent, Value)]) -> 
         });
         if !is_reported && unsaved_writes(&dir).is_ok_and(|saved| saved.iter().any(|entry| entry.is_queue())) {
             let command = format!("torchfs recover --cache-dir {}", shell_quoted(&dir));
-            writeln!(out, "an agent has lost or saved queued changes, so the next refuses changes: see `{command}`")?;
+            writeln!(
+                out,
+                "an agent has lost or saved queued changes, so their directories refuse changes: see `{command}`"
+            )?;
         }
     }
     Ok(())

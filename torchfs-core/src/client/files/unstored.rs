@@ -102,7 +102,12 @@ impl Vfs<'_> {
     }
 
     /// Whether `directory` is `top` or below it. `outside` collects directories that are not.
-    async fn is_below(self, mut directory: InodeId, top: InodeId, outside: &mut BTreeSet<InodeId>) -> Result<bool> {
+    pub(in crate::client) async fn is_below(
+        self,
+        mut directory: InodeId,
+        top: InodeId,
+        outside: &mut BTreeSet<InodeId>,
+    ) -> Result<bool> {
         let mut way = Vec::new();
         while directory != top && !outside.contains(&directory) && !way.contains(&directory) {
             way.push(directory);

@@ -25,6 +25,7 @@ pub struct UnsavedWrite {
     pub(super) bytes: u64,
     /// The directories of a lost queue.
     lost_in: Option<Vec<InodeId>>,
+    lost_programs: Option<Vec<u64>>,
 }
 
 /// The file whose removal settles a queue.
@@ -137,13 +138,14 @@ impl UnsavedWrite {
         }
         let Some(bytes) = private_dir::read_bounded(path, RECORD_BYTES_MAX).map_err(damaged)? else { return Ok(None) };
         let record = decode(&bytes).map_err(|error| damaged(error.context(path.display())))?;
-        let mut unsaved = UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in: None };
+        let mut unsaved =
+            UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in: None, lost_programs: None };
         unsaved.bytes = std::fs::metadata(unsaved.path("data")).map_or(0, |found| found.blocks() * 512);
         Ok(Some(unsaved))
     }
 
     fn of_mark(directory: &Path, id: String, mark: MarkRecord) -> UnsavedWrite {
-        let MarkRecord { cluster, pid, since, directories, cause } = mark;
+        let MarkRecord { cluster, pid, since, directories, cause, programs } = mark;
         let record = RecoveryRecord {
             cluster,
             ino: WRITE_BACK_INODE,
@@ -156,7 +158,14 @@ impl UnsavedWrite {
             why: cause.unwrap_or_else(|| format!("process {pid} ended before its queue was committed")),
             parts: Vec::new(),
         };
-        UnsavedWrite { directory: directory.to_owned(), id, record, bytes: 0, lost_in: Some(directories) }
+        UnsavedWrite {
+            directory: directory.to_owned(),
+            id,
+            record,
+            bytes: 0,
+            lost_in: Some(directories),
+            lost_programs: programs,
+        }
     }
 
     pub(in crate::client) fn entry(&self) -> RecoveryEntry {
@@ -192,10 +201,16 @@ impl UnsavedWrite {
         self.lost_in.is_some()
     }
 
-    /// The changes of a [lost](UnsavedWrite::is_lost) queue were in or below these directories. It names the first 64.
+    /// The changes of a [lost](UnsavedWrite::is_lost) queue were in these directories. The cluster may lack some of
+    /// them. A queue of release 0.3 names up to 64 directories at or above its changes.
     #[must_use]
     pub fn lost_in(&self) -> &[InodeId] {
         self.lost_in.as_deref().unwrap_or_default()
+    }
+
+    /// The programs of a lost queue. With `None`, its directories are not complete either.
+    pub(in crate::client) fn lost_programs(&self) -> Option<&[u64]> {
+        self.lost_programs.as_deref()
     }
 
     /// A name of the file with the inode of its directory, if known.

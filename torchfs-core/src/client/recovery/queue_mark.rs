@@ -11,6 +11,7 @@ use crate::meta::Timestamp;
 use crate::private_dir;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::{File, TryLockError};
 use std::io::Read;
@@ -23,13 +24,22 @@ use tokio::sync::Notify;
 pub(super) const MARK_EXTENSION: &str = "queue";
 
 const MAGIC: &[u8; 8] = b"TFSQUEUE";
+const PROGRAMS_MAGIC: &[u8; 8] = b"TFSPROGS";
 /// One page, which a killed process writes whole or not at all.
 const MARK_BYTES: usize = 4096;
-/// A mark names this many directories, and this much of an error. Together they fit into it.
-const DIRECTORIES_MAX: usize = 64;
-const CAUSE_CHARS_MAX: usize = 600;
+/// A mark has this many keys, and this much of an error. Together they fit into it.
+const KEYS_MAX: usize = 300;
+const CAUSE_BYTES_MAX: usize = 900;
 /// Pause between two syncs of the mark.
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
+
+/// What may depend on the uncommitted changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::client) enum MarkKey {
+    /// By its number in the cluster, which may not have it yet.
+    Directory(InodeId),
+    Program(u64),
+}
 
 /// The content of a mark that is set. One that is clear has only zeros.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,10 +48,14 @@ pub(super) struct MarkRecord {
     pub pid: u32,
     /// Since when the client has had uncommitted changes without a pause.
     pub since: Timestamp,
-    /// The changes are in or below these directories, by their numbers in the cluster.
+    /// The directories of the changes, by their numbers in the cluster.
     pub directories: Vec<InodeId>,
     /// Why a running client has given the changes up.
     pub cause: Option<String>,
+    /// The programs that have made them: a second record, which release 0.3 ignores. Its marks lack it, and name only
+    /// some directories above the changes.
+    #[serde(skip)]
+    pub programs: Option<Vec<u64>>,
 }
 
 #[derive(Debug)]
@@ -56,11 +70,12 @@ pub(in crate::client) struct QueueMark {
     warning: Once,
 }
 
-/// What the file must say: `record` while there are holds.
+/// What the file must say.
 #[derive(Debug, Default)]
 struct WantedMark {
-    holds: usize,
-    record: Option<MarkRecord>,
+    /// The number of holds of each key.
+    holds: BTreeMap<MarkKey, usize>,
+    since: Timestamp,
 }
 
 #[derive(Debug)]
@@ -70,17 +85,22 @@ struct MarkFile {
     record: Option<MarkRecord>,
 }
 
-/// Keeps the mark set.
+/// Keeps a key in the mark.
 #[derive(Debug)]
-pub(in crate::client) struct MarkHold(Arc<QueueMark>);
+pub(in crate::client) struct MarkHold {
+    mark: Arc<QueueMark>,
+    pub key: MarkKey,
+}
 
 impl Drop for MarkHold {
     fn drop(&mut self) {
-        let mut wanted = self.0.wanted.lock();
-        wanted.holds -= 1;
-        if wanted.holds == 0 {
-            wanted.record = None;
-            self.0.released.notify_one();
+        let holds = &mut self.mark.wanted.lock().holds;
+        if let Some(count) = holds.get_mut(&self.key) {
+            *count -= 1;
+            if *count == 0 {
+                holds.remove(&self.key);
+                self.mark.released.notify_one();
+            }
         }
     }
 }
@@ -108,36 +128,24 @@ impl QueueMark {
         })
     }
 
-    /// Sets the mark, and adds directories to it. Returns `None` if the disk does not take it.
-    pub async fn hold(self: &Arc<Self>, directories: Vec<InodeId>) -> Option<MarkHold> {
-        let hold = {
+    /// Adds keys to the mark. Returns `None` if it is full, or if the disk does not take it.
+    pub async fn hold(self: &Arc<Self>, keys: BTreeSet<MarkKey>) -> Option<Vec<MarkHold>> {
+        {
             let mut wanted = self.wanted.lock();
-            wanted.holds += 1;
-            let record = wanted.record.get_or_insert_with(|| MarkRecord {
-                cluster: self.cluster,
-                pid: std::process::id(),
-                since: SystemTime::now().into(),
-                directories: Vec::new(),
-                cause: None,
-            });
-            for directory in directories {
-                if record.lacks(directory) {
-                    record.directories.push(directory);
-                }
+            if wanted.holds.len() + keys.iter().filter(|key| !wanted.holds.contains_key(key)).count() > KEYS_MAX {
+                return None;
+            } else if wanted.holds.is_empty() {
+                wanted.since = SystemTime::now().into();
             }
-            MarkHold(self.clone())
-        };
-        let Err(error) = self.update().await else { return Some(hold) };
+            keys.iter().for_each(|key| *wanted.holds.entry(*key).or_default() += 1);
+        }
+        let holds = keys.into_iter().map(|key| MarkHold { mark: self.clone(), key }).collect();
+        let Err(error) = self.update().await else { return Some(holds) };
         self.warning.call_once(|| tracing::warn!("changes are not queued while this fails: {error}"));
         None
     }
 
-    /// Whether the mark should name this directory, and does not.
-    pub fn lacks(&self, directory: InodeId) -> bool {
-        self.wanted.lock().record.as_ref().is_none_or(|record| record.lacks(directory))
-    }
-
-    /// Clears the mark unless it is held.
+    /// Removes the keys that are not held.
     pub async fn settle(self: &Arc<Self>) {
         let is_clear = self.file.try_lock().is_some_and(|file| file.as_ref().is_none_or(|file| file.record.is_none()));
         if !is_clear && let Err(error) = self.update().await {
@@ -145,14 +153,17 @@ impl QueueMark {
         }
     }
 
-    /// Turns the mark into a lost queue, and returns its path. The next hold makes a new mark.
-    pub async fn abandon(self: &Arc<Self>, cause: &str) -> Result<PathBuf> {
-        let (mark, cause) = (self.clone(), cause.chars().take(CAUSE_CHARS_MAX).collect());
+    /// Makes a lost queue of some keys that are held, and returns its path. On a full disk, the mark itself becomes
+    /// that, with all its keys. The next hold then makes a new mark.
+    pub async fn abandon(self: &Arc<Self>, cause: &str, keys: BTreeSet<MarkKey>) -> Result<PathBuf> {
+        let chars = cause.char_indices().take_while(|(at, _)| *at < CAUSE_BYTES_MAX);
+        let (mark, cause) = (self.clone(), Some(chars.map(|(_, char)| char).collect()));
         blocking(move || {
-            let mut slot = mark.file.lock();
-            let record = mark.wanted.lock().record.clone();
-            let record = record.map(|record| MarkRecord { cause: Some(cause), ..record });
-            let written = mark.write(&mut slot, record);
+            let (mut own, mut separate) = (mark.file.lock(), MarkFile::create(&mark.directory).ok());
+            let is_separate = separate.is_some();
+            let record = mark.record(|key| !is_separate || keys.contains(key));
+            let slot = if is_separate { &mut separate } else { &mut *own };
+            let written = mark.write(slot, record.map(|record| MarkRecord { cause, ..record }));
             // Even without its cause, a mark that was set says that changes are lost.
             let Some(lost) = slot.take_if(|file| file.record.is_some()) else {
                 return written.and(Err(record_frame::damaged().context("the mark of the queue")));
@@ -165,7 +176,7 @@ impl QueueMark {
         .await
     }
 
-    /// Clears the mark when its last hold ends, and makes it survive a power failure. No change waits for the latter.
+    /// Removes a key when its last hold ends, and makes the mark survive a power failure. No change waits for the latter.
     pub async fn maintain(self: &Arc<Self>) -> Infallible {
         let clear = async {
             loop {
@@ -198,10 +209,22 @@ impl QueueMark {
         let mark = self.clone();
         blocking(move || {
             let mut slot = mark.file.lock();
-            let record = mark.wanted.lock().record.clone();
-            mark.write(&mut slot, record)
+            mark.write(&mut slot, mark.record(|_| true))
         })
         .await
+    }
+
+    /// The record for the chosen keys that are held, if there are any.
+    fn record(&self, is_chosen: impl Fn(&MarkKey) -> bool) -> Option<MarkRecord> {
+        let (wanted, mut directories, mut programs) = (self.wanted.lock(), Vec::new(), Vec::new());
+        for key in wanted.holds.keys().filter(|key| is_chosen(key)) {
+            match *key {
+                MarkKey::Directory(ino) => directories.push(ino),
+                MarkKey::Program(program) => programs.push(program),
+            }
+        }
+        let (cluster, pid, since, programs) = (self.cluster, std::process::id(), wanted.since, Some(programs));
+        (!directories.is_empty()).then_some(MarkRecord { cluster, pid, since, directories, cause: None, programs })
     }
 
     fn write(&self, slot: &mut Option<MarkFile>, record: Option<MarkRecord>) -> Result<()> {
@@ -221,15 +244,22 @@ impl QueueMark {
 }
 
 impl MarkRecord {
-    fn lacks(&self, directory: InodeId) -> bool {
-        self.directories.len() < DIRECTORIES_MAX && !self.directories.contains(&directory)
+    fn encode(&self) -> Result<Vec<u8>> {
+        let programs = self.programs.as_ref().map(|programs| record_frame::encode(PROGRAMS_MAGIC, programs));
+        Ok([record_frame::encode(MAGIC, self)?, programs.transpose()?.unwrap_or_default()].concat())
+    }
+
+    /// Without an intact second record, the loss counts for everything.
+    fn decode(bytes: &[u8]) -> Result<MarkRecord> {
+        let (record, rest) = record_frame::decode(MAGIC, bytes)?;
+        let programs = record_frame::decode(PROGRAMS_MAGIC, rest).ok().map(|(programs, _)| programs);
+        Ok(MarkRecord { programs, ..record })
     }
 
     /// Reads a mark. Returns `None` unless it is a lost queue. Blocks on the disk.
     pub fn read_lost(path: &Path) -> Result<Option<MarkRecord>> {
         let Some(bytes) = read_unlocked(path)?.filter(|bytes| !is_clear(bytes)) else { return Ok(None) };
-        let (record, _) = record_frame::decode(MAGIC, &bytes).map_err(|error| error.context(path.display()))?;
-        Ok(Some(record))
+        MarkRecord::decode(&bytes).map(Some).map_err(|error| error.context(path.display()))
     }
 }
 
@@ -246,7 +276,7 @@ impl MarkFile {
     }
 
     fn write(&mut self, record: Option<MarkRecord>) -> Result<()> {
-        let mut bytes = record.as_ref().map_or(Ok(Vec::new()), |record| record_frame::encode(MAGIC, record))?;
+        let mut bytes = record.as_ref().map_or(Ok(Vec::new()), MarkRecord::encode)?;
         bytes.resize(MARK_BYTES, 0);
         self.file.write_all_at(&bytes, 0).io(|| format!("write {}", self.path.display()))?;
         self.record = record;
@@ -295,6 +325,10 @@ mod tests {
         Arc::new(QueueMark::open(directory, ClusterId(1)).expect("opens"))
     }
 
+    fn keys(directories: impl IntoIterator<Item = u64>) -> BTreeSet<MarkKey> {
+        directories.into_iter().map(|number| MarkKey::Directory(InodeId(number))).collect()
+    }
+
     fn lost(directory: &Path) -> Vec<MarkRecord> {
         let paths = private_dir::list(directory).expect("lists");
         paths.iter().filter_map(|path| MarkRecord::read_lost(path).expect("reads")).collect()
@@ -304,25 +338,36 @@ mod tests {
     async fn only_a_mark_that_is_set_when_its_client_ends_is_lost() {
         let dir = tempfile::tempdir().expect("directory");
         let mark = open(dir.path());
-        drop(mark.hold(vec![InodeId(5)]).await.expect("sets"));
+        drop(mark.hold(keys([5])).await.expect("sets"));
         mark.settle().await;
         drop(mark);
         assert!(private_dir::list(dir.path()).expect("lists").is_empty());
 
         let mark = open(dir.path());
-        let hold = mark.hold(vec![InodeId(6)]).await.expect("sets");
-        drop(mark.hold(vec![InodeId(7)]).await.expect("sets"));
+        let hold = mark.hold(keys([6])).await.expect("sets");
+        drop(mark.hold(keys([7])).await.expect("sets"));
         mark.settle().await;
         assert_eq!(lost(dir.path()), [], "its client runs");
         drop((hold, mark));
         let _next = open(dir.path());
-        assert_eq!(lost(dir.path())[0].directories, [InodeId(6), InodeId(7)]);
+        assert_eq!(lost(dir.path())[0].directories, [InodeId(6)], "the other directory has no changes left");
+    }
+
+    #[test]
+    fn a_mark_of_release_0_3_is_read_and_that_release_reads_a_new_one() {
+        let body = b"\x01\x02\x00\x00\x01\x07\x00";
+        let header = [&b"TFSQUEUE\x01\0\0\0\x07\0\0\0"[..], &crc32c::crc32c(body).to_le_bytes()].concat();
+        let old = [&header[..], body].concat();
+        let record = MarkRecord::decode(&[&old[..], &[0; 100]].concat()).expect("decodes");
+        assert_eq!((record.pid, &record.directories[..], &record.programs), (2, &[InodeId(7)][..], &None));
+        let new = MarkRecord { programs: Some(vec![3]), ..record }.encode().expect("encodes");
+        assert!(new.starts_with(&old) && new.ends_with(b"\x01\x03"));
     }
 
     #[test]
     fn no_bytes_of_a_mark_crash_a_process_or_name_another_loss() {
         let (since, directories, cause) = (Timestamp::default(), vec![InodeId(7)], Some("no space".to_owned()));
-        let record = MarkRecord { cluster: ClusterId(1), pid: 2, since, directories, cause };
+        let record = MarkRecord { cluster: ClusterId(1), pid: 2, since, directories, cause, programs: None };
         let corpus = Corpus::of("queue_mark", [record_frame::encode(MAGIC, &record).expect("encodes")]);
         corpus.fuzz_checksummed(|bytes| record_frame::decode::<MarkRecord>(MAGIC, bytes).ok().map(|(mark, _)| mark));
     }
@@ -333,12 +378,17 @@ mod tests {
         let directory = dir.path().join("recover");
         let mark = open(&directory);
         std::fs::remove_dir_all(&directory).expect("removes");
-        let _hold = mark.hold((0..1000).map(|number| InodeId(u64::MAX - number)).collect()).await.expect("sets");
-        mark.abandon(&"\u{1f4be}".repeat(5000)).await.expect("writes");
-        assert_eq!(lost(&directory)[0].directories.len(), DIRECTORIES_MAX);
+        let mut largest = keys((1..KEYS_MAX as u64).map(|number| u64::MAX - number));
+        largest.insert(MarkKey::Program(u64::MAX));
+        let holds = mark.hold(largest.clone()).await.expect("sets");
+        assert!(mark.hold(keys([5])).await.is_none(), "it is full");
+        mark.abandon(&"\u{1f4be}".repeat(5000), largest).await.expect("writes");
+        let found = lost(&directory).remove(0);
+        assert_eq!((found.directories.len(), found.programs), (KEYS_MAX - 1, Some(vec![u64::MAX])));
+        drop(holds);
 
         std::fs::remove_dir_all(&directory).expect("removes");
         std::fs::write(&directory, "in the way").expect("writes");
-        assert!(mark.hold(Vec::new()).await.is_none());
+        assert!(mark.hold(keys([5])).await.is_none());
     }
 }

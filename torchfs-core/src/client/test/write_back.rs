@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
 /// Lets a client queue its changes in `/wb`.
-async fn queueing(client: Client) -> Client {
+pub(super) async fn queueing(client: Client) -> Client {
     client.mkdir("/wb").await.expect("creates");
     client.set_write_back("/wb", Some(true)).await.expect("sets");
     client.allow_write_back().await;
@@ -47,7 +47,7 @@ async fn names(client: &Client, path: &str) -> Vec<String> {
 }
 
 /// Ends the latest delegation, as a leader does with a silent holder.
-async fn revoke(rig: &ClientRig) {
+pub(super) async fn revoke(rig: &ClientRig) {
     let delegation = rig.meta.delegation.lock().expect("a client has asked for a delegation");
     let revoke = AddedOp::RecallDelegation { delegation, revokes: true };
     MetaSession::new(rig.store()).apply(revoke.into()).await.expect("revokes");

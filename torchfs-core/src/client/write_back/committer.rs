@@ -6,15 +6,23 @@ use super::ChangeQueue;
 use super::state::QueuedChange;
 use crate::client::writing::small_writes::{SmallWriteLocation, write_group};
 use crate::content::FileContent;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::layout::{Profile, Stripe};
 use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
+use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SequencePart {
+    Whole,
+    /// Others follow, so it must not end the delegation.
+    Group,
+}
 
 impl ChangeQueue {
     pub(super) async fn commit_continually(&self) -> Infallible {
@@ -35,23 +43,28 @@ impl ChangeQueue {
             oldest.is_sealed = true;
             oldest.changes.clone()
         };
-        if let Err(error) = self.commit(&changes).await {
+        if let Err(error) = self.commit(&changes, SequencePart::Whole).await {
             return self.refuse(error).await;
         }
         // The cache has the answers by now, and takes the place of the sequence.
         let mut state = self.state.lock();
-        state.totals.commits += 1;
-        state.totals.committed_changes += changes.len() as u64;
         let committed = state.sequences.pop_front();
         self.note_length(&state);
         drop(state);
         committed.inspect(|sequence| drop(sequence.view.outcome.set(Ok(()))));
     }
 
-    async fn commit(&self, changes: &[QueuedChange]) -> Result<()> {
+    /// Commits some changes of a sequence, after metadata has refused the oldest as a whole.
+    pub(super) async fn commit_part(&self, changes: &[QueuedChange]) -> Result<()> {
+        self.commit(changes, SequencePart::Group).await
+    }
+
+    async fn commit(&self, changes: &[QueuedChange], part: SequencePart) -> Result<()> {
+        // It frees the stripes if the sequence is refused. `recover` needs their space.
+        let owner = self.stripes.with_new_owner();
         let mut locations = tokio::select! {
             biased;
-            locations = Box::pin(self.store_contents(changes)) => locations?.into_iter(),
+            locations = Box::pin(self.store_contents(&owner, changes)) => locations?.into_iter(),
             error = Box::pin(self.keep_delegation()) => return Err(error),
         };
         let (mut ops, mut steps, mut stored) = (Vec::new(), Vec::new(), Vec::new());
@@ -72,20 +85,20 @@ impl ChangeQueue {
         // delegation must not wait for that.
         let (delegation, is_last) = {
             let mut state = self.state.lock();
-            let is_last = state.open_grant().is_none() && state.sequences.len() == 1;
+            let is_last = part == SequencePart::Whole && state.open_grant().is_none() && state.sequences.len() == 1;
             state.sequences[0].is_last = is_last;
             (state.delegation, is_last)
         };
         ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
         let answer = self.session.batch(ops).await;
         let outcome = answer.and_then(|replies| replies.into_iter().try_for_each(|reply| reply.map(drop)));
-        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale) {
-            // The delegation was revoked, so no file uses the stripes. `recover` needs their space.
-            let stripes = stored.iter().flat_map(|(_, content)| &content.stripes);
-            let stripes: BTreeMap<_, _> = stripes.map(|stripe| (stripe.id, stripe.clone())).collect();
-            self.stripes.discard(&stripes.into_values().collect::<Vec<_>>());
-        }
+        drop(owner);
         outcome?;
+        {
+            let totals = &mut self.state.lock().totals;
+            totals.commits += 1;
+            totals.committed_changes += changes.len() as u64;
+        }
         let Some(client) = self.client.upgrade() else { return Ok(()) };
         for (attr, content) in stored {
             let open = client.open.lock().get(attr.ino);
@@ -97,12 +110,12 @@ impl ChangeQueue {
     }
 
     /// Stores the contents of the changes that have one.
-    async fn store_contents(&self, changes: &[QueuedChange]) -> Result<Vec<SmallWriteLocation>> {
+    async fn store_contents(&self, owner: &StripeIo, changes: &[QueuedChange]) -> Result<Vec<SmallWriteLocation>> {
         let content = |change: &QueuedChange| Some((change.attr.profile?, change.content.clone()));
         let contents: Vec<(Profile, Bytes)> =
             changes.iter().filter(|change| !change.content.is_empty()).filter_map(content).collect();
         let store = || async {
-            let locations = write_group(&self.stripes, contents.clone()).await;
+            let locations = write_group(owner, contents.clone()).await;
             if locations.iter().any(Result::is_err) {
                 let stored: BTreeMap<_, &Stripe> =
                     locations.iter().flatten().map(|at| (at.stripe.id, &at.stripe)).collect();

@@ -1,29 +1,17 @@
 //! Sends the changes that are not queued. Each waits for the queue before it, and keeps the queue from contradicting it.
 
+use super::ChangeQueue;
+use super::admission::touched_inodes;
 use super::state::DirectRequest;
-use super::{ChangeQueue, is_recovering};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, ChangedObject, ExtendedResponse, FileKind, MetaOp, MetaRequest, OpReply};
-use std::collections::BTreeSet;
+use crate::meta::{AddedOp, ExtendedResponse, FileKind, MetaOp, MetaRequest, OpReply};
 
 /// Whether a request may overtake the queue: it changes no files.
 fn overtakes(request: &MetaRequest) -> bool {
     let changes_files =
         |op: &MetaOp| matches!(op, MetaOp::SetLock { .. } | MetaOp::DropVersions(_)) || !op.touches().is_empty();
     !request.ops().iter().any(changes_files)
-}
-
-/// Whether programs could conclude from an operation that the changes before it are stored. That includes removals: a job
-/// deletes its old checkpoint after it has written a new one.
-fn may_be_marker(op: &MetaOp) -> bool {
-    let is_setting = matches!(op, MetaOp::SetProfile { .. } | MetaOp::SetRetention { .. })
-        || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }));
-    !is_setting && !matches!(op, MetaOp::SetLock { .. } | MetaOp::MoveExtents { .. })
-}
-
-fn inodes<'a>(ops: impl Iterator<Item = &'a MetaOp>) -> BTreeSet<InodeId> {
-    ops.flat_map(MetaOp::touches).map(|(ChangedObject::Inode(ino) | ChangedObject::Name(ino, _))| ino).collect()
 }
 
 /// Keeps a request in [`QueueState::direct`](super::state::QueueState::direct) until it is dropped.
@@ -61,17 +49,14 @@ impl ChangeQueue {
         let moves =
             ops().any(|op| matches!(op, MetaOp::Rmdir { .. } | MetaOp::Rename { .. } | MetaOp::RestoreVersion { .. }));
         let mut guard = self.begin_direct(DirectRequest {
-            inodes: inodes(ops()).into_iter().collect(),
+            inodes: touched_inodes(ops()).into_iter().collect(),
             is_broad: changes_settings || moves,
         });
         tracing::debug!(op = ?ops().next(), "a change is not queued");
-        self.drain().await?;
+        // Its operations were admitted, so they do not depend on a refusal of what is queued now.
+        drop(self.drain().await);
         // It may be the commit of an fsync(2), after which a kill loses nothing.
         self.settle_mark().await;
-        let passing = self.state.lock().recovering_op.take_if(|op| request.ops().contains(op));
-        if ops().any(|op| may_be_marker(op) && passing.as_ref() != Some(op)) && !is_recovering() {
-            self.check_settled().await?;
-        }
         let mut exposed: Vec<InodeId> =
             ops().filter_map(|op| if let MetaOp::Link { ino, .. } = op { Some(*ino) } else { None }).collect();
         guard.ends_grant = true;

@@ -1,15 +1,18 @@
 //! [`ChangeQueue`]: write-back. It accepts changes in delegated directories at once, and commits them in order.
 //!
 //! A change flows from the namespace into the queue, and from its committer into the session below. Every other change
-//! waits for the queue, so the cluster always has a prefix of the client's changes. The queue lies on
+//! waits for the queue, so the cluster always has a prefix of each job's changes. The queue lies on
 //! top of the session's cache, which knows only what metadata has (docs/decisions/0068-write-back.md).
 
+mod admission;
 mod committer;
 mod direct;
 mod files;
 mod granter;
+mod job;
 mod predict;
 mod progress;
+mod reach;
 mod refusal;
 mod relocation;
 mod replay;
@@ -19,11 +22,12 @@ mod saved;
 mod state;
 mod view;
 
+pub use job::Job;
 pub use refusal::QueueMarkGuard;
 pub use state::WriteBackStats;
 
 use super::recovery::is_recovering;
-use super::recovery::queue_mark::MarkHold;
+use super::recovery::queue_mark::{MarkHold, MarkKey};
 use super::recovery::store::RecoveryStore;
 use super::writing::staging::Staging;
 use super::{Client, Inner, Vfs};
@@ -42,8 +46,9 @@ use futures::future::BoxFuture;
 use granter::{GrantRequest, PendingGrant};
 use parking_lot::Mutex;
 use predict::{FirstContent, Obstacle};
+use reach::ChangeOrigin;
 use state::{QueueState, QueuedSequence};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
@@ -67,10 +72,10 @@ pub(super) struct ChangeQueue {
     /// For its open files. The queue outlives the client until it is empty.
     client: Weak<Inner>,
     state: Mutex<QueueState>,
-    /// Whether the state has no sequence. Queries read it without the lock.
+    /// Whether the state has no sequence and no refusal. Queries read it without the lock.
     is_empty: AtomicBool,
-    /// Held while the state has a sequence. It is locked after the state.
-    mark: Mutex<Option<MarkHold>>,
+    /// The keys of the state's sequences. It is locked after the state.
+    mark: Mutex<BTreeMap<MarkKey, MarkHold>>,
     refusal_added: Notify,
     /// Only one caller at a time saves a queue again.
     save_turn: Semaphore,
@@ -89,7 +94,7 @@ impl ChangeQueue {
         let saved_bytes_max = client.recovery.as_ref().map_or(u64::MAX, |recovery| recovery.limit_bytes);
         // Callers wait while this much content is queued.
         let bytes_max = client.memory.share_bytes(crate::memory::MemoryUse::WriteBack).min(saved_bytes_max / 2);
-        let refusals = client.recovery.as_deref().map(refusal::inherited).unwrap_or_default();
+        let refusals = client.recovery.as_deref().map(|it| refusal::inherited(it, client.root)).unwrap_or_default();
         let queue = Arc::new(ChangeQueue {
             session: client.namespace.below_layer(),
             stripes: client.stripes.clone(),
@@ -98,8 +103,8 @@ impl ChangeQueue {
             staging: client.writing.staging.clone(),
             root: client.root,
             client: Arc::downgrade(client),
+            is_empty: AtomicBool::new(refusals.is_empty()),
             state: Mutex::new(QueueState::new(bytes_max, refusals)),
-            is_empty: AtomicBool::new(true),
             mark: Mutex::default(),
             refusal_added: Notify::new(),
             save_turn: Semaphore::new(1),
@@ -136,14 +141,21 @@ impl ChangeQueue {
         if is_recovering() {
             return None;
         }
-        let (mut obstacles, mut hold) = (0, None);
+        let (mut obstacles, mut holds, mut job, mut checked) = (0, Vec::new(), None, None);
         loop {
+            if job.is_none() && self.state.lock().open_grant().is_some() {
+                job = Some(Job::current());
+            }
             let (obstacle, mut direct_ended) = {
                 let mut state = self.state.lock();
-                let predicted = predict::predict(&state, &self.session, op, content);
-                match predicted.and_then(|predicted| self.keep_mark(&state, op, &mut hold).map(|()| predicted)) {
-                    Ok((change, effects, reply)) => {
-                        if state.add(change, effects) {
+                let prepared = predict::predict(&state, &self.session, op, content).and_then(|predicted| {
+                    let is_checked = state.refusals.is_empty() || checked == Some(state.refusals_added);
+                    let origin = state.origin(job.filter(|_| is_checked).ok_or(Obstacle::Unchecked)?, &predicted.0);
+                    self.keep_mark(&origin, &mut holds).map(|()| (predicted, origin))
+                });
+                match prepared {
+                    Ok(((change, effects, reply), origin)) => {
+                        if state.add(change, effects, origin) {
                             self.note_length(&state);
                             self.commit_needed.notify_one();
                         }
@@ -152,7 +164,7 @@ impl ChangeQueue {
                     Err(obstacle) => (obstacle, self.direct_ended.subscribe()),
                 }
             };
-            obstacles += usize::from(!matches!(obstacle, Obstacle::Full));
+            obstacles += usize::from(!matches!(obstacle, Obstacle::Full | Obstacle::Unchecked));
             let may_succeed = match obstacle {
                 Obstacle::NotQueued => false,
                 _ if obstacles > OBSTACLES_MAX => false,
@@ -164,9 +176,13 @@ impl ChangeQueue {
                     waiting_for(WaitCause::Metadata, self.request(GrantRequest::Directory(ino))).await
                 }
                 Obstacle::NoNumber => waiting_for(WaitCause::Metadata, self.request(GrantRequest::Numbers)).await,
-                Obstacle::Unmarked(directories) => {
-                    hold = Box::pin(self.recovery.as_ref()?.mark.hold(directories)).await;
-                    hold.is_some()
+                Obstacle::Unmarked(keys) => {
+                    holds = Box::pin(self.recovery.as_ref()?.mark.hold(keys)).await?;
+                    true
+                }
+                Obstacle::Unchecked => {
+                    checked = Some(self.state.lock().refusals_added);
+                    Box::pin(self.check_changes(*job.get_or_insert_with(Job::current), &[op])).await.is_ok()
                 }
                 Obstacle::Full => self.wait_for(VecDeque::front_mut).await.is_ok(),
                 Obstacle::DirectRequest => waiting_for(WaitCause::Metadata, direct_ended.changed()).await.is_ok(),
@@ -177,41 +193,31 @@ impl ChangeQueue {
         }
     }
 
-    /// Makes sure that the mark is set for an operation that is about to be queued. `hold` is the caller's own, from the
-    /// last [`Obstacle::Unmarked`].
-    fn keep_mark(&self, state: &QueueState, op: &MetaOp, hold: &mut Option<MarkHold>) -> Result<(), Obstacle> {
-        let (Some(recovery), Some(grant)) = (&self.recovery, &state.grant) else { return Ok(()) };
-        // The queue's own directories may never exist in the cluster.
-        let in_cluster =
-            |ino: &InodeId| (!grant.has_reserved(*ino)).then_some(if *ino == InodeId::ROOT { self.root } else { *ino });
-        let is_named = match op {
-            MetaOp::Create { parent, .. }
-            | MetaOp::Unlink { parent, .. }
-            | MetaOp::Rmdir { parent, .. }
-            | MetaOp::Rename { new_parent: parent, .. } => {
-                in_cluster(parent).is_none_or(|ino| !recovery.mark.lacks(ino))
-            }
-            _ => true,
-        };
+    /// Makes sure that the mark names a change that is about to be queued. `holds` are the caller's own, from the last
+    /// [`Obstacle::Unmarked`].
+    fn keep_mark(&self, origin: &ChangeOrigin, holds: &mut Vec<MarkHold>) -> Result<(), Obstacle> {
         let mut held = self.mark.lock();
-        if hold.is_some() {
-            *held = hold.take();
-        } else if held.is_none() || !is_named {
-            return Err(Obstacle::Unmarked(grant.directories.keys().filter_map(in_cluster).collect()));
+        let is_held = |key| held.contains_key(&key) || holds.iter().any(|hold| hold.key == key);
+        if self.recovery.is_some() && !origin.mark_keys(self.root).all(is_held) {
+            return Err(Obstacle::Unmarked(origin.mark_keys(self.root).collect()));
         }
+        held.extend(holds.drain(..).map(|hold| (hold.key, hold)));
         Ok(())
     }
 
+    /// Call this when sequences or refusals have come or gone.
     fn note_length(&self, state: &QueueState) {
-        self.mark.lock().take_if(|_| state.sequences.is_empty());
-        self.is_empty.store(state.sequences.is_empty(), Ordering::Release);
+        let origins = state.sequences.iter().flat_map(|sequence| &sequence.origins);
+        let needed: BTreeSet<MarkKey> = origins.flat_map(|origin| origin.mark_keys(self.root)).collect();
+        self.mark.lock().retain(|key, _| needed.contains(key));
+        self.is_empty.store(state.sequences.is_empty() && state.refusals.is_empty(), Ordering::Release);
     }
 
     /// Commits the queue up to one of its sequences. It takes at most the client's patience for each.
-    fn wait_for(
-        &self,
-        choose: fn(&mut VecDeque<QueuedSequence>) -> Option<&mut QueuedSequence>,
-    ) -> BoxFuture<'_, Result<()>> {
+    fn wait_for<'a>(
+        &'a self,
+        choose: impl FnOnce(&mut VecDeque<QueuedSequence>) -> Option<&mut QueuedSequence> + Send + 'a,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let view = {
                 let mut state = self.state.lock();
@@ -224,7 +230,7 @@ impl ChangeQueue {
         })
     }
 
-    /// Commits all changes that are queued now.
+    /// Commits all changes that are queued now. An error may concern only the changes of other jobs.
     pub(super) async fn drain(&self) -> Result<()> {
         self.wait_for(VecDeque::back_mut).await
     }
@@ -242,11 +248,27 @@ impl SessionLayer for ChangeQueue {
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.answer(query).await
+        let directory = match &query {
+            MetaQuery::Lookup { parent: ino, .. } | MetaQuery::List { ino, .. } => Some(*ino),
+            _ => None,
+        };
+        let reply = self.answer(query).await?;
+        self.load_reaches().await;
+        match (directory, &reply) {
+            (Some(parent), QueryReply::Attr(attr)) => self.note_entries(parent, [attr].into_iter()),
+            (Some(ino), QueryReply::Listing(page)) => self.note_entries(ino, page.entries.iter().map(|it| &it.attr)),
+            (_, QueryReply::Resolved(found)) => self.note_entries(found.parent, found.attr.iter()),
+            _ => {}
+        }
+        Ok(reply)
     }
 
     fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr> {
-        self.known_entry(parent, name)
+        self.known_entry(parent, name).inspect(|attr| self.note_entries(parent, [attr].into_iter()))
+    }
+
+    async fn admit(&self, ops: &[MetaOp]) -> Result<()> {
+        self.admit_direct(ops).await
     }
 
     async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse> {
@@ -276,9 +298,6 @@ impl SessionLayer for ChangeQueue {
 #[async_trait]
 impl ChangeAcceptor for ChangeQueue {
     async fn accept(&self, op: &MetaOp) -> Option<OpReply> {
-        if is_recovering() {
-            self.state.lock().recovering_op = Some(op.clone());
-        }
         // Content that is stored already comes with a request of its own.
         if op.content().is_some() { None } else { self.enqueue(op, &FirstContent::default()).await }
     }
@@ -294,7 +313,7 @@ impl ChangeAcceptor for ChangeQueue {
             self.request(GrantRequest::Return).await;
         }
         self.settle_mark().await;
-        if self.check_settled().await.is_err() {
+        if self.check_refusals(|_| true).await.is_err() {
             Box::pin(self.save_again()).await;
         }
     }
@@ -318,8 +337,10 @@ impl Client {
     /// # Errors
     /// `NoSpace` or `Io` if queued changes could not be committed. With a cache directory they are
     /// [listed](super::unsaved_writes) there, and the error lasts until they are [recovered](Client::recover) or removed.
-    /// That includes the queues that earlier clients of the directory have saved or [lost](super::UnsavedWrite::is_lost).
     /// Without a cache directory they are lost, and this call reports it once. While the error lasts, all changes fail.
+    ///
+    /// A queue that an earlier client of the directory has saved or [lost](super::UnsavedWrite::is_lost) fails only the
+    /// changes in its directories, and [their syncs](Vfs::sync_inode).
     pub async fn sync(&self) -> Result<()> {
         self.sync_boxed().await
     }
@@ -327,7 +348,7 @@ impl Client {
     fn sync_boxed(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(queue) = self.queue() else { return Ok(()) };
-            Box::pin(queue.sync()).await
+            queue.sync_job(None).await
         })
     }
 
@@ -354,7 +375,7 @@ impl Client {
     /// `NotFound`, or other errors of metadata.
     pub async fn write_back(&self, path: impl AsRef<[u8]>) -> Result<WriteBackSetting> {
         let ino = self.stat(&path).await?.ino;
-        self.drain_queue().await?;
+        drop(self.drain_queue().await);
         self.namespace().write_back_setting(ino).await.context(|| shown(path.as_ref()))
     }
 
@@ -370,17 +391,19 @@ impl Client {
 
 impl Vfs<'_> {
     /// The part of [`Client::allow_write_back`] that must precede the first change: from now on, unsettled queues of
-    /// earlier processes stop it.
+    /// earlier processes stop the changes that depend on them.
     pub fn start_queue(self) {
         self.client.inner.queue.get_or_init(|| ChangeQueue::start(&self.client.inner));
     }
 
-    /// fsync(2) of any inode without uncommitted writes: [`Client::sync`].
+    /// fsync(2) of any inode without uncommitted writes: [`Client::sync`]. It also fails if a refused or lost queue of
+    /// any job has changes of this inode, or of its directory unless it is one.
     ///
     /// # Errors
     /// See [`Client::sync`].
-    pub async fn sync_inode(self, _ino: InodeId) -> Result<()> {
-        self.client.sync().await
+    pub async fn sync_inode(self, ino: InodeId) -> Result<()> {
+        let Some(queue) = self.client.queue() else { return Ok(()) };
+        queue.sync_job(Some(ino)).await
     }
 
     /// Calls `forget` with the inodes of each refused queue, whose changes the caller may have cached. Runs until it is

@@ -3,6 +3,7 @@
 //! It knows only operations that succeed. All others go to metadata, which has the errors.
 
 use super::state::{ChangeEffects, Grant, HeldDirectory, QueueState, QueuedChange, QueuedName};
+use crate::client::recovery::queue_mark::MarkKey;
 use crate::error::ErrorKind;
 use crate::ids::{InodeId, Version};
 use crate::meta::{
@@ -11,6 +12,7 @@ use crate::meta::{
 };
 use crate::settings::PATH_BYTES_MAX;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 const SGID: u32 = 0o2000;
@@ -40,8 +42,10 @@ pub(super) enum Obstacle {
     Full,
     /// A request that may change the same inodes has no answer yet.
     DirectRequest,
-    /// The mark on disk is not set, or lacks some of these directories.
-    Unmarked(Vec<InodeId>),
+    /// The mark on disk lacks some of these keys.
+    Unmarked(BTreeSet<MarkKey>),
+    /// The operation was not compared with all queues that are not settled.
+    Unchecked,
 }
 
 type Predicted<T> = Result<T, Obstacle>;
@@ -87,7 +91,7 @@ pub(super) fn predict(
 
 /// The grant under which the operation can be queued now.
 fn grant_for<'a>(state: &'a QueueState, session: &MetaSession, op: &MetaOp) -> Predicted<&'a Grant> {
-    require(!state.is_closed && state.refusals.is_empty())?;
+    require(!state.is_closed)?;
     let grant = state.open_grant();
     match op {
         MetaOp::Create { parent, content: None, .. } | MetaOp::Unlink { parent, .. } | MetaOp::Rmdir { parent, .. } => {

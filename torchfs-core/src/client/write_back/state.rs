@@ -1,6 +1,8 @@
 //! [`QueueState`]: the queued changes and the delegation that protects them. Bookkeeping only.
 
-use crate::client::recovery::entries::RecoveryEntry;
+use super::job::Job;
+use super::reach::{ChangeOrigin, LossReach, named_directories};
+use crate::client::recovery::entries::{RecoveryEntry, UnsavedWrite};
 use crate::error::{Error, Result};
 use crate::ids::{InodeId, Version};
 use crate::layout::Profile;
@@ -82,6 +84,7 @@ pub(super) struct SequenceView {
 #[derive(Debug)]
 pub(super) struct QueuedSequence {
     pub changes: Vec<QueuedChange>,
+    pub origins: FxHashSet<ChangeOrigin>,
     pub bytes: u64,
     pub began: Instant,
     /// A caller waits for it.
@@ -99,10 +102,11 @@ pub(super) struct QueuedSequence {
 
 impl QueuedSequence {
     fn new() -> Self {
-        let (changes, view, names, new_directories, foldable) = Default::default();
+        let (changes, origins, view, names, new_directories, foldable) = Default::default();
         let began = Instant::now();
         QueuedSequence {
             changes,
+            origins,
             bytes: 0,
             began,
             is_awaited: false,
@@ -164,6 +168,8 @@ pub(super) struct Grant {
     pub parts: usize,
     /// Inodes with a reserved number that may have a name outside of the delegation.
     pub exposed: FxHashSet<InodeId>,
+    /// The directory of each inode with a reserved number, except for directories.
+    parents: FxHashMap<InodeId, InodeId>,
     /// It takes no more changes, and is returned when the queue is empty.
     pub is_ending: bool,
     began: Instant,
@@ -172,9 +178,19 @@ pub(super) struct Grant {
 
 impl Grant {
     pub fn new() -> Self {
-        let (directories, reserved, exposed) = Default::default();
+        let (directories, reserved, exposed, parents) = Default::default();
         let now = Instant::now();
-        Grant { directories, reserved, unused: 0..0, parts: 0, exposed, is_ending: false, began: now, used: now }
+        Grant {
+            directories,
+            reserved,
+            unused: 0..0,
+            parts: 0,
+            exposed,
+            parents,
+            is_ending: false,
+            began: now,
+            used: now,
+        }
     }
 
     pub fn has_reserved(&self, ino: InodeId) -> bool {
@@ -246,6 +262,17 @@ pub(super) struct QueueRefusal {
     pub entry: Option<RecoveryEntry>,
     /// The changes and why they were refused, while the disk does not take them.
     pub unsaved: Option<(Vec<QueuedChange>, Error)>,
+    pub reach: LossReach,
+    /// Whether an earlier process has left it.
+    pub is_inherited: bool,
+    /// The saved changes, until they were read for their reach. That is everywhere meanwhile.
+    pub unread: Option<UnsavedWrite>,
+}
+
+impl QueueRefusal {
+    pub fn new(error: Error, entry: Option<RecoveryEntry>, reach: LossReach) -> Self {
+        QueueRefusal { error, entry, unsaved: None, reach, is_inherited: false, unread: None }
+    }
 }
 
 /// The write-back queue of a client: what is in it, and what has passed it.
@@ -269,10 +296,12 @@ pub struct WriteBackStats {
     pub recalls: u64,
     /// Changes that could not be committed.
     pub refused_changes: u64,
-    /// The error of programs, until `torchfs recover` has settled all refused and lost queues.
+    /// The error of the calls that depend on missing changes, until `torchfs recover` has settled all refused and lost queues.
     pub refusal: Option<String>,
     /// The ids of those queues in `torchfs recover`. They include the queues of earlier processes.
     pub unsettled: Vec<String>,
+    /// Those of them that earlier processes have left.
+    pub inherited: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -291,8 +320,8 @@ pub(super) struct QueueState {
     pub direct: BTreeMap<u64, DirectRequest>,
     /// The oldest first.
     pub refusals: Vec<QueueRefusal>,
-    /// The next operation of `recover`, which unsettled queues do not stop. Another task may send it.
-    pub recovering_op: Option<MetaOp>,
+    /// Counts those of this process.
+    pub refusals_added: u64,
     pub is_closed: bool,
     /// The counters; the other fields are not kept up to date.
     pub totals: WriteBackStats,
@@ -312,7 +341,7 @@ impl QueueState {
             denials,
             direct,
             refusals,
-            recovering_op: None,
+            refusals_added: 0,
             is_closed: false,
             totals,
         }
@@ -357,12 +386,22 @@ impl QueueState {
         (changes, bytes, self.sequences.front().map_or(Duration::ZERO, |oldest| oldest.began.elapsed()))
     }
 
+    /// The origin of a change that is about to be queued.
+    pub fn origin(&self, job: Job, change: &QueuedChange) -> ChangeOrigin {
+        let ino = change.attr.ino;
+        let own = || [self.grant.as_ref().and_then(|grant| grant.parents.get(&ino).copied()).unwrap_or(ino); 2];
+        ChangeOrigin { job, ino, directories: named_directories(&change.op).unwrap_or_else(own) }
+    }
+
     /// Appends a change. Returns whether the oldest sequence may be due at another time now.
-    pub fn add(&mut self, change: QueuedChange, effects: ChangeEffects) -> bool {
+    pub fn add(&mut self, change: QueuedChange, effects: ChangeEffects, origin: ChangeOrigin) -> bool {
         if let Some(grant) = &mut self.grant {
             grant.used = Instant::now();
             grant.unused.start += u64::from(matches!(change.op, MetaOp::Create { .. }));
             grant.directories.extend(effects.new_directory);
+            if change.attr.kind != FileKind::Directory && grant.has_reserved(origin.ino) {
+                grant.parents.insert(origin.ino, origin.directories[1]);
+            }
         }
         let open =
             if self.sequences.back().is_some_and(|last| !last.is_sealed) { self.sequences.pop_back() } else { None };
@@ -371,16 +410,18 @@ impl QueueState {
         sequence.view.inodes.lock().extend(effects.inodes);
         sequence.names.extend(effects.names);
         sequence.new_directories.extend(effects.new_directory.map(|(ino, _)| ino));
+        sequence.origins.insert(origin);
         sequence.add(change);
         let is_sealed = sequence.is_sealed;
         self.sequences.push_back(sequence);
         is_new || is_sealed
     }
 
-    /// The error of programs while a queue is not settled.
-    pub fn refusal(&self) -> Option<Error> {
-        let (oldest, others) = self.refusals.split_first()?;
-        Some(match others.len() {
+    /// The error of programs while one of the chosen queues is not settled.
+    pub fn refusal(&self, is_chosen: impl Fn(&QueueRefusal) -> bool) -> Option<Error> {
+        let mut chosen = self.refusals.iter().filter(|refusal| is_chosen(refusal));
+        let oldest = chosen.next()?;
+        Some(match chosen.count() {
             0 => oldest.error.clone(),
             more => Error::new(oldest.error.kind(), format!("{}; `torchfs recover` lists {more} more", oldest.error))
                 .with_detail(oldest.error.detail()),
@@ -389,13 +430,15 @@ impl QueueState {
 
     pub fn stats(&self) -> WriteBackStats {
         let (changes, queued_bytes, age) = self.backlog();
+        let id = |refusal: &QueueRefusal| Some(refusal.entry.as_ref()?.id.clone());
         WriteBackStats {
             queued_changes: changes as u64,
             queued_bytes,
             oldest_ms: age.as_millis() as u64,
             directories: self.grant.as_ref().map_or(0, |grant| grant.directories.len() as u64),
-            refusal: self.refusal().map(|error| error.to_string()),
-            unsettled: self.refusals.iter().filter_map(|refusal| Some(refusal.entry.as_ref()?.id.clone())).collect(),
+            refusal: self.refusal(|_| true).map(|error| error.to_string()),
+            unsettled: self.refusals.iter().filter_map(id).collect(),
+            inherited: self.refusals.iter().filter(|refusal| refusal.is_inherited).filter_map(id).collect(),
             ..self.totals.clone()
         }
     }

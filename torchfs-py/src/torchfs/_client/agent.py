@@ -24,6 +24,9 @@ Content = Union[bytes, OSError]
 # The version of every file and directory in a snapshot.
 FROZEN_VERSION = 2**63 - 1
 
+# Less is sent without a question. If it is refused, little is lost.
+_ROOM_CHECK_BYTES_MIN = 8 << 20
+
 # The errors of a path that leads nowhere. A cluster that does not answer is not among them.
 NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES})
 
@@ -188,6 +191,17 @@ class Agent:
         """Swaps two names atomically."""
         self._request_for_pair({"op": "rename", "exchange": True}, one, other)
 
+    def check_room(self, path: str, size: int) -> None:
+        """Raises EDQUOT or ENOSPC if a file of this size cannot be stored at `path`, so that none of it need be sent."""
+        if size < _ROOM_CHECK_BYTES_MIN:
+            return
+        try:
+            self.request({"op": "check_room", "path": path, "size": size}, path=path, repeatable=True)
+        except OSError as error:
+            # The write itself reports other faults, and a lack of room if the agent is too old for this request.
+            if error.errno in (errno.EDQUOT, errno.ENOSPC):
+                raise
+
     def settings(self, paths: Sequence[str]) -> list[list[str]]:
         """The names of the quota and policies that each directory has itself."""
         headers = ({"op": "settings", "paths": list(paths[part])} for part in header_parts(paths))
@@ -225,9 +239,12 @@ class Agent:
             results += errors_of(self.request({"op": "remove", "paths": some, "recursive": recursive}, path=some[0]), some)
         return results
 
-    def sync(self) -> None:
-        """Makes all changes durable that the agent has queued, also those of other programs, and those of this job elsewhere."""
-        self._sync(acknowledges=True)
+    def sync(self, path: str | None = None) -> None:
+        """Makes all changes durable that the agent has queued, also those of other programs, and those of this job elsewhere.
+
+        Raises for missing changes of this job, and for those of any job at `path`.
+        """
+        self._sync(acknowledges=True, path=path)
 
     @contextmanager
     def durable(self) -> Iterator[None]:
@@ -237,9 +254,9 @@ class Agent:
         if queues.has_unsynced(began):
             self._sync(acknowledges=False)
 
-    def _sync(self, *, acknowledges: bool) -> None:
+    def _sync(self, *, acknowledges: bool, path: str | None = None) -> None:
         began = next(queues.ticks)
-        answer, connection = self._exchange({"op": "sync"}, (), Connection.receive, None, repeatable=True)
+        answer, connection = self._exchange({"op": "sync", "path": path}, (), Connection.receive, None, repeatable=True)
         queues.finish_sync(connection, began, queues.refusal_in(answer), acknowledges=acknowledges)
 
     def _sync_change(self, path: str | None) -> None:

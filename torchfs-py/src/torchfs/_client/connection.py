@@ -18,6 +18,7 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
+from torchfs._client.job import process
 from torchfs._client.urls import url_of
 
 Header = dict[str, Any]
@@ -124,7 +125,7 @@ class Connection:
         if user != os.geteuid():
             raise OSError(errno.EACCES, f"the socket {path} belongs to a process of user {user}")
         try:
-            self.send({"op": "hello", "protocol": _PROTOCOL, "umask": _umask()}, (), seconds)
+            self.send({"op": "hello", "protocol": _PROTOCOL, "umask": _umask(), "id": process.job_id()}, (), seconds)
             answer = self.receive()
         except AgentLostError:
             raise _lost(delivered=False) from None

@@ -29,6 +29,8 @@ class QueueRegistry:
 
     def __init__(self, path: str) -> None:
         self._path, self._identity, self._position = path, _identity(os.stat(path)), 0
+        # Its former name is random, and the same for all processes that find it.
+        self.job_id = os.readlink(path).rpartition(_REGISTRY_PREFIX)[2].partition(" ")[0]
 
     def is_open(self) -> bool:
         """Whether its owner runs, and will still read it."""
@@ -82,9 +84,15 @@ class Process:
         self.is_ending = not threading.main_thread().is_alive()
         self._own = None if self.is_worker or self.is_ending else _new_registry()
         self._inherited: tuple[QueueRegistry | None, list[QueueRegistry]] | None = None
+        self._random_id = os.urandom(8).hex()
 
     def become_worker(self) -> None:
         self.is_worker, self._own, self._inherited = True, None, None
+
+    def job_id(self) -> str:
+        """The same for a program and its workers. The agent reports their refused and lost changes only to them."""
+        registry = self.registry()
+        return registry.job_id if registry else self._random_id
 
     def end(self) -> None:
         """From now on, this process and its workers sync each change."""

@@ -1,0 +1,58 @@
+//! [`Job`]: on whose behalf a task changes files. Mounts and agents set it, so that a refusal stays with its job.
+
+tokio::task_local! {
+    static SOURCE: JobSource;
+}
+
+/// The programs that may rely on each other's changes. All calls outside of a scope belong to the default job.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Job {
+    pub(super) id: u64,
+    /// Identifies the running program also for the next client, which may inherit its loss.
+    pub(super) program: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum JobSource {
+    Known(Job),
+    /// Most calls never need their job, and finding it takes time.
+    Thread(u32, fn(u32) -> Job),
+}
+
+impl Job {
+    /// No later program may have the name `program`, also after a restart of the machine.
+    #[must_use]
+    pub fn new(name: &str, program: Option<&str>) -> Job {
+        Job { id: fnv1a(name), program: program.map(fnv1a) }
+    }
+
+    /// The job of the running task.
+    #[must_use]
+    pub fn current() -> Job {
+        match SOURCE.try_with(|source| *source) {
+            Ok(JobSource::Known(job)) => job,
+            Ok(JobSource::Thread(thread, identify)) => identify(thread),
+            Err(_) => Job::default(),
+        }
+    }
+
+    /// Runs `work` for this job. Tasks that it spawns belong to the default job.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        SOURCE.scope(JobSource::Known(self), work)
+    }
+
+    /// Runs `work` for the job of a thread.
+    pub fn scope_of_thread<F: Future>(
+        thread: u32,
+        identify: fn(u32) -> Job,
+        work: F,
+    ) -> impl Future<Output = F::Output> {
+        SOURCE.scope(JobSource::Thread(thread, identify), work)
+    }
+}
+
+/// Marks on disk have these hashes, so the function must not change.
+fn fnv1a(name: &str) -> u64 {
+    name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
