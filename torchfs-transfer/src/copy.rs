@@ -3,9 +3,9 @@
 use crate::cluster_walk::{ClusterWalker, is_within};
 use crate::exclusions::Exclusions;
 use crate::options::{SourceLink, TreeOptions};
-use crate::put::TreeUpload;
 use crate::report::{CopyOutcome, TreeReport};
 use crate::source_walk::{Destination, FOUND_MAX};
+use crate::tree_upload::TreeUpload;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use torchfs_core::meta::{Attr, FileKind};
@@ -48,6 +48,7 @@ pub fn copy_tree_outcome<'a>(
     options: TreeOptions,
 ) -> BoxFuture<'a, Result<CopyOutcome<TreeReport>>> {
     Box::pin(async move {
+        let client = &client.for_upload();
         let (source, target) = (RemotePath::new(source), RemotePath::new(target));
         let attr = find_source(client, &source, options.source_link).await?;
         let destination = find_destination(client, &source, &attr, &target).await?;

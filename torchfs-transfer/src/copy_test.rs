@@ -1,10 +1,10 @@
 //! Tests of copies and syncs inside a cluster, over in-memory stores.
 
 use crate::cluster_walk::ClusterWalker;
-use crate::put::TreeUpload;
 use crate::rig_test::{TransferRig, assert_same, bytes, exact};
 use crate::source_walk::Destination;
 use crate::tree_test::create_mixed_tree;
+use crate::tree_upload::TreeUpload;
 use crate::walk::WalkEvent;
 use crate::{Exclusions, SourceLink, SyncOptions, TreeOptions, TreeReport};
 use crate::{copy_tree, import_lazy, sync_within_cluster};

@@ -46,6 +46,8 @@ mod restore;
 mod restore_target;
 #[cfg(test)]
 mod rig_test;
+#[cfg(test)]
+mod room_test;
 mod sharing;
 #[doc(hidden)]
 pub mod snapshot_paths;
@@ -58,6 +60,7 @@ mod sync;
 mod tasks;
 #[cfg(test)]
 mod tree_test;
+mod tree_upload;
 mod unpack;
 #[cfg(test)]
 mod untrusted_test;

@@ -48,6 +48,7 @@ pub async fn sync_from_objects(
     target: impl AsRef<[u8]>,
     options: SyncOptions,
 ) -> Result<ObjectReport> {
+    let client = &client.for_upload();
     let fetcher = ObjectFetcher::new(client, source, &options.copy);
     download_tree(client, source, target.as_ref(), &options, ObstaclePolicy::Remove, fetcher).await
 }
@@ -63,6 +64,7 @@ pub async fn put_objects(
     target: impl AsRef<[u8]>,
     options: TreeOptions,
 ) -> Result<ObjectReport> {
+    let client = &client.for_upload();
     let fetcher = ObjectFetcher::new(client, source, &options);
     let options = SyncOptions { copy: options, ..SyncOptions::default() };
     download_tree(client, source, target.as_ref(), &options, ObstaclePolicy::Keep, fetcher).await
@@ -79,6 +81,7 @@ pub async fn put_object(
     target: impl AsRef<[u8]>,
     options: TreeOptions,
 ) -> Result<ObjectReport> {
+    let client = &client.for_upload();
     let fetcher = ObjectFetcher::new(client, source, &options);
     download_object(client, object, target.as_ref(), options, fetcher).await
 }

@@ -183,6 +183,11 @@ impl OpQueue {
         &mut self.slots[slot]
     }
 
+    /// The inode of a slot, once it exists.
+    pub fn known(&self, slot: Slot) -> Option<InodeId> {
+        if let Some(SlotState::Known(ino)) = self.slots.get(slot) { Some(*ino) } else { None }
+    }
+
     fn number(&self, slot: Slot) -> InodeId {
         match self.slots.get(slot) {
             Some(SlotState::Known(ino)) => *ino,

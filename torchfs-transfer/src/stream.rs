@@ -5,7 +5,7 @@ use crate::content_reader::ContentReader;
 use crate::tasks::stripes_in_flight;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use torchfs_core::client::bulk::{StripeSender, WrittenContent};
+use torchfs_core::client::bulk::{StreamRoom, StripeSender, WrittenContent};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 use torchfs_core::stripe::content_bytes_per_stripe;
@@ -22,7 +22,7 @@ pub async fn put_stream(
     target: impl AsRef<[u8]>,
     mode: u32,
 ) -> Result<Attr> {
-    let _retained = client.retain_uncommitted();
+    let client = &client.for_upload();
     let target = target.as_ref();
     let shown = || String::from_utf8_lossy(target).into_owned();
     let resolved = client.namespace().resolve(target).await.context(shown)?;
@@ -31,7 +31,8 @@ pub async fn put_stream(
     }
     let name = resolved.name.ok_or_else(|| Error::new(ErrorKind::IsDirectory, "the root is a directory"))?;
     let (profile, _) = client.namespace().profile(resolved.parent).await?;
-    let content = store(client, profile, &mut reader).await.context(shown)?.context(shown)?;
+    let room = StreamRoom::new(resolved.parent, profile, resolved.attr.as_ref());
+    let content = store(client, profile, Some(room), &mut reader).await.context(shown)?.context(shown)?;
     let (uid, gid) = client.owner();
     let inode = NewInode { kind: NewKind::File, mode: mode & !client.umask() & 0o7777, uid, gid, mtime: None };
     // A stream cannot be read again. So it goes to the directory of its start, also if that has been renamed.
@@ -44,19 +45,23 @@ pub async fn put_stream(
     client.namespace().apply_for_attr(MetaOp::Create { parent, name, inode, if_exists, content }).await.context(shown)
 }
 
-/// Stores the content of a stream, several stripes at a time.
+/// Stores the content of a stream, several stripes at a time. It stops where the content passes its `room`.
 ///
 /// # Errors
 /// Errors of the cluster. Errors of the stream are inside the result.
 pub async fn store(
     client: &Client,
     profile: Profile,
+    mut room: Option<StreamRoom>,
     mut reader: impl AsyncRead + Unpin + Send,
 ) -> Result<Result<WrittenContent>> {
     let mut sender = StripeSender::new(client, profile);
     let ended = loop {
         match read_full(&mut reader, content_bytes_per_stripe(profile) as usize, sender.sent_bytes()).await {
             Ok(data) if !data.is_empty() => {
+                if let Some(room) = &mut room {
+                    room.admit(client, sender.sent_bytes() + data.len() as u64).await?;
+                }
                 sender.wait(stripes_in_flight(client, profile) - 1).await?;
                 sender.send(vec![data], ());
             }
@@ -64,6 +69,9 @@ pub async fn store(
         }
     };
     sender.wait(0).await?;
+    if ended.is_err() {
+        client.stripes().discard(&sender.written.stripes);
+    }
     Ok(ended.map(|_| sender.written))
 }
 

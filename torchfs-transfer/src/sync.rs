@@ -16,10 +16,10 @@ use crate::cluster_walk::{ClusterWalker, is_within, path_buf};
 use crate::get::TreeDownload;
 use crate::links::SourceLinks;
 use crate::local_tree::{LocalTree, inode_on_mount};
-use crate::put::TreeUpload;
 use crate::report::CopyOutcome;
 use crate::source_walk::{Destination, FOUND_MAX, SourceWalk};
 use crate::tasks::{blocking, joined};
+use crate::tree_upload::TreeUpload;
 use crate::walk::{LocalEntry, SourceTree, WalkEvent, describe_entries};
 use crate::xattr;
 use cluster_target::{ClusterTarget, SyncPass};
@@ -84,7 +84,7 @@ fn sync_pass_up<'a>(
     pass: SyncPass,
 ) -> SyncFuture<'a> {
     Box::pin(async move {
-        let _retained = client.retain_uncommitted();
+        let client = &client.for_upload();
         let source = source.to_owned();
         let (source, opened) = blocking(move || open_directory(&source)).await??;
         let root = ClusterRoot::open(client, target, options).await?;
@@ -140,6 +140,7 @@ pub fn sync_pass_within<'a>(
     pass: SyncPass,
 ) -> SyncFuture<'a> {
     Box::pin(async move {
+        let client = &client.for_upload();
         let (namespace, source, target) = (client.namespace(), RemotePath::new(source), target);
         let attr = checked_directory(client.stat(source.bytes()).await?, source.bytes())?;
         let nested = || Error::new(ErrorKind::InvalidInput, NESTED);

@@ -82,7 +82,7 @@ fn unpack_boxed<'a>(
     options: UnpackOptions,
 ) -> BoxFuture<'a, Result<UnpackReport>> {
     Box::pin(async move {
-        let (_retained, target) = (client.retain_uncommitted(), target);
+        let client = &client.for_upload();
         let directories = match options.is_separate {
             true => directory_names(archives)?,
             false => vec![Vec::new(); archives.len()],

@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(180);
 fn says_what_is_full(text: &str) {
     assert!(text.contains("no space: storage node "), "{text}");
     assert!(text.contains(": full, ") && text.contains(" MiB used"), "{text}");
-    assert!(text.contains("delete files or add a storage node"), "{text}");
+    assert!(text.contains("free space or add a storage node"), "{text}");
 }
 
 #[test]
@@ -65,10 +65,16 @@ fn a_capacity_is_a_limit() {
     };
     let cluster = Cluster::start_with(options);
     let source = cluster.dir().join("source");
-    write_file(&source, &Noise::new(1).bytes(80 << 20));
-    let text = cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/big"]).failed_with(exit::NO_SPACE);
-    says_what_is_full(&text);
-    cluster.torchfs(["stat", "/big"]).failed_with(exit::NOT_FOUND);
+    let put = |mebibytes: usize| {
+        write_file(&source, &Noise::new(1).bytes(mebibytes << 20));
+        cluster.torchfs(["put", source.to_str().expect("UTF-8"), "/big"])
+    };
+    put(24).ok();
+    // The old content stays until the commit. Only a file of 32 MiB or more is compared with the free space first.
+    says_what_is_full(&put(31).failed_with(exit::NO_SPACE));
+    let text = put(32).failed_with(exit::NO_SPACE);
+    assert!(text.contains("the upload needs at least 48") && text.contains("of 60.0 MiB are free"), "{text}");
+    assert_eq!(cluster.torchfs(["cat", "/big"]).stdout.len(), 24 << 20);
     let status = cluster.status();
     for store in status["stores"].as_array().expect("stores") {
         assert_eq!(store["capacity_bytes"], 20 << 20);
@@ -76,7 +82,7 @@ fn a_capacity_is_a_limit() {
     }
     // The space of the partly stored file is freed at once and can be used.
     wait_until("the shards of the failed put are deleted", || {
-        (0..3).all(|store| cluster.shard_files(store).is_empty())
+        (0..3).all(|store| cluster.shard_files(store).len() == 3)
     });
 }
 

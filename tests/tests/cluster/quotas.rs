@@ -46,7 +46,10 @@ fn commands_set_limits_and_stop_at_them() {
     cluster.torchfs(["mkdir", "/team"]).ok();
     cluster.torchfs(["quota", "set", "/te*", "--bytes", "1M"]).ok();
     cluster.torchfs(["quota", "set", "torchfs:///team", "--files", "5"]).ok();
-    let listed = json!([{"path": "/team", "bytes": 0, "files": 0, "quota_bytes": MIB, "quota_files": 5}]);
+    let listed = json!([{
+        "path": "/team", "bytes": 0, "files": 0, "quota_bytes": MIB, "quota_files": 5,
+        "bytes_in_snapshots": 0, "quota_snapshot_bytes": null,
+    }]);
     assert_eq!(json_of(&cluster, &["quota", "ls"]), listed);
 
     fs::File::create(local("sparse")).and_then(|file| file.set_len(1 << 30)).expect("creates");
@@ -54,7 +57,7 @@ fn commands_set_limits_and_stop_at_them() {
     write_file(&cluster.dir().join("large"), &Noise::new(1).bytes(9 * MIB));
     let put_large = || cluster.torchfs(["put", &local("large"), "/team/"]);
     let text = put_large().failed_with(exit::NO_SPACE);
-    assert!(text.contains("quota exceeded: the file needs") && text.contains("torchfs quota ls"), "{text}");
+    assert!(text.contains("quota exceeded: the upload needs") && text.contains("torchfs quota ls"), "{text}");
     cluster.torchfs(["quota", "set", "/team", "--bytes", "10M"]).ok();
     put_large().ok();
     // The file that is replaced makes room.
@@ -67,6 +70,15 @@ fn commands_set_limits_and_stop_at_them() {
     assert!(space["quota_bytes"] == 10 * MIB && space["quota_files"] == 5 && space["quota_free_files"] == 0, "{space}");
     assert!(cluster.torchfs(["df", "/team"]).ok().contains("0 of 5 files are free"));
     assert!(json_of(&cluster, &["df"])["quota_bytes"].is_null());
+
+    cluster.torchfs(["quota", "set", "/team", "--snapshot-bytes", "1M"]).ok();
+    let text = cluster.torchfs(["snapshot", "/team", "v1"]).failed_with(exit::NO_SPACE);
+    assert!(text.contains("snapshots of /team may have 1048576 bytes") && text.contains("torchfs quota ls"), "{text}");
+    cluster.torchfs(["quota", "set", "/team", "--snapshot-bytes", "10M"]).ok();
+    cluster.torchfs(["snapshot", "/team", "v2"]).ok();
+    let quota = &json_of(&cluster, &["df"])["snapshots_by_quota"][0];
+    assert!(quota["bytes_in_snapshots"] == quota["bytes"] && quota["quota_snapshot_bytes"] == 10 * MIB, "{quota}");
+    assert!(cluster.torchfs(["df"]).ok().contains("snapshots of /team have 9"));
 
     let lowered = cluster.torchfs(["quota", "set", "/team", "--bytes", "10", "--files", "none"]);
     assert!(lowered.stderr.contains("exceeds this quota already"), "{lowered:?}");

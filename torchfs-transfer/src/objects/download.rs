@@ -12,11 +12,11 @@ use super::report::{ObjectReport, SkipReason};
 use super::window::{FailureStreak, QUERIES_MAX, TaskWindow};
 use crate::cluster_page::list_one;
 use crate::options::{Progress, TreeOptions};
-use crate::put::TreeUpload;
 use crate::source_walk::Destination;
 use crate::sync::cluster_removal::ClusterRemoval;
 use crate::sync::options::SyncOptions;
 use crate::sync::report::{PlannedAction, frozen_target, in_the_way};
+use crate::tree_upload::TreeUpload;
 use crate::walk::{EntryContent, Slot, SourceEntry, TARGET_PARENT, WalkEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::{Semaphore, mpsc};
+use torchfs_core::client::bulk::StreamRoom;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{DirEntry, FileKind, Name, NewInode, NewKind};
 use torchfs_core::settings::PACK_BYTES_MAX;
@@ -195,12 +196,12 @@ async fn run(
     maker: Arc<impl FileMaker>,
     source: DownloadSource<'_, '_>,
 ) -> Result<ObjectReport> {
-    let _retained = client.retain_uncommitted();
     let (profile, _) = client.namespace().profile(parent).await?;
     let (changes, found) = mpsc::channel(FETCHED_MAX);
     let step = FileStep {
         client: client.clone(),
         maker,
+        target: parent,
         profile,
         progress: Arc::clone(&options.copy.progress),
         is_dry_run: options.is_dry_run,
@@ -255,6 +256,8 @@ enum FileOutcome {
 struct FileStep<M> {
     client: Client,
     maker: Arc<M>,
+    /// The directory that receives the copy.
+    target: InodeId,
     profile: Profile,
     progress: Arc<Progress>,
     is_dry_run: bool,
@@ -282,6 +285,11 @@ impl<M: FileMaker> FileStep<M> {
         }
         if self.is_dry_run {
             return Ok(FileOutcome::Planned(object));
+        }
+        // The upload checks the room for small files, which it stores itself.
+        if self.maker.memory_bytes(&object) > PACK_BYTES_MAX {
+            let room = StreamRoom::new(self.target, self.profile, there.as_ref().map(|there| &there.attr));
+            room.admit_whole(&self.client, object.size).await.context(|| object.key.clone())?;
         }
         self.progress.files_total.fetch_add(1, Relaxed);
         let path = PathBuf::from(&object.key);

@@ -87,7 +87,7 @@ impl ObjectFetcher {
         });
         // The kind of the error would be lost in the reader.
         let pieces = pieces.map_err(|error| std::io::Error::other(failure.insert(error).clone()));
-        let stored = store(&self.client, profile, StreamReader::new(pieces)).await?;
+        let stored = store(&self.client, profile, None, StreamReader::new(pieces)).await?;
         if let Some(error) = failure {
             self.progress.bytes.fetch_sub(bytes, Relaxed);
             return Ok(Err(error));

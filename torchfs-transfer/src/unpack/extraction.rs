@@ -10,14 +10,15 @@ use super::report::{NameCollision, UnpackProblem, UnpackReport};
 use super::steps::ExtractionStep;
 use crate::op_queue::is_of_the_cluster;
 use futures::{StreamExt, stream};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::hash::BuildHasher;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::{
-    EntryCreation, ExistingPermissions, NameOccupant, WrittenContent, create_entries, replace_entries,
+    EntryCreation, ExistingPermissions, NameOccupant, ROOM_CHECK_BYTES_MIN, RoomNeed, WrittenContent, check_room,
+    create_entries, replace_entries, replaced_bytes,
 };
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Profile;
@@ -132,6 +133,7 @@ impl<'a> Extraction<'a> {
     /// Creates files and links with different names.
     async fn create(&mut self, members: Vec<Member>) -> Result<()> {
         let (mut members, places) = self.find_places(members).await?;
+        self.check_room(&members, &places).await?;
         let contents = members.iter_mut().zip(&places).map(|(member, place)| {
             let empty = MemberContent::Stored(WrittenContent::default());
             (std::mem::replace(&mut member.content, empty), place.similar_file.as_deref())
@@ -166,6 +168,30 @@ impl<'a> Extraction<'a> {
             }
         }
         ended
+    }
+
+    /// Compares the data that members bring with the room in their directories.
+    async fn check_room(&self, members: &[Member], places: &[MemberPlace]) -> Result<()> {
+        let mut needs = BTreeMap::new();
+        // A similar file may have the bytes already.
+        for (member, place) in members.iter().zip(places).filter(|(_, place)| place.similar_file.is_none()) {
+            let Some(directory) = place.parent.filter(|_| !self.options.is_dry_run) else { continue };
+            let nothing =
+                RoomNeed { directory, profile: self.writer.profile, bytes: 0, unsent_bytes: 0, replaced_bytes: 0 };
+            let (need, largest) = needs.entry(directory).or_insert((nothing, member));
+            need.bytes += match &member.content {
+                MemberContent::Stored(_) => 0,
+                MemberContent::InMemory(part) => part.data.len() as u64,
+                MemberContent::Following { data_bytes, .. } => *data_bytes,
+            };
+            need.unsent_bytes = need.bytes;
+            need.replaced_bytes = need.replaced_bytes.saturating_add(replaced_bytes(place.existing.as_ref()));
+            *largest = std::cmp::max_by_key(*largest, member, |member| member.size);
+        }
+        for (need, largest) in needs.into_values().filter(|(need, _)| need.bytes >= ROOM_CHECK_BYTES_MIN) {
+            check_room(self.client, need).await.map_err(|error| error.context(printable(&largest.path)))?;
+        }
+        Ok(())
     }
 
     /// Returns the members that can be created, and their places.

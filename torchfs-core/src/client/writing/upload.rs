@@ -4,15 +4,15 @@ mod commit;
 mod copy;
 mod merge;
 
-use super::bulk::StripeSender;
-use crate::client::{Client, StripeRetention};
+use super::bulk::{StreamRoom, StripeSender};
+use crate::client::Client;
 use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::Profile;
 use crate::meta::FileKind;
 use crate::namespace::{refuse_frozen, shown};
 use crate::settings::PACK_BYTES_MAX;
-use crate::stripe::content_bytes_per_stripe;
+use crate::stripe::{StripeIo, content_bytes_per_stripe};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -77,11 +77,14 @@ pub struct Upload {
     buffered: Vec<Bytes>,
     buffered_bytes: u64,
     sender: StripeSender,
+    /// `None` if the caller has the whole content in memory. The commit then decides.
+    room: Option<StreamRoom>,
     /// For a copy: the version whose extents `sender` has.
     source: Option<Arc<FileContent>>,
     /// Why a part of the content is missing.
     failure: Option<Error>,
-    _retention: StripeRetention,
+    /// Owns the stripe that a small upload shares with others.
+    shared_stripe: Option<StripeIo>,
 }
 
 impl Client {
@@ -114,14 +117,20 @@ impl Client {
                 }
                 None => {}
             }
-            let existing = resolved.attr.filter(|_| is_path);
+            let existing = resolved.attr.clone().filter(|_| is_path);
             match existing.as_ref().map(|attr| attr.kind) {
                 Some(_) if options.existing == ExistingFile::Refuse => return Err(name_taken()),
                 Some(FileKind::Directory) => return Err(is_directory()),
                 _ => {}
             }
             let (profile, _) = self.namespace().profile(resolved.parent).await?;
-            Ok(Upload { has_existed: existing.is_some(), ..Upload::new(self, path.to_vec(), options, profile) })
+            let directory = match &resolved.attr {
+                Some(nearest) if !is_path => nearest.ino,
+                _ => resolved.parent,
+            };
+            let replaced = existing.as_ref().filter(|_| options.existing == ExistingFile::Replace);
+            let room = Some(StreamRoom::new(directory, profile, replaced));
+            Ok(Upload { has_existed: existing.is_some(), room, ..Upload::new(self, path.to_vec(), options, profile) })
         })
     }
 }
@@ -145,6 +154,7 @@ fn split_path(path: &[u8]) -> Result<(&[u8], &[u8])> {
 
 impl Upload {
     fn new(client: &Client, path: Vec<u8>, options: UploadOptions, profile: Profile) -> Upload {
+        let client = &client.for_upload();
         Upload {
             client: client.clone(),
             path,
@@ -154,21 +164,30 @@ impl Upload {
             buffered: Vec::new(),
             buffered_bytes: 0,
             sender: StripeSender::new(client, profile),
+            room: None,
             source: None,
             failure: None,
-            _retention: client.retain_uncommitted(),
+            shared_stripe: None,
         }
     }
 
     /// Appends bytes. Waits while the client has too many stripes in flight.
     ///
     /// # Errors
-    /// If earlier bytes could not be stored, or an earlier call was cancelled. The commit then fails too.
+    /// If the content passes a quota, earlier bytes could not be stored, or an earlier call was cancelled. The commit then
+    /// fails too.
     pub async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.check()?;
         let (stripe_bytes, given) = (content_bytes_per_stripe(self.profile), data.len());
         // It stays if this future is dropped with a part of the bytes.
         self.failure = Some(Error::new(ErrorKind::Cancelled, "a write was cancelled"));
+        if let Some(room) = &mut self.room
+            && let Err(error) =
+                room.admit(&self.client, self.sender.sent_bytes() + self.buffered_bytes + given as u64).await
+        {
+            self.failure = Some(error);
+            return self.check();
+        }
         while self.buffered_bytes + data.len() as u64 >= stripe_bytes {
             self.buffer(data.split_to((stripe_bytes - self.buffered_bytes) as usize));
             self.send_buffered().await;
@@ -177,6 +196,13 @@ impl Upload {
         self.buffer(if data.len() < given { Bytes::copy_from_slice(&data) } else { data });
         self.failure = self.sender.wait(usize::MAX).await.err();
         self.check()
+    }
+
+    /// Checks that the quotas and the cluster have room for content of this length, before any of it is written.
+    #[doc(hidden)]
+    pub async fn check_room(&self, bytes: u64) -> Result<()> {
+        let Some(room) = &self.room else { return Ok(()) };
+        room.admit_whole(&self.client, bytes).await.context(|| shown(&self.path))
     }
 
     /// Bytes that wait in memory for their stripe to fill.

@@ -225,6 +225,7 @@ def put(agent: Agent, files: Sequence[tuple[str, Any]], *, exclusive: bool = Fal
 
 def _put_large(agent: Agent, path: str, data: Any, *, exclusive: bool, mode: int) -> OSError | None:
     try:
+        agent.check_room(path, len(data))
         upload = Upload(agent, path, exclusive=exclusive, parents=True, mode=mode)
         upload.write(data)
         upload.commit()

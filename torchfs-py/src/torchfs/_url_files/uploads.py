@@ -45,6 +45,7 @@ def upload(directory: PathLike, url: PathLike, *, meta: str | None = None) -> No
         with agent.durable():
             _make_hidden(agent, hidden, target, old["mode"] if old else 0o777)
             _remove_abandoned(agent, dirname(target))
+            _check_room(agent, walk, paths, hidden, target)
             _store(agent, walk, paths, hidden)
         with agent.durable():
             _publish(agent, hidden, target)
@@ -125,6 +126,14 @@ def _remove_abandoned(agent: Agent, parent: str) -> None:
     limit_ns = time.time_ns() - _ABANDONED_SECONDS * 10**9
     names = [each.path for each in agent.entries(parent) if each.path.startswith(UPLOAD_PREFIX) and each.mtime_ns < limit_ns]
     agent.remove([join(parent, name) for name in names], recursive=True)
+
+
+def _check_room(agent: Agent, walk: TreeWalk, paths: list[str], hidden: str, target: str) -> None:
+    size = sum(os.path.getsize(walk.path(path)) for path in paths if not path.endswith("/"))
+    try:
+        agent.check_room(join(hidden, "all"), size)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, url_of(target)) from None
 
 
 def _store(agent: Agent, walk: TreeWalk, paths: list[str], hidden: str) -> None:
