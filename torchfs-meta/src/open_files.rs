@@ -4,10 +4,11 @@
 //! counts for [`OPEN_FILES_EXPIRY`](torchfs_protocol::settings::OPEN_FILES_EXPIRY), so the number of clients is not
 //! limited.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::OpenFilesReport;
+use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{InodeId, StripeId};
 
 /// Number of periods in the expiry. All reports of a period expire together.
@@ -36,6 +37,8 @@ struct Period {
     began: Instant,
     files: InodeFilter,
     oldest_uncommitted: Option<StripeId>,
+    /// The same for each token with a scope.
+    oldest_of_tokens: BTreeMap<TokenId, StripeId>,
 }
 
 impl OpenFileTracker {
@@ -47,16 +50,42 @@ impl OpenFileTracker {
 
     /// Records a client's report.
     pub fn add(&mut self, report: &OpenFilesReport, now: Instant) {
-        self.forget(now);
-        let is_current = |period: &Period| now.saturating_duration_since(period.began) < self.expiry / PERIODS;
-        if !self.periods.back().is_some_and(is_current) {
-            self.periods.push_back(Period { began: now, files: InodeFilter::new(), oldest_uncommitted: None });
-        }
-        if let Some(period) = self.periods.back_mut() {
+        if let Some(period) = self.current_period(now) {
             report.files.iter().for_each(|ino| period.files.insert(*ino));
             let stripes = period.oldest_uncommitted.into_iter().chain(report.oldest_uncommitted);
             period.oldest_uncommitted = stripes.min();
         }
+    }
+
+    /// Records the oldest stripe that a client of a token with a scope may still commit.
+    pub(crate) fn add_oldest_of(&mut self, token: TokenId, stripe: StripeId, now: Instant) {
+        if let Some(period) = self.current_period(now) {
+            keep_older(&mut period.oldest_of_tokens, token, stripe);
+        }
+    }
+
+    /// The oldest of those stripes for each token.
+    pub(crate) fn oldest_of_tokens(&self) -> BTreeMap<TokenId, StripeId> {
+        let mut oldest = BTreeMap::new();
+        for (&token, &stripe) in self.periods.iter().flat_map(|period| &period.oldest_of_tokens) {
+            keep_older(&mut oldest, token, stripe);
+        }
+        oldest
+    }
+
+    fn current_period(&mut self, now: Instant) -> Option<&mut Period> {
+        self.forget(now);
+        let is_current = |period: &Period| now.saturating_duration_since(period.began) < self.expiry / PERIODS;
+        if !self.periods.back().is_some_and(is_current) {
+            let (oldest_uncommitted, oldest_of_tokens) = Default::default();
+            self.periods.push_back(Period {
+                began: now,
+                files: InodeFilter::new(),
+                oldest_uncommitted,
+                oldest_of_tokens,
+            });
+        }
+        self.periods.back_mut()
     }
 
     /// Whether every live client has reported. This is the case when the node has received reports for the whole
@@ -99,6 +128,10 @@ impl OpenFileTracker {
             self.periods.pop_front();
         }
     }
+}
+
+fn keep_older(oldest: &mut BTreeMap<TokenId, StripeId>, token: TokenId, stripe: StripeId) {
+    oldest.entry(token).and_modify(|oldest| *oldest = stripe.min(*oldest)).or_insert(stripe);
 }
 
 /// A Bloom filter of inode numbers. It has no false negatives. Each filter has its own seed, so false positives differ

@@ -3,11 +3,12 @@
 //!
 //! An allocation is advice that ages. Its stripe id stays unique for ever. A node that has failed or filled up
 //! meanwhile is replaced by a spare, as in any write. Allocations expire when they are about as old as the leader's own
-//! knowledge of the nodes. Unused ones are dropped at no cost.
+//! knowledge of the nodes. Unused ones are released when they are dropped.
 
+use super::release::{ReleaseQueue, UnusedStripe};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, StripeShape};
-use crate::meta::{Allocate, Allocation, MetaSession};
+use crate::meta::Allocate;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -46,14 +47,14 @@ struct ShapePool {
 
 #[derive(Debug)]
 struct CachedAllocations {
-    places: VecDeque<Allocation>,
+    places: VecDeque<UnusedStripe>,
     granted: Instant,
     /// Size of the last request.
     batch: u32,
 }
 
 impl CachedAllocations {
-    fn take(&mut self, now: Instant) -> Option<Allocation> {
+    fn take(&mut self, now: Instant) -> Option<UnusedStripe> {
         if now.duration_since(self.granted) < GRANT_EXPIRY { self.places.pop_front() } else { None }
     }
 
@@ -65,7 +66,7 @@ impl CachedAllocations {
         wanted.clamp(1, BATCH_MAX)
     }
 
-    fn fill(&mut self, places: Vec<Allocation>, now: Instant) {
+    fn fill(&mut self, places: Vec<UnusedStripe>, now: Instant) {
         self.batch = places.len() as u32;
         self.granted = now;
         self.places = places.into();
@@ -76,13 +77,13 @@ impl AllocationPool {
     /// Returns an allocation for one stripe.
     ///
     /// # Errors
-    /// As [`MetaSession::allocate`].
-    pub async fn place(&self, meta: &MetaSession, shape: StripeShape) -> Result<Allocation> {
+    /// As [`ReleaseQueue::allocate`].
+    pub async fn place(&self, releases: &Arc<ReleaseQueue>, shape: StripeShape) -> Result<UnusedStripe> {
         let size = shape.shard_bytes.next_power_of_two().max(SHARD_BYTES_STEP);
         let pool = if size <= SHARD_BYTES_AHEAD_MAX { self.pool(shape.profile, size) } else { None };
         match pool {
-            Some(pool) => pool.place(meta, shape.profile, size).await,
-            None => allocate_one(meta, shape.profile, shape.shard_bytes).await,
+            Some(pool) => pool.place(releases, shape.profile, size).await,
+            None => allocate_one(releases, shape.profile, shape.shard_bytes).await,
         }
     }
 
@@ -106,7 +107,7 @@ impl ShapePool {
         ShapePool { allocating: Semaphore::new(1), cached: Mutex::new(cached) }
     }
 
-    async fn place(&self, meta: &MetaSession, profile: Profile, size: u32) -> Result<Allocation> {
+    async fn place(&self, releases: &Arc<ReleaseQueue>, profile: Profile, size: u32) -> Result<UnusedStripe> {
         if let Some(place) = self.cached.lock().take(Instant::now()) {
             return Ok(place);
         }
@@ -119,7 +120,7 @@ impl ShapePool {
             cached.wanted(now)
         };
         let requested = Instant::now();
-        match meta.allocate(Allocate { profile, stripes: wanted, shard_bytes: size, avoid: Vec::new() }).await {
+        match releases.allocate(Allocate { profile, stripes: wanted, shard_bytes: size, avoid: Vec::new() }).await {
             Ok(places) => {
                 let mut cached = self.cached.lock();
                 cached.fill(places, requested);
@@ -128,16 +129,16 @@ impl ShapePool {
             // There may be space for one stripe but not for many.
             Err(error) if error.kind() == ErrorKind::NoSpace && wanted > 1 => {
                 self.cached.lock().fill(Vec::new(), requested);
-                allocate_one(meta, profile, size).await
+                allocate_one(releases, profile, size).await
             }
             Err(error) => Err(error),
         }
     }
 }
 
-async fn allocate_one(meta: &MetaSession, profile: Profile, shard_bytes: u32) -> Result<Allocation> {
+async fn allocate_one(releases: &Arc<ReleaseQueue>, profile: Profile, shard_bytes: u32) -> Result<UnusedStripe> {
     let request = Allocate { profile, stripes: 1, shard_bytes, avoid: Vec::new() };
-    meta.allocate(request).await?.pop().ok_or_else(none_allocated)
+    releases.allocate(request).await?.pop().ok_or_else(none_allocated)
 }
 
 fn none_allocated() -> Error {

@@ -25,11 +25,13 @@ mod many;
 mod packer;
 mod proof_fallback;
 mod range_read;
+mod release;
 mod relocated;
 mod report;
 mod shard_read;
 mod spread;
 mod stripe_write;
+mod uncommitted;
 mod window;
 mod write;
 
@@ -65,12 +67,14 @@ use crate::traffic::TrafficStats;
 use bytes::{Bytes, BytesMut};
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
 use proof_fallback::ProofFallback;
+use release::ReleaseQueue;
 use relocated::RelocatedStripes;
 use report::DamageReporter;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
+use uncommitted::StripeOwner;
 
 /// The smallest [`StripeIo::read_window_bytes`], if memory allows: three stripes of the default profile.
 const READ_WINDOW_BYTES_MIN: u64 = 48 << 20;
@@ -85,6 +89,8 @@ const INLINE_BYTES_MAX: usize = 512 * 1024;
 #[derive(Clone, Debug)]
 pub struct StripeIo {
     shared: Arc<StripeIoState>,
+    /// See [`StripeIo::with_new_owner`].
+    owner: Option<Arc<StripeOwner>>,
 }
 
 #[derive(Debug)]
@@ -99,6 +105,7 @@ struct StripeIoState {
     /// `None` for the records of other clients.
     reporter: Option<DamageReporter>,
     writes: write::Writes,
+    releases: Arc<ReleaseQueue>,
     /// Requests that were sent because another was late or had failed.
     spare_requests: InstanceCounter,
     /// Those whose answer a read used.
@@ -136,6 +143,7 @@ impl StripeIo {
         let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
         let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
         let shared = StripeIoState {
+            releases: ReleaseQueue::new(meta.clone(), stores.clone()),
             meta,
             stores,
             read_window_bytes_max: memory.share_bytes(MemoryUse::Prefetches),
@@ -149,7 +157,7 @@ impl StripeIo {
             spares_won,
             used_bytes,
         };
-        StripeIo { shared: Arc::new(shared) }
+        StripeIo { shared: Arc::new(shared), owner: None }
     }
 
     /// A reader of the same nodes for records that other clients have sent, and that may be invented. It reports no damage
@@ -167,11 +175,12 @@ impl StripeIo {
             relocated: Arc::default(),
             reporter: None,
             writes: write::Writes::default(),
+            releases: own.releases.clone(),
             spare_requests: InstanceCounter::new(&CLIENT_SPARE_REQUESTS),
             spares_won: InstanceCounter::new(&CLIENT_SPARES_WON),
             used_bytes: InstanceCounter::new(&CLIENT_USED_BYTES),
         };
-        StripeIo { shared: Arc::new(shared) }
+        StripeIo { shared: Arc::new(shared), owner: None }
     }
 
     /// The number of storage nodes that reads have asked so far.

@@ -126,7 +126,7 @@ async fn a_stripe_with_wrong_hashes_or_none_is_refused_and_not_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn abandoned_shards_are_left_to_garbage_collection() {
+async fn abandoned_shards_are_left_to_metadata() {
     let rig = scoped_rig(6);
     rig.write(Profile::DEFAULT, BYTES as usize, 5).await;
     rig.io.release_uncommitted(Duration::from_secs(10)).await;

@@ -348,6 +348,10 @@ impl<'a> StripeWrite<'a> {
     /// request of this client would then delete it.
     fn clean_up(&mut self) {
         self.ended.cancel();
+        if !self.is_recorded && self.shared.stores.is_scoped() {
+            let sends = std::mem::take(&mut self.sends).for_each(|_| std::future::ready(()));
+            return self.shared.releases.give_up_after(self.id, sends);
+        }
         let (stores, id, is_recorded) = (self.shared.stores.clone(), self.id, self.is_recorded);
         let indices: Vec<usize> = self.shards.iter().map(|shard| shard.coded.index).collect();
         let mut stray = std::mem::take(&mut self.stray);
@@ -422,7 +426,7 @@ pub(super) fn copies_of(stripe: &Stripe) -> impl Iterator<Item = ShardCopy> + '_
     held.filter_map(|(index, node)| node.map(|node| (node, stripe.shard(index))))
 }
 
-/// Deletes copies as far as possible. A client with a scope may not, and leaves them to garbage collection.
+/// Deletes copies as far as possible. A client with a scope may not, and gives up their stripes in metadata.
 pub(super) async fn delete_copies(stores: Arc<dyn ShardStores>, copies: Vec<ShardCopy>) {
     if stores.is_scoped() {
         return;

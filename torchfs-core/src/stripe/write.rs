@@ -5,14 +5,15 @@
 
 use super::allocation_pool::AllocationPool;
 use super::encode::encode_stripe;
+use super::release::UnusedStripe;
 use super::spread::StripePlacement;
-use super::stripe_write::{ShardCopy, StripeWrite, copies_of, delete_copies};
+use super::stripe_write::StripeWrite;
 use super::{StripeIo, offload};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{NodeId, StripeId};
+use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::meta::{Allocate, Allocation, NodeState};
+use crate::meta::{Allocate, NodeState};
 use crate::settings::HEARTBEAT_INTERVAL;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -71,8 +72,13 @@ impl Writes {
         }
     }
 
+    /// Releases the stripes that were allocated in advance.
+    pub(super) fn forget_allocations(&self) {
+        self.allocations.forget();
+    }
+
     /// Waits for the writes in progress and for their clean-ups.
-    async fn settle(&self) {
+    pub(super) async fn settle(&self) {
         self.under_way.close();
         self.under_way.wait().await;
         let mut chores = std::mem::take(&mut *self.chores.lock());
@@ -125,14 +131,15 @@ impl StripeIo {
             loop {
                 let is_allocated = spread.is_ok();
                 let written = match spread {
-                    Ok((id, spread)) => {
+                    Ok((unused, spread)) => {
+                        let id = unused.into_id();
                         Box::pin(StripeWrite::new(&self.shared, id, shape, shards.clone(), spread).run()).await
                     }
                     Err(error) => Err(error),
                 };
                 match written {
                     Ok(stripe) => {
-                        self.shared.meta.uncommitted().add(&stripe);
+                        self.note_written(&stripe);
                         return Ok(stripe);
                     }
                     // The leader frees space if it is asked again, once it knows that the nodes are full.
@@ -164,9 +171,9 @@ impl StripeIo {
 
     /// Allocates a stripe and its nodes. If metadata offers too few nodes, nodes that it considers down are added and
     /// tried directly.
-    async fn spread(&self, shape: StripeShape) -> Result<(StripeId, StripePlacement)> {
+    async fn spread(&self, shape: StripeShape) -> Result<(UnusedStripe, StripePlacement)> {
         let mut doubtful = self.shared.writes.to_avoid();
-        let allocation = self.allocate(shape, &doubtful).await?;
+        let mut allocation = self.allocate(shape, &doubtful).await?;
         let needed = shape.stored_shards().count() - usize::from(shape.profile.parity);
         if allocation.nodes.len() <= needed
             && let Ok(map) = self.shared.meta.map().await
@@ -176,7 +183,8 @@ impl StripeIo {
             doubtful.sort_unstable();
             doubtful.dedup();
         }
-        Ok((allocation.stripe, StripePlacement::new(shape, allocation.nodes, doubtful)))
+        let placement = StripePlacement::new(shape, std::mem::take(&mut allocation.nodes), doubtful);
+        Ok((allocation, placement))
     }
 
     /// Writes content of any length as stripes of the profile, several at a time. Each stripe is as large as possible.
@@ -214,40 +222,18 @@ impl StripeIo {
         }
     }
 
-    /// Deletes the shards of stripes that no commit names, in the background. Garbage collection deletes what remains.
-    pub fn discard(&self, stripes: &[Stripe]) {
-        self.shared.meta.uncommitted().forget(stripes);
-        let copies: Vec<ShardCopy> = stripes.iter().flat_map(copies_of).collect();
-        if !copies.is_empty() {
-            self.shared.writes.spawn_chore(delete_copies(self.shared.stores.clone(), copies));
-        }
-    }
-
-    /// Deletes the shards of all uncommitted stripes, as far as possible within `deadline`. Call it when a client ends.
-    /// A later commit of these stripes is refused as `Stale`.
-    pub async fn release_uncommitted(&self, deadline: Duration) {
-        let give_back = async {
-            self.shared.writes.settle().await;
-            let copies: Vec<ShardCopy> = self.shared.meta.uncommitted().release().iter().flat_map(copies_of).collect();
-            delete_copies(self.shared.stores.clone(), copies).await;
-        };
-        if tokio::time::timeout(deadline, give_back).await.is_err() {
-            tracing::debug!("unused shards are left to garbage collection");
-        }
-    }
-
-    async fn allocate(&self, shape: StripeShape, avoid: &[NodeId]) -> Result<Allocation> {
+    async fn allocate(&self, shape: StripeShape, avoid: &[NodeId]) -> Result<UnusedStripe> {
         if avoid.is_empty() {
-            return self.shared.writes.allocations.place(&self.shared.meta, shape).await;
+            return self.shared.writes.allocations.place(&self.shared.releases, shape).await;
         }
         // Earlier allocations may be on these nodes.
         self.shared.writes.allocations.forget();
         let mut request =
             Allocate { profile: shape.profile, stripes: 1, shard_bytes: shape.shard_bytes, avoid: avoid.to_vec() };
-        let mut answer = self.shared.meta.allocate(request.clone()).await;
+        let mut answer = self.shared.releases.allocate(request.clone()).await;
         if answer.is_err() {
             request.avoid.clear();
-            answer = self.shared.meta.allocate(request).await;
+            answer = self.shared.releases.allocate(request).await;
         }
         answer?.pop().ok_or_else(|| Error::new(ErrorKind::Protocol, "metadata allocated no stripe"))
     }

@@ -1,5 +1,5 @@
-//! [`UncommittedStripes`]: the stripes that a client has written and that no file uses yet. The client deletes them
-//! when it ends.
+//! [`UncommittedStripes`]: the stripes that a client has written and that no file uses yet. The client frees them
+//! when their owner ends, or the client itself.
 //!
 //! A stripe is released only if it is certain that no file uses it now or later. A stripe stays if a request that names
 //! it succeeded or got no answer.
@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Maximum number of stripes to remember. Beyond it, the metadata cluster deletes the newest ones after a day.
+/// Beyond this number, stripes without an owner are not remembered, and expire in the cluster. An owner has the records
+/// of its stripes in memory anyway.
 const STRIPES_MAX: usize = 16 * 1024;
 
 /// The stripes that a client has written and not committed.
@@ -32,6 +33,8 @@ struct WrittenStripe {
     stripe: Stripe,
     /// Requests in flight that name the stripe.
     requests: u32,
+    /// Whether a writer may still commit it, and releases it otherwise.
+    is_owned: bool,
 }
 
 /// A request that names stripes, until it is answered.
@@ -45,10 +48,22 @@ impl UncommittedStripes {
     /// Adds a stripe that was written.
     pub fn add(&self, stripe: &Stripe) {
         let mut table = self.table.lock();
-        table.stripes.insert(stripe.id, WrittenStripe { stripe: stripe.clone(), requests: 0 });
-        if table.stripes.len() > STRIPES_MAX {
-            table.stripes.pop_last();
+        if table.stripes.len() < STRIPES_MAX {
+            table.stripes.insert(stripe.id, WrittenStripe { stripe: stripe.clone(), requests: 0, is_owned: false });
         }
+    }
+
+    /// Adds a stripe whose writer ends with [`UncommittedStripes::release_these`].
+    #[doc(hidden)]
+    pub fn add_owned(&self, stripe: &Stripe) {
+        let stripe = Stripe { id: stripe.id, shape: stripe.shape, nodes: stripe.nodes.clone(), hashes: Vec::new() };
+        self.table.lock().stripes.insert(stripe.id, WrittenStripe { stripe, requests: 0, is_owned: true });
+    }
+
+    /// The oldest stripe whose writer may still commit it.
+    #[doc(hidden)]
+    pub fn oldest_owned(&self) -> Option<StripeId> {
+        self.table.lock().stripes.values().find(|written| written.is_owned).map(|written| written.stripe.id)
     }
 
     /// The oldest uncommitted stripe.
@@ -65,15 +80,25 @@ impl UncommittedStripes {
     /// Returns the stripes that no file and no request in flight uses. A later request that names one of them is
     /// refused.
     pub fn release(&self) -> Vec<Stripe> {
-        let mut table = self.table.lock();
-        let (free, busy) = std::mem::take(&mut table.stripes).into_iter().partition(|(_, found)| found.requests == 0);
-        table.stripes = busy;
-        let free: BTreeMap<StripeId, WrittenStripe> = free;
-        table.released.extend(free.keys());
+        let all: Vec<StripeId> = self.table.lock().stripes.keys().copied().collect();
+        self.release_these(&all)
+    }
+
+    /// [`UncommittedStripes::release`] for some stripes.
+    #[doc(hidden)]
+    pub fn release_these(&self, ids: &[StripeId]) -> Vec<Stripe> {
+        let (mut table, mut free) = (self.table.lock(), Vec::new());
+        for id in ids {
+            match table.stripes.get_mut(id) {
+                Some(written) if written.requests > 0 => written.is_owned = false,
+                _ => free.extend(table.stripes.remove(id).map(|written| written.stripe)),
+            }
+        }
+        table.released.extend(free.iter().map(|stripe| stripe.id));
         while table.released.len() > STRIPES_MAX {
             table.released.pop_first();
         }
-        free.into_values().map(|written| written.stripe).collect()
+        free
     }
 
     /// Begins a request with these operations.

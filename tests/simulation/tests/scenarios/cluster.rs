@@ -35,6 +35,8 @@ pub struct TestCluster {
     /// Whether nodes that start from now on refuse certificates.
     pub is_insecure: bool,
     pub profile: Profile,
+    /// The capacity of storage nodes that start from now on.
+    pub store_bytes: u64,
     pub stores: Vec<StoreNode>,
     // Declared last, so that it is removed after the nodes have stopped.
     pub directory: TempDir,
@@ -59,6 +61,7 @@ impl TestCluster {
             authority: None,
             is_insecure: false,
             profile: Profile::DEFAULT,
+            store_bytes: 1 << 30,
             stores: Vec::new(),
             directory: tempfile::tempdir().expect("directory"),
         }
@@ -89,7 +92,7 @@ impl TestCluster {
             let config = StoreConfig {
                 metas: self.addrs(),
                 data: self.directory.path().join(&name),
-                capacity: Capacity::Bytes(1 << 30),
+                capacity: Capacity::Bytes(self.store_bytes),
                 domain: format!("host={name}").parse().expect("a domain"),
                 advertise: None,
                 replaces_node: false,
@@ -106,7 +109,7 @@ impl TestCluster {
         self.peers.values().cloned().collect()
     }
 
-    fn keyring(&self) -> Keyring {
+    pub fn keyring(&self) -> Keyring {
         Keyring::at(self.directory.path().join("credentials"))
     }
 

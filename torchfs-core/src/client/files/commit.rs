@@ -11,6 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{StripeId, Version};
 use crate::layout::{Extent, ExtentMap, Profile, Stripe};
 use crate::meta::{Attr, ContentChange, MetaOp, SetTime, Timestamp};
+use crate::stripe::StripeIo;
 use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
@@ -63,6 +64,8 @@ impl Drop for CommitRollback<'_> {
 struct CommitExtents {
     extents: Vec<Extent>,
     stripes: BTreeMap<StripeId, Stripe>,
+    /// Frees the stripes that were written for this commit if it fails. The next commit sends their bytes again.
+    owner: Option<StripeIo>,
 }
 
 impl CommitExtents {
@@ -260,11 +263,12 @@ impl File {
         version: Option<Version>,
     ) -> BoxFuture<'a, Result<(ContentChange, Attr)>> {
         Box::pin(async move {
+            let CommitExtents { extents, stripes, owner } = extents;
             let change = ContentChange {
                 keep_bytes: change.keep,
-                extents: ExtentMap::new(extents.extents).extents().to_vec(),
+                extents: ExtentMap::new(extents).extents().to_vec(),
                 holes,
-                stripes: extents.stripes.into_values().collect(),
+                stripes: stripes.into_values().collect(),
                 size_min: change.size_min,
                 mtime: change.mtime.unwrap_or(SetTime::Now),
             };
@@ -274,6 +278,7 @@ impl File {
                 None => MetaOp::Commit { ino, change },
             };
             let attr = Box::pin(self.apply_commit(commit)).await?;
+            drop(owner);
             Ok((made, attr))
         })
     }
@@ -297,28 +302,18 @@ impl File {
                 self.client.inner.writing.small.write(profile, data).await
             };
             let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
-            let SmallWriteLocation { stripe, offset } = waiting_for(WaitCause::Storage, stored).await?;
+            let SmallWriteLocation { stripe, offset, owner } = waiting_for(WaitCause::Storage, stored).await?;
             extents.add(&stripe, offset, &write);
-            return Ok(extents);
+            return Ok(CommitExtents { owner: Some(owner), ..extents });
         }
+        let owner = self.client.stripes().with_new_owner();
         let uploads: Vec<BoxFuture<'_, _>> =
-            chunks(profile, write).into_iter().map(|chunk| self.store_chunk(profile, chunk).boxed()).collect();
+            chunks(profile, write).into_iter().map(|chunk| self.store_chunk(&owner, profile, chunk).boxed()).collect();
         let mut uploads = stream::iter(uploads).buffer_unordered(COMMIT_UPLOADS);
-        let mut uploaded = Vec::new();
-        while let Some(done) = uploads.next().await {
-            match done {
-                Ok((stripe, chunk)) => {
-                    extents.add(&stripe, 0, &chunk);
-                    uploaded.push(stripe);
-                }
-                Err(error) => {
-                    // The next commit uploads all of it again.
-                    self.client.stripes().discard(&uploaded);
-                    return Err(error);
-                }
-            }
+        while let Some((stripe, chunk)) = uploads.next().await.transpose()? {
+            extents.add(&stripe, 0, &chunk);
         }
-        Ok(extents)
+        Ok(CommitExtents { owner: Some(owner.clone()), ..extents })
     }
 
     /// Plans which spans to rewrite as larger extents. Returns the plan and the version that it is based on.
@@ -338,11 +333,16 @@ impl File {
         Some((newest.attr.version, CommitPlan::with_spans(&newest, keep, &snapshot.pieces, &spans)))
     }
 
-    async fn store_chunk(&self, profile: Profile, chunk: Vec<FilePiece>) -> Result<(Stripe, Vec<FilePiece>)> {
+    async fn store_chunk(
+        &self,
+        owner: &StripeIo,
+        profile: Profile,
+        chunk: Vec<FilePiece>,
+    ) -> Result<(Stripe, Vec<FilePiece>)> {
         let bytes = chunk.iter().map(FilePiece::len).sum();
         let store = || async {
             let _permit = self.client.upload_permit(bytes).await;
-            store(self.client.stripes(), profile, &chunk).await
+            store(owner, profile, &chunk).await
         };
         let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
         let stripe = waiting_for(WaitCause::Storage, stored).await?;

@@ -77,8 +77,9 @@ impl SharedFile {
                 pieces
             };
             let _permit = client.upload_permit(pieces.iter().map(FilePiece::len).sum()).await;
-            let stripe = store(client.stripes(), profile, &pieces).await?;
-            self.state().overlay.relocate(&pieces, &Arc::new(stripe));
+            let owner = client.stripes().with_new_owner();
+            let stripe = store(&owner, profile, &pieces).await?;
+            self.state().overlay.relocate(&pieces, &Arc::new(stripe), Some(&owner));
         }
     }
 }
@@ -93,7 +94,7 @@ fn shared(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>> {
         let source = match piece.source {
             PieceSource::Sending { block, at, .. } => PieceSource::Staged { block, at },
             PieceSource::Hole { .. } => PieceSource::Hole { upload: None },
-            PieceSource::Sent { stripe, at, .. } => PieceSource::Sent { stripe, at, upload: None },
+            PieceSource::Sent { stripe, at, owner, .. } => PieceSource::Sent { stripe, at, upload: None, owner },
             source @ PieceSource::Staged { .. } => source,
         };
         pieces.push(FilePiece { range: piece.range, source });
@@ -109,7 +110,7 @@ fn underneath(state: &OpenFileState, range: Range<u64>) -> Result<Vec<FilePiece>
     let piece = |(range, location)| match location {
         Location::Hole => Ok(hole(range)),
         Location::Stripe { stripe, at } => {
-            Ok(FilePiece { range, source: PieceSource::Sent { stripe, at, upload: None } })
+            Ok(FilePiece { range, source: PieceSource::Sent { stripe, at, upload: None, owner: None } })
         }
         Location::Origin(_) => Err(Error::new(
             ErrorKind::Unsupported,

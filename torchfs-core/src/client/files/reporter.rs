@@ -122,7 +122,7 @@ impl Inner {
         let retained = if Arc::strong_count(&self.writing.retentions) > 1 {
             self.namespace.session().uncommitted().oldest()
         } else {
-            None
+            self.namespace.session().uncommitted().oldest_owned()
         };
         OpenFilesReport::split(&inodes, written.chain(retained).min())
     }

@@ -144,7 +144,9 @@ impl StripeUpload {
         let Some(open) = self.open.upgrade() else { return };
         let mut state = open.state();
         match stored {
-            Ok(stripe) => state.overlay.finish_sending(self.upload, &self.pieces, &Arc::new(stripe)),
+            Ok(stripe) => {
+                state.overlay.finish_sending(self.upload, &self.pieces, &Arc::new(stripe), Some(&self.stripes))
+            }
             Err(_) => {
                 // The bytes are still staged. The next commit sends them again and reports the failure if it persists.
                 state.overlay.stop_sending(|upload| upload == self.upload);
@@ -244,7 +246,8 @@ impl crate::client::Client {
         (profile, upload, pieces): (Profile, u64, Vec<FilePiece>),
         permits: impl Send + 'static,
     ) {
-        let (open, stripes, patience) = (Arc::downgrade(file), self.stripes().clone(), self.inner.patience.clone());
+        let (open, stripes, patience) =
+            (Arc::downgrade(file), self.stripes().with_new_owner(), self.inner.patience.clone());
         let from_memory = is_in_memory(&pieces).then(|| state.sequential.uploads.begin());
         let stripe_upload = StripeUpload { open, stripes, patience, profile, upload, pieces };
         while state.tasks.try_join_next().is_some() {}

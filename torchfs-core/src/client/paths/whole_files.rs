@@ -78,7 +78,8 @@ impl Client {
             return Ok(attr);
         }
         let (profile, _) = self.namespace().profile(resolved.parent).await?;
-        let stripes = if data.is_empty() { Vec::new() } else { self.stripes().write_all(profile, data).await? };
+        let owner = self.stripes().with_new_owner();
+        let stripes = if data.is_empty() { Vec::new() } else { owner.write_all(profile, data).await? };
         let content = WrittenContent::in_stripes(stripes, 0).into_change(0);
         let op = MetaOp::Create {
             parent: resolved.parent,

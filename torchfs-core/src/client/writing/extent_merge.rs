@@ -149,7 +149,8 @@ fn whole_span(base: &FileContent, keep: Option<u64>, pieces: &[FilePiece], span:
     all.retain(|piece| !piece.is_hole());
     for extent in under.extents() {
         if let Ok(stripe) = base.stripe(extent) {
-            let source = PieceSource::Sent { stripe: stripe.clone(), at: extent.stripe_offset, upload: None };
+            let source =
+                PieceSource::Sent { stripe: stripe.clone(), at: extent.stripe_offset, upload: None, owner: None };
             all.push(FilePiece { range: extent.offset..extent.end(), source });
         }
     }

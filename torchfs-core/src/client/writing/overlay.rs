@@ -6,6 +6,7 @@
 use super::staging::Block;
 use crate::ids::StripeId;
 use crate::layout::Stripe;
+use crate::stripe::StripeIo;
 use rangemap::RangeSet;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,8 +20,8 @@ pub(in crate::client) enum PieceSource {
     /// In the staging area. The upload with this number is sending them.
     Sending { upload: u64, block: Arc<Block>, at: u32 },
     /// In a stripe that no commit of this file refers to yet. `upload` is the number of the running commit that
-    /// includes it.
-    Sent { stripe: Arc<Stripe>, at: u32, upload: Option<u64> },
+    /// includes it. `owner` frees a stripe that was written for such pieces, when the last one goes without a commit.
+    Sent { stripe: Arc<Stripe>, at: u32, upload: Option<u64>, owner: Option<StripeIo> },
     /// Zeros, stored nowhere. They hide the committed version. `upload` has the same meaning.
     Hole { upload: Option<u64> },
 }
@@ -193,7 +194,7 @@ impl Overlay {
 
     /// Updates the location of pieces that were copied contiguously to the start of `stripe`. Parts that have changed
     /// in the meantime are not affected.
-    pub fn relocate(&mut self, moved: &[FilePiece], stripe: &Arc<Stripe>) {
+    pub fn relocate(&mut self, moved: &[FilePiece], stripe: &Arc<Stripe>, owner: Option<&StripeIo>) {
         let mut stripe_at = 0;
         for part in moved {
             for piece in self.within(part.range.clone()) {
@@ -205,8 +206,12 @@ impl Overlay {
                     _ => false,
                 };
                 if is_same {
-                    let source =
-                        PieceSource::Sent { stripe: stripe.clone(), at: stripe_at + skip as u32, upload: None };
+                    let source = PieceSource::Sent {
+                        stripe: stripe.clone(),
+                        at: stripe_at + skip as u32,
+                        upload: None,
+                        owner: owner.cloned(),
+                    };
                     self.insert(FilePiece { range: piece.range, source });
                 }
             }
@@ -229,8 +234,8 @@ impl Overlay {
                     self.insert(piece.clone());
                     sending.push(piece);
                 }
-                PieceSource::Sent { stripe, at, upload: None } => {
-                    let source = PieceSource::Sent { stripe, at, upload: Some(upload) };
+                PieceSource::Sent { stripe, at, upload: None, owner } => {
+                    let source = PieceSource::Sent { stripe, at, upload: Some(upload), owner };
                     self.insert(FilePiece { range: piece.range, source });
                 }
                 PieceSource::Hole { upload: None } => {
@@ -247,8 +252,8 @@ impl Overlay {
         for piece in self.pieces() {
             let source = match piece.source {
                 PieceSource::Sending { upload, block, at } if wanted(upload) => PieceSource::Staged { block, at },
-                PieceSource::Sent { stripe, at, upload: Some(upload) } if wanted(upload) => {
-                    PieceSource::Sent { stripe, at, upload: None }
+                PieceSource::Sent { stripe, at, upload: Some(upload), owner } if wanted(upload) => {
+                    PieceSource::Sent { stripe, at, upload: None, owner }
                 }
                 PieceSource::Hole { upload: Some(upload) } if wanted(upload) => PieceSource::Hole { upload: None },
                 _ => continue,
@@ -259,13 +264,13 @@ impl Overlay {
 
     /// Completes an upload: the pieces in `sent` are now stored contiguously from the start of `stripe`. Parts that
     /// were overwritten in the meantime are not affected.
-    pub fn finish_sending(&mut self, upload: u64, sent: &[FilePiece], stripe: &Arc<Stripe>) {
+    pub fn finish_sending(&mut self, upload: u64, sent: &[FilePiece], stripe: &Arc<Stripe>, owner: Option<&StripeIo>) {
         let mut stripe_at = 0;
         for part in sent {
             for piece in self.within(part.range.clone()) {
                 if matches!(piece.source, PieceSource::Sending { upload: current, .. } if current == upload) {
                     let at = stripe_at + (piece.range.start - part.range.start) as u32;
-                    let source = PieceSource::Sent { stripe: stripe.clone(), at, upload: None };
+                    let source = PieceSource::Sent { stripe: stripe.clone(), at, upload: None, owner: owner.cloned() };
                     self.insert(FilePiece { range: piece.range, source });
                 }
             }
@@ -392,7 +397,7 @@ mod tests {
                             nodes: Vec::new(),
                             hashes: Vec::new(),
                         };
-                        harness.overlay.finish_sending(upload, &sent, &Arc::new(stripe));
+                        harness.overlay.finish_sending(upload, &sent, &Arc::new(stripe), None);
                     },
                     5 => {
                         harness.overlay.insert(FilePiece { range, source: PieceSource::Hole { upload: None } });

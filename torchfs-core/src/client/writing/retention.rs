@@ -27,11 +27,20 @@ impl Client {
     /// A clone whose new files and directories have another [owner](Client::owner) and [umask](Client::umask).
     #[must_use]
     pub fn with_creator(&self, owner: (u32, u32), umask: u32) -> Client {
-        Client { inner: self.inner.clone(), creator: FileCreator { owner, umask: umask & 0o777 } }
+        Client { creator: FileCreator { owner, umask: umask & 0o777 }, ..self.clone() }
+    }
+
+    /// A clone for one upload. The cluster retains what is written with its [stripes](Client::stripes). When it and its
+    /// clones are dropped, the stripes that were not committed are freed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_upload(&self) -> Client {
+        Client { upload_stripes: Some(self.inner.stripes.with_new_owner()), ..self.clone() }
     }
 
     /// Retains all stripes that this client has written and not committed, now and later, until the result is dropped.
-    /// Otherwise the cluster deletes a stripe that no file refers to after a day.
+    /// Otherwise the cluster deletes a stripe that no file refers to after a day, or after ten minutes for a token
+    /// with a scope.
     ///
     /// Programs need it if they write stripes with [`Client::stripes`]. An open [`File`](crate::client::File) retains its own.
     pub fn retain_uncommitted(&self) -> StripeRetention {

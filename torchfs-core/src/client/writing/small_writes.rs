@@ -29,6 +29,8 @@ pub(in crate::client) struct SmallWriteLocation {
     pub stripe: Stripe,
     /// Offset of its first byte in the stripe.
     pub offset: u32,
+    /// What has written the stripe. If that is its [owner](StripeIo::with_new_owner), keep it until the commit.
+    pub owner: StripeIo,
 }
 
 impl SmallWriteLocation {
@@ -46,7 +48,7 @@ impl SmallWriteLocation {
 impl SmallWrites {
     pub fn new(stripes: StripeIo) -> Self {
         let gather = Batcher::new(DEADLINE, move |group| {
-            let stripes = stripes.clone();
+            let stripes = stripes.with_new_owner();
             async move { write_group(&stripes, group).await }
         });
         SmallWrites { gather }
@@ -79,7 +81,11 @@ pub(in crate::client) async fn write_group(
     };
     for (written, places) in join_all(pack(&group).into_iter().map(write)).await {
         for place in places {
-            answers[place.file] = written.clone().map(|stripe| SmallWriteLocation { stripe, offset: place.offset });
+            answers[place.file] = written.clone().map(|stripe| SmallWriteLocation {
+                stripe,
+                offset: place.offset,
+                owner: stripes.clone(),
+            });
         }
     }
     answers

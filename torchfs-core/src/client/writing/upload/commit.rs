@@ -136,7 +136,7 @@ impl Client {
             let places = match &contents[..] {
                 // It may share a stripe with the files of other callers.
                 [(profile, only)] => vec![self.inner.writing.small.write(*profile, only.clone()).await],
-                _ => write_group(self.stripes(), contents.clone()).await,
+                _ => write_group(&self.stripes().with_new_owner(), contents.clone()).await,
             };
             places.into_iter().collect::<Result<Vec<_>>>()
         };
@@ -145,6 +145,7 @@ impl Client {
         let (places, _) = tokio::join!(packing, join_all(large.into_iter().map(Upload::flush)));
         match places {
             Ok(places) => small.into_iter().zip(places).for_each(|(upload, place)| {
+                upload.shared_stripe = Some(place.owner.clone());
                 upload.sender.written = place.written(upload.buffered_bytes as usize);
             }),
             Err(error) => small.into_iter().for_each(|upload| upload.failure = Some(error.clone())),
