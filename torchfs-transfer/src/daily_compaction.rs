@@ -1,13 +1,14 @@
 //! [`compact_if_due`]: compacts all files once a day, in one client of the cluster.
 //!
 //! An attribute of the root directory has the time at which the latest compaction began. Of several clients that find it
-//! too old, only one can replace it.
+//! too old, only one can replace it. A client with a scope does the same in each directory that it may write.
 
-use crate::{CompactOptions, CompactReport, Progress, compact_tree};
+use crate::compact::{check_moves_allowed, compact_directory};
+use crate::{CompactOptions, CompactReport, Progress};
 use std::time::Duration;
-use torchfs_core::meta::{Timestamp, XattrMode, XattrName};
+use torchfs_core::meta::{Attr, Timestamp, XattrMode, XattrName};
 use torchfs_core::waits::ReadPriority;
-use torchfs_core::{Client, ErrorKind, InodeId, Result};
+use torchfs_core::{Client, ErrorKind, InodeId, RemotePath, Result};
 
 /// Seconds since 1970, as text.
 const BEGIN_ATTRIBUTE: &str = "trusted.torchfs.compaction";
@@ -21,33 +22,55 @@ const UNCHANGED_MIN: Duration = Duration::from_secs(3600);
 /// Nine tenths of the time are left to others.
 const PAUSE_FACTOR: u32 = 9;
 
-/// Compacts all files if no client has begun to do so within the last day. Returns `None` otherwise. `now` is the wall time.
+/// Compacts all files that the client may write, if no client has begun to do so within the last day. Returns `None`
+/// otherwise. `now` is the wall time.
 ///
 /// Clients do this because storage nodes know no files, and metadata nodes see no data.
 ///
 /// # Errors
 /// If metadata does not answer. Other errors are in the report.
 pub async fn compact_if_due(client: &Client, now: Timestamp) -> Result<Option<CompactReport>> {
-    if !begin(client, now).await? {
-        return Ok(None);
-    }
     let unchanged_since = Some(before(now, UNCHANGED_MIN));
     let options = CompactOptions { is_dry_run: false, unchanged_since, pause_factor: PAUSE_FACTOR };
-    // Programs that read through the same client go first.
-    ReadPriority::prefetch().scope(compact_tree(client, "/", options, &Progress::default())).await.map(Some)
+    let (mut total, progress) = (None::<CompactReport>, Progress::default());
+    for (directory, path) in writable_directories(client).await? {
+        if !begin(client, directory.ino, now).await? {
+            continue;
+        }
+        // Programs that read through the same client go first.
+        let compaction = compact_directory(client, &directory, path, options, &progress);
+        total.get_or_insert_default().add(ReadPriority::prefetch().scope(compaction).await?);
+    }
+    Ok(total)
+}
+
+/// The root of the client if it may write there, and otherwise the writable directories of its scope.
+async fn writable_directories(client: &Client) -> Result<Vec<(Attr, RemotePath)>> {
+    let root = client.namespace().attr(InodeId::ROOT).await?;
+    match check_moves_allowed(client, &root).await {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && client.is_scoped() => {}
+        allowed => return allowed.map(|()| vec![(root, RemotePath::new(b"/"))]),
+    }
+    let mut found = Vec::new();
+    for directory in client.meta().token_descriptions().await?.into_values().flat_map(|token| token.scope) {
+        if directory.is_writable && !directory.is_removed {
+            found.push((client.namespace().attr(directory.ino).await?, RemotePath::new(directory.path.as_bytes())));
+        }
+    }
+    Ok(found)
 }
 
 /// Records that a compaction begins now. Returns `false` if another one has begun within the interval.
-async fn begin(client: &Client, now: Timestamp) -> Result<bool> {
+async fn begin(client: &Client, directory: InodeId, now: Timestamp) -> Result<bool> {
     let (namespace, name) = (client.namespace(), XattrName::new(BEGIN_ATTRIBUTE)?);
-    match namespace.xattr(InodeId::ROOT, name.clone()).await {
+    match namespace.xattr(directory, name.clone()).await {
         Ok(value) => {
             let seconds = std::str::from_utf8(&value).ok().and_then(|text| text.parse::<i64>().ok());
             // A clock that was far ahead must not stop compaction until then.
             if seconds.is_some_and(|seconds| now.seconds.abs_diff(seconds) < INTERVAL.as_secs()) {
                 return Ok(false);
             }
-            match namespace.remove_xattr(InodeId::ROOT, name.clone()).await {
+            match namespace.remove_xattr(directory, name.clone()).await {
                 Err(error) if error.kind() == ErrorKind::NoAttribute => return Ok(false),
                 removed => removed?,
             }
@@ -56,7 +79,7 @@ async fn begin(client: &Client, now: Timestamp) -> Result<bool> {
         Err(error) => return Err(error),
     }
     let value = now.seconds.to_string().into_bytes();
-    match namespace.set_xattr(InodeId::ROOT, name, value, XattrMode::Create).await {
+    match namespace.set_xattr(directory, name, value, XattrMode::Create).await {
         Err(error) if error.kind() == ErrorKind::Exists => Ok(false),
         created => created.map(|()| true),
     }

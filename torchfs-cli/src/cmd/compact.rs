@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use torchfs_core::Client;
 use torchfs_transfer::{CompactOptions, CompactReport, Progress, compact_if_due, compact_tree};
-use tracing::{debug, info};
+use tracing::{info, warn};
 
 /// Time between two checks whether a compaction is due. A process that ends earlier has compacted nothing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
@@ -29,17 +29,15 @@ pub async fn run(global: &GlobalArgs, args: CompactArgs) -> CommandResult {
                 continue;
             }
         };
-        total.examined += report.examined;
-        total.moved += report.moved;
-        total.changed += report.changed;
-        total.stored_before_bytes += report.stored_before_bytes;
-        total.stored_bytes += report.stored_bytes;
-        for (path, error) in report.failed {
+        total.add(report);
+        for (path, error) in std::mem::take(&mut total.failed) {
             results.note(Err(error.context(path).into()))?;
         }
     }
     drop(display);
-    let (files, freed) = (counted(total.moved, "file", "files"), total.stored_before_bytes - total.stored_bytes);
+    // Files that change meanwhile keep the stripes that others have left.
+    let freed = total.stored_before_bytes.saturating_sub(total.stored_bytes);
+    let files = counted(total.moved, "file", "files");
     let (before, after) = (size_text(total.stored_before_bytes), size_text(total.stored_bytes));
     let printed = print_result!(
         "{files} of {} {}: {before} on storage nodes {} {after}, {} {} freed",
@@ -68,7 +66,7 @@ pub async fn run_daily(client: impl Fn() -> Option<Client>) -> Infallible {
                 info!(moved, freed_bytes, failed, "compacted files");
             }
             Ok(None) => {}
-            Err(error) => debug!(%error, "cannot compact files; the next attempt is in an hour"),
+            Err(error) => warn!(%error, "cannot compact files; the next attempt is in an hour"),
         }
     }
 }

@@ -49,26 +49,18 @@ impl SourceFile {
         self.extents.iter().map(|(extent, _)| u64::from(extent.len)).sum()
     }
 
-    /// Bytes on storage nodes for the extents. They share the cost of a stripe with the other files there.
-    pub fn stored_bytes(&self) -> u64 {
-        let share = |(extent, source): &(Extent, SourceStripe)| {
-            stored_bytes(&source.shape) * u64::from(extent.len) / source.live_bytes.max(1)
-        };
-        self.extents.iter().map(share).sum()
+    /// The extents in file order, each with its stripe.
+    pub fn extents(&self) -> &[(Extent, SourceStripe)] {
+        &self.extents
     }
 
-    /// Whether an extent is in a short or sparse stripe.
-    pub fn is_wasteful(&self) -> bool {
-        self.extents.iter().any(|(_, source)| source.is_wasteful())
-    }
-
-    /// The extents that are in short or sparse stripes, in parts of at most `bytes_max`.
-    pub fn wasteful_parts(&self, bytes_max: u64) -> Vec<SourceFile> {
+    /// The extents whose stripes are chosen, in parts of at most `bytes_max`.
+    pub fn parts(&self, bytes_max: u64, is_chosen: impl Fn(&Extent, &SourceStripe) -> bool) -> Vec<SourceFile> {
         let (mut parts, mut room) = (Vec::<SourceFile>::new(), 0);
         for (extent, source) in self.extents.iter().cloned() {
             let len = u64::from(extent.len);
             // An extent of a wider profile may not fit.
-            if !source.is_wasteful() || len > bytes_max {
+            if !is_chosen(&extent, &source) || len > bytes_max {
                 continue;
             }
             match parts.last_mut().filter(|part| len <= room && part.extents.len() < PART_EXTENTS_MAX) {
@@ -118,11 +110,11 @@ impl SourceFile {
 
 impl SourceStripe {
     /// Whether it takes notably more space for its files than a full stripe.
-    fn is_wasteful(&self) -> bool {
+    pub fn is_wasteful(&self) -> bool {
         let shape = &self.shape;
         let (Profile { data, parity, .. }, data_bytes) = (shape.profile, u64::from(shape.data_bytes));
         let full = data_bytes * u64::from(data + parity) / u64::from(data);
-        // Files share these bytes, such as an archive and its members. Moving one of them would free nothing.
+        // Files share these bytes, such as an archive and its members. The ledger finds the other shared stripes.
         if self.live_bytes > data_bytes {
             return false;
         }
