@@ -14,6 +14,40 @@ pub(crate) struct ReclaimProgress {
     pub(crate) last_step: Option<Instant>,
     /// When it last dropped inodes.
     pub(crate) last_drop: Option<Instant>,
+    /// When a step last found no version to drop.
+    pub(crate) last_empty_step: Option<Instant>,
     /// When a storage node has last reported deleted shards.
     pub(crate) last_deletion: Option<Instant>,
+    /// The sweep of the present step.
+    pub(crate) sweep: Option<Sweep>,
+    /// The number of steps in a row that have left earlier versions alone, because their sweep might suffice.
+    pub(crate) sparing_steps: u32,
+}
+
+/// The first part of a step: it drops inodes that nobody can restore.
+#[derive(Clone, Debug)]
+pub(crate) struct Sweep {
+    pub(crate) began: Instant,
+    /// The cluster time of its beginning.
+    pub(crate) began_at: Timestamp,
+    /// The time of the write that it serves. Without one, it drops only the files of removed snapshots.
+    pub(crate) refused_at: Option<Timestamp>,
+    /// The snapshots that were being removed at its beginning, and still were when the present pass began.
+    pub(crate) removals: Vec<u64>,
+    /// When the present pass over the inodes without a name began.
+    pub(crate) pass_began: Timestamp,
+    /// The key that this pass has reached.
+    pub(crate) cursor: Option<Vec<u8>>,
+    /// When the last pass ended.
+    pub(crate) ended: Option<Timestamp>,
+    pub(crate) has_dropped: bool,
+    pub(crate) has_dropped_snapshots: bool,
+}
+
+impl Sweep {
+    pub(crate) fn new(now: Timestamp, refused_at: Option<Timestamp>, removals: Vec<u64>) -> Self {
+        let (began, (cursor, ended, has_dropped, has_dropped_snapshots)) = (Instant::now(), Default::default());
+        let (began_at, pass_began) = (now, now);
+        Sweep { began, began_at, refused_at, removals, pass_began, cursor, ended, has_dropped, has_dropped_snapshots }
+    }
 }

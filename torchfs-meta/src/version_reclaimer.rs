@@ -1,8 +1,11 @@
 //! Frees the space of deleted data when the cluster is full, so that no write fails because of it.
 //!
-//! A nearly full cluster drops earlier versions that ended before the grace period of garbage, those first whose
-//! retention ends next. If a write finds no space, the grace period ends too: only files that are reported as open stay.
+//! A nearly full cluster drops removed snapshots, and then earlier versions that ended before the grace period of
+//! garbage. If a write finds no space, the grace period ends too: only files that are reported as open stay.
 
+mod sweep;
+
+use crate::reclaim_progress::Sweep;
 use crate::service::MetadataServer;
 use crate::state;
 use std::ops::Range;
@@ -35,6 +38,13 @@ const STEP_EFFECT_MAX: Duration = Duration::from_secs(10);
 /// Minimum size of the versions that one step drops after a write has found no space.
 const STEP_BYTES_MIN: u64 = 256 << 20;
 
+/// So many steps in a row may drop no versions because they have dropped other inodes. Otherwise a client that keeps
+/// removing snapshots could hold up the writes of all others.
+const SPARING_STEPS_MAX: u32 = 2;
+
+/// Steps with a longer pause between them are not in a row.
+const STEP_PAUSE_MAX: Duration = Duration::from_secs(20);
+
 fn is_within(time: Option<Instant>, duration: Duration) -> bool {
     time.is_some_and(|time| time.elapsed() < duration)
 }
@@ -43,35 +53,95 @@ impl MetadataServer {
     /// Drops some deleted files if the cluster is nearly full. Without a refused write, this needs complete reports of
     /// open files.
     pub(crate) async fn reclaim_versions(&self, term: u64, knows_open_files: bool) -> Result<(), MetaFault> {
+        // A sweep that nobody has continued is from an earlier term.
+        let under_way = {
+            let progress = self.reclaim.lock();
+            progress.sweep.clone().filter(|_| is_within(progress.last_step, STEP_PAUSE_MAX))
+        };
+        let sweep = match under_way {
+            Some(sweep) => Some(sweep).filter(|sweep| sweep.refused_at.is_none() || self.are_writes_refused()),
+            None => self.begin_step(term, knows_open_files).await?,
+        };
+        self.reclaim.lock().sweep.clone_from(&sweep);
+        let Some(mut sweep) = sweep else { return Ok(()) };
+        self.reclaim.lock().last_step = Some(Instant::now());
+        if !self.advance_sweep(&mut sweep).await? {
+            self.reclaim.lock().sweep = Some(sweep);
+            return Ok(());
+        }
+        let outcome = self.finish_step(term, &sweep).await;
+        self.reclaim.lock().sweep = None;
+        outcome
+    }
+
+    /// Returns the sweep of the next step, if one is due.
+    async fn begin_step(&self, term: u64, knows_open_files: bool) -> Result<Option<Sweep>> {
         let refused_at = {
             let mut progress = self.reclaim.lock();
             if is_within(progress.last_step, STEP_INTERVAL)
                 || is_within(progress.last_drop, UNLINKED_REPORT_DEADLINE + DELETION_TIME)
             {
-                return Ok(());
+                return Ok(None);
             }
             progress.last_step = Some(Instant::now());
+            if !is_within(progress.last_drop, STEP_PAUSE_MAX) {
+                progress.sparing_steps = 0;
+            }
             progress.refused_at.take()
         };
         if self.is_deletion_suspended()? {
+            return Ok(None);
+        }
+        if refused_at.is_none() {
+            // A step reads many versions, and one that found none old enough is not repeated at once.
+            let is_due = knows_open_files && !is_within(self.reclaim.lock().last_empty_step, STEP_PAUSE_MAX);
+            let excess = if is_due { self.needed_bytes(term)? } else { 0 };
+            if excess == 0 || !self.has_versions(self.grace_start(), excess).await? {
+                return Ok(None);
+            }
+        }
+        let removals = state::snapshots_being_removed(&*self.state.view()?)?;
+        Ok(Some(Sweep::new(self.proposer.cluster_time(), refused_at, removals)))
+    }
+
+    /// Drops earlier versions after a sweep, unless that may have made room. In a long shortage only removed snapshots
+    /// count, because some deleted files expire all the time.
+    async fn finish_step(&self, term: u64, sweep: &Sweep) -> Result<(), MetaFault> {
+        {
+            let mut progress = self.reclaim.lock();
+            let is_early = progress.shortage.is_none_or(|(first, _)| sweep.began < first + STEP_EFFECT_MAX);
+            let may_suffice = sweep.has_dropped_snapshots || sweep.has_dropped && is_early;
+            if sweep.has_dropped {
+                progress.last_drop = Some(Instant::now());
+            }
+            if may_suffice && progress.sparing_steps < SPARING_STEPS_MAX {
+                progress.sparing_steps += 1;
+                return Ok(());
+            }
+            progress.sparing_steps = 0;
+        }
+        let excess = self.needed_bytes(term)?;
+        let bytes = if sweep.refused_at.is_some() { excess.max(STEP_BYTES_MIN) } else { excess };
+        let times: Vec<Timestamp> = [self.grace_start()].into_iter().chain(sweep.refused_at).collect();
+        let inodes = self.read(move |view| state::versions_to_drop(view, &times, bytes)).await?;
+        if inodes.is_empty() {
+            self.reclaim.lock().last_empty_step = Some(Instant::now());
             return Ok(());
         }
-        let excess = if self.consensus.is_disk_short() { u64::MAX } else { self.excess_bytes(term)? };
-        let inodes = match refused_at {
-            // The write may have succeeded since, and what was deleted after it is not needed for it.
-            Some(time) => self.droppable(time, excess.max(STEP_BYTES_MIN)).await?,
-            None if excess > 0 && knows_open_files => {
-                let before = self.grace_start();
-                self.read(move |view| state::next_versions(view, before, excess)).await?
-            }
-            None => Vec::new(),
-        };
-        if !inodes.is_empty() {
-            info!("the cluster is nearly full: {} deleted or replaced files can no longer be restored", inodes.len());
-            self.reclaim.lock().last_drop = Some(Instant::now());
-            self.proposer.propose_own(MetaOp::DropVersions(inodes)).await?;
-        }
-        Ok(())
+        info!("the cluster is nearly full: {} deleted or replaced files can no longer be restored", inodes.len());
+        self.reclaim.lock().last_drop = Some(Instant::now());
+        self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
+    }
+
+    /// The bytes to free. The maximum stands for all versions, whose records fill the disks of metadata.
+    fn needed_bytes(&self, term: u64) -> Result<u64> {
+        if self.consensus.is_disk_short() { Ok(u64::MAX) } else { self.excess_bytes(term) }
+    }
+
+    /// Whether a version that ended before a time helps to free so many bytes.
+    async fn has_versions(&self, before: Timestamp, bytes: u64) -> Result<bool> {
+        let bytes = if bytes == u64::MAX { bytes } else { 1 };
+        Ok(!self.read(move |view| state::next_versions(view, before, bytes)).await?.is_empty())
     }
 
     /// Whether no space can be freed here: the format level is too low, or a restore is not confirmed.
@@ -79,22 +149,11 @@ impl MetadataServer {
         Ok(self.state.format_level() < FORMAT_LEVEL_VERSIONS || state::restored_backup(&*self.state.view()?)?.is_some())
     }
 
-    /// The next inodes to drop for a write that found no space at `time`. These are inodes that cannot be restored
-    /// anyway, else old versions, else recent ones. In a long shortage versions come first, because the others were too
-    /// small.
-    async fn droppable(&self, time: Timestamp, bytes: u64) -> Result<Vec<InodeId>> {
-        let expired = self.closed_orphans(time.minus(DROPPED_AGE / 2)..time).await?;
-        let began = self.reclaim.lock().shortage.map(|(first, _)| first);
-        if !expired.is_empty() && is_within(began, STEP_EFFECT_MAX) {
-            return Ok(expired);
-        }
-        for before in [self.grace_start(), time] {
-            let versions = self.read(move |view| state::next_versions(view, before, bytes)).await?;
-            if !versions.is_empty() {
-                return Ok(versions);
-            }
-        }
-        Ok(expired)
+    /// Whether anything can give way to a write that found no space at `time`.
+    async fn can_make_room(&self, time: Timestamp) -> Result<bool> {
+        Ok(!state::snapshots_being_removed(&*self.state.view()?)?.is_empty()
+            || !self.closed_orphans(time.minus(DROPPED_AGE / 2)..time).await?.is_empty()
+            || self.has_versions(time, 1).await?)
     }
 
     /// Some inodes without a name that have content, are not open, and are due for collection in a range of time.
@@ -135,15 +194,18 @@ impl MetadataServer {
         let has_garbage = state::garbage_bytes(&*self.state.view()?)? > 0;
         let is_deleting = is_within(last_deletion, DELETION_TIME);
         let just_dropped = time.minus(DROPPED_AGE + STEP_EFFECT_MAX)..time.minus(DROPPED_AGE / 2);
+        let is_collecting = !self.closed_orphans(just_dropped).await?.is_empty();
         if began.elapsed() < SHORTAGE_PAUSE && (has_garbage || is_deleting)
-            || !self.closed_orphans(just_dropped).await?.is_empty()
+            || began.elapsed() < STEP_EFFECT_MAX && is_collecting
         {
             return Ok(true);
         }
         self.reclaim.lock().refused_at = Some(time);
         // The time of the last drop is read last, because the leader may drop all versions while they are searched.
-        let may_drop = is_deleting || !self.droppable(time, 1).await?.is_empty();
-        Ok(may_drop || is_within(self.reclaim.lock().last_drop, STEP_EFFECT_MAX))
+        let may_drop = is_deleting || is_collecting || self.can_make_room(time).await?;
+        let progress = self.reclaim.lock();
+        let is_sweeping = progress.sweep.as_ref().is_some_and(|sweep| sweep.has_dropped);
+        Ok(may_drop || is_sweeping || is_within(progress.last_drop, STEP_EFFECT_MAX))
     }
 
     /// Storage nodes delete the garbage from before this time: all of it while writes find no space.

@@ -1,0 +1,65 @@
+//! What gives way when a write finds the cluster full.
+
+use crate::cluster::{TestCluster, content};
+use bytes::Bytes;
+use std::time::Duration;
+use tokio::time::Instant;
+use torchfs_core::layout::Profile;
+use torchfs_core::meta::{FORMAT_LEVEL, Quota};
+use torchfs_core::{Client, UploadOptions};
+use torchfs_meta::MetaSettings;
+
+const MIB: usize = 1 << 20;
+
+/// It holds about 24 MiB of content. `/quiet` has a quota, and a deleted file that can be restored.
+async fn small_cluster() -> (TestCluster, Client) {
+    let cluster = TestCluster::new(1, MetaSettings::default());
+    let mut cluster = TestCluster { is_insecure: true, store_bytes: 6 << 20, ..cluster }.started().await;
+    cluster.wait_for_format_level(FORMAT_LEVEL).await;
+    cluster.add_stores(Profile::DEFAULT.shards()).await;
+    cluster.wait_for_stores().await;
+    let client = cluster.file_client().await;
+    for team in ["/quiet", "/busy"] {
+        client.mkdir(team).await.expect("creates");
+        client.set_quota(team, Quota::new(Some(1 << 30), None)).await.expect("sets");
+    }
+    client.write_file("/quiet/deleted", content(0, 100_000)).await.expect("writes");
+    client.unlink("/quiet/deleted").await.expect("removes");
+    (cluster, client)
+}
+
+async fn assert_restorable(client: &Client) {
+    let ino = client.stat("/quiet").await.expect("is there").ino;
+    assert_eq!(client.meta().versions(ino, None, None).await.expect("lists").versions.len(), 1);
+}
+
+/// Regression: each step took 1,024 files of the snapshot that freed nothing, and then earlier versions came first.
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn a_removed_snapshot_gives_way_before_deleted_files() {
+    let (_cluster, client) = small_cluster().await;
+    let small = (0..2100).map(|number| (format!("/busy/{number}").into_bytes(), Bytes::from_static(b"live")));
+    let results = client.write_files(small.collect(), UploadOptions::default()).await;
+    assert!(results.iter().all(Result::is_ok));
+    client.write_file("/busy/old", content(1, 14 * MIB)).await.expect("writes");
+    client.create_snapshot("/busy", "v1").await.expect("builds");
+    let old = client.stat("/busy/old").await.expect("is there").ino;
+    client.unlink("/busy/old").await.expect("removes");
+    client.meta().apply_for_done(torchfs_core::meta::MetaOp::DropVersions(vec![old])).await.expect("drops");
+    tokio::time::sleep(Duration::from_secs(15)).await;
+
+    client.remove_snapshot("/busy@v1").await.expect("removes");
+    let began = Instant::now();
+    client.write_file("/busy/new", content(2, 14 * MIB)).await.expect("gets the space");
+    assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
+    assert_restorable(&client).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_team_that_keeps_overwriting_displaces_only_its_own_versions() {
+    let (_cluster, client) = small_cluster().await;
+    for round in 0..6 {
+        client.write_file("/busy/checkpoint", content(round, 6 * MIB)).await.expect("gets the space");
+    }
+    assert_restorable(&client).await;
+}
