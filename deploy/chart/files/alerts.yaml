@@ -54,7 +54,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Storage node {{ $labels.node }} is {{ $value | humanizePercentage }} full.
-          description: Delete files or add storage nodes. If other nodes have room, run `torchfs rebalance`.
+          description: Delete files or snapshots, or add storage nodes. If other nodes have room, run `torchfs rebalance`.
       - alert: TorchFSMetadataDiskNearlyFull
         expr: max by (namespace, job) (torchfs_meta_fullest_disk_ratio) >= 0.8
         for: 10m

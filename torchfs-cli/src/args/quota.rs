@@ -16,7 +16,8 @@ Examples:
 A quota limits a directory with everything below it. A change that would exceed it fails: programs get EDQUOT, and \
 commands exit with 8. Removals always pass. Only administrators set quotas.
 
-Bytes count as in `torchfs du`: without holes, parity and earlier versions. `torchfs df PATH` shows what is left. \
+Bytes count as in `torchfs du`: without holes, parity and earlier versions. Snapshots count only against \
+--snapshot-bytes, and a snapshot that would exceed it fails. `torchfs df PATH` shows what is left. \
 docs/quotas.md has all rules.")]
 pub struct QuotaArgs {
     #[command(subcommand)]
@@ -36,8 +37,11 @@ pub enum QuotaAction {
         /// Most files, directories and links; none: no limit; 0: nothing can be created
         #[arg(long, value_name = "N", group = "limit", value_parser = QuotaLimit::of_files)]
         files: Option<QuotaLimit>,
+        /// Most bytes in their snapshots, also of subdirectories. An unchanged file counts once; none: no limit
+        #[arg(long, value_name = "SIZE", group = "limit", value_parser = QuotaLimit::of_bytes)]
+        snapshot_bytes: Option<QuotaLimit>,
     },
-    /// Remove both limits of directories. Their files stay
+    /// Remove all limits of directories. Their files stay
     Rm {
         #[arg(value_name = "PATH", required = true)]
         paths: Vec<OsString>,

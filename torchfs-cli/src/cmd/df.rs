@@ -6,11 +6,12 @@ use super::status::write_deleted;
 use crate::args::{DfArgs, GlobalArgs, RemotePath};
 use crate::exit::CommandResult;
 use crate::output::{self, json, size_text, table};
+use std::cmp::Reverse;
 use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::{FileKind, QuotaRoom};
-use torchfs_core::{Client, InodeId, admin};
+use torchfs_core::meta::{FileKind, QuotaRoom, QuotaUsage, SnapshotUsage};
+use torchfs_core::{Client, ErrorKind, InodeId, admin};
 
 /// How long the size of deleted data is awaited.
 const DELETED_PATIENCE: Duration = Duration::from_secs(3);
@@ -27,19 +28,22 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
     let room = client.namespace().quota_room(directory).await?;
     let space = json::SpaceJson::from(client.fs_stat().await?);
     let snapshots = client.snapshot_totals().await?;
+    let quotas = quotas_with_snapshots(&client).await?;
     let mut out = output::stdout();
     if args.json {
-        json::write(&mut out, &json::space(&space, room, snapshots.kept_bytes))?;
+        json::write(&mut out, &json::space(&space, room, snapshots.kept_bytes, &quotas))?;
     } else {
         write_table(&mut out, &space)?;
         write_room(&mut out, &space, room)?;
         if snapshots.snapshots > 0 {
             writeln!(out, "{}", output::kept_by_snapshots_text(snapshots.kept_bytes))?;
         }
+        write_snapshots(&mut out, &quotas)?;
         let (status, retained) =
             tokio::join!(timeout(DELETED_PATIENCE, client.status()), admin::retained_totals(&client));
         if let Ok(Ok(status)) = status {
-            writeln!(out, "files use {}, with parity", size_text(status.stored_bytes))?;
+            let users = if snapshots.snapshots > 0 { "files and snapshots" } else { "files" };
+            writeln!(out, "{users} use {}, with parity", size_text(status.stored_bytes))?;
             write_deleted(&mut out, status.deleted_bytes, retained.unwrap_or_default())?;
             let other_bytes = space.used_bytes.saturating_sub(status.stored_bytes + status.deleted_bytes);
             if other_bytes > space.used_bytes / 100 {
@@ -58,6 +62,27 @@ async fn directory_of(client: &Client, path: &RemotePath) -> CommandResult<Inode
         return Ok(attr.ino);
     }
     Ok(client.namespace().resolve(path.bytes()).await?.parent)
+}
+
+/// The quotas whose snapshots have data or a limit, the largest first.
+async fn quotas_with_snapshots(client: &Client) -> CommandResult<Vec<QuotaUsage>> {
+    let mut quotas = match client.quotas().await {
+        // Such a cluster has none.
+        Err(error) if error.kind() == ErrorKind::Unsupported => Vec::new(),
+        quotas => quotas?,
+    };
+    quotas.retain(|quota| quota.snapshots.unwrap_or_default() != SnapshotUsage::default());
+    quotas.sort_by_key(|quota| Reverse(quota.snapshots.map(|snapshots| snapshots.bytes)));
+    Ok(quotas)
+}
+
+fn write_snapshots(out: &mut impl Write, quotas: &[QuotaUsage]) -> std::io::Result<()> {
+    for quota in quotas {
+        let SnapshotUsage { bytes, limit, .. } = quota.snapshots.unwrap_or_default();
+        let limit = limit.map_or_else(|| ", without a limit".to_owned(), |limit| format!(" of {}", size_text(limit)));
+        writeln!(out, "snapshots of {} have {}{limit}", output::printable(&quota.path), size_text(bytes))?;
+    }
+    Ok(())
 }
 
 fn write_room(out: &mut impl Write, space: &json::SpaceJson, room: QuotaRoom) -> std::io::Result<()> {

@@ -11,8 +11,10 @@ use torchfs_core::{Client, InodeId};
 
 pub async fn run(global: &GlobalArgs, args: QuotaArgs) -> CommandResult {
     match args.action {
-        QuotaAction::Set { paths, bytes, files } => set_all(global, &paths, bytes, files).await,
-        QuotaAction::Rm { paths } => set_all(global, &paths, Some(QuotaLimit(None)), Some(QuotaLimit(None))).await,
+        QuotaAction::Set { paths, bytes, files, snapshot_bytes } => {
+            set_all(global, &paths, [bytes, files, snapshot_bytes]).await
+        }
+        QuotaAction::Rm { paths } => set_all(global, &paths, [Some(QuotaLimit(None)); 3]).await,
         QuotaAction::Ls { json: is_json } => {
             let quotas = connect(global).await?.quotas().await?;
             if is_json {
@@ -25,20 +27,16 @@ pub async fn run(global: &GlobalArgs, args: QuotaArgs) -> CommandResult {
     }
 }
 
-/// A limit that is not given stays.
-async fn set_all(
-    global: &GlobalArgs,
-    given: &[OsString],
-    bytes: Option<QuotaLimit>,
-    files: Option<QuotaLimit>,
-) -> CommandResult {
+/// The limits on bytes, on files, and on the bytes in snapshots. One that is not given stays.
+type NewLimits = [Option<QuotaLimit>; 3];
+
+async fn set_all(global: &GlobalArgs, given: &[OsString], limits: NewLimits) -> CommandResult {
     let mut results = BatchResult::new("quota");
     let RemotePaths { client, paths, .. } = RemotePaths::expand(global, given, &mut results).await?;
     let before = client.quotas().await?;
-    let change = |old: Quota| Quota::new(bytes.map_or(old.bytes, |new| new.0), files.map_or(old.files, |new| new.0));
     let mut changed = Vec::new();
     for path in &paths {
-        let outcome = set(&client, path, &before, change).await;
+        let outcome = set(&client, path, &before, limits).await;
         changed.extend(results.check(path, outcome)?);
     }
     // A forgotten unit would stop all writers unnoticed.
@@ -50,6 +48,10 @@ async fn set_all(
                 "torchfs: warning: {path} exceeds this quota already: it has {bytes} in {files} files and directories"
             );
         }
+        if let Some(snapshots) = usage.snapshots.filter(|snapshots| exceeds(snapshots.bytes, snapshots.limit)) {
+            let (path, bytes) = (printable(&usage.path), size_text(snapshots.bytes));
+            note!("torchfs: warning: the snapshots of {path} exceed this quota already: they have {bytes}");
+        }
     }
     results.finish()
 }
@@ -58,16 +60,23 @@ async fn set(
     client: &Client,
     path: &RemotePath,
     before: &[QuotaUsage],
-    change: impl FnOnce(Quota) -> Quota,
+    [bytes, files, snapshot_bytes]: NewLimits,
 ) -> CommandResult<InodeId> {
     let ino = client.stat(path.bytes()).await?.ino;
-    let old = before.iter().find(|usage| usage.ino == ino).map(|usage| usage.quota).unwrap_or_default();
-    client.set_quota(path.bytes(), change(old)).await?;
+    let usage = before.iter().find(|usage| usage.ino == ino);
+    // A cluster that is not upgraded yet has no such limit to lift.
+    let has_snapshot_limit = usage.and_then(|usage| usage.snapshots?.limit).is_some();
+    if let Some(QuotaLimit(limit)) = snapshot_bytes.filter(|new| new.0.is_some() || has_snapshot_limit) {
+        client.set_snapshot_quota(path.bytes(), limit).await?;
+    }
+    let old = usage.map(|usage| usage.quota).unwrap_or_default();
+    let quota = Quota::new(bytes.map_or(old.bytes, |new| new.0), files.map_or(old.files, |new| new.0));
+    client.set_quota(path.bytes(), quota).await?;
     Ok(ino)
 }
 
 fn print_table(quotas: &[QuotaUsage]) -> std::io::Result<()> {
-    let mut rows = table(&["size", "limit", "files", "limit", "directory"], ">>>><");
+    let mut rows = table(&["size", "limit", "files", "limit", "snapshots", "limit", "directory"], ">>>>>><");
     let none = || "none".to_owned();
     for usage in quotas {
         rows.add_row([
@@ -75,6 +84,8 @@ fn print_table(quotas: &[QuotaUsage]) -> std::io::Result<()> {
             usage.quota.bytes.map_or_else(none, size_text),
             count_text(usage.files),
             usage.quota.files.map_or_else(none, count_text),
+            usage.snapshots.map_or_else(|| "?".to_owned(), |snapshots| size_text(snapshots.bytes)),
+            usage.snapshots.map_or_else(|| "?".to_owned(), |snapshots| snapshots.limit.map_or_else(none, size_text)),
             printable(&usage.path),
         ]);
     }

@@ -103,6 +103,9 @@ pub(super) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResu
         limited.extend((quota != Quota::default()).then_some(directory));
     }
     faults.extend(expected.keys().map(|directory| format!("directory {directory} has no totals")));
+    for entry in tx.entries(&TreeTable::SnapshotLimits.start(), &TreeTable::SnapshotLimits.end(), 4096) {
+        limited.extend(keys::last_number(&entry?.0).map(InodeId));
+    }
     faults.extend((limited != listed).then(|| "the list of quotas is not what the directories say".to_owned()));
     Ok(faults)
 }

@@ -18,6 +18,9 @@ pub const TOTALS_MAX: usize = 4096;
 const QUEUE_ROOM_BYTES: u64 = 256 << 20;
 const QUEUE_ROOM_FILES: u64 = 8192;
 
+/// How the text of each error for a quota begins.
+const QUOTA_EXCEEDED: &str = "quota exceeded: ";
+
 /// The limits of everything below a directory. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -72,7 +75,17 @@ impl QuotaExcess {
 #[doc(hidden)]
 #[must_use]
 pub fn quota_exceeded(cause: &str) -> Error {
-    Error::new(ErrorKind::NoSpace, format!("quota exceeded: {cause}")).with_detail(Some(ErrorDetail::Quota))
+    Error::new(ErrorKind::NoSpace, format!("{QUOTA_EXCEEDED}{cause}")).with_detail(Some(ErrorDetail::Quota))
+}
+
+/// Gives an error of [`quota_exceeded`] its detail back, after it was stored as a kind and a text.
+#[doc(hidden)]
+#[must_use]
+pub fn with_quota_detail(error: Error) -> Error {
+    match error.to_string().strip_prefix(QUOTA_EXCEEDED) {
+        Some(cause) if error.kind() == ErrorKind::NoSpace => quota_exceeded(cause),
+        _ => error,
+    }
 }
 
 /// A directory with a quota.
@@ -89,6 +102,29 @@ pub struct QuotaUsage {
     pub bytes: u64,
     /// What counts against [`Quota::files`].
     pub files: u64,
+    /// Its snapshots. `None` until all metadata nodes are upgraded, and if the client may not read the directory.
+    // It comes with a query of its own, because release 0.3 has fixed the encoding.
+    #[serde(skip)]
+    pub snapshots: Option<SnapshotUsage>,
+}
+
+/// The snapshots of a directory, together with those of the directories below it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotUsage {
+    /// The sizes of their files, without holes and parity. The snapshots of one source count a file once until it
+    /// changes. It does not matter whether the source still has the file.
+    pub bytes: u64,
+    /// A snapshot fails if it would raise [`SnapshotUsage::bytes`] above this. `None` is no limit.
+    pub limit: Option<u64>,
+}
+
+impl SnapshotUsage {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(bytes: u64, limit: Option<u64>) -> Self {
+        SnapshotUsage { bytes, limit }
+    }
 }
 
 impl QuotaUsage {
@@ -97,7 +133,7 @@ impl QuotaUsage {
     #[must_use]
     pub fn new(ino: InodeId, path: Vec<u8>, quota: Quota, totals: TreeTotals) -> Self {
         let (bytes, files) = (TreeTotals::clamped(totals.allocated), TreeTotals::clamped(totals.inodes()));
-        QuotaUsage { ino, path, quota, bytes, files }
+        QuotaUsage { ino, path, quota, bytes, files, snapshots: None }
     }
 }
 

@@ -7,6 +7,9 @@ use crate::ids::NodeId;
 /// Maximum number of nodes in a message. With more, it gives their number.
 const NAMED_MAX: usize = 6;
 
+/// Nodes and clients cannot tell whether files or snapshots take the space.
+const ADVICE: &str = "free space or add a storage node: 'torchfs df' shows what files and snapshots take";
+
 /// The error of a node without space for a shard.
 #[must_use]
 pub fn node_is_full(used_bytes: u64, capacity_bytes: u64) -> Error {
@@ -34,7 +37,7 @@ pub fn no_space(nodes: impl IntoIterator<Item = (NodeId, Error)>) -> Error {
     if more > 0 {
         text += &format!("; and {more} more");
     }
-    Error::new(ErrorKind::NoSpace, format!("no space: {text}; delete files or add a storage node"))
+    Error::new(ErrorKind::NoSpace, format!("no space: {text}; {ADVICE}"))
 }
 
 #[cfg(test)]
@@ -49,7 +52,7 @@ mod tests {
         assert_eq!(
             error.to_string(),
             "no space: storage node 1: full, 10.0 of 10.0 MiB used; storage node 2: refused the connection; \
-             delete files or add a storage node"
+             free space or add a storage node: 'torchfs df' shows what files and snapshots take"
         );
         let many = no_space((1..=100).map(node)).to_string();
         assert!(many.contains("storage node 6:") && many.contains("; and 94 more;"), "{many}");

@@ -112,18 +112,23 @@ pub fn quotas(quotas: &[QuotaUsage], key: &PageKey) -> Html {
         return remark("No directory has a quota. `torchfs quota set` limits one.");
     }
     let part = |used: u64, limit: Option<u64>| limit.map_or(0.0, |limit| used as f64 / limit.max(1) as f64);
-    let fill = |usage: &QuotaUsage| part(usage.bytes, usage.quota.bytes).max(part(usage.files, usage.quota.files));
+    let fill = |usage: &QuotaUsage| {
+        let snapshots = usage.snapshots.map_or(0.0, |snapshots| part(snapshots.bytes, snapshots.limit));
+        part(usage.bytes, usage.quota.bytes).max(part(usage.files, usage.quota.files)).max(snapshots)
+    };
     let mut sorted: Vec<&QuotaUsage> = quotas.iter().collect();
     sorted.sort_by(|one, other| fill(other).total_cmp(&fill(one)));
     let rows = sorted.into_iter().take(ROWS_MAX).map(|usage| {
         let size = limit_cell(usage.bytes, usage.quota.bytes, size_text);
-        vec![link(key, &usage.path, &usage.path), size, limit_cell(usage.files, usage.quota.files, count_text)]
+        let files = limit_cell(usage.files, usage.quota.files, count_text);
+        let snapshots = usage.snapshots.map_or_else(|| html!("?"), |it| limit_cell(it.bytes, it.limit, size_text));
+        vec![link(key, &usage.path, &usage.path), size, files, snapshots]
     });
     let others = match quotas.len().saturating_sub(ROWS_MAX) {
         0 => Html::default(),
         others => remark(&format!("and {others} more: `torchfs quota ls` lists all")),
     };
-    html!("{}{}", table(&["directory", "size", "files and directories"], "<<<", rows), others)
+    html!("{}{}", table(&["directory", "size", "files and directories", "in snapshots"], "<<<<", rows), others)
 }
 
 fn limit_cell(used: u64, limit: Option<u64>, text: fn(u64) -> String) -> Html {

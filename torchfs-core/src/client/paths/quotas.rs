@@ -31,12 +31,28 @@ impl Client {
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
 
+    /// Limits the [bytes in the snapshots](crate::meta::SnapshotUsage) of a directory and of the directories below it.
+    /// `None` lifts the limit. A snapshot that would exceed it fails with an error that
+    /// [is over quota](crate::Error::is_over_quota). [`Client::set_quota`] leaves this limit as it is.
+    ///
+    /// # Errors
+    /// Those of [`Client::set_quota`].
+    pub async fn set_snapshot_quota(&self, path: impl AsRef<[u8]>, bytes: Option<u64>) -> Result<()> {
+        let path = path.as_ref();
+        let ino = self.stat(path).await?.ino;
+        let op = ExtendedOp::SetSnapshotQuota { ino, bytes, path: String::from_utf8_lossy(path).into_owned() };
+        self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
+    }
+
     /// All directories that have a quota, sorted by path. Changes that wait in a queue of write-back are not included.
     ///
     /// # Errors
     /// `Unsupported` until all metadata nodes are upgraded, and for the client of a subdirectory.
     pub async fn quotas(&self) -> Result<Vec<QuotaUsage>> {
         let mut quotas = self.meta().quotas().await?;
+        let directories: Vec<_> = quotas.iter().map(|quota| quota.ino).collect();
+        let snapshots = self.meta().snapshot_usage(&directories).await?;
+        quotas.iter_mut().zip(snapshots).for_each(|(quota, snapshots)| quota.snapshots = snapshots);
         quotas.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(quotas)
     }
