@@ -11,13 +11,13 @@ use serde_json::json;
 use std::fmt::Write;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use torchfs_core::backoff::Backoff;
 use torchfs_core::meta::{FileKind, SnapshotInfo, SnapshotState, snapshot_name};
-use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, RemotePath, Result, SnapshotOptions};
 use torchfs_transfer::{
     RestoreOptions, TreeChangeKind, choose_restore_target, diff_trees, links_out_of, restore_snapshot,
 };
@@ -33,6 +33,9 @@ const CREATE_ATTEMPTS: usize = 12;
 
 /// How long `exist_ok` waits for the build of another program.
 const BUILD_DEADLINE: Duration = Duration::from_secs(12 * 3600);
+
+/// How long the agent tries to cancel the build of a peer that has gone.
+const CANCEL_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The first and the longest pause between two looks at that build.
 const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
@@ -69,8 +72,10 @@ impl<'a> AnswerList<'a> {
 /// Sends all answers but the last, which it returns. The work ends if the peer has gone.
 pub async fn answer(peer: &AgentPeer, request: AgentRequest, stream: &mut FrameStream) -> io::Result<RequestResult> {
     let (sender, mut earlier_answers) = mpsc::channel::<String>(1);
+    let own_build = OnceLock::new();
     let mut work: BoxFuture<'_, RequestResult> = match request.op {
-        AgentOp::CreateSnapshot => create(peer, request).boxed(),
+        AgentOp::CreateSnapshot => create(peer, request, &own_build).boxed(),
+        AgentOp::ProtectSnapshot | AgentOp::UnprotectSnapshot => set_protection(&peer.client, request).boxed(),
         AgentOp::FindSnapshots => find(&peer.client, request).boxed(),
         AgentOp::RemoveSnapshot => remove(&peer.client, request).boxed(),
         AgentOp::SnapshotDigest => digest(peer, request).boxed(),
@@ -84,7 +89,14 @@ pub async fn answer(peer: &AgentPeer, request: AgentRequest, stream: &mut FrameS
             Some(header) = earlier_answers.recv() => header,
             () = sleep(SIGN_INTERVAL) => r#"{"more":true}"#.to_owned(),
         };
-        stream.answer(header).await?;
+        if let Err(gone) = stream.answer(header).await {
+            drop(work);
+            if let Some(&number) = own_build.get() {
+                // Nobody is left to tell that the snapshot was complete already.
+                timeout(CANCEL_DEADLINE, Box::pin(peer.client.cancel_snapshot(number))).await.ok();
+            }
+            return Err(gone);
+        }
     };
     while let Ok(header) = earlier_answers.try_recv() {
         stream.answer(header).await?;
@@ -92,13 +104,17 @@ pub async fn answer(peer: &AgentPeer, request: AgentRequest, stream: &mut FrameS
     Ok(last)
 }
 
-async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+/// `own_build` gets the number of a build for which no other program waits.
+async fn create(peer: &AgentPeer, request: AgentRequest, own_build: &OnceLock<u64>) -> RequestResult {
     let (source, label) = (required_path(request.path, "path")?, required(request.label, "label")?);
     peer.agent.appends.commit().await?;
+    let mut options = SnapshotOptions::default();
+    (options.message, options.is_protected) = (request.message, request.protect);
     let snapshot = if request.exist_ok {
-        Box::pin(create_or_join(&peer.client, &source, &label)).await?
+        Box::pin(create_or_join(&peer.client, &source, &label, &options)).await?
     } else {
-        Box::pin(peer.client.create_snapshot(source.as_slice(), &label)).await?
+        let number = peer.client.begin_snapshot(source.as_slice(), &label, &options).await?;
+        Box::pin(peer.client.wait_for_snapshot(*own_build.get_or_init(|| number), |_| {})).await?
     };
     let links = links_out_of(&peer.client, &snapshot.path).await;
     let links = links.context(|| "the snapshot is made, but its symbolic links could not be listed")?;
@@ -108,20 +124,29 @@ async fn create(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
 }
 
 /// Creates a snapshot, or returns the one that has its name or is about to get it. That one may have outlived its source.
-async fn create_or_join(client: &Client, source: &[u8], label: &str) -> Result<SnapshotInfo> {
+async fn create_or_join(
+    client: &Client,
+    source: &[u8],
+    label: &str,
+    options: &SnapshotOptions,
+) -> Result<SnapshotInfo> {
     let (path, ending) = path_of_snapshot(client, source, label).await?;
     let mut pauses = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1);
     for _ in 0..CREATE_ATTEMPTS {
         let occupant = client.lstat(&path).await.if_found()?;
         if occupant.as_ref().is_some_and(|attr| attr.kind == FileKind::Directory && attr.is_frozen())
-            && let Some(found) = Box::pin(client.snapshot_info(path.as_slice())).await?
+            && let Some(mut found) = Box::pin(client.snapshot_info(path.as_slice())).await?
             && found.path.ends_with(&ending)
         {
+            if options.is_protected && !found.is_protected {
+                client.protect_snapshot(&path).await?;
+                found.is_protected = true;
+            }
             return Ok(found);
         }
-        match Box::pin(client.create_snapshot(source, label)).await {
+        match client.begin_snapshot(source, label, options).await {
             Err(error) if error.kind() == ErrorKind::Exists && occupant.is_none() => {}
-            created => return created,
+            number => return Box::pin(client.wait_for_snapshot(number?, |_| {})).await,
         }
         let late = |_| Error::new(ErrorKind::Timeout, "another program has begun this snapshot, and it is not ready");
         timeout(BUILD_DEADLINE, wait_for_builds(client, &ending)).await.map_err(late)??;
@@ -149,7 +174,7 @@ async fn path_of_snapshot(client: &Client, source: &[u8], label: &str) -> Result
 async fn wait_for_builds(client: &Client, ending: &[u8]) -> Result<()> {
     let mut pauses = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1);
     loop {
-        let is_awaited = client.snapshots().await?.iter().any(|snapshot| {
+        let is_awaited = client.meta().snapshots().await?.iter().any(|snapshot| {
             matches!(snapshot.state, SnapshotState::Queued | SnapshotState::Building) && snapshot.path.ends_with(ending)
         });
         if !is_awaited {
@@ -186,6 +211,16 @@ async fn remove(client: &Client, request: AgentRequest) -> RequestResult {
     let path = required_path(request.path, "path")?;
     identified(client, &path, request.id.as_deref()).await?;
     Box::pin(client.remove_snapshot(path.as_slice())).await?;
+    Ok(done())
+}
+
+async fn set_protection(client: &Client, request: AgentRequest) -> RequestResult {
+    let path = required_path(request.path, "path")?;
+    identified(client, &path, request.id.as_deref()).await?;
+    match request.op {
+        AgentOp::ProtectSnapshot => client.protect_snapshot(&path).await?,
+        _ => client.unprotect_snapshot(&path).await?,
+    }
     Ok(done())
 }
 
@@ -291,8 +326,11 @@ fn described(snapshot: &SnapshotInfo) -> String {
     let (id, path, created) = (snapshot.id(), quoted(&snapshot.path), snapshot.created.as_nanos());
     let (files, bytes) = (snapshot.files, snapshot.bytes);
     let digest = json!(snapshot.digest.as_ref().map(hexadecimal));
+    let (message, protected) = (json!(snapshot.message), snapshot.is_protected);
+    let (token, token_name) = (json!(snapshot.token.map(|id| id.to_string())), json!(snapshot.token_name));
+    let details = format!(r#""message":{message},"protected":{protected},"token":{token},"token_name":{token_name}"#);
     format!(
-        r#"{{"id":"{id}","path":{path},"state":"{state}","created_ns":{created},"files":{files},"bytes":{bytes},"digest":{digest}}}"#
+        r#"{{"id":"{id}","path":{path},"state":"{state}","created_ns":{created},"files":{files},"bytes":{bytes},"digest":{digest},{details}}}"#
     )
 }
 

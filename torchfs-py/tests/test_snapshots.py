@@ -71,6 +71,37 @@ def test_a_snapshot_is_made_found_listed_and_removed(fs, source):
         assert errno_of(call) == errno.ESTALE
 
 
+def test_a_snapshot_has_a_message_and_a_protection(source, monkeypatch):
+    text = 'new "labels"\n\x1b[2J\u00fc'
+    made = torchfs.snapshot(source, "v1", message=text)
+    assert (made.message, made.protected, made.token, made.token_name) == (text, False, None, None)
+    joined = torchfs.snapshot(source, "v1", exist_ok=True, message="other", protect=True)
+    assert [(each.message, each.protected) for each in (joined, *torchfs.snapshots(source))] == [(text, True)] * 2
+    assert errno_of(made.remove) == errno.EPERM
+    joined.unprotect()
+    made.protect()
+    assert (joined.protected, made.protected, errno_of(made.remove)) == (False, True, errno.EPERM)
+    made.unprotect()
+    made.remove()
+    assert torchfs.snapshot(source, "v2", protect=True).protected
+    assert errno_of(lambda: torchfs.snapshot(source, "v3", message="m" * 1025)) == errno.EINVAL
+    with pytest.raises(ValueError, match="message= has no effect"):
+        torchfs.snapshot(f"{source}@v2", message="late")
+
+    def answers_of_release_0_3(agent, header, **_):
+        if header["op"] == "protect_snapshot":
+            raise OSError(errno.EOPNOTSUPP, "the agent does not know this `op`")
+        if "message" in header:
+            raise OSError(errno.EINVAL, "unknown field `message`, expected one of `op`")
+        return [{"snapshot": {"id": "c-1", "path": "/d@v4", "created_ns": 0, "files": 0, "bytes": 0, "digest": None}}]
+
+    monkeypatch.setattr(type(made._agent), "answers", answers_of_release_0_3)
+    plain = torchfs.snapshot(source, "v4")
+    for call in (lambda: torchfs.snapshot(source, "v5", message="m"), plain.protect, lambda: plain.protected):
+        with pytest.raises(OSError, match="too old for the messages.*torchfs agent stop"):
+            call()
+
+
 def test_all_ranks_get_the_same_snapshot(fs, source):
     with ThreadPoolExecutor(8) as pool:
         (made,) = set(pool.map(lambda _: torchfs.snapshot(source, "v1", exist_ok=True), range(8)))

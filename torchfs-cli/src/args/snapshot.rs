@@ -8,6 +8,8 @@ use std::ffi::OsString;
 #[command(after_help = "\
 Examples:
   torchfs snapshot /data v3                    makes /data@v3
+  torchfs snapshot /data v4 -m 'new labels'    with a message
+  torchfs snapshot protect /data@v4            only an administrator can lift this
   torchfs snapshot ls
   torchfs snapshot diff /data@v3               what has changed in /data since
   torchfs snapshot restore /data@v3            makes /data equal to it again
@@ -29,6 +31,8 @@ pub struct SnapshotArgs {
     /// The part of the name after '@', like v3
     #[arg(value_name = "LABEL")]
     pub label: Option<String>,
+    #[command(flatten)]
+    pub options: SnapshotCreateArgs,
     /// Print a JSON object; diff prints one per line
     #[arg(long, global = true)]
     pub json: bool,
@@ -44,6 +48,8 @@ pub enum SnapshotAction {
         /// The part of the name after '@', like v3
         #[arg(value_name = "LABEL")]
         label: Option<String>,
+        #[command(flatten)]
+        options: SnapshotCreateArgs,
     },
     /// List snapshots, and the space that only they keep
     #[command(alias = "list")]
@@ -51,15 +57,26 @@ pub enum SnapshotAction {
 Some columns:
   size    the bytes of all files, as in `torchfs du`
   added   the part of the size that no other snapshot had when it was built
-  id      no other snapshot ever has it, also not a later one with the same path")]
+  id      no other snapshot ever has it, also not a later one with the same path
+  token   the name or id of the token that made it; empty for the first administrator")]
     Ls {
         /// Only the snapshots of this directory, and those below it [default: all]
         #[arg(value_name = "PATH")]
         path: Option<OsString>,
     },
-    /// Remove snapshots for good. Their space is freed in the background
+    /// Remove snapshots for good, or cancel their builds. Their space is freed in the background
     #[command(aliases = ["remove", "delete"])]
     Rm {
+        #[arg(value_name = "SNAPSHOT", required = true)]
+        paths: Vec<OsString>,
+    },
+    /// Protect snapshots: nobody can remove them until an administrator lifts that
+    Protect {
+        #[arg(value_name = "SNAPSHOT", required = true)]
+        paths: Vec<OsString>,
+    },
+    /// Lift the protection of snapshots. Only administrators can
+    Unprotect {
         #[arg(value_name = "SNAPSHOT", required = true)]
         paths: Vec<OsString>,
     },
@@ -106,6 +123,16 @@ Readers see the files change one by one. The command continues after an interrup
 The first digest reads all files. The cluster keeps their hashes, so the next snapshot reads only what has changed. Modes, \
 owners and times are not part of the digest. docs/snapshots.md shows how b3sum reproduces it.")]
     Digest(SnapshotDigestArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct SnapshotCreateArgs {
+    /// A text of up to 1,024 bytes that `snapshot ls` shows
+    #[arg(long, short, value_name = "MESSAGE", allow_hyphen_values = true)]
+    pub message: Option<String>,
+    /// Protect it: nobody can remove it until an administrator runs `snapshot unprotect`
+    #[arg(long)]
+    pub protect: bool,
 }
 
 #[derive(Debug, Args)]

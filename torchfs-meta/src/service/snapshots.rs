@@ -7,7 +7,6 @@ use async_trait::async_trait;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_protocol::holder_waits::blocking_holder;
 use torchfs_protocol::meta::{ExtendedAnswer, MetaOp, SnapshotAnswer, SnapshotState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{Error, ErrorKind, Result};
@@ -62,7 +61,7 @@ impl SnapshotHost for MetadataServer {
     }
 
     async fn ask_to_return(&self, blocking: BlockingDelegation) -> Result<()> {
-        self.recall(blocking).await.map_err(error_of).or_else(|error| blocking_holder(&error).map(drop).ok_or(error))
+        self.begin_recall(blocking).await.map_err(error_of)
     }
 
     fn is_metadata_full(&self) -> bool {

@@ -87,6 +87,11 @@ pub(super) fn latest_copy(tx: &Tx<'_>, source: InodeId) -> TxResult<Option<Inode
     tx.get(&TreeTable::LatestCopies.key(source.0))
 }
 
+/// The copy of a directory, or of an inode with several names, that a build has chosen. Only from format level 10 on.
+pub(super) fn build_copy(tx: &Tx<'_>, number: u64, source: InodeId) -> TxResult<Option<InodeId>> {
+    tx.get(&keys::build_copy(number, source))
+}
+
 pub(super) fn snapshot(tx: &Tx<'_>, number: u64) -> TxResult<Option<SnapshotRecord>> {
     tx.get(&TreeTable::Snapshots.key(number))
 }

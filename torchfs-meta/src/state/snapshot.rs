@@ -1,21 +1,30 @@
 //! Snapshots: requests, and the beginning and end of their builds.
 //!
 //! A snapshot is a tree of frozen inodes, whose extents name the stripes of the source. The leader copies it from one
-//! view of the state (`reader`, `copy`), and removes it in steps (`clean`). `work` decides what comes next.
+//! view of the state (`reader`, `copy`), and removes it in steps (`clean`). `turns` decides what comes next.
 
+mod account;
+mod cancel;
 mod check;
 mod clean;
 mod copy;
+mod details;
+mod hold;
 mod jobs;
 mod query;
 mod reader;
 #[cfg(test)]
 mod snapshot_test;
+mod turns;
 mod work;
 
+pub(super) use account::usage;
+pub(super) use cancel::{cancel_builds_of, cancel_restored_builds};
 pub(super) use check::faults;
+pub(crate) use jobs::snapshots_being_removed;
 pub(super) use query::{answer, source_of};
-pub(crate) use work::{SnapshotHost, run_snapshot_work};
+pub(crate) use turns::run_snapshot_work;
+pub(crate) use work::SnapshotHost;
 
 use super::frozen::{self, FrozenHash, SnapshotPhase, SnapshotRecord};
 use super::keys::{self, TreeTable};
@@ -23,16 +32,17 @@ use super::quota::LABEL_CHARS_MAX;
 use super::record::{EntryRecord, InodeBody, StripeHold};
 use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, delegation, dir, inode};
-use jobs::{FailedSnapshot, SnapshotJobs};
+use jobs::SnapshotJobs;
 use torchfs_protocol::meta::{
-    BuildStep, ContentHash, ExtendedResponse, FileKind, Name, OpReply, SnapshotOp, TreeTotals, snapshot_name,
+    BuildStep, ContentHash, ExtendedResponse, FORMAT_LEVEL_0_4, FileKind, Name, OpReply, SnapshotDetails, SnapshotOp,
+    TreeTotals, snapshot_name,
 };
-use torchfs_protocol::{Error, ErrorKind, InodeId, StripeId};
+use torchfs_protocol::{Error, ErrorKind, InodeId};
 
-/// Maximum number of snapshots of a cluster.
+/// The limit of snapshots, of which each token has a share.
 const SNAPSHOTS_MAX: u64 = 16_384;
 
-/// Maximum number of snapshots that wait for their build, and of remembered failures.
+/// The same for snapshots that are not built yet. Also the maximum number of remembered failures.
 const BUILDS_MAX: usize = 256;
 
 /// A snapshot fails when its build was interrupted so often.
@@ -41,18 +51,33 @@ const ATTEMPTS_MAX: u32 = 8;
 pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResult<ExtendedResponse> {
     match op {
         SnapshotOp::Begin { parent, source, label, parent_path } => {
-            return begin(tx, times, (*parent, parent_path), source.as_ref(), label)
+            return begin(tx, times, (*parent, parent_path), source.as_ref(), label, &SnapshotDetails::default())
                 .map(ExtendedResponse::SnapshotBegun);
+        }
+        SnapshotOp::BeginWith { parent, source, label, parent_path, details } => {
+            return begin(tx, times, (*parent, parent_path), source.as_ref(), label, details)
+                .map(ExtendedResponse::SnapshotBegun);
+        }
+        SnapshotOp::Cancel(number) => cancel::by_number(tx, *number)?,
+        SnapshotOp::SetProtection { root, is_protected } => {
+            let (number, _) = of_root(tx, *root)?;
+            details::edit(tx, number, |record| record.details.is_protected = *is_protected)?;
         }
         SnapshotOp::Remove { parent, name } => remove(tx, times, (*parent, name))?,
         SnapshotOp::SetHashes(hashes) => set_hashes(tx, hashes)?,
         SnapshotOp::SetDigest { root, digest } => {
             let (number, mut record) = of_root(tx, *root)?;
-            set_once(&mut record.digest, *digest)?;
+            set_once(&mut details::trusted_digest(tx, number, &record)?, *digest)?;
+            if details::trusted_digest(tx, number, &record)?.is_none() && tx.format_level()? >= FORMAT_LEVEL_0_4 {
+                let token = tx.scoped_token();
+                details::edit(tx, number, |record| record.digest_only_for = token)?;
+            }
+            record.digest = Some(*digest);
             tx.put(TreeTable::Snapshots.key(number), &record)?;
         }
         SnapshotOp::Build { number, attempt, step } => build(tx, times, *number, *attempt, step)?,
         SnapshotOp::Clean => clean::step(tx, times)?,
+        SnapshotOp::Clear(number) => clean::clear(tx, times, *number)?,
     }
     Ok(OpReply::Done.into())
 }
@@ -63,6 +88,7 @@ fn begin(
     (parent, parent_path): (InodeId, &str),
     source_name: Option<&Name>,
     label: &str,
+    details: &SnapshotDetails,
 ) -> TxResult<u64> {
     let name = snapshot_name(source_name, label)?;
     inode::directory(tx, parent)?;
@@ -70,17 +96,15 @@ fn begin(
     let totals = reader::check_source(tx, source)?;
     require_free(tx, (parent, &name))?;
     let mut jobs = SnapshotJobs::read(tx)?;
-    for &other in &jobs.builds {
-        let other = jobs::record(tx, other)?;
-        let has_failed = matches!(other.phase, SnapshotPhase::Clearing { is_repeated: false, .. });
-        if (other.parent, &other.name) == (parent, &name) && !has_failed {
-            return fail(ErrorKind::Exists, format!("snapshot '{name}' is already being made"));
-        }
+    if jobs.build_for(tx, (parent, &name))?.is_some() {
+        return fail(ErrorKind::Exists, format!("snapshot '{name}' is already being made"));
     }
-    if jobs.builds.len() >= BUILDS_MAX {
+    let details = (tx.format_level()? >= FORMAT_LEVEL_0_4).then(|| details::admit(tx, &jobs, details)).transpose()?;
+    // From level 10 on, the shares are the limits.
+    if details.is_none() && jobs.builds.len() >= BUILDS_MAX {
         return fail(ErrorKind::TooLarge, format!("{BUILDS_MAX} snapshots wait for their build; try again later"));
     }
-    if frozen::summary(tx)?.totals.snapshots >= SNAPSHOTS_MAX {
+    if details.is_none() && frozen::summary(tx)?.totals.snapshots >= SNAPSHOTS_MAX {
         return fail(
             ErrorKind::TooLarge,
             format!("the cluster has {SNAPSHOTS_MAX} snapshots, and more are not possible"),
@@ -103,6 +127,7 @@ fn begin(
     };
     tx.put(TreeTable::Snapshots.key(number), &record)?;
     frozen::edit_summary(tx, |summary| summary.totals.snapshots += 1)?;
+    details.map_or(Ok(()), |details| details::add(tx, number, details))?;
     jobs.builds.push_back(number);
     jobs.write(tx).map(|()| number)
 }
@@ -116,28 +141,32 @@ fn require_free(tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<()> {
 
 fn build(tx: &mut Tx<'_>, times: EntryTimes, number: u64, attempt: u32, step: &BuildStep) -> TxResult<()> {
     let mut jobs = SnapshotJobs::read(tx)?;
-    let (phase, hold) = match step {
+    let (phase, sole_hold) = match step {
         BuildStep::Start => (SnapshotPhase::Queued, StripeHold::Off),
         _ => (SnapshotPhase::Building, StripeHold::On),
     };
-    let is_next = jobs.builds.front() == Some(&number) && frozen::summary(tx)?.hold == hold;
+    let (hold, may_overlap) = (frozen::summary(tx)?.hold, tx.format_level()? >= FORMAT_LEVEL_0_4);
+    let is_next = match may_overlap {
+        // A build that has started at an earlier level can only be given up.
+        true => hold != StripeHold::On || matches!(step, BuildStep::Abort(_)),
+        false => jobs.builds.front() == Some(&number) && hold == sole_hold,
+    };
     let is_due = |record: &SnapshotRecord| is_next && record.attempt == attempt && record.phase == phase;
     let Some(mut record) = frozen::snapshot(tx, number)?.filter(is_due) else {
         return fail(ErrorKind::Stale, "another leader has worked on the snapshot");
     };
-    let releasing = StripeHold::Releasing(StripeId(0));
     match step {
         BuildStep::Start => {
             record.phase = SnapshotPhase::Building;
-            frozen::edit_summary(tx, |summary| summary.hold = StripeHold::On)?;
+            hold::begin(tx, number)?;
             delegation::recall_in_tree(tx, record.source)?;
         }
         BuildStep::Copy(parts) => copy::add_parts(tx, times, number, &mut record, parts)?,
         BuildStep::Finish { .. } => {
             add_name(tx, times, &record)?;
             record.phase = SnapshotPhase::Ready;
-            frozen::edit_summary(tx, |summary| summary.hold = releasing)?;
-            jobs.builds.pop_front();
+            hold::end(tx, number)?;
+            jobs.builds.retain(|other| *other != number);
             jobs.write(tx)?;
         }
         BuildStep::Abort(error) => {
@@ -146,12 +175,10 @@ fn build(tx: &mut Tx<'_>, times: EntryTimes, number: u64, attempt: u32, step: &B
                 format!("the build was interrupted {ATTEMPTS_MAX} times, because metadata had no steady leader");
             let error = error.clone().map(|(kind, text)| Error::new(kind, text));
             let error = error.or((record.attempt >= ATTEMPTS_MAX).then(|| Error::new(ErrorKind::Conflict, message)));
-            let trail = record.root.map(|root| (root, None)).into_iter().collect();
-            record.phase = SnapshotPhase::Clearing { trail, is_repeated: error.is_none() };
-            frozen::edit_summary(tx, |summary| summary.hold = releasing)?;
-            let (source, parent) = (record.source, record.parent);
-            jobs.failures.extend(error.map(|error| FailedSnapshot { number, source, parent, error }));
-            jobs.failures.drain(..jobs.failures.len().saturating_sub(BUILDS_MAX));
+            match error {
+                Some(error) if may_overlap => return cancel::give_up(tx, number, record, error),
+                error => cancel::stop(tx, &mut jobs, (number, &mut record), error)?,
+            }
             jobs.write(tx)?;
         }
     }
@@ -190,8 +217,19 @@ fn of_root(tx: &Tx<'_>, root: InodeId) -> TxResult<(u64, SnapshotRecord)> {
 
 fn remove(tx: &mut Tx<'_>, times: EntryTimes, location: (InodeId, &Name)) -> TxResult<()> {
     inode::directory(tx, location.0)?;
+    if inode::entry(tx, location)?.is_none()
+        && tx.format_level()? >= FORMAT_LEVEL_0_4
+        && let Some(number) = SnapshotJobs::read(tx)?.build_for(tx, location)?
+    {
+        return cancel::by_number(tx, number);
+    }
     let entry = dir::existing(tx, location)?;
     let (number, mut record) = of_root(tx, entry.ino)?;
+    if details::of(tx, number)?.details.is_protected {
+        let message =
+            "the snapshot is protected: only an administrator can lift that, with 'torchfs snapshot unprotect'";
+        return fail(ErrorKind::NotPermitted, message);
+    }
     dir::remove_uncharged(tx, times, location, entry)?;
     set_parent(tx, entry.ino, entry.ino)?;
     record.phase = SnapshotPhase::Clearing { trail: vec![(entry.ino, None)], is_repeated: false };

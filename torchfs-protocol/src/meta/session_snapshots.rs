@@ -3,7 +3,7 @@
 use super::session::{expect_variant, unexpected};
 use super::{
     ContentHash, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, FROZEN_HASHES_MAX, MetaSession, Name,
-    SnapshotAnswer, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
+    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
@@ -20,8 +20,34 @@ impl MetaSession {
         source: Option<Name>,
         label: String,
     ) -> Result<u64> {
-        let op = ExtendedOp::Snapshot(SnapshotOp::Begin { parent, source, label, parent_path });
-        expect_variant!(self.apply_extended(op).await?, ExtendedResponse::SnapshotBegun(number) => number)
+        self.queue_snapshot(SnapshotOp::Begin { parent, source, label, parent_path }).await
+    }
+
+    /// Applies an operation that begins a snapshot, and returns its number.
+    ///
+    /// # Errors
+    /// The error of the operation.
+    pub async fn queue_snapshot(&self, op: SnapshotOp) -> Result<u64> {
+        let response = self.apply_extended(ExtendedOp::Snapshot(op)).await?;
+        expect_variant!(response, ExtendedResponse::SnapshotBegun(number) => number)
+    }
+
+    /// Adds their [details](SnapshotQuery::Details) to snapshots. Below format level 10, no snapshot has any.
+    ///
+    /// # Errors
+    /// The error of a query.
+    pub async fn add_snapshot_details(&self, snapshots: &mut [SnapshotInfo]) -> Result<()> {
+        for page in snapshots.chunks_mut(SNAPSHOT_DETAILS_MAX) {
+            let query = SnapshotQuery::Details(page.iter().map(|snapshot| snapshot.number).collect());
+            let all = match self.query_snapshots(query).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
+                answer => expect_variant!(answer?, SnapshotAnswer::Details(all) => all)?,
+            };
+            for (snapshot, details) in page.iter_mut().zip(all) {
+                snapshot.set_details(details.unwrap_or_default());
+            }
+        }
+        Ok(())
     }
 
     /// The answer to a query that answers with snapshots.

@@ -4,11 +4,14 @@
 
 use super::feed::ChangedObject;
 use super::name::{Name, XattrName};
+use super::op::FORMAT_LEVEL_0_4;
 use super::types::{Attr, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, Version};
 use crate::layout::Extent;
+use crate::security::TokenId;
 use serde::{Deserialize, Serialize};
+use std::mem::take;
 
 /// From this format level on, directories can have snapshots.
 #[doc(hidden)]
@@ -21,6 +24,13 @@ pub const FROZEN_VERSION: Version = Version(i64::MAX as u64);
 /// Maximum number of files in one request that stores or reads their hashes.
 #[doc(hidden)]
 pub const FROZEN_HASHES_MAX: usize = 1024;
+
+/// Maximum number of snapshots in [`SnapshotQuery::Details`].
+#[doc(hidden)]
+pub const SNAPSHOT_DETAILS_MAX: usize = 512;
+
+/// Maximum length of the message of a snapshot.
+const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// A BLAKE3 hash: of the bytes of a file, or of the manifest of a snapshot.
 #[doc(hidden)]
@@ -58,6 +68,29 @@ pub fn snapshot_name(source: Option<&Name>, label: &str) -> Result<Name> {
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
     Name::new(name)
+}
+
+/// What a snapshot has from format level 10 on. [`SnapshotInfo`] describes the fields.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotDetails {
+    pub message: String,
+    pub is_protected: bool,
+    pub token: Option<TokenId>,
+    pub token_name: Option<String>,
+}
+
+/// Checks the message of a snapshot.
+///
+/// # Errors
+/// `InvalidInput` if it is too long.
+#[doc(hidden)]
+pub fn check_snapshot_message(message: &str) -> Result<()> {
+    if message.len() > MESSAGE_BYTES_MAX {
+        let text = format!("the message has {} bytes, and at most {MESSAGE_BYTES_MAX} are possible", message.len());
+        return Err(Error::new(ErrorKind::InvalidInput, text));
+    }
+    Ok(())
 }
 
 /// Where a snapshot is in its life.
@@ -98,6 +131,19 @@ pub struct SnapshotInfo {
     pub added_bytes: u64,
     /// The BLAKE3 hash of its manifest, once a client has computed it.
     pub digest: Option<[u8; 32]>,
+    // The encoding of release 0.3 has no further fields, so `SnapshotQuery::Details` asks for them.
+    /// The text that its maker gave it, or an empty one. It may have control characters.
+    #[serde(skip)]
+    pub message: String,
+    /// Whether it cannot be removed until an administrator lifts its protection.
+    #[serde(skip)]
+    pub is_protected: bool,
+    /// The token of its maker. The first administrator and clients without TLS have none.
+    #[serde(skip)]
+    pub token: Option<TokenId>,
+    /// The name that this token had then.
+    #[serde(skip)]
+    pub token_name: Option<String>,
 }
 
 impl SnapshotInfo {
@@ -106,7 +152,28 @@ impl SnapshotInfo {
     #[must_use]
     pub fn new(cluster: ClusterId, number: u64, path: Vec<u8>, state: SnapshotState, created: Timestamp) -> Self {
         let (files, expected_files, bytes, added_bytes, digest) = Default::default();
-        SnapshotInfo { cluster, number, path, state, created, files, expected_files, bytes, added_bytes, digest }
+        let SnapshotDetails { message, is_protected, token, token_name } = SnapshotDetails::default();
+        SnapshotInfo {
+            cluster,
+            number,
+            path,
+            state,
+            created,
+            files,
+            expected_files,
+            bytes,
+            added_bytes,
+            digest,
+            message,
+            is_protected,
+            token,
+            token_name,
+        }
+    }
+
+    pub(super) fn set_details(&mut self, details: SnapshotDetails) {
+        let SnapshotDetails { message, is_protected, token, token_name } = details;
+        (self.message, self.is_protected, self.token, self.token_name) = (message, is_protected, token, token_name);
     }
 
     /// A text that no other snapshot of any cluster has, also not a later one with the same path.
@@ -139,16 +206,25 @@ pub enum SnapshotOp {
         /// The path of `parent`. It saves a search when snapshots are listed.
         parent_path: String,
     },
-    /// Removes the name of a snapshot. Its files follow in steps.
+    /// Removes the name of a snapshot. Its files follow in steps. From format level 10 on, it cancels the build that
+    /// would get a free name, and fails with `NotPermitted` for a protected snapshot.
     Remove { parent: InodeId, name: Name },
     /// Stores the hashes of frozen files. Fails with `Conflict` if one of them has another hash.
     SetHashes(Vec<(InodeId, ContentHash)>),
     /// Stores the digest of the snapshot with this root. Fails with `Conflict` if it has another one.
     SetDigest { root: InodeId, digest: ContentHash },
-    /// Only the leader proposes it. It fails with `Stale` unless the snapshot is the next one, with this attempt.
+    /// Only the leader proposes it. It fails with `Stale` unless the step is due, with this attempt.
     Build { number: u64, attempt: u32, step: BuildStep },
     /// Does a part of the work that builds and removals have left. Only the leader proposes it.
     Clean,
+    /// [`SnapshotOp::Begin`] with details. The node that receives it sets their token, and the state its name.
+    BeginWith { parent: InodeId, source: Option<Name>, label: String, parent_path: String, details: SnapshotDetails },
+    /// Gives up the build with this number, unless it has failed. Fails with `InvalidInput` if it is complete.
+    Cancel(u64),
+    /// Protects the snapshot with this root against removal. Only an administrator may lift that.
+    SetProtection { root: InodeId, is_protected: bool },
+    /// Removes a part of the tree of the snapshot with this number. Only the leader proposes it.
+    Clear(u64),
 }
 
 /// A step of the build of a snapshot.
@@ -198,7 +274,39 @@ pub enum FrozenPart {
 
 impl SnapshotOp {
     pub(super) fn is_public(&self) -> bool {
-        !matches!(self, SnapshotOp::Build { .. } | SnapshotOp::Clean)
+        !matches!(self, SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))
+    }
+
+    pub(super) fn is_for_administrators(&self) -> bool {
+        !self.is_public() || matches!(self, SnapshotOp::SetProtection { is_protected: false, .. })
+    }
+
+    pub(super) fn format_level(&self) -> u32 {
+        match self {
+            SnapshotOp::Begin { .. }
+            | SnapshotOp::Remove { .. }
+            | SnapshotOp::SetHashes(_)
+            | SnapshotOp::SetDigest { .. }
+            | SnapshotOp::Build { .. }
+            | SnapshotOp::Clean => FORMAT_LEVEL_SNAPSHOTS,
+            SnapshotOp::BeginWith { .. }
+            | SnapshotOp::Cancel(_)
+            | SnapshotOp::SetProtection { .. }
+            | SnapshotOp::Clear(_) => FORMAT_LEVEL_0_4,
+        }
+    }
+
+    /// Makes the token of the connection the maker of a new snapshot, whatever the client has sent.
+    pub(super) fn set_maker(&mut self, token: Option<TokenId>, format_level: u32) {
+        match self {
+            SnapshotOp::BeginWith { details, .. } => details.token = token,
+            SnapshotOp::Begin { parent, source, label, parent_path } if format_level >= FORMAT_LEVEL_0_4 => {
+                let (source, label, parent_path) = (source.take(), take(label), take(parent_path));
+                let details = SnapshotDetails { token, ..SnapshotDetails::default() };
+                *self = SnapshotOp::BeginWith { parent: *parent, source, label, parent_path, details };
+            }
+            _ => {}
+        }
     }
 
     pub(super) fn touches(&self) -> Vec<ChangedObject> {
@@ -206,12 +314,15 @@ impl SnapshotOp {
             SnapshotOp::Remove { parent, name } => {
                 vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
             }
-            SnapshotOp::Begin { parent, .. } | SnapshotOp::Build { step: BuildStep::Finish { parent }, .. } => {
+            SnapshotOp::Begin { parent, .. }
+            | SnapshotOp::BeginWith { parent, .. }
+            | SnapshotOp::Build { step: BuildStep::Finish { parent }, .. } => {
                 vec![ChangedObject::Inode(*parent)]
             }
             SnapshotOp::SetHashes(_) | SnapshotOp::SetDigest { .. } | SnapshotOp::Build { .. } | SnapshotOp::Clean => {
                 Vec::new()
             }
+            SnapshotOp::Cancel(_) | SnapshotOp::SetProtection { .. } | SnapshotOp::Clear(_) => Vec::new(),
         }
     }
 
@@ -219,7 +330,10 @@ impl SnapshotOp {
         match self {
             SnapshotOp::Begin { parent: ino, .. }
             | SnapshotOp::Remove { parent: ino, .. }
+            | SnapshotOp::BeginWith { parent: ino, .. }
+            | SnapshotOp::SetProtection { root: ino, .. }
             | SnapshotOp::SetDigest { root: ino, .. } => vec![ino],
+            SnapshotOp::Cancel(_) | SnapshotOp::Clear(_) => Vec::new(),
             SnapshotOp::SetHashes(_) | SnapshotOp::Build { .. } | SnapshotOp::Clean => Vec::new(),
         }
     }
@@ -243,6 +357,8 @@ pub enum SnapshotQuery {
     Totals,
     /// The stored hashes of frozen files, in the same order.
     Hashes(Vec<InodeId>),
+    /// The details of the snapshots with these numbers, in the same order. `None` for those that the sender cannot see.
+    Details(Vec<u64>),
 }
 
 /// The answer to a [`SnapshotQuery`].
@@ -252,6 +368,7 @@ pub enum SnapshotAnswer {
     Snapshots(Vec<SnapshotInfo>),
     Totals(SnapshotTotals),
     Hashes(Vec<Option<ContentHash>>),
+    Details(Vec<Option<SnapshotDetails>>),
 }
 
 #[cfg(test)]

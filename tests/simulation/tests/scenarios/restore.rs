@@ -91,7 +91,7 @@ async fn snapshots_of_a_backup_keep_their_files_and_digests() {
     client.write_file("/data/new", new.clone()).await.expect("writes");
     // The backup does not wait for this one.
     let (root, source) = ((InodeId::ROOT, "/".to_owned()), Some(name("data")));
-    client.meta().begin_snapshot(root, source, "v2".to_owned()).await.expect("begins");
+    let queued = client.meta().begin_snapshot(root, source, "v2".to_owned()).await.expect("begins");
     let file = save_backup(&cluster, &client).await;
     let lost = client.create_snapshot("/data", "v3").await.expect("is made").id();
 
@@ -99,7 +99,9 @@ async fn snapshots_of_a_backup_keep_their_files_and_digests() {
 
     let client = cluster.file_client().await;
     client.meta().store().change_members(MembersRequest::ConfirmRestore).await.expect("confirms");
-    until("the second snapshot is built", async || client.stat("/data@v2").await.is_ok()).await;
+    let failure = client.wait_for_snapshot(queued, |_| {}).await.expect_err("its id may name other files");
+    assert!(failure.to_string().contains("restored"), "{failure}");
+    assert_ne!(client.create_snapshot("/data", "v2").await.expect("its name is free").number, queued);
     assert_ne!(client.create_snapshot("/data", "v3").await.expect("its name is free").id(), lost);
     client.purge("/data").await.expect("removes");
     // Longer than all settings.

@@ -1,4 +1,4 @@
-//! Snapshots of directories: makes, finds and removes them. The metadata leader does the work.
+//! Snapshots of directories: makes, finds, protects and removes them. The metadata leader does the work.
 
 use super::{no_such_file, parent_and_name};
 use crate::backoff::Backoff;
@@ -7,12 +7,13 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
 use crate::meta::{
-    ExtendedOp, FileKind, Resolved, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState, SnapshotTotals,
-    snapshot_name,
+    ExtendedOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
+    SnapshotTotals, check_snapshot_message, snapshot_name,
 };
-use crate::namespace::{plain, shown};
+use crate::namespace::{has_wildcards, plain, shown};
 use crate::remote_path::RemotePath;
 use crate::text::printable;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -22,11 +23,21 @@ const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_m
 /// How long a request waits for a cluster that has just started to count its entries.
 const COUNT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a snapshot may wait for the builds and removals before it, whose progress its client does not see.
+/// How long a snapshot may wait for the earlier builds of its token, whose progress its client does not see.
 const QUEUE_DEADLINE: Duration = Duration::from_secs(3600);
 
 /// How long a build may make no progress. A new leader first removes what its predecessor has built.
 const BUILD_DEADLINE: Duration = Duration::from_secs(600);
+
+/// What [`Client::begin_snapshot`] stores with a snapshot. Other values than the default need format level 10.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotOptions {
+    /// Any text of up to 1,024 bytes.
+    pub message: String,
+    /// Whether it is [protected](Client::protect_snapshot) from the moment at which it can be read.
+    pub is_protected: bool,
+}
 
 impl Client {
     /// Makes a snapshot of a directory, and waits until it can be read. That of `/data` with the label `v3` is the
@@ -51,6 +62,7 @@ impl Client {
     ///   snapshot
     /// - `Unsupported` until all metadata nodes are upgraded, and then `Conflict` until they have counted the existing
     ///   files
+    /// - `TooLarge` if the token or the cluster has too many snapshots or builds; `Conflict` if the build is cancelled
     /// - `Timeout` after an hour behind other snapshots, or ten minutes without progress. The build goes on.
     pub async fn create_snapshot(&self, path: impl AsRef<[u8]>, label: &str) -> Result<SnapshotInfo> {
         self.create_snapshot_with(path, label, |_| {}).await
@@ -64,24 +76,52 @@ impl Client {
         &self,
         path: impl AsRef<[u8]>,
         label: &str,
-        mut progress: impl FnMut(&SnapshotInfo) + Send,
+        progress: impl FnMut(&SnapshotInfo) + Send,
     ) -> Result<SnapshotInfo> {
         let path = path.as_ref();
-        let number = Box::pin(self.queue_snapshot(path, label)).await.context(|| shown(path))?;
-        self.wait_for_snapshot(number, &mut progress).await.context(|| shown(path))
+        let number = self.begin_snapshot(path, label, &SnapshotOptions::default()).await?;
+        self.wait_for_snapshot(number, progress).await.context(|| shown(path))
     }
 
-    async fn queue_snapshot(&self, path: &[u8], label: &str) -> Result<u64> {
+    /// Queues the build of a snapshot, and returns its [number](SnapshotInfo::number).
+    ///
+    /// ```
+    /// # async fn example(client: &torchfs_core::Client) -> torchfs_core::Result<()> {
+    /// let mut options = torchfs_core::SnapshotOptions::default();
+    /// (options.message, options.is_protected) = ("labels of the paper".to_owned(), true);
+    /// let number = client.begin_snapshot("/data", "v3", &options).await?;
+    /// let snapshot = client.wait_for_snapshot(number, |_| {}).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Client::create_snapshot`]. `InvalidInput` for a message that is too long.
+    pub async fn begin_snapshot(&self, path: impl AsRef<[u8]>, label: &str, options: &SnapshotOptions) -> Result<u64> {
+        let path = path.as_ref();
+        Box::pin(self.queue_snapshot(path, label, options)).await.context(|| shown(path))
+    }
+
+    async fn queue_snapshot(&self, path: &[u8], label: &str, options: &SnapshotOptions) -> Result<u64> {
+        check_snapshot_message(&options.message)?;
         let Resolved { parent, name, attr } = self.namespace().resolve(path).await?;
         if attr.ok_or_else(no_such_file)?.kind != FileKind::Directory {
             return Err(Error::new(ErrorKind::NotDirectory, "only a directory can have a snapshot"));
         }
         snapshot_name(name.as_ref(), label)?;
         let parent_path = String::from_utf8_lossy(RemotePath::new(&plain(path)).parent().bytes()).into_owned();
+        let (source, label) = (name, label.to_owned());
+        let op = if *options == SnapshotOptions::default() {
+            SnapshotOp::Begin { parent, source, label, parent_path }
+        } else {
+            let SnapshotOptions { message, is_protected } = options.clone();
+            let details = SnapshotDetails { message, is_protected, ..SnapshotDetails::default() };
+            SnapshotOp::BeginWith { parent, source, label, parent_path, details }
+        };
         let (began, mut pauses) = (Instant::now(), PAUSES);
         loop {
             // The operation touches `parent`, so it waits for the whole write-back queue.
-            match self.meta().begin_snapshot((parent, parent_path.clone()), name.clone(), label.to_owned()).await {
+            match self.meta().queue_snapshot(op.clone()).await {
                 Err(error) if error.kind() == ErrorKind::Conflict && began.elapsed() < COUNT_DEADLINE => {}
                 begun => return begun,
             }
@@ -89,15 +129,21 @@ impl Client {
         }
     }
 
-    async fn wait_for_snapshot(
+    /// Waits until the snapshot of [`Client::begin_snapshot`] can be read. It reports the state of the build several
+    /// times a second. Only the result has the message, the token and the protection.
+    ///
+    /// # Errors
+    /// As [`Client::create_snapshot`].
+    pub async fn wait_for_snapshot(
         &self,
         number: u64,
-        progress: &mut (impl FnMut(&SnapshotInfo) + Send),
+        mut progress: impl FnMut(&SnapshotInfo) + Send,
     ) -> Result<SnapshotInfo> {
         let (mut latest, mut progressed, mut pauses) = (None, Instant::now(), PAUSES);
         loop {
             let found = match self.find_snapshot(SnapshotQuery::Progress(number)).await {
-                Err(error) if error.kind().is_transient() => {
+                // `Conflict` is the outcome of a build that has ended.
+                Err(error) if error.kind().is_transient() && error.kind() != ErrorKind::Conflict => {
                     return Err(hinted(error, "the build may go on: `torchfs snapshot ls` shows it"));
                 }
                 found => found?,
@@ -105,7 +151,7 @@ impl Client {
             let info = found.filter(|info| info.state != SnapshotState::Removing).ok_or_else(snapshot_removed)?;
             progress(&info);
             let (deadline, problem) = match info.state {
-                SnapshotState::Ready => return Ok(info),
+                SnapshotState::Ready => return self.with_details(info).await,
                 SnapshotState::Queued => (QUEUE_DEADLINE, "has waited for other snapshots"),
                 _ => (BUILD_DEADLINE, "has made no progress"),
             };
@@ -120,6 +166,14 @@ impl Client {
         }
     }
 
+    /// Gives up the build of a snapshot that is queued or being built. Nothing happens if it has failed already.
+    ///
+    /// # Errors
+    /// `InvalidInput` if the snapshot is complete. `Unsupported` below format level 10.
+    pub async fn cancel_snapshot(&self, number: u64) -> Result<()> {
+        self.meta().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Cancel(number)).into()).await
+    }
+
     /// The snapshot that a file or directory is in, at any depth. `None` if it is in none. Symbolic links are followed.
     ///
     /// # Errors
@@ -127,7 +181,12 @@ impl Client {
     pub async fn snapshot_info(&self, path: impl AsRef<[u8]>) -> Result<Option<SnapshotInfo>> {
         let path = path.as_ref();
         let resolved = self.namespace().resolve(path).await.context(|| shown(path))?;
-        self.snapshot_around(&resolved).await.context(|| shown(path))
+        let Some(found) = self.snapshot_around(&resolved).await.context(|| shown(path))? else { return Ok(None) };
+        self.with_details(found).await.map(Some).context(|| shown(path))
+    }
+
+    async fn with_details(&self, mut snapshot: SnapshotInfo) -> Result<SnapshotInfo> {
+        self.meta().add_snapshot_details(std::slice::from_mut(&mut snapshot)).await.map(|()| snapshot)
     }
 
     async fn snapshot_around(&self, resolved: &Resolved) -> Result<Option<SnapshotInfo>> {
@@ -146,6 +205,7 @@ impl Client {
     /// `Unsupported` until all metadata nodes are upgraded, and for the client of a subdirectory.
     pub async fn snapshots(&self) -> Result<Vec<SnapshotInfo>> {
         let mut snapshots = self.meta().snapshots().await?;
+        self.meta().add_snapshot_details(&mut snapshots).await?;
         snapshots.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(snapshots)
     }
@@ -159,10 +219,10 @@ impl Client {
     }
 
     /// Removes a snapshot for good. Its path is gone at once, and the cluster frees its space in the background. A
-    /// symbolic link at the end of the path is not followed.
+    /// symbolic link at the end of the path is not followed. If a build is about to get the path, that build is cancelled.
     ///
     /// # Errors
-    /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one.
+    /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one. `NotPermitted` if it is protected.
     pub async fn remove_snapshot(&self, path: impl AsRef<[u8]>) -> Result<()> {
         // Without a `/` at the end, which would follow a link.
         let path = RemotePath::new(path.as_ref());
@@ -171,18 +231,89 @@ impl Client {
 
     async fn remove_snapshot_at(&self, path: &[u8]) -> Result<()> {
         let resolved = self.namespace().resolve_no_follow(path).await?;
-        let Some(snapshot) = self.snapshot_around(&resolved).await? else {
+        let is_unfinished = resolved.attr.is_none();
+        if !is_unfinished {
+            self.root_of_snapshot(&resolved).await?;
+        }
+        let (parent, name) = parent_and_name(resolved)?;
+        match self.namespace().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Remove { parent, name }).into()).await {
+            Err(error) if is_unfinished && error.kind() == ErrorKind::NotFound => Err(no_such_file()),
+            outcome => outcome,
+        }
+    }
+
+    /// Protects a snapshot: nobody can remove it until an administrator calls [`Client::unprotect_snapshot`]. A symbolic
+    /// link at the end of the path is not followed.
+    ///
+    /// # Errors
+    /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one. `Unsupported` below format level 10.
+    pub async fn protect_snapshot(&self, path: impl AsRef<[u8]>) -> Result<()> {
+        self.set_protection(path.as_ref(), |root| SnapshotOp::SetProtection { root, is_protected: true }).await
+    }
+
+    /// Lifts the protection of a snapshot.
+    ///
+    /// # Errors
+    /// As [`Client::protect_snapshot`]. `PermissionDenied` unless the client is an administrator.
+    pub async fn unprotect_snapshot(&self, path: impl AsRef<[u8]>) -> Result<()> {
+        self.set_protection(path.as_ref(), |root| SnapshotOp::SetProtection { root, is_protected: false }).await
+    }
+
+    async fn set_protection(&self, path: &[u8], op: fn(InodeId) -> SnapshotOp) -> Result<()> {
+        let path = RemotePath::new(path);
+        let change = async {
+            let root = self.root_of_snapshot(&self.namespace().resolve_no_follow(path.bytes()).await?).await?;
+            self.meta().apply_for_done(ExtendedOp::Snapshot(op(root)).into()).await
+        };
+        Box::pin(change).await.context(|| shown(path.bytes()))
+    }
+
+    /// [`Client::expand_pattern`], which also finds the paths that queued and running builds will get. These come first.
+    ///
+    /// # Errors
+    /// `NotFound` if nothing matches, or other errors of metadata.
+    #[doc(hidden)]
+    pub async fn expand_snapshot_pattern(&self, path: &RemotePath) -> Result<Vec<RemotePath>> {
+        let namespace = self.namespace();
+        // Before the names, so that a build that ends meanwhile is in at least one list.
+        let all = if has_wildcards(path.bytes()) { self.meta().snapshots().await? } else { Vec::new() };
+        let Some(matches) = namespace.match_pattern(path).await? else { return Ok(vec![path.clone()]) };
+        let (mut found, mut directories) = (Vec::new(), BTreeMap::new());
+        for directory in &matches.directories {
+            directories.extend(namespace.directory_inode(directory).await?.map(|ino| (ino, directory)));
+        }
+        // The latest first, so that no cancellation starts the next build.
+        for build in all.iter().rev().filter(|it| matches!(it.state, SnapshotState::Queued | SnapshotState::Building)) {
+            let name = build.path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
+            if matches.last.matches(name)
+                && let Some(parent) = namespace.directory_inode(&RemotePath::new(&build.path).parent()).await?
+                && let Some(path) = directories.get(&parent).map(|directory| directory.join(name))
+                && !matches.paths.contains(&path)
+            {
+                found.push(path);
+            }
+        }
+        found.extend(matches.paths);
+        if found.is_empty() {
+            return Err(Error::new(ErrorKind::NotFound, "no file matches this pattern"));
+        }
+        Ok(found)
+    }
+
+    /// Checks that a path is a whole snapshot.
+    async fn root_of_snapshot(&self, resolved: &Resolved) -> Result<InodeId> {
+        let Some(snapshot) = self.snapshot_around(resolved).await? else {
             let error = Error::new(ErrorKind::InvalidInput, "this is not a snapshot");
             return Err(hinted(error, "`torchfs snapshot ls` lists the snapshots"));
         };
         let attr = resolved.attr.as_ref().ok_or_else(no_such_file)?;
         if attr.kind != FileKind::Directory || self.snapshot_of_root(attr.ino).await?.is_none() {
             let whole = printable(&snapshot.path);
-            let message = format!("this is a part of the snapshot {whole}, which can only be removed as a whole");
+            let message =
+                format!("this is a part of the snapshot {whole}, which can only be removed or protected as a whole");
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        let (parent, name) = parent_and_name(resolved)?;
-        self.namespace().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Remove { parent, name }).into()).await
+        Ok(attr.ino)
     }
 
     /// The snapshot whose top directory this is.

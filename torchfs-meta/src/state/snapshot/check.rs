@@ -1,6 +1,8 @@
 //! The rules of snapshots, for [`fsck`](crate::state::fsck()).
 
 use super::copy::weight;
+use super::details::DetailsRecord;
+use super::hold;
 use super::jobs::SnapshotJobs;
 use crate::state::frozen::{self, FrozenRecord, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
@@ -9,8 +11,8 @@ use crate::state::tx::{Tx, TxResult, decode};
 use crate::state::{extent, list, stripe, tree_totals};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::InodeId;
 use torchfs_protocol::meta::{FileKind, TreeTotals};
+use torchfs_protocol::{InodeId, StripeId};
 
 /// `inodes` are all inodes by their numbers.
 pub(in crate::state) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResult<Vec<String>> {
@@ -19,6 +21,7 @@ pub(in crate::state) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>)
     check.snapshots()?;
     check.frozen_inodes()?;
     check.stripes()?;
+    check.faults.extend(super::account::faults(tx, inodes)?);
     Ok(check.faults)
 }
 
@@ -53,8 +56,16 @@ impl SnapshotChecker<'_> {
         let unready = all.iter().filter(|(_, record)| record.phase != SnapshotPhase::Ready).map(|(number, _)| number);
         let has_jobs = unready.eq(jobs.builds.iter().chain(&jobs.removals).collect::<BTreeSet<_>>());
         self.expect(has_jobs, || "the jobs are not those of the snapshots that are not ready".to_owned());
-        let is_building = all.values().any(|record| record.phase == SnapshotPhase::Building);
-        self.expect(is_building == (summary.hold == StripeHold::On), || format!("{summary:?} does not fit the builds"));
+        let building: Vec<_> =
+            all.iter().filter(|(_, it)| it.phase == SnapshotPhase::Building).map(|it| it.0).collect();
+        let running = hold::running(self.tx)?;
+        let fits = match summary.hold {
+            StripeHold::Off | StripeHold::Releasing(_) => building.is_empty() && running.is_empty(),
+            StripeHold::On => building.len() == 1 && running.is_empty(),
+            StripeHold::Shared { .. } => !building.is_empty() && running.keys().eq(building),
+        };
+        self.expect(fits, || format!("{summary:?} does not fit the builds"));
+        self.details(&all)?;
         let mut named_roots = BTreeSet::new();
         for (&number, record) in &all {
             if let SnapshotPhase::Clearing { trail, .. } = &record.phase {
@@ -81,6 +92,22 @@ impl SnapshotChecker<'_> {
         self.expect(entered == named_roots, || {
             "the frozen inodes in live directories are not the snapshots".to_owned()
         });
+        Ok(())
+    }
+
+    fn details(&mut self, all: &BTreeMap<u64, SnapshotRecord>) -> TxResult<()> {
+        let mut counts = BTreeMap::<u64, u64>::new();
+        for (number, record) in self.table::<DetailsRecord>(TreeTable::SnapshotDetails)? {
+            self.expect(all.contains_key(&number), || format!("snapshot {number} has only its details"));
+            record.details.token.into_iter().for_each(|token| *counts.entry(token.0.into()).or_default() += 1);
+        }
+        let stored = self.table::<u64>(TreeTable::SnapshotCounts)?;
+        self.expect(stored == counts, || format!("tokens count {stored:?} snapshots, and have {counts:?}"));
+        for (key, _) in self.tx.scan(&TreeTable::BuildCopies.start(), &TreeTable::BuildCopies.end(), usize::MAX)? {
+            let number = keys::last_number(&key[..key.len().saturating_sub(size_of::<u64>())]).unwrap_or_default();
+            let has_tree = all.get(&number).is_some_and(|record| record.root.is_some());
+            self.expect(has_tree, || format!("snapshot {number} has copies and no tree"));
+        }
         Ok(())
     }
 
@@ -161,11 +188,10 @@ impl SnapshotChecker<'_> {
         self.expect(summary.totals.kept_bytes == kept_bytes, || {
             format!("{summary:?}, and snapshots keep {kept_bytes} bytes")
         });
-        let first_held = self.table::<()>(TreeTable::HeldStripes)?.into_keys().next();
-        let will_be_released = first_held.is_none_or(|first| match summary.hold {
-            StripeHold::Off => false,
-            StripeHold::On => true,
-            StripeHold::Releasing(from) => from.0 <= first,
+        let first_unneeded =
+            hold::held(self.tx, StripeId(0), usize::MAX)?.into_iter().find(|(_, is_needed)| !is_needed);
+        let will_be_released = first_unneeded.is_none_or(|(first, _)| {
+            summary.hold == StripeHold::On || summary.hold.releasing().is_some_and(|from| from <= first)
         });
         self.expect(will_be_released, || "a stripe is held for no snapshot".to_owned());
         Ok(())

@@ -2,53 +2,71 @@
 //!
 //! A frozen inode that loses its last name is collected like any other, so readers that have it open can finish.
 
-use super::jobs::{self, SnapshotJobs};
+use super::account::AccountId;
+use super::jobs::SnapshotJobs;
+use super::{details, hold};
 use crate::state::frozen::{self, FrozenRecord, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
-use crate::state::record::{InodeRecord, StripeHold};
+use crate::state::record::InodeRecord;
 use crate::state::tx::{Tx, TxResult};
-use crate::state::{EntryTimes, inode, list, stripe};
+use crate::state::{EntryTimes, inode, list};
+use torchfs_protocol::InodeId;
 use torchfs_protocol::meta::{FileKind, Name};
-use torchfs_protocol::{InodeId, StripeId};
 
 /// Maximum number of stripes that one step releases, and about that of the entries that it removes.
-const STEP_RECORDS: usize = 512;
+pub(super) const STEP_RECORDS: usize = 512;
 
 /// Number of entries that one scan reads. Those behind a directory are read again.
 const PAGE_ENTRIES: usize = 32;
 
 pub(super) fn step(tx: &mut Tx<'_>, times: EntryTimes) -> TxResult<()> {
     tx.delete(keys::unwatched());
-    if let StripeHold::Releasing(from) = frozen::summary(tx)?.hold {
-        return release_stripes(tx, from);
+    if let Some(from) = frozen::summary(tx)?.hold.releasing() {
+        return hold::release(tx, from);
     }
-    let mut jobs = SnapshotJobs::read(tx)?;
-    let Some(number) = jobs.next() else { return Ok(()) };
-    let (key, mut record) = (TreeTable::Snapshots.key(number), jobs::record(tx, number)?);
+    SnapshotJobs::read(tx)?.next().map_or(Ok(()), |number| clear(tx, times, number))
+}
+
+/// Removes a part of the tree of a snapshot that is removed, or whose build has ended without it.
+pub(super) fn clear(tx: &mut Tx<'_>, times: EntryTimes, number: u64) -> TxResult<()> {
+    tx.delete(keys::unwatched());
+    let Some(mut record) = frozen::snapshot(tx, number)? else { return Ok(()) };
     let SnapshotPhase::Clearing { trail, is_repeated } = &mut record.phase else { return Ok(()) };
+    let key = TreeTable::Snapshots.key(number);
     remove_entries(tx, times, trail)?;
-    if !trail.is_empty() {
+    if !trail.is_empty() || remove_build_copies(tx, number)? == STEP_RECORDS {
         return tx.put(key, &record);
     }
     if *is_repeated {
         return tx.put(key, &SnapshotRecord { phase: SnapshotPhase::Queued, root: None, added_bytes: 0, ..record });
     }
-    tx.delete(key);
+    forget(tx, SnapshotJobs::read(tx)?, number)
+}
+
+/// Deletes the records of a snapshot that has no tree.
+pub(super) fn forget(tx: &mut Tx<'_>, mut jobs: SnapshotJobs, number: u64) -> TxResult<()> {
+    tx.delete(TreeTable::Snapshots.key(number));
+    details::delete(tx, number)?;
     frozen::edit_summary(tx, |summary| summary.totals.snapshots = summary.totals.snapshots.saturating_sub(1))?;
-    jobs.builds.pop_front().or_else(|| jobs.removals.pop_front());
+    jobs.builds.retain(|other| *other != number);
+    jobs.removals.retain(|other| *other != number);
     jobs.write(tx)
 }
 
-fn release_stripes(tx: &mut Tx<'_>, from: StripeId) -> TxResult<()> {
-    let held = tx.scan(&TreeTable::HeldStripes.key(from.0), &TreeTable::HeldStripes.end(), STEP_RECORDS + 1)?;
-    let mut held = held.iter().filter_map(|(key, _)| keys::last_number(key)).map(StripeId);
-    held.by_ref().take(STEP_RECORDS).try_for_each(|id| stripe::release(tx, id))?;
-    frozen::edit_summary(tx, |summary| summary.hold = held.next().map_or(StripeHold::Off, StripeHold::Releasing))
+/// Returns how many records it has deleted.
+fn remove_build_copies(tx: &mut Tx<'_>, number: u64) -> TxResult<usize> {
+    let prefix = TreeTable::BuildCopies.key(number);
+    let records = tx.scan(&prefix, &keys::end_of(&prefix), STEP_RECORDS)?;
+    let count = records.len();
+    records.into_iter().for_each(|(key, _)| tx.delete(key));
+    Ok(count)
 }
 
 /// Goes on with a depth-first removal. The totals of the directories are not updated, because no query reads them.
 fn remove_entries(tx: &mut Tx<'_>, times: EntryTimes, trail: &mut Vec<(InodeId, Option<Name>)>) -> TxResult<()> {
-    let mut work = 0;
+    let Some(&(top, _)) = trail.first() else { return Ok(()) };
+    let number = frozen::get_named(tx, top)?.snapshot;
+    let (account, mut account_bytes, mut work) = (AccountId::of_snapshot(tx, number)?, 0, 0);
     while work < STEP_RECORDS
         && let Some((directory, after)) = trail.pop()
     {
@@ -70,11 +88,16 @@ fn remove_entries(tx: &mut Tx<'_>, times: EntryTimes, trail: &mut Vec<(InodeId, 
             tx.delete(keys::entry(directory, &name));
             match entry.kind {
                 FileKind::Directory => trail.push((entry.ino, None)),
-                _ => remove_name(tx, times, directory, entry.ino)?,
+                _ => {
+                    account_bytes -= i128::from(account.map_or(Ok(0), |account| account.remove_name(tx, entry.ino))?);
+                    remove_name(tx, times, directory, entry.ino)?;
+                }
             }
         }
     }
-    Ok(())
+    let Some(account) = account else { return Ok(()) };
+    account.add_bytes(tx, account_bytes)?;
+    if trail.is_empty() { account.leave(tx, number) } else { Ok(()) }
 }
 
 fn remove_name(tx: &mut Tx<'_>, times: EntryTimes, directory: InodeId, ino: InodeId) -> TxResult<()> {

@@ -1,5 +1,10 @@
 //! Adds the parts that the leader has read from its view to the tree of a snapshot.
+//!
+//! Between two steps of a build, others may make later copies of the same inodes. So it records the copies that it will
+//! name again: those of directories, of inodes with several names, and the last one.
 
+use super::account::AccountId;
+use super::hold::{self, RunningBuild};
 use crate::state::extent::{self, CHUNK_EXTENTS, LiveChange};
 use crate::state::frozen::{self, FrozenRecord, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
@@ -26,8 +31,12 @@ pub(super) fn add_parts(
     parts: &[FrozenPart],
 ) -> TxResult<()> {
     tx.delete(keys::unwatched());
-    let mut step = CopyStep { number, record, directories: BTreeMap::new(), live: LiveChange::new() };
+    let (account, directories) = (AccountId::of_snapshot(tx, number)?, BTreeMap::new());
+    let mut running = hold::running(tx)?;
+    let build = running.get_mut(&number);
+    let mut step = CopyStep { number, record, build, account, account_bytes: 0, directories, live: LiveChange::new() };
     parts.iter().try_for_each(|part| step.add(tx, times, part))?;
+    step.account.map_or(Ok(()), |account| account.add_bytes(tx, step.account_bytes))?;
     for growth in step.directories.into_values() {
         let mut inode = inode::get_named(tx, growth.copy)?;
         inode.size += growth.entries;
@@ -41,13 +50,18 @@ pub(super) fn add_parts(
         }
         stripe::adjust(tx, times.cluster, id, bytes, bytes)?;
     }
-    Ok(())
+    hold::put_running(tx, &running)
 }
 
 /// One step of a build. Directories and stripes are written once, at its end.
 struct CopyStep<'a> {
     number: u64,
     record: &'a mut SnapshotRecord,
+    /// `None` below format level 10, where the latest copy of an inode is always the right one.
+    build: Option<&'a mut RunningBuild>,
+    account: Option<AccountId>,
+    /// What this step adds to the account.
+    account_bytes: i128,
     /// By the number of the source.
     directories: BTreeMap<InodeId, DirectoryGrowth>,
     live: LiveChange,
@@ -72,30 +86,37 @@ impl CopyStep<'_> {
                 let (source, source_version, snapshot) = (attr.ino, attr.version, self.number);
                 let names = location.is_some().into();
                 tx.put(keys::frozen(ino), &FrozenRecord { source, source_version, snapshot, names, hash: None })?;
-                tx.put(TreeTable::LatestCopies.key(source.0), &ino)?;
+                if self.build.is_none() || !inode.is_directory() {
+                    tx.put(TreeTable::LatestCopies.key(source.0), &ino)?;
+                }
+                self.build.iter_mut().for_each(|build| build.last_copy = Some(ino));
+                self.remember(tx, source, &inode.attr(ino))?;
                 let Some((directory, name)) = location else {
                     (self.record.root, self.record.created) = (Some(ino), times.wall);
+                    self.account = AccountId::join(tx, self.number, source)?;
                     return Ok(());
                 };
                 self.add_entry(tx, (*directory, name), &inode.attr(ino), 0)
             }
             FrozenPart::Name { directory, name, source } => {
-                let ino = latest_copy(tx, *source)?;
+                let ino = self.copy_of(tx, *source)?;
                 let record = frozen::get_named(tx, ino)?;
                 tx.put(keys::frozen(ino), &FrozenRecord { names: record.names + 1, ..record })?;
                 let key = keys::frozen_names_in(ino, self.directory(tx, *directory)?.copy);
                 let (attr, others) = (inode::get_named(tx, ino)?.attr(ino), tx.get(&key)?.unwrap_or(0));
+                self.remember(tx, *source, &attr)?;
                 self.add_entry(tx, (*directory, name), &attr, others)
             }
             FrozenPart::Extents { directory, source, extents } => {
-                let ino = latest_copy(tx, *source)?;
+                let ino = self.continued_copy(tx, *source)?;
                 let mut inode = inode::get_named(tx, ino)?;
                 let bytes = self.add_extents(tx, ino, &mut inode, extents)?;
                 self.directory(tx, *directory)?.totals.allocated += i128::from(bytes);
+                self.account_bytes += i128::from(bytes);
                 inode::put_any(tx, ino, &inode)
             }
             FrozenPart::Xattr { source, name, value } => {
-                let ino = latest_copy(tx, *source)?;
+                let ino = self.continued_copy(tx, *source)?;
                 let mut inode = inode::get_named(tx, ino)?;
                 inode.xattr_bytes = inode.xattr_bytes.saturating_add(xattr::list_bytes(name));
                 tx.put(keys::xattr(ino, name), value)?;
@@ -104,8 +125,25 @@ impl CopyStep<'_> {
         }
     }
 
+    /// Records a copy if the build may name it again.
+    fn remember(&self, tx: &mut Tx<'_>, source: InodeId, copy: &Attr) -> TxResult<()> {
+        if self.build.is_some() && (copy.kind == FileKind::Directory || copy.nlink > 1) {
+            tx.put(keys::build_copy(self.number, source), &copy.ino)?;
+        }
+        Ok(())
+    }
+
+    fn copy_of(&self, tx: &Tx<'_>, source: InodeId) -> TxResult<InodeId> {
+        frozen::build_copy(tx, self.number, source)?.map_or_else(|| latest_copy(tx, source), Ok)
+    }
+
+    /// The copy that gets further extents or attributes.
+    fn continued_copy(&self, tx: &Tx<'_>, source: InodeId) -> TxResult<InodeId> {
+        self.build.as_ref().and_then(|build| build.last_copy).map_or_else(|| latest_copy(tx, source), Ok)
+    }
+
     fn directory(&mut self, tx: &Tx<'_>, source: InodeId) -> TxResult<&mut DirectoryGrowth> {
-        let copy = self.directories.get(&source).map_or_else(|| latest_copy(tx, source), |known| Ok(known.copy))?;
+        let copy = self.directories.get(&source).map_or_else(|| self.copy_of(tx, source), |known| Ok(known.copy))?;
         Ok(self.directories.entry(source).or_insert(DirectoryGrowth {
             copy,
             entries: 0,
@@ -121,6 +159,11 @@ impl CopyStep<'_> {
         attr: &Attr,
         others: u32,
     ) -> TxResult<()> {
+        if let Some(account) = self.account.filter(|_| attr.kind == FileKind::File && attr.allocated > 0)
+            && account.add_name(tx, attr.ino)?
+        {
+            self.account_bytes += i128::from(attr.allocated);
+        }
         let directory = self.directory(tx, source)?;
         directory.entries += 1;
         directory.totals += weight(attr);

@@ -1,17 +1,19 @@
 //! [`SnapshotJobs`]: the snapshots that the leader has to work on.
 
-use crate::state::frozen::{self, SnapshotRecord};
+use crate::kv::KvRead;
+use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys;
 use crate::state::tx::{Tx, TxResult, broken};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use torchfs_protocol::{Error, InodeId};
+use torchfs_protocol::meta::Name;
+use torchfs_protocol::{Error, InodeId, Result};
 
-/// Builds come first, because clients wait for them.
+/// In the order of their requests.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct SnapshotJobs {
-    /// Only the first one has a tree. If its build was given up, it stays until the tree is removed: no other snapshot may
-    /// share a file that is copied in part.
+    /// Only the first one of each token has a tree. Below format level 10, only the first of all has one, and stays
+    /// after its failure until the tree is removed.
     pub builds: VecDeque<u64>,
     pub removals: VecDeque<u64>,
     /// The latest failures, for clients that wait.
@@ -35,9 +37,27 @@ impl SnapshotJobs {
         tx.put(keys::snapshot_jobs(), self)
     }
 
+    /// The only job that may advance below format level 10.
     pub(super) fn next(&self) -> Option<u64> {
         self.builds.front().or(self.removals.front()).copied()
     }
+
+    /// The build that will get a name.
+    pub(super) fn build_for(&self, tx: &Tx<'_>, location: (InodeId, &Name)) -> TxResult<Option<u64>> {
+        for &number in &self.builds {
+            let record = record(tx, number)?;
+            let has_failed = matches!(record.phase, SnapshotPhase::Clearing { is_repeated: false, .. });
+            if (record.parent, &record.name) == location && !has_failed {
+                return Ok(Some(number));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The numbers of the snapshots whose removal has not ended.
+pub(crate) fn snapshots_being_removed(view: &dyn KvRead) -> Result<Vec<u64>> {
+    Ok(SnapshotJobs::read(&Tx::new(view))?.removals.into())
 }
 
 /// The record of a snapshot that a job names.

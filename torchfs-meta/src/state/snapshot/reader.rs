@@ -1,6 +1,7 @@
 //! [`SourceReader`]: cuts a directory tree in one view of the state into the steps of a build.
 
 use super::copy::frozen_inode;
+use super::hold;
 use crate::kv::KvRead;
 use crate::state::extent::{self, CHUNK_EXTENTS};
 use crate::state::record::{EntryRecord, InodeBody, InodeRecord};
@@ -43,6 +44,8 @@ fn refuse_lazy_files<T>() -> TxResult<T> {
 #[derive(Debug)]
 pub(super) struct SourceReader {
     view: Arc<dyn KvRead>,
+    /// That of the snapshot.
+    number: u64,
     /// The directories that have a copy, and entries that are not read yet: those after a name.
     directories: Vec<(InodeId, Option<Name>)>,
     /// Entries that are read, with their directory.
@@ -51,25 +54,30 @@ pub(super) struct SourceReader {
     parts: VecDeque<FrozenPart>,
     /// The inodes with several names whose copies the state does not have whole yet.
     copied: BTreeSet<InodeId>,
+    /// The copies that other builds may still add to. No snapshot may share them.
+    unfinished: BTreeSet<InodeId>,
 }
 
 impl SourceReader {
-    pub(super) fn new(view: Arc<dyn KvRead>, source: InodeId) -> Result<Self> {
-        let (directories, entries, parts, copied) = Default::default();
-        let mut reader = SourceReader { view: view.clone(), directories, entries, parts, copied };
+    pub(super) fn new(view: Arc<dyn KvRead>, number: u64, source: InodeId) -> Result<Self> {
+        let (directories, entries, parts, copied, unfinished) = Default::default();
+        let mut reader = SourceReader { view: view.clone(), number, directories, entries, parts, copied, unfinished };
         let then = Tx::new(&*view);
         check_source(&then, source)?;
         reader.copy(&then, None, source, &inode::get_named(&then, source)?)?;
         Ok(reader)
     }
 
-    /// The parts of the next step, or none at the end. `state` must have all earlier steps.
+    /// The parts of the next step, or none at the end. `state` must have all earlier steps, and no step of
+    /// another snapshot may come before this one.
     pub(super) fn next_step(&mut self, state: &dyn KvRead) -> Result<Vec<FrozenPart>> {
         let view = self.view.clone();
         let (then, now) = (Tx::new(&*view), Tx::new(state));
         if self.parts.is_empty() {
             self.copied.clear();
         }
+        let others = hold::running(&now)?.into_iter().filter(|(number, _)| *number != self.number);
+        self.unfinished = others.filter_map(|(_, build)| build.last_copy).collect();
         let (mut step, mut work) = (Vec::new(), 0);
         while work < STEP_WORK {
             if let Some(part) = self.parts.pop_front() {
@@ -101,11 +109,20 @@ impl SourceReader {
             // Another snapshot.
             return Ok(());
         }
-        if !inode.is_directory() && (self.copied.contains(&source) || has_equal_copy((then, now), source, &inode)?) {
+        if !inode.is_directory() && self.has_copy((then, now), source, &inode)? {
             self.parts.push_back(FrozenPart::Name { directory, name, source });
             return Ok(());
         }
         self.copy(then, Some((directory, name)), source, &inode)
+    }
+
+    /// Whether an inode that is no directory needs only a further name.
+    fn has_copy(&self, (then, now): (&Tx<'_>, &Tx<'_>), source: InodeId, inode: &InodeRecord) -> TxResult<bool> {
+        if self.copied.contains(&source) || inode.nlink > 1 && frozen::build_copy(now, self.number, source)?.is_some() {
+            return Ok(true);
+        }
+        let latest = frozen::latest_copy(now, source)?.filter(|copy| !self.unfinished.contains(copy));
+        latest.map_or(Ok(false), |copy| is_equal_copy((then, now), copy, source, inode))
     }
 
     fn copy(
@@ -143,9 +160,13 @@ fn target_of(inode: &InodeRecord) -> &[u8] {
     if let InodeBody::Symlink(target) = &inode.body { target } else { &[] }
 }
 
-/// Whether a snapshot has a copy of this version of an inode, with the same attributes. The inode is no directory.
-fn has_equal_copy((then, now): (&Tx<'_>, &Tx<'_>), source: InodeId, inode: &InodeRecord) -> TxResult<bool> {
-    let Some(copy) = frozen::latest_copy(now, source)? else { return Ok(false) };
+/// Whether a copy has all of this version of an inode, with the same attributes. The inode is no directory.
+fn is_equal_copy(
+    (then, now): (&Tx<'_>, &Tx<'_>),
+    copy: InodeId,
+    source: InodeId,
+    inode: &InodeRecord,
+) -> TxResult<bool> {
     let (allocated, xattr_bytes) = (inode.allocated, inode.xattr_bytes);
     let wanted = InodeRecord { allocated, xattr_bytes, ..frozen_inode(&inode.attr(source), target_of(inode), source)? };
     Ok(inode::get_named(now, copy)? == wanted

@@ -1,5 +1,7 @@
 //! Snapshots beside other changes, with `fsck` after each step.
 
+mod teams_test;
+
 use super::{SnapshotHost, run_snapshot_work};
 use crate::kv::{Durability, Kv, KvRead};
 use crate::state::quota_test::rename;
@@ -45,7 +47,10 @@ struct LeaderState {
 
 impl Leader {
     fn new() -> Self {
-        let mut machine = Machine::founded();
+        Leader::of(Machine::founded())
+    }
+
+    fn of(mut machine: Machine) -> Self {
         machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
         let (requests, lost_steps, at_start, told) = Default::default();
         Leader(Mutex::new(LeaderState {
@@ -116,7 +121,11 @@ impl Leader {
 
     fn records_of_snapshots(&mut self) -> usize {
         let (from, to) = (keys::TreeTable::Snapshots.start(), keys::TreeTable::FrozenBytes.end());
-        self.machine().kv.scan(&from, &to, usize::MAX).expect("reads").len()
+        let details = (keys::TreeTable::SnapshotDetails.start(), keys::TreeTable::RunningBuilds.end());
+        [(from, to), details]
+            .iter()
+            .map(|(from, to)| self.machine().kv.scan(from, to, usize::MAX).expect("reads").len())
+            .sum()
     }
 }
 
@@ -153,7 +162,9 @@ impl SnapshotHost for Leader {
             Some(ExtendedOp::Snapshot(SnapshotOp::Build { step: BuildStep::Start, .. })) => {
                 state.at_start = state.machine.tree(ROOT);
             }
-            Some(ExtendedOp::Snapshot(SnapshotOp::Build { step: BuildStep::Copy(_), .. } | SnapshotOp::Clean)) => {
+            Some(ExtendedOp::Snapshot(
+                SnapshotOp::Build { step: BuildStep::Copy(_), .. } | SnapshotOp::Clean | SnapshotOp::Clear(_),
+            )) => {
                 state.told.push(told);
             }
             _ => {}
@@ -169,7 +180,7 @@ impl SnapshotHost for Leader {
     }
 
     async fn ask_to_return(&self, _blocking: BlockingDelegation) -> Result<()> {
-        panic!("these tests have no write-back")
+        Ok(())
     }
 }
 
@@ -262,7 +273,10 @@ fn a_snapshot_is_the_tree_at_one_index_whatever_follows() {
 
 /// `/data` with two directories of 300 files each, a file with two names and 3,000 extents, and a large attribute.
 fn with_data() -> (Leader, InodeId) {
-    let mut leader = Leader::new();
+    add_data(Leader::new())
+}
+
+fn add_data(mut leader: Leader) -> (Leader, InodeId) {
     let machine = leader.machine();
     let data = machine.directory(ROOT, "data");
     for (part, first) in [("a", 1), ("b", 301)] {
@@ -331,6 +345,48 @@ fn a_leader_may_fail_at_each_step() {
         leader.0.into_inner().steps
     };
     (1..=steps(Vec::new())).for_each(|step| _ = steps(vec![step, step + 2]));
+}
+
+#[test]
+fn a_limit_counts_each_file_of_a_source_once_and_ends_a_loop_of_snapshots() {
+    let mut leader = Leader::new();
+    let team = leader.machine().directory(ROOT, "team");
+    let limit = ExtendedOp::SetSnapshotQuota { ino: team, bytes: Some(1200), path: "/team".to_owned() };
+    leader.machine().run(limit.into()).expect("sets");
+    leader.machine().limit(team, None, None).expect("leaves the limit on snapshots");
+    let ino = leader.machine().made(create(team, "dataset", Some(one_stripe(1, 0, 1000))));
+    leader.machine().made(MetaOp::Link { ino, parent: team, name: name("link") });
+    let used = |leader: &mut Leader| {
+        let answer = query_extended(&leader.machine().kv, None, &ExtendedQuery::SnapshotUsage(vec![team, ROOT]));
+        let Ok(ExtendedAnswer::SnapshotUsage(usage)) = answer else { panic!("{answer:?}") };
+        usage.into_iter().map(|usage| usage.expect("is visible").bytes).collect::<Vec<_>>()
+    };
+    // The team's snapshots share their frozen files with this one, and must not get them for free.
+    leader.take(None, "all").expect("builds");
+    assert_eq!(used(&mut leader), [0, 1000]);
+    let round = |leader: &mut Leader, id: u64| {
+        leader.machine().made(create(team, "checkpoint", Some(one_stripe(id, 0, 100))));
+        let taken = leader.take(Some("team"), &id.to_string());
+        leader.machine().made(MetaOp::Unlink { parent: team, name: name("checkpoint") });
+        taken
+    };
+    for id in [2, 3] {
+        round(&mut leader, id).expect("fits");
+    }
+    let error = round(&mut leader, 4).expect_err("exceeds the limit");
+    assert!(error.is_over_quota() && error.to_string().contains("/team may have 1200 bytes"), "{error}");
+    assert_eq!(used(&mut leader), [1200, 2200]);
+
+    leader.remove("@all");
+    leader.remove("team@2");
+    round(&mut leader, 5).expect("gets the room of a snapshot that is still being removed");
+    assert_eq!(used(&mut leader), [1200, 1200]);
+    leader.remove("team@3");
+    leader.work();
+    assert_eq!(used(&mut leader), [1100, 1100]);
+    leader.remove("team@5");
+    leader.work();
+    assert_eq!(used(&mut leader), [0, 0]);
 }
 
 #[test]

@@ -1,29 +1,27 @@
-//! The leader's work on snapshots. It keeps nothing between builds, so any leader can go on from the state.
+//! [`BuildJob`]: one attempt of the leader to build a snapshot, in steps that never wait for a client.
 
-use super::jobs::{self, SnapshotJobs};
+use super::account::LimitCheck;
 use super::reader::SourceReader;
+use super::{details, hold};
 use crate::kv::KvRead;
 use crate::state::delegation::{blocking_delegation, delegations, in_tree, is_lost_since};
-use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
-use crate::state::keys::TreeTable;
-use crate::state::record::StripeHold;
+use crate::state::frozen::{self, SnapshotRecord};
+use crate::state::scope_cache::Right;
 use crate::state::tx::{BlockingDelegation, Tx};
+use crate::state::{inode, scope, security};
 use async_trait::async_trait;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::holder_waits::blocking_holder;
-use torchfs_protocol::meta::{BuildStep, ExtendedOp, MetaOp, SnapshotOp};
-use torchfs_protocol::{ClientId, Error, ErrorKind, Result};
+use torchfs_protocol::meta::{BuildStep, DelegationId, ExtendedOp, MetaOp, SnapshotOp};
+use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 
 /// How long a build waits for holders of delegations. The leader revokes those of silent holders much sooner.
 const HOLDER_DEADLINE: Duration = Duration::from_secs(300);
 
 /// The request for a snapshot may itself have waited for a holder. So a delegation counts that was lost this long before.
 const REQUEST_DELAY_MAX: Duration = Duration::from_secs(20);
-
-/// Time between two checks whether a delegation has ended.
-const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A store that builds snapshots. Only one task at a time may work for it.
 #[async_trait]
@@ -34,7 +32,7 @@ pub(crate) trait SnapshotHost: Sync {
     /// Applies an operation of the leader. It fails with `Unavailable` if another node leads.
     async fn propose(&self, op: MetaOp) -> Result<()>;
 
-    /// Asks a holder to return its delegation.
+    /// Asks a holder to return its delegation, and does not wait for that.
     async fn ask_to_return(&self, blocking: BlockingDelegation) -> Result<()>;
 
     /// Whether the disks of metadata have no room for further records.
@@ -48,131 +46,154 @@ pub(crate) trait SnapshotHost: Sync {
     }
 }
 
-/// Works until nothing is left to do.
-///
-/// # Errors
-/// If a step gets no answer, or another node leads. The next call repeats an interrupted build from its start.
-pub(crate) async fn run_snapshot_work(host: &dyn SnapshotHost) -> Result<()> {
-    loop {
-        let (hold, next) = next_job(&*host.present_view()?)?;
-        let op = match (hold, next) {
-            (StripeHold::Off, None) => return Ok(()),
-            (StripeHold::Off, Some((number, record))) if record.phase == SnapshotPhase::Queued => {
-                let job = BuildJob { host, number, record };
-                match job.run().await {
-                    Ok(()) => continue,
-                    Err(error) if is_interruption(&error) => return Err(error),
-                    Err(error) => job.op(BuildStep::Abort(Some((error.kind(), error.to_string())))),
-                }
-            }
-            (StripeHold::On, Some((number, record))) => BuildJob { host, number, record }.op(BuildStep::Abort(None)),
-            _ => ExtendedOp::Snapshot(SnapshotOp::Clean).into(),
-        };
-        host.propose(op).await?;
-    }
+/// What a step has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum StepOutcome {
+    Waits,
+    Advanced,
 }
 
-fn next_job(view: &dyn KvRead) -> Result<(StripeHold, Option<(u64, SnapshotRecord)>)> {
-    let tx = Tx::new(view);
-    let next = SnapshotJobs::read(&tx)?.next().map(|number| jobs::record(&tx, number).map(|record| (number, record)));
-    Ok((frozen::summary(&tx)?.hold, next.transpose()?))
+pub(super) fn build_op(number: u64, record: &SnapshotRecord, step: BuildStep) -> MetaOp {
+    ExtendedOp::Snapshot(SnapshotOp::Build { number, attempt: record.attempt, step }).into()
 }
 
-/// Whether another attempt may succeed.
-fn is_interruption(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Stale | ErrorKind::Cancelled)
-}
-
-/// One attempt to build a snapshot.
-struct BuildJob<'a> {
-    host: &'a dyn SnapshotHost,
+pub(super) struct BuildJob {
     number: u64,
     record: SnapshotRecord,
+    stage: BuildStage,
+    limits: LimitCheck,
+    /// When it has started, or has last copied a part. The deadline of a wait counts from then.
+    waits_since: Instant,
 }
 
-impl BuildJob<'_> {
-    fn op(&self, step: BuildStep) -> MetaOp {
-        ExtendedOp::Snapshot(SnapshotOp::Build { number: self.number, attempt: self.record.attempt, step }).into()
+enum BuildStage {
+    /// Waits for those of these delegations that are in the source. Later ones have only changes from after the request.
+    Recalling(Vec<DelegationId>),
+    Copying(Box<SourceReader>),
+    /// Waits until no client holds the directory of the name.
+    Naming,
+}
+
+impl BuildJob {
+    pub(super) async fn start(host: &dyn SnapshotHost, number: u64, record: SnapshotRecord) -> Result<Self> {
+        host.propose(build_op(number, &record, BuildStep::Start)).await?;
+        let earlier = delegations(&*host.present_view()?)?.into_iter().map(|(_, id, _)| id).collect();
+        let (stage, limits) = (BuildStage::Recalling(earlier), LimitCheck::of_snapshot(number));
+        Ok(BuildJob { number, record, stage, limits, waits_since: Instant::now() })
     }
 
-    async fn run(&self) -> Result<()> {
-        self.host.propose(self.op(BuildStep::Start)).await?;
-        // This view is the point in time of the snapshot.
-        let mut reader = SourceReader::new(self.view_with_closed_files().await?.into(), self.record.source)?;
-        loop {
-            let state = self.host.present_view()?;
-            self.check_room(&*state)?;
-            let parts;
-            (parts, reader) = blocking(move || reader.next_step(&*state).map(|parts| (parts, reader))).await?;
-            if parts.is_empty() {
-                return self.finish().await;
+    pub(super) fn attempt(&self) -> u32 {
+        self.record.attempt
+    }
+
+    /// After an error, the job must be dropped.
+    pub(super) async fn step(&mut self, host: &dyn SnapshotHost) -> Result<StepOutcome> {
+        let view = host.present_view()?;
+        self.check_room(host, &*view)?;
+        if let Err(exceeded) = self.limits.run(&*view) {
+            let may_fit = self.waits_since.elapsed() < HOLDER_DEADLINE && self.limits.has_removals(&Tx::new(&*view))?;
+            return if may_fit { Ok(StepOutcome::Waits) } else { Err(exceeded) };
+        }
+        match std::mem::replace(&mut self.stage, BuildStage::Naming) {
+            BuildStage::Recalling(earlier) if self.lacks_closed_files(&*view, &earlier)? => {
+                self.stage = BuildStage::Recalling(earlier);
+                self.wait()
             }
-            self.host.propose(self.op(BuildStep::Copy(parts))).await?;
+            BuildStage::Recalling(_) => {
+                // This view is the point in time of the snapshot.
+                self.check_scope(&*view, Some(self.record.source))?;
+                let reader = SourceReader::new(view.into(), self.number, self.record.source)?;
+                self.stage = BuildStage::Copying(Box::new(reader));
+                Ok(StepOutcome::Advanced)
+            }
+            BuildStage::Copying(mut reader) => {
+                let (parts, reader) = blocking(move || reader.next_step(&*view).map(|parts| (parts, reader))).await?;
+                self.waits_since = Instant::now();
+                if parts.is_empty() {
+                    // Builds of other tokens may have added to the same limit.
+                    self.limits = LimitCheck::of_snapshot(self.number);
+                } else {
+                    host.propose(build_op(self.number, &self.record, BuildStep::Copy(parts))).await?;
+                    self.stage = BuildStage::Copying(reader);
+                }
+                Ok(StepOutcome::Advanced)
+            }
+            BuildStage::Naming => self.finish(host, view).await,
         }
     }
 
-    /// Returns the first view that has the changes of all present delegations in the source. Later delegations have only
-    /// changes from after the request.
-    async fn view_with_closed_files(&self) -> Result<Box<dyn KvRead>> {
-        let (began, source) = (Instant::now(), self.record.source);
-        let earlier: Vec<_> = delegations(&*self.host.present_view()?)?.into_iter().map(|(_, id, _)| id).collect();
-        loop {
-            let view = self.host.present_view()?;
-            if is_lost_since(&Tx::new(&*view), source, self.record.created.minus(REQUEST_DELAY_MAX))? {
-                let message = format!(
-                    "it may lack closed files, because a machine has not stored its write-back queue or its appends: \
-                     run 'torchfs recover' on that machine, or repeat this in {} s to do without them",
-                    REQUEST_DELAY_MAX.as_secs()
-                );
-                return Err(Error::new(ErrorKind::Conflict, message));
-            }
-            if !in_tree(&Tx::new(&*view), source)?.iter().any(|id| earlier.contains(id)) {
-                return Ok(view);
-            }
-            drop(view);
-            self.pause(began).await?;
+    fn lacks_closed_files(&self, view: &dyn KvRead, earlier: &[DelegationId]) -> Result<bool> {
+        let (tx, source) = (Tx::new(view), self.record.source);
+        if is_lost_since(&tx, source, self.record.created.minus(REQUEST_DELAY_MAX))? {
+            let message = format!(
+                "it may lack closed files, because a machine has not stored its write-back queue or its appends: \
+                 run 'torchfs recover' on that machine, or repeat this in {} s to do without them",
+                REQUEST_DELAY_MAX.as_secs()
+            );
+            return Err(Error::new(ErrorKind::Conflict, message));
         }
+        Ok(in_tree(&tx, source)?.iter().any(|id| earlier.contains(id)))
     }
 
-    /// Waits a moment for holders, unless that has taken too long.
-    async fn pause(&self, began: Instant) -> Result<()> {
-        if began.elapsed() >= HOLDER_DEADLINE {
+    /// Waits for holders, unless that has taken too long.
+    fn wait(&self) -> Result<StepOutcome> {
+        if self.waits_since.elapsed() >= HOLDER_DEADLINE {
             let message = "a machine with write-back does not store its queued changes: 'torchfs status' names it";
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        self.check_room(&*self.host.present_view()?)?;
-        sleep(HOLDER_CHECK_INTERVAL).await;
-        Ok(())
+        Ok(StepOutcome::Waits)
     }
 
-    fn check_room(&self, state: &dyn KvRead) -> Result<()> {
-        if self.host.is_metadata_full() {
+    /// Checks that the place of the name, and a directory if one is given, are still in the scope of the maker. An
+    /// administrator may have moved them since the request.
+    fn check_scope(&self, view: &dyn KvRead, directory: Option<InodeId>) -> Result<()> {
+        let mut tx = Tx::new(view);
+        let Some(token) = details::maker(&tx, self.number)? else { return Ok(()) };
+        // Without its directory, the build fails for that reason.
+        if security::scope_of(view, token)?.is_empty() || !inode::is_named_directory(&tx, self.record.parent)? {
+            return Ok(());
+        }
+        scope::enter(&mut tx, Some(token))?;
+        if !details::may_change(&tx, &self.record)? {
+            scope::refuse::<()>(&tx, "make this snapshot, whose directory was moved")?;
+        }
+        Ok(directory.map_or(Ok(()), |directory| scope::require(&tx, directory, Right::Write))?)
+    }
+
+    fn check_room(&self, host: &dyn SnapshotHost, state: &dyn KvRead) -> Result<()> {
+        if host.is_metadata_full() {
             return Err(Error::new(
                 ErrorKind::NoSpace,
                 "the disks of the metadata nodes are too full for the snapshot",
             ));
         }
-        let held = TreeTable::HeldStripes;
-        if self.host.is_storage_full()? && !state.scan(&held.start(), &held.end(), 1)?.is_empty() {
+        if host.is_storage_full()? && self.keeps_stripes(&Tx::new(state))? {
             let message = "the cluster is nearly full, and needs the space of deleted files that the build would keep";
             return Err(Error::new(ErrorKind::NoSpace, message));
         }
         Ok(())
     }
 
-    async fn finish(&self) -> Result<()> {
-        let (began, op) = (Instant::now(), self.op(BuildStep::Finish { parent: self.record.parent }));
-        loop {
-            let holder = blocking_delegation(&*self.host.present_view()?, None, ClientId(0), &op.clone().into())?;
-            match holder {
-                Some(holder) => self.host.ask_to_return(holder).await?,
-                None => match self.host.propose(op.clone()).await {
-                    // The directory was delegated a moment ago.
-                    Err(error) if blocking_holder(&error).is_some() => {}
-                    outcome => return outcome,
-                },
-            }
-            self.pause(began).await?;
+    /// Whether stripes are held, and no earlier build is the reason.
+    fn keeps_stripes(&self, tx: &Tx<'_>) -> Result<bool> {
+        let is_oldest = hold::oldest(&hold::running(tx)?).is_none_or(|(number, _)| number == self.number);
+        let is_releasing = frozen::summary(tx)?.hold.releasing().is_some();
+        Ok(is_oldest && !is_releasing && !hold::held(tx, StripeId(0), 1)?.is_empty())
+    }
+
+    async fn finish(&self, host: &dyn SnapshotHost, view: Box<dyn KvRead>) -> Result<StepOutcome> {
+        self.check_scope(&*view, None)?;
+        let op = build_op(self.number, &self.record, BuildStep::Finish { parent: self.record.parent });
+        let holder = blocking_delegation(&*view, None, ClientId(0), &op.clone().into())?;
+        drop(view);
+        match holder {
+            Some(holder) => host.ask_to_return(holder).await?,
+            None => match host.propose(op).await {
+                // The directory was delegated a moment ago.
+                Err(error) if blocking_holder(&error).is_some() => {}
+                outcome => return outcome.map(|()| StepOutcome::Advanced),
+            },
         }
+        self.wait()
     }
 }

@@ -18,6 +18,10 @@ from torchfs.notices import warn
 
 # The end of the error with which an agent of an earlier release answers.
 _UNKNOWN_REQUEST = "does not know this `op`"
+_UNKNOWN_FIELDS = ("unknown field `message`", "unknown field `protect`")
+_TOO_OLD = (
+    "the running agent is too old for {}: install the same release of the program and the package, and run `torchfs agent stop`"
+)
 
 
 class Difference(NamedTuple):
@@ -34,6 +38,9 @@ class Snapshot:
     url: its root, such as `torchfs:///data@v3`.
     created: its point in time.
     files, bytes: the number of its files and links, and their sizes without holes.
+    message: the text that its maker gave it, or an empty one.
+    token, token_name: the id and the name of its maker's token, or None.
+    protected: whether it was protected when this object was made or last changed that.
 
     The methods raise OSError after its removal: ESTALE if another snapshot has its URL, else ENOENT.
     """
@@ -46,6 +53,32 @@ class Snapshot:
         self.created = datetime.fromtimestamp(description["created_ns"] / 1e9, timezone.utc)
         self.files: int = description["files"]
         self.bytes: int = description["bytes"]
+        self._details: Header | None = description if "message" in description else None
+
+    @property
+    def message(self) -> str:
+        return str(self._known_details()["message"])
+
+    @property
+    def token(self) -> str | None:
+        token: str | None = self._known_details()["token"]
+        return token
+
+    @property
+    def token_name(self) -> str | None:
+        name: str | None = self._known_details()["token_name"]
+        return name
+
+    @property
+    def protected(self) -> bool:
+        return bool(self._known_details()["protected"])
+
+    def _known_details(self) -> Header:
+        # An agent of release 0.3 does not tell them, and an object that was pickled then lacks the attribute.
+        details: Header | None = getattr(self, "_details", None)
+        if details is None:
+            raise OSError(errno.EOPNOTSUPP, _TOO_OLD.format("the messages, tokens and protection of snapshots"), self.url)
+        return details
 
     def __repr__(self) -> str:
         return f"<Snapshot {self.url} {self.id}>"
@@ -88,8 +121,21 @@ class Snapshot:
         self._request({"op": "restore_snapshot", "force": force, **target})
 
     def remove(self) -> None:
-        """Removes it for good. Programs that read it get errors."""
+        """Removes it for good. Programs that read it get errors. Raises PermissionError if it is protected."""
         self._request({"op": "remove_snapshot"}, repeatable=False)
+
+    def protect(self) -> None:
+        """Protects it: nobody can remove it until an administrator lifts that."""
+        self._set_protection("protect_snapshot", protected=True)
+
+    def unprotect(self) -> None:
+        """Lifts its protection. Raises PermissionError unless the caller is an administrator."""
+        self._set_protection("unprotect_snapshot", protected=False)
+
+    def _set_protection(self, op: str, *, protected: bool) -> None:
+        self._request({"op": op})
+        if details := getattr(self, "_details", None):
+            self._details = {**details, "protected": protected}
 
     def _request(self, header: Header, *, repeatable: bool = True) -> list[Header]:
         path = path_of(self.url)
@@ -105,23 +151,38 @@ class Snapshot:
         return path
 
 
-def snapshot(url: PathLike, label: str | None = None, *, exist_ok: bool = False, meta: str | None = None) -> Snapshot:
+def snapshot(
+    url: PathLike,
+    label: str | None = None,
+    *,
+    exist_ok: bool = False,
+    meta: str | None = None,
+    message: str | None = None,
+    protect: bool = False,
+) -> Snapshot:
     """The snapshot that `url` is in. With `label`, makes a snapshot of the directory `url`, and returns when it can be read.
 
     `snapshot("torchfs:///data", "v3")` makes `torchfs:///data@v3`. `url` may also be a path on a mount.
     exist_ok: an existing snapshot with this label is returned, and one that is being built is awaited. So all ranks may
         call it at once. By default, both raise FileExistsError.
     meta: the metadata nodes of the cluster, as for `--meta`.
+    message: a text of up to 1,024 bytes in UTF-8. An existing snapshot keeps its own.
+    protect: nobody can remove it until an administrator lifts that. An existing snapshot is protected too.
 
     With `label`, warns of symbolic links that lead out of the snapshot. Without, raises ValueError if `url` is in no snapshot.
     """
-    if label is None and exist_ok:
-        raise ValueError("exist_ok= has no effect without a label")
+    details: Header = {name: value for name, value in (("message", message), ("protect", bool(protect))) if value}
+    if label is None and (exist_ok or details):
+        raise ValueError(f"{next(iter(details), 'exist_ok')}= has no effect without a label")
+    if message is not None and not isinstance(message, str):
+        raise TypeError(f"the message of a snapshot is a text, not {message!r}")
+    if message is not None:
+        message.encode()  # Refuses surrogates.
     if label is not None and not isinstance(label, str):
         raise TypeError(f'the label of a snapshot is a text such as "v3", not {label!r}')
     agent, path = _locate(url, meta)
     if label is not None:
-        header = {"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok}
+        header = {"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok, **details}
         answer = _answers(agent, header, path, repeatable=exist_ok)[-1]
         if count := answer.get("outside_links"):
             links = "a symbolic link leads" if count == 1 else f"{count:,} symbolic links lead"
@@ -172,7 +233,10 @@ def _answers(agent: Agent, header: Header, path: str | None, *, repeatable: bool
     try:
         return agent.answers(header, path=path, repeatable=repeatable)
     except OSError as error:
-        if error.errno != errno.EOPNOTSUPP or not str(error.strerror).endswith(_UNKNOWN_REQUEST):
+        text = str(error.strerror)
+        is_unknown = error.errno == errno.EOPNOTSUPP and text.endswith(_UNKNOWN_REQUEST)
+        if not is_unknown and not (error.errno == errno.EINVAL and any(field in text for field in _UNKNOWN_FIELDS)):
             raise
-        advice = "install the same release of the program and the package, and run `torchfs agent stop`"
-        raise OSError(errno.EOPNOTSUPP, f"the running agent is too old for snapshots: {advice}", error.filename) from None
+        is_basic = is_unknown and header["op"] not in ("protect_snapshot", "unprotect_snapshot")
+        what = "snapshots" if is_basic else "the messages and protection of snapshots"
+        raise OSError(errno.EOPNOTSUPP, _TOO_OLD.format(what), error.filename) from None
