@@ -59,7 +59,7 @@ impl StoreNode {
     /// - `InvalidInput` if other machines cannot reach the node at its address
     /// - `Protocol` if the metadata addresses are not TorchFS of this version
     pub async fn start(config: StoreConfig, listener: impl Listener) -> Result<Self> {
-        Self::connect_and_join(config, None, Box::new(listener)).await
+        Self::connect_and_join(config, None, None, Box::new(listener)).await
     }
 
     /// Like [`StoreNode::start`]. A node without a certificate and without a token joins with the secret.
@@ -72,12 +72,26 @@ impl StoreNode {
         secret: Option<JoinSecret>,
         listener: impl Listener,
     ) -> Result<Self> {
-        Self::connect_and_join(config, secret, Box::new(listener)).await
+        Self::connect_and_join(config, secret, None, Box::new(listener)).await
+    }
+
+    /// Like [`StoreNode::start`], with another disk. `config.data` has only the certificate and the addresses.
+    ///
+    /// # Errors
+    /// See [`StoreNode::start`].
+    #[doc(hidden)]
+    pub async fn start_with_disk(
+        store: Arc<dyn StorageEngine>,
+        config: StoreConfig,
+        listener: impl Listener,
+    ) -> Result<Self> {
+        Self::connect_and_join(config, None, Some(store), Box::new(listener)).await
     }
 
     fn connect_and_join(
         config: StoreConfig,
         secret: Option<JoinSecret>,
+        store: Option<Arc<dyn StorageEngine>>,
         listener: Box<dyn Listener>,
     ) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
@@ -85,7 +99,10 @@ impl StoreNode {
             let read = saved.clone();
             let config = StoreConfig { metas: blocking(move || read.for_start()).await?, ..config };
             let addr = advertised(&config, &listener).await?;
-            let store = open(&config).await?;
+            let store = match store {
+                Some(store) => store,
+                None => open(&config).await?,
+            };
             let certificate = NodeCertificate::obtain(&config, secret.as_ref(), &*store).await?;
             let known = store.identity().registration.map(|registration| registration.cluster);
             let metas = &config.metas;

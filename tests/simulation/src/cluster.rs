@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::patience::Patience;
 use torchfs_core::rpc::{Endpoint, MetaClient, StoreClient, StorePool};
-use torchfs_core::security::{Encryption, Keyring};
+use torchfs_core::security::{CertificateAuthority, Encryption, Keyring, KnownCluster};
 use torchfs_core::shard::ScrubRequest;
-use torchfs_core::{Client, ClientBuilder, IoContext, MetaId, Result, ShardId};
+use torchfs_core::{Client, ClientBuilder, ClusterId, IoContext, MetaId, Result, ShardId};
 use torchfs_meta::raft::Compaction;
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
 use torchfs_store::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
@@ -34,11 +34,17 @@ pub const CLIENTS: usize = 3;
 /// Number of racks with storage nodes.
 pub const RACKS: usize = 3;
 
+/// The user who administers a cluster with certificates.
+pub const ADMINISTRATOR: &str = "administrator";
+
 const META_PORT: u16 = 7100;
 const STORE_PORT: u16 = 7200;
 
 /// Pause between attempts to reach a node.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Time between two reports of open files.
+const REPORT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Number of empty disks that replace lost ones.
 const SPARE_DISKS: usize = 3;
@@ -86,13 +92,15 @@ pub struct Machines {
     operations_left: AtomicU64,
     metas: Mutex<[Weak<MetaNode>; METAS]>,
     directory: PathBuf,
+    /// Only for a cluster with certificates. It is made on a simulated machine, because it reads the clock.
+    authority: Option<OnceLock<Arc<CertificateAuthority>>>,
 }
 
 impl Machines {
     /// Creates machines with empty disks. `directory` gets the small files of metadata nodes. With `has_bug`, queries
     /// miss the latest change.
     #[must_use]
-    pub fn new(directory: PathBuf, stores: usize, operations: u64, has_bug: bool) -> Arc<Self> {
+    pub fn new(directory: PathBuf, stores: usize, operations: u64, has_bug: bool, has_tls: bool) -> Arc<Self> {
         let (trace, committed) = (Arc::<Trace>::default(), Arc::<CommittedState>::default());
         let disk = || Arc::new(SimulatedDisk::new(&directory, committed.clone(), trace.clone()));
         Arc::new(Machines {
@@ -110,7 +118,25 @@ impl Machines {
             operations_left: AtomicU64::new(operations),
             metas: Mutex::default(),
             directory,
+            authority: has_tls.then(OnceLock::new),
         })
+    }
+
+    /// The credentials of a user.
+    #[must_use]
+    pub fn keyring(&self, user: &str) -> Keyring {
+        Keyring::at(self.directory.join(user))
+    }
+
+    /// The authority, if the cluster has certificates. The first call gives the user [`ADMINISTRATOR`] credentials.
+    fn authority(&self) -> Option<Arc<CertificateAuthority>> {
+        let create = || {
+            let authority = CertificateAuthority::create(ClusterId(1)).expect("a key");
+            let known = KnownCluster::administered(&authority, meta_addrs()).expect("a certificate");
+            self.keyring(ADMINISTRATOR).save(&known).expect("a directory for small files");
+            Arc::new(authority)
+        };
+        Some(self.authority.as_ref()?.get_or_init(create).clone())
     }
 
     /// Takes one of the remaining operations. Returns false if none is left.
@@ -223,13 +249,16 @@ pub async fn run_meta(machines: Arc<Machines>, number: usize) -> Result<()> {
         data: machines.directory.join(format!("meta-{number}")),
         profile: Profile::new(2, 2)?,
         accept_damage: false,
-        authority: None,
-        is_insecure: true,
+        authority: machines.authority(),
+        is_insecure: machines.authority.is_none(),
         encryption: Encryption::Never,
     };
     let listener = SimulatedListener::bind(META_PORT, machines.connections.clone()).await.io(|| "listen")?;
     let engine = Arc::new(machines.kvs[number].clone());
-    let node = Arc::new(MetaNode::start_on(engine, config, settings(), listener).await?);
+    // What tokens leave uncommitted must be freed long before its age does that.
+    let abandoned_after = if config.is_insecure { settings() } else { MetaSettings::default() }.abandoned_after;
+    let settings = MetaSettings { abandoned_after, ..settings() };
+    let node = Arc::new(MetaNode::start_on(engine, config, settings, listener).await?);
     machines.metas.lock()[number] = Arc::downgrade(&node);
     machines.committed.follow(number, node.state());
     node.wait().await
@@ -243,19 +272,24 @@ pub async fn run_store(machines: Arc<Machines>, number: usize) -> Result<()> {
     let StoreProcess { disk, port } = machines.store_processes.lock()[number];
     let config = StoreConfig {
         metas: meta_addrs(),
-        data: machines.directory.clone(),
+        data: machines.directory.join(format!("store-{disk}")),
         capacity: Capacity::Bytes(0),
         domain: format!("rack=r{},host=h{number}", number % RACKS).parse()?,
         advertise: Some(format!("{}:{port}", store_ip(number))),
         replaces_node: disk != number,
         token: None,
-        keyring: Keyring::at(machines.directory.join("none")),
+        keyring: machines.keyring(ADMINISTRATOR),
         encryption: Encryption::Never,
         background_bytes_per_second: BACKGROUND_BYTES_PER_SECOND,
     };
     let listener = SimulatedListener::bind(port, machines.connections.clone()).await.io(|| "listen")?;
-    let meta = Arc::new(connect_meta().await);
-    let node = StoreNode::start_on(machines.disks[disk].clone(), meta, config, listener).await?;
+    let disk = machines.disks[disk].clone();
+    let node = if machines.authority().is_some() {
+        std::fs::create_dir_all(&config.data).io(|| "create a data directory")?;
+        StoreNode::start_with_disk(disk, config, listener).await?
+    } else {
+        StoreNode::start_on(disk, Arc::new(connect_meta().await), config, listener).await?
+    };
     loop {
         tokio::select! {
             biased;
@@ -287,10 +321,19 @@ pub async fn connect_with_patience(limit: Duration) -> Client {
     build_client(connect_meta().await.with_patience(Patience::new(limit)), Client::builder().patience(limit)).await
 }
 
+/// Connects a client with the credentials in a keyring. It waits for the cluster, as a mount does.
+///
+/// # Errors
+/// If the credentials are revoked.
+pub async fn connect_as(keyring: Keyring, patience: Duration) -> Result<Client> {
+    let builder = Client::builder().metadata_addrs(meta_addrs()).keyring(keyring).encryption(Encryption::Never);
+    builder.patience(patience).owner(0, 0).report_interval(REPORT_INTERVAL).connect().await
+}
+
 async fn build_client(meta: MetaClient, builder: ClientBuilder) -> Client {
     let meta = Arc::new(meta);
     let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
-    let builder = builder.owner(0, 0).report_interval(Duration::from_secs(4));
+    let builder = builder.owner(0, 0).report_interval(REPORT_INTERVAL);
     builder.build_with(meta, stores).await.expect("a client without a cache needs no disk")
 }
 

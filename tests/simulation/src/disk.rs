@@ -79,6 +79,17 @@ impl SimulatedDisk {
         self.content.lock().capacity_bytes = if is_full { self.shards.used_bytes() } else { CAPACITY_BYTES };
     }
 
+    /// Gives the disk another size.
+    pub fn resize(&self, bytes: u64) {
+        self.content.lock().capacity_bytes = bytes;
+    }
+
+    /// The size of a shard; zero if it is missing.
+    #[must_use]
+    pub fn bytes_of(&self, shard: ShardId) -> u64 {
+        self.shards.stat(shard).now_or_never().and_then(Result::ok).map_or(0, |stat| u64::from(stat.bytes))
+    }
+
     /// Flips a bit of a shard.
     pub fn damage(&self, shard: ShardId) {
         self.shards.flip_byte(shard, 0);

@@ -8,12 +8,14 @@
 //! torchfs-simulation --seed N --bandwidth [--stores N] [--rate MB/S]
 //! torchfs-simulation --seed N --write-back [--operations N] [--bug]
 //! torchfs-simulation --seed N --snapshots
+//! torchfs-simulation --seed N --teams [--alone] [--bug]
 //! ```
 //!
 //! It prints violated invariants and a hash of all events. `--bug` plants a bug that a simulation must find. With
 //! `RUST_LOG=torchfs_simulation=info`, it prints all faults. `--bandwidth` transfers a large file over limited links
 //! instead, without faults; `--rate` replaces its usual cases. `--write-back` runs clients with write-back on a
-//! smaller cluster. `--snapshots` makes and removes snapshots there, while leaders crash.
+//! smaller cluster. `--snapshots` makes and removes snapshots there, while leaders crash. `--teams` prints the results
+//! of one team's calls beside a team that misbehaves, or with `--alone` without that one.
 
 mod bandwidth;
 mod cluster;
@@ -27,6 +29,7 @@ mod lost_disks;
 mod model;
 mod network;
 mod snapshots;
+mod teams;
 mod trace;
 mod workload;
 mod write_back;
@@ -68,7 +71,7 @@ fn flag(name: &str) -> bool {
 fn main() -> ExitCode {
     let seed = option("--seed").expect("--seed N is missing");
     let usual_operations = if flag("--write-back") { write_back::OPERATIONS } else { 500 };
-    let has_own_work = flag("--bandwidth") || flag("--snapshots");
+    let has_own_work = flag("--bandwidth") || flag("--snapshots") || flag("--teams");
     let operations = if has_own_work { 0 } else { option("--operations").unwrap_or(usual_operations) };
     // Before anything uses a random number, such as the hash function of a map.
     mad_turmoil::rand::set_rng(rand_0_10::rngs::StdRng::seed_from_u64(seed));
@@ -82,7 +85,8 @@ fn main() -> ExitCode {
     std::fs::remove_dir_all(&directory).ok();
     std::fs::create_dir_all(&directory).expect("a directory for small files");
     let stores = option("--stores").filter(|_| flag("--bandwidth")).map_or(STORES, |stores| stores as usize);
-    let machines = Machines::new(directory.clone(), stores, operations, flag("--bug"));
+    let has_stale_views = flag("--bug") && !flag("--teams");
+    let machines = Machines::new(directory.clone(), stores, operations, has_stale_views, flag("--teams"));
     torchfs_core::blocking::use_tasks();
     torchfs_core::rpc::set_dialer(SimulatedDialer(machines.connections.clone()));
     let clocks = mad_turmoil::time::SimClocksGuard::init();
@@ -105,14 +109,19 @@ fn main() -> ExitCode {
 
 /// Runs the work with faults, then checks the cluster without faults. Returns the simulated time.
 fn simulate(machines: &Arc<Machines>, seed: u64, stores: usize, operations: u64) -> Duration {
-    let (step, stores) = if flag("--write-back") {
+    let (step, stores) = if flag("--write-back") || flag("--teams") {
         (write_back::STEP, write_back::STORES)
     } else if flag("--snapshots") {
         (write_back::STEP, snapshots::STORES)
     } else {
         (STEP, stores)
     };
-    let mut sim = turmoil::Builder::new()
+    let mut builder = turmoil::Builder::new();
+    if flag("--teams") {
+        // The origin of its lazy files is a server on loopback.
+        builder.enable_tokio_io();
+    }
+    let mut sim = builder
         .rng_seed(seed)
         .tick_duration(step)
         .simulation_duration(TIME_MAX)
@@ -131,6 +140,13 @@ fn simulate(machines: &Arc<Machines>, seed: u64, stores: usize, operations: u64)
         let mut scenario = snapshots::SnapshotScenario::start(&mut sim, machines, seed);
         run(&mut sim, machines, |sim| scenario.step(sim));
         println!("seed {seed} totals: {}", scenario.totals());
+        return sim.elapsed();
+    }
+    if flag("--teams") {
+        let neighbour = (!flag("--alone")).then_some(teams::Neighbour { has_quotas: !flag("--bug") });
+        let mut scenario = teams::TeamScenario::start(&mut sim, machines, seed, neighbour);
+        run(&mut sim, machines, |sim| scenario.step(sim));
+        scenario.print();
         return sim.elapsed();
     }
     if flag("--bandwidth") {

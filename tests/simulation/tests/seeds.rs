@@ -1,5 +1,5 @@
 //! Runs simulations with fixed seeds. `TORCHFS_SIMULATION_SEEDS` sets their number or range.
-//! `TORCHFS_WRITE_BACK_SEEDS` and `TORCHFS_SNAPSHOT_SEEDS` do that for those with write-back, and with snapshots.
+//! `TORCHFS_WRITE_BACK_SEEDS`, `TORCHFS_SNAPSHOT_SEEDS` and `TORCHFS_TEAM_SEEDS` do that for the other scenarios.
 
 mod search;
 
@@ -33,6 +33,9 @@ const WRITE_BACK_TOTALS: [&str; 8] = [
 
 /// Number of seeds with snapshots. Each one exercises all required events, and `.ci/long` runs many.
 const SNAPSHOT_SEEDS: u64 = 1;
+
+/// Number of seeds with two teams.
+const TEAM_SEEDS: u64 = 1;
 
 /// Seeds within which the planted bug must be found.
 const BUG_SEEDS: u64 = 5;
@@ -136,6 +139,26 @@ fn no_seed_violates_an_invariant_of_snapshots() {
         println!("{name}: {total}");
         assert!(total >= seeds, "a seed lacks {name}:\n{printed}");
     }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_team_has_the_same_results_alone_and_beside_one_that_misbehaves() {
+    for seed in chosen_seeds("TORCHFS_TEAM_SEEDS", TEAM_SEEDS) {
+        let [alone, beside] = [&["--teams", "--alone"][..], &["--teams"]].map(|arguments| {
+            let printed = assert_invariants_hold(seed..=seed, arguments).concat();
+            printed.lines().filter(|line| line.starts_with("result ")).map(str::to_owned).collect::<Vec<_>>()
+        });
+        assert!(alone.len() > 100 && alone.len() == beside.len(), "seed {seed}: {alone:#?}\n{beside:#?}");
+        alone.iter().zip(&beside).for_each(|(alone, beside)| assert_eq!(alone, beside, "seed {seed}"));
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_team_without_quotas_exceeds_the_bound() {
+    let text = text(&simulate(1, &["--teams", "--bug"]));
+    assert!(text.contains("uncommitted bytes, and its bound is"), "{text}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! [`CertificateAuthority`]: issues the certificates of a cluster. Every metadata node has a copy of its key.
 
 use super::authority_certificates::AuthorityCertificates;
+use super::scope::ScopeDirectory;
 use super::subject::{Role, Subject, TokenId, TokenSecret, authority_name, cluster_of_authority};
 use super::verification::verify;
 use crate::error::{Error, ErrorKind, Result};
@@ -185,13 +186,21 @@ impl CertificateAuthority {
         self.issue_for_names(subject, subject.dns_names(), key, now)
     }
 
-    /// As [`CertificateAuthority::issue`], for a client whose token has a scope.
+    /// As [`CertificateAuthority::issue`], for a client whose token has a scope. The certificate names its
+    /// directories, because a restore from a backup may lose them.
     ///
     /// # Errors
     /// `InvalidInput` for a key of another kind.
     #[doc(hidden)]
-    pub fn issue_scoped(&self, subject: &Subject, key: &PublicKey) -> Result<CertificateDer<'static>> {
-        self.issue_for_names(subject, subject.scoped_dns_names(), key, SystemTime::now())
+    pub fn issue_scoped(
+        &self,
+        subject: &Subject,
+        scope: &[ScopeDirectory],
+        key: &PublicKey,
+    ) -> Result<CertificateDer<'static>> {
+        let mut names = subject.scoped_dns_names();
+        names.extend(scope.iter().map(ScopeDirectory::dns_name));
+        self.issue_for_names(subject, names, key, SystemTime::now())
     }
 
     fn issue_for_names(
@@ -238,7 +247,8 @@ fn distinguished_name(cluster: ClusterId, holder: &str) -> DistinguishedName {
 fn valid_for(now: SystemTime, lifetime: Duration) -> CertificateParams {
     let now = rcgen::date_time_ymd(1970, 1, 1) + now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::default();
-    params.not_before = now - CLOCK_DIFFERENCE_MAX;
+    // Verifiers refuse earlier dates, and a simulated clock begins there.
+    params.not_before = (now - CLOCK_DIFFERENCE_MAX).max(UNIX_EPOCH.into());
     params.not_after = now + lifetime;
     params
 }
