@@ -31,6 +31,7 @@ pub enum AgentOp {
     Remove,
     Rmdir,
     Touch,
+    CheckRoom,
     Create,
     CreateCopy,
     Write,
@@ -52,6 +53,8 @@ pub enum AgentOp {
     SnapshotDigest,
     DiffSnapshot,
     RestoreSnapshot,
+    ProtectSnapshot,
+    UnprotectSnapshot,
     #[default]
     #[serde(other)]
     Unknown,
@@ -74,6 +77,8 @@ impl AgentOp {
                 | AgentOp::SnapshotDigest
                 | AgentOp::DiffSnapshot
                 | AgentOp::RestoreSnapshot
+                | AgentOp::ProtectSnapshot
+                | AgentOp::UnprotectSnapshot
         )
     }
 }
@@ -94,6 +99,7 @@ pub struct AgentRequest {
     pub handle: Option<u64>,
     pub handles: Option<Vec<u64>>,
     pub count: Option<usize>,
+    pub size: Option<u64>,
     pub ranges: bool,
     pub versions: bool,
     pub inode: Option<u64>,
@@ -123,6 +129,8 @@ pub struct AgentRequest {
     pub continues: bool,
     pub until: Option<OrderLifetime>,
     pub label: Option<String>,
+    pub message: String,
+    pub protect: bool,
     pub exist_ok: bool,
     pub force: bool,
     pub id: Option<String>,

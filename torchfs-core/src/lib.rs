@@ -164,7 +164,7 @@ pub use cache_group::{CacheGroupOptions, CacheGroupStats};
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
     File, FileReader, FileSnapshot, FileWriter, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin, RecordOrder,
-    RecordRange, SnapshotDigest, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
+    RecordRange, SnapshotDigest, SnapshotOptions, Upload, UploadOptions, WarmOrder, Warming, WriteBackStats,
 };
 #[cfg(feature = "client")]
 #[doc(hidden)]

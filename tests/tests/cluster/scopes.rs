@@ -3,6 +3,7 @@
 mod commands;
 mod requests;
 mod scenarios;
+mod snapshots;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -279,6 +279,14 @@ pub(super) enum StripeHold {
     On,
     /// New ones are garbage, and those in the list from this one on have yet to become so.
     Releasing(StripeId),
+    /// [`StripeHold::On`] for builds that overlap, from format level 10 on. Each build has an epoch, which is higher
+    /// than those of all earlier ones.
+    Shared {
+        /// That of the latest start. Stripes are listed with it.
+        epoch: u64,
+        /// The stripe from which the list may have some that no running build needs.
+        releasing: Option<StripeId>,
+    },
 }
 
 /// The record of a client. Its answers are separate records.

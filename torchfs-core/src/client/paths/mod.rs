@@ -5,7 +5,7 @@
 mod quotas;
 pub(super) mod removal;
 pub(super) mod snapshot_digest;
-mod snapshots;
+pub(super) mod snapshots;
 mod sorted_walk;
 pub(super) mod tree;
 pub(super) mod versions;
