@@ -285,18 +285,7 @@ impl Cluster {
         }
         (0..cluster.stores.len()).for_each(|number| cluster.start_store(number));
         cluster.wait_until_up();
-        cluster.wait_for_format_level();
         cluster
-    }
-
-    /// Waits until a new cluster has locks, tokens and earlier versions. Several metadata nodes must first report their
-    /// releases to the leader.
-    fn wait_for_format_level(&self) {
-        let is_limited = self.options.meta_args.iter().any(|arg| arg == "--format-level");
-        if self.metas.len() > 1 && self.options.fixture.is_none() && !is_limited {
-            // The command changes nothing here, but needs the level.
-            wait_until("the format level is raised", || self.torchfs(["rebalance", "--cancel"]).code == Some(0));
-        }
     }
 
     /// Waits until the cluster reports every running process as up.

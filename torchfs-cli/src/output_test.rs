@@ -238,6 +238,7 @@ fn status_json_has_its_shape() {
     let expected = json!({
         "verdict": "at_risk", "reasons": assessment.reasons, "warnings": [], "storage_failures_tolerated": null,
         "metadata_failures_tolerated": null, "unavailable_stripes": null, "lost_stripes": null,
+        "unhashed_stripes": null,
         "damaged_stripes": null, "machine_failures_tolerated": null, "machines": null,
         "leader": { "id": 2, "addr": "m2:1" },
         "metas": [{

@@ -22,11 +22,14 @@ use torchfs_protocol::meta::{
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
-use torchfs_protocol::{ClusterId, InodeId, Result};
+use torchfs_protocol::{ClientId, ClusterId, InodeId, Result};
 use tracing::{debug, info};
 
 /// Time between two runs. It is short because founding a cluster waits for the next run.
 const RUN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between two searches for the uncommitted stripes of revoked tokens and silent clients.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of orphaned inodes that one run examines.
 const ORPHANS_READ_MAX: usize = 1024;
@@ -55,12 +58,16 @@ pub struct LeaderTasks {
     /// When the last run confirmed that this node still leads.
     last_run: Instant,
     collected: Option<Instant>,
+    /// When a search last found no expired allocations.
+    allocations_expired: Instant,
     /// How long clients may be silent before the current collection forgets them.
     client_expiry: Option<Duration>,
     /// Orphaned inodes up to this key are in use. The next run continues after it.
     in_use_upto: Vec<u8>,
     /// Dropped inodes up to this key are collected or in use.
     dropped_upto: Vec<u8>,
+    /// The next run checks the holders of locks after this one.
+    locks_checked_upto: Option<ClientId>,
 }
 
 impl LeaderTasks {
@@ -74,9 +81,11 @@ impl LeaderTasks {
             last_run: Instant::now(),
             leading_since: None,
             collected: None,
+            allocations_expired: Instant::now(),
             client_expiry: None,
             in_use_upto: Vec::new(),
             dropped_upto: Vec::new(),
+            locks_checked_upto: None,
         }
     }
 
@@ -121,10 +130,13 @@ impl LeaderTasks {
         self.server.read_barrier().await?;
         self.discount_own_delay(term);
         self.server.client_activity.lock().listen(Instant::now(), RUN_GAP_MAX);
-        self.raise_format_level().await?;
         if self.server.state.cluster().borrow().is_none() {
+            // Clients begin as soon as the cluster exists. What they store before the level is raised has no hashes.
+            let level = self.server.consensus.founding_format_level().await?;
+            self.raise_format_level(level).await?;
             self.found_cluster().await?;
         }
+        self.raise_format_level(self.server.consensus.common_format_level()).await?;
         self.server.skip_numbers().await?;
         self.server.set_up_access().await?;
         self.count_stripes().await?;
@@ -133,6 +145,7 @@ impl LeaderTasks {
         self.promote_member().await?;
         self.reserve_stripe_ids(term).await?;
         self.advance_horizon(term).await?;
+        self.expire_allocations().await?;
         self.server.expire_delegations().await?;
         self.expire_locks().await?;
         self.server.plan_repairs(term).await?;
@@ -141,14 +154,9 @@ impl LeaderTasks {
         self.collect_garbage(now).await
     }
 
-    /// Activates a new format level once every metadata node supports it.
-    async fn raise_format_level(&self) -> Result<(), MetaFault> {
-        let active = self.server.state.format_level();
-        if active >= self.server.settings.format_level {
-            return Ok(());
-        }
-        let level = self.server.consensus.common_format_level();
-        if level > active {
+    /// Activates a format level that every metadata node supports, if it is new.
+    async fn raise_format_level(&self, level: u32) -> Result<(), MetaFault> {
+        if level > self.server.state.format_level() {
             info!(level, "all metadata nodes support this format level; the cluster uses it from now on");
             let release = env!("CARGO_PKG_VERSION").to_owned();
             self.server.proposer.propose_internal(InternalOp::SetFormatLevel { level, release }).await?;
@@ -171,6 +179,7 @@ impl LeaderTasks {
         let count = InternalOp::CountStripes;
         if self.server.state.format_level() < MetaOp::Internal(count.clone()).format_level()
             || state::are_stripes_counted(&*self.server.state.view()?)?
+                && state::are_hashes_counted(&*self.server.state.view()?)?
         {
             return Ok(());
         }
@@ -211,8 +220,10 @@ impl LeaderTasks {
     }
 
     /// Releases the locks of clients that were silent for too long.
-    async fn expire_locks(&self) -> Result<(), MetaFault> {
-        let holders = state::lock_holders(&*self.server.state.view()?, LOCK_HOLDERS_MAX)?;
+    async fn expire_locks(&mut self) -> Result<(), MetaFault> {
+        let holders =
+            state::lock_holders_after(&*self.server.state.view()?, self.locks_checked_upto, LOCK_HOLDERS_MAX)?;
+        self.locks_checked_upto = holders.get(LOCK_HOLDERS_MAX - 1).copied();
         let silent = self.server.client_activity.lock().silent(holders, self.server.settings.lock_expiry);
         for client in silent {
             info!(%client, "a client is silent and loses its locks");
@@ -268,6 +279,25 @@ impl LeaderTasks {
         let stripe = self.server.open_files.lock().oldest_uncommitted().map_or(aged, |oldest| oldest.min(aged));
         if stripe > state::horizon(&*view)? {
             self.server.proposer.propose_internal(InternalOp::AdvanceHorizon { stripe }).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives up the stripes of tokens with a scope that no client will commit, for the time of one run.
+    async fn expire_allocations(&mut self) -> Result<(), MetaFault> {
+        let began = Instant::now();
+        if began.duration_since(self.allocations_expired) < EXPIRY_INTERVAL {
+            return Ok(());
+        }
+        let ops = self.server.expired_allocations(self.knows_open_files()).await?;
+        if ops.is_empty() {
+            self.allocations_expired = began;
+        }
+        for op in ops {
+            self.server.propose_allocation_op(op).await?;
+            if began.elapsed() >= RUN_INTERVAL {
+                break;
+            }
         }
         Ok(())
     }

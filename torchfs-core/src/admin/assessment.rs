@@ -75,6 +75,7 @@ impl From<HealthFindings> for HealthReport {
         warnings.extend(findings.restored.map(restore_warning));
         warnings.extend(findings.security.iter().filter_map(plain_access_warning));
         warnings.extend(findings.peers.warning());
+        warnings.extend(findings.unhashed_stripes.and_then(unhashed_warning));
         let verdict = verdict_of(&findings);
         warnings.extend(machines::crowded_warning(&findings));
         if verdict == Verdict::Healthy {
@@ -111,6 +112,12 @@ fn verdict_of(findings: &HealthFindings) -> Verdict {
         2 => Verdict::Unavailable,
         _ => Verdict::DataLoss,
     }
+}
+
+fn unhashed_warning(stripes: u64) -> Option<String> {
+    let remedy = "tokens with a scope cannot read such files, and cache groups do not serve them: `torchfs scrub --now` \
+                  adds the hashes";
+    (stripes > 0).then(|| format!("{} no hashes; {remedy}", counted(stripes, "stripe has", "stripes have")))
 }
 
 /// Which files are unreadable.
@@ -225,7 +232,7 @@ fn no_room_reason(status: &Status) -> Option<String> {
     let largest = full.iter().map(|load| load.capacity_bytes).max()?;
     let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up).count();
     Some(format!(
-        "{} of {up} storage nodes have no room, with a capacity of at most {}: delete files, add nodes, or raise \
+        "{} of {up} storage nodes have no room, with a capacity of at most {}: free space, add nodes, or raise \
          `torchfs store --capacity`",
         full.len(),
         size_text(largest)
@@ -561,5 +568,12 @@ mod tests {
         assert_eq!(assess(&health).verdict, Verdict::Healthy);
         health.metas = vec![MetaHealth { damage: Some("damaged data directory".to_owned()), ..node(900) }];
         assert_eq!(assess(&health).reasons, ["metadata node 1: damaged data directory"]);
+    }
+
+    #[test]
+    fn stripes_without_hashes_get_a_warning_with_the_remedy() {
+        assert_eq!(unhashed_warning(0), None);
+        let warning = unhashed_warning(2).expect("warns");
+        assert!(warning.starts_with("2 stripes have no hashes") && warning.contains("scrub --now"), "{warning}");
     }
 }

@@ -28,6 +28,8 @@ pub struct HealthFindings {
     pub origins: Option<OriginTotals>,
     /// The clients that hold a delegation for write-back.
     pub holders: Option<Vec<DelegationHolder>>,
+    /// The stripes that lack hashes. Also `None` while the leader counts them after an upgrade.
+    pub unhashed_stripes: Option<u64>,
     /// The profile of the root directory.
     pub(super) profile: Profile,
     /// Reasons reported by storage nodes that are down but still run.
@@ -57,6 +59,7 @@ impl HealthFindings {
             retained,
             origins: None,
             holders: None,
+            unhashed_stripes: None,
             profile,
             reasons_down,
             bad_shards,

@@ -66,6 +66,7 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
             holders: if_known(client.meta().delegation_holders()).await,
             cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
             machines: if_known(client.meta().machine_health()).await,
+            unhashed_stripes: if_known(client.meta().unhashed_stripes()).await.flatten(),
             status,
             health,
             peers,

@@ -176,7 +176,7 @@ pub async fn create_token_with(
         true => MetaOp::Security(SecurityOp::CreateToken(token)),
         false => ExtendedOp::CreateToken(token, description).into(),
     };
-    // A new cluster cannot store tokens in its first second.
+    // A new cluster of release 0.3 or earlier cannot store tokens in its first second.
     while let Err(error) = client.meta().apply_for_done(create.clone()).await {
         if !matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) || begin.elapsed() > FOUNDING_DEADLINE
         {

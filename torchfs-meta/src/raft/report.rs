@@ -68,6 +68,8 @@ pub struct NodeReports {
     own: OwnDirectory,
     format_level: u32,
     peers: Mutex<BTreeMap<MetaId, ReceivedReport>>,
+    /// The format level in the last answer of each peer, however old it is.
+    last_levels: Mutex<BTreeMap<MetaId, u32>>,
     /// The leader that this node knew when it requested these reports.
     leader_at_request: Mutex<Option<MetaId>>,
     /// Why the cluster cannot store more, if that is the case.
@@ -82,9 +84,19 @@ impl NodeReports {
     /// supports.
     #[must_use]
     pub fn new(disk: DiskReserve, own: OwnDirectory, format_level: u32) -> Self {
-        let (peers, leader_at_request, shortage, has_found_leader) = Default::default();
+        let (peers, last_levels, leader_at_request, shortage, has_found_leader) = Default::default();
         let clock = Mutex::new(WallClock::new(Instant::now(), SystemTime::now().into()));
-        NodeReports { disk, own, format_level, peers, leader_at_request, shortage, clock, has_found_leader }
+        NodeReports {
+            disk,
+            own,
+            format_level,
+            peers,
+            last_levels,
+            leader_at_request,
+            shortage,
+            clock,
+            has_found_leader,
+        }
     }
 
     /// This node's own report.
@@ -164,6 +176,25 @@ impl NodeReports {
             _ => 1,
         };
         others.into_iter().map(level).fold(self.format_level, u32::min)
+    }
+
+    /// Remembers the format level of a peer, if it has answered.
+    pub(super) fn note_level(&self, peer: MetaId, report: &Result<NodeReport>) {
+        let level = match report {
+            Ok(report) => report.format_level,
+            Err(error) if error.kind() == ErrorKind::Protocol => 1,
+            Err(_) => return,
+        };
+        self.last_levels.lock().insert(peer, level);
+    }
+
+    /// The highest format level that this node and all of `others` supported at their last answers.
+    pub(super) fn last_common_level(&self, others: impl IntoIterator<Item = MetaId>) -> Result<u32> {
+        let levels = self.last_levels.lock();
+        others.into_iter().try_fold(self.format_level, |common, peer| match levels.get(&peer) {
+            Some(level) => Ok(common.min(*level)),
+            None => Err(Error::new(ErrorKind::Unavailable, format!("metadata node {peer} has not told its release"))),
+        })
     }
 
     /// Whether a peer answers but does not support a format level.

@@ -39,6 +39,12 @@ impl Consensus {
         self.reports.common_format_level(self.peers.others())
     }
 
+    /// The format level of a new cluster. It fails until every metadata node has answered once.
+    pub(crate) async fn founding_format_level(&self) -> Result<u32> {
+        self.ask_reports().await;
+        self.reports.last_common_level(self.peers.others())
+    }
+
     /// Instructions for the operator if too few metadata nodes have an intact data directory to elect a leader.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
@@ -112,6 +118,7 @@ impl Consensus {
             Ok(_) => Err(Error::new(ErrorKind::Protocol, format!("metadata node {peer} did not answer with a report"))),
             Err(error) => Err(error),
         };
+        self.reports.note_level(peer, &report);
         ReceivedReport { asked, received: Instant::now(), report }
     }
 }

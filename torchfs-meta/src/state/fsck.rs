@@ -11,8 +11,9 @@ use super::record::{
 use super::security;
 use super::stripe::garbage_bytes;
 use super::tx::{Tx, TxResult, decode};
+use super::unhashed::UnhashedCount;
 use super::xattr::{list_bytes, name_in, sum_of_values};
-use super::{delegation, directory_setting, origin, snapshot, tree_count, version};
+use super::{allocation, delegation, directory_setting, origin, snapshot, tree_count, version};
 use crate::kv::KvRead;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +42,7 @@ pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check.locks(&tx)?;
     check.access(&tx)?;
     check.totals();
+    check.wrong.extend(allocation::faults(&tx)?);
     check.wrong.extend(delegation::faults(&tx)?);
     check.wrong.extend(tree_count::faults(&tx, &check.inodes)?);
     check.wrong.extend(snapshot::faults(&tx, &check.inodes)?);
@@ -229,7 +231,7 @@ impl RecordChecker {
             let found = live.get(&id).copied().unwrap_or(0);
             let garbage = record.garbage_since.is_some();
             self.expect(record.live_bytes == found, || format!("stripe {id} counts {} of {found}", record.live_bytes));
-            let is_held = found == 0 && tx.get::<()>(&keys::TreeTable::HeldStripes.key(id))?.is_some();
+            let is_held = found == 0 && tx.get_with(&keys::TreeTable::HeldStripes.key(id), |_| Ok(()))?.is_some();
             let is_right = garbage == (found == 0) || is_held;
             self.expect(is_right, || format!("stripe {id}: garbage {garbage}, {found} live bytes"));
         }
@@ -321,6 +323,10 @@ impl RecordChecker {
             }
         }
         self.expect(counts.stripes == parities, || format!("{counts:?} of stripes, should be {parities:?}"));
+        let count = UnhashedCount::read(tx)?;
+        let in_use = self.stripes.values().filter(|record| record.garbage_since.is_none());
+        let unhashed = in_use.filter(|record| count.includes(&record.stripe)).count() as u64;
+        self.expect(count.stripes == unhashed, || format!("{count:?} of stripes without hashes, should be {unhashed}"));
         let of_garbage = self.stripes.values().filter(|record| record.garbage_since.is_some());
         let (bytes, counted) = (of_garbage.map(StripeRecord::stored_bytes).sum::<u64>(), garbage_bytes(tx)?);
         self.expect(counted == bytes, || format!("{counted} bytes of garbage are counted, should be {bytes}"));

@@ -6,6 +6,7 @@ use super::keys;
 use super::record::StripeRecord;
 use super::stripe::find;
 use super::tx::{Tx, TxResult, fail};
+use super::unhashed;
 use crate::kv::KvRead;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::Stripe;
@@ -69,7 +70,9 @@ pub(super) fn report_hashes(tx: &mut Tx<'_>, node: NodeId, hashes: &[(ShardId, S
         if known.is_some_and(|known| known != *hash || !was_bad) {
             continue;
         }
+        unhashed::remove(tx, &record.stripe)?;
         record.stripe.set_hash(index, *hash);
+        unhashed::add(tx, &record.stripe)?;
         record.bad &= !(1 << index);
         if was_bad {
             edit_counters(tx, |counters| counters.bad_shards -= 1)?;

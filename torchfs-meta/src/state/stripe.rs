@@ -8,7 +8,7 @@ use super::inode::{counters, edit_counters};
 use super::keys::TreeTable;
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{frozen, keys, origin, parity};
+use super::{allocation, frozen, keys, origin, parity, unhashed};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::{
@@ -138,7 +138,9 @@ fn add_hashes(tx: &mut Tx<'_>, mut known: StripeRecord, given: &Stripe) -> TxRes
     if !known.stripe.hashes.is_empty() || given.hashes.is_empty() || tx.format_level()? < FORMAT_LEVEL_REPAIR {
         return Ok(());
     }
+    unhashed::remove(tx, &known.stripe)?;
     known.stripe.hashes.clone_from(&given.hashes);
+    unhashed::add(tx, &known.stripe)?;
     tx.put(keys::stripe(known.stripe.id), &known)
 }
 
@@ -166,6 +168,7 @@ fn without_removed_nodes(tx: &Tx<'_>, given: &Stripe) -> TxResult<Stripe> {
 
 fn insert(tx: &mut Tx<'_>, given: &Stripe) -> TxResult<()> {
     let stripe = &without_removed_nodes(tx, given)?;
+    allocation::note_committed(tx, stripe.id)?;
     let record = StripeRecord { stripe: stripe.clone(), live_bytes: 0, bad: 0, garbage_since: None };
     for node in distinct_nodes(stripe) {
         tx.put(keys::stripe_of_node(node, stripe.id), &())?;
@@ -175,6 +178,7 @@ fn insert(tx: &mut Tx<'_>, given: &Stripe) -> TxResult<()> {
     }
     tx.put(keys::stripe(stripe.id), &record)?;
     parity::add(tx, stripe)?;
+    unhashed::add(tx, stripe)?;
     edit_counters(tx, |counters| {
         counters.stripes += 1;
         counters.stored_bytes += record.stored_bytes();
@@ -203,9 +207,12 @@ pub(super) fn adjust(tx: &mut Tx<'_>, time: Timestamp, id: StripeId, bytes: i64,
     if hold.is_some() {
         frozen::count_stripe(tx, &record, bytes, frozen_bytes)?;
     }
-    if live_bytes == 0 && hold == Some(StripeHold::On) {
+    if live_bytes == 0 && matches!(hold, Some(StripeHold::On | StripeHold::Shared { .. })) {
         tx.put(keys::trimmed(id), &last)?;
-        tx.put(TreeTable::HeldStripes.key(id.0), &())?;
+        match hold {
+            Some(StripeHold::Shared { epoch, .. }) => tx.put(TreeTable::HeldStripes.key(id.0), &epoch)?,
+            _ => tx.put(TreeTable::HeldStripes.key(id.0), &())?,
+        }
     } else if live_bytes == 0 {
         tx.delete(keys::trimmed(id));
         become_garbage(tx, last, &mut record)?;
@@ -251,6 +258,7 @@ fn become_garbage(tx: &mut Tx<'_>, time: Timestamp, record: &mut StripeRecord) -
         }
     }
     parity::remove(tx, stripe)?;
+    unhashed::remove(tx, stripe)?;
     let (stored, bad) = (record.stored_bytes(), u64::from(record.bad.count_ones()));
     edit_garbage_bytes(tx, |bytes| bytes + stored)?;
     edit_counters(tx, |counters: &mut StateCounters| {

@@ -7,7 +7,7 @@ use super::machines::MachineHealth;
 use super::op::FORMAT_LEVEL_0_4;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::query::{MetaQuery, QueryReply};
-use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, TreeTotals, WriteRoom};
+use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};
 use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
 use crate::ids::{ClientId, InodeId};
 use crate::layout::Profile;
@@ -64,6 +64,13 @@ pub enum ExtendedQuery {
     SnapshotSource(InodeId),
     /// The machines of the storage nodes, and how many of them may fail.
     Machines,
+    /// What the snapshots of each of these directories have, and may have. A directory that the sender may not read has
+    /// no answer.
+    SnapshotUsage(Vec<InodeId>),
+    /// The directories that the scope of any token names, as far as the sender may read them.
+    ScopeDirectories,
+    /// The number of stripes in use that lack hashes. `None` while the leader counts them.
+    UnhashedStripes,
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -85,6 +92,9 @@ pub enum ExtendedAnswer {
     WriteRoom(WriteRoom),
     SnapshotSource(InodeId),
     Machines(MachineHealth),
+    SnapshotUsage(Vec<Option<SnapshotUsage>>),
+    ScopeDirectories(Vec<InodeId>),
+    UnhashedStripes(Option<u64>),
 }
 
 impl ExtendedQuery {
@@ -103,7 +113,9 @@ impl ExtendedQuery {
             ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
                 Some(FORMAT_LEVEL_QUOTAS)
             }
-            ExtendedQuery::Machines => Some(FORMAT_LEVEL_0_4),
+            ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes => Some(FORMAT_LEVEL_0_4),
+            ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Some(FORMAT_LEVEL_0_4),
+            ExtendedQuery::Snapshots(SnapshotQuery::Details(_)) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),

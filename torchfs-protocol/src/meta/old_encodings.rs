@@ -74,9 +74,12 @@ impl ExtendedQuery {
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::Machines
+            | ExtendedQuery::UnhashedStripes
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::WriteRoom { .. }
             | ExtendedQuery::SnapshotSource(_)
+            | ExtendedQuery::SnapshotUsage(_)
+            | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
         }
     }
@@ -97,9 +100,12 @@ impl ExtendedAnswer {
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::Machines
+            | ExtendedQuery::UnhashedStripes
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::WriteRoom { .. }
             | ExtendedQuery::SnapshotSource(_)
+            | ExtendedQuery::SnapshotUsage(_)
+            | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions => no_old_encoding(),
         }
     }
@@ -121,9 +127,12 @@ impl ExtendedAnswer {
             | ExtendedAnswer::QuotaRoom(_)
             | ExtendedAnswer::Quotas(_)
             | ExtendedAnswer::Machines(_)
+            | ExtendedAnswer::UnhashedStripes(_)
             | ExtendedAnswer::Snapshots(_)
             | ExtendedAnswer::WriteRoom(_)
             | ExtendedAnswer::SnapshotSource(_)
+            | ExtendedAnswer::SnapshotUsage(_)
+            | ExtendedAnswer::ScopeDirectories(_)
             | ExtendedAnswer::TokenDescriptions(_) => no_old_encoding(),
         }
     }

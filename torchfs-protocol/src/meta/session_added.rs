@@ -169,6 +169,30 @@ impl MetaSession {
         }
     }
 
+    /// [`ExtendedQuery::SnapshotUsage`] for any number of directories. Metadata of earlier releases has no answers.
+    ///
+    /// # Errors
+    /// The error of a query.
+    pub async fn snapshot_usage(&self, directories: &[InodeId]) -> Result<Vec<Option<super::SnapshotUsage>>> {
+        let mut all = Vec::with_capacity(directories.len());
+        for page in directories.chunks(TOTALS_MAX) {
+            match self.store().query_extended(ExtendedQuery::SnapshotUsage(page.to_vec())).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![None; directories.len()]),
+                answer => all.extend(expect_variant!(answer?, ExtendedAnswer::SnapshotUsage(page) => page)?),
+            }
+        }
+        Ok(all)
+    }
+
+    /// [`ExtendedQuery::ScopeDirectories`].
+    ///
+    /// # Errors
+    /// The error of the query. `Unsupported` below format level 10.
+    pub async fn scope_directories(&self) -> Result<Vec<InodeId>> {
+        let answer = self.store().query_extended(ExtendedQuery::ScopeDirectories).await?;
+        expect_variant!(answer, ExtendedAnswer::ScopeDirectories(directories) => directories)
+    }
+
     /// [`ExtendedQuery::Machines`].
     ///
     /// # Errors
@@ -177,6 +201,16 @@ impl MetaSession {
     pub async fn machine_health(&self) -> Result<MachineHealth> {
         let answer = self.store().query_extended(ExtendedQuery::Machines).await?;
         expect_variant!(answer, ExtendedAnswer::Machines(health) => health)
+    }
+
+    /// [`ExtendedQuery::UnhashedStripes`].
+    ///
+    /// # Errors
+    /// The error of the query; `Unsupported` with metadata of earlier releases.
+    #[doc(hidden)]
+    pub async fn unhashed_stripes(&self) -> Result<Option<u64>> {
+        let answer = self.store().query_extended(ExtendedQuery::UnhashedStripes).await?;
+        expect_variant!(answer, ExtendedAnswer::UnhashedStripes(stripes) => stripes)
     }
 
     /// [`ExtendedQuery::TokenDescriptions`]. Metadata of earlier releases has none.

@@ -29,6 +29,14 @@ pub enum Peer {
 }
 
 impl Peer {
+    /// The token with which it got its certificate.
+    pub(super) fn token(self) -> Option<TokenId> {
+        match self {
+            Peer::Certified(subject, _) if subject.token != TokenId::NONE => Some(subject.token),
+            Peer::Certified(..) | Peer::Plain | Peer::Unknown => None,
+        }
+    }
+
     /// The token of a client that may use only some directories.
     #[doc(hidden)]
     #[must_use]
@@ -195,8 +203,11 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             Permission::ReadFiles
         }
         ExtendedQuery::Snapshots(_) | ExtendedQuery::SnapshotSource(_) => Permission::ReadFiles,
+        ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Permission::ReadFiles,
         ExtendedQuery::WriteRoom { .. } => Permission::ChangeFiles,
-        ExtendedQuery::Machines | ExtendedQuery::TokenDescriptions => Permission::ReadCluster,
+        ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
+            Permission::ReadCluster
+        }
     }
 }
 

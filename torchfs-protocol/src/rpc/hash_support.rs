@@ -1,57 +1,7 @@
-//! [`HashSupport`]: whether the metadata cluster stores the hashes of shards. Peers of earlier releases cannot decode
-//! them, so they are removed from messages to these peers.
+//! Removes the hashes of shards from messages to peers of earlier releases, which cannot decode them.
 
 use crate::layout::Stripe;
-use crate::meta::{FORMAT_LEVEL_HASHES, MetaQuery, MetaRequest, QueryReply};
-use parking_lot::Mutex;
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// Pause after the answer that the cluster does not store hashes yet. A new cluster does after about a second.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// Pause after no answer. A node of an earlier release closes the connection, which delays other requests.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
-
-/// A client's knowledge about the cluster. The format level never falls, so support is permanent.
-#[derive(Debug)]
-pub(super) struct HashSupport(Mutex<SupportState>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SupportState {
-    Known,
-    /// Ask again at this time.
-    UnknownUntil(Instant),
-}
-
-impl Default for HashSupport {
-    fn default() -> Self {
-        HashSupport(Mutex::new(SupportState::UnknownUntil(Instant::now())))
-    }
-}
-
-impl HashSupport {
-    pub(super) fn is_known(&self) -> bool {
-        *self.0.lock() == SupportState::Known
-    }
-
-    /// Whether the caller must ask for the format level now. Other callers do not ask meanwhile.
-    pub(super) fn begin_request(&self) -> bool {
-        let mut state = self.0.lock();
-        let is_due = matches!(*state, SupportState::UnknownUntil(at) if at <= Instant::now());
-        if is_due {
-            *state = SupportState::UnknownUntil(Instant::now() + PAUSE_AFTER_FAILURE);
-        }
-        is_due
-    }
-
-    pub(super) fn note_level(&self, level: u32) {
-        *self.0.lock() = match level >= FORMAT_LEVEL_HASHES {
-            true => SupportState::Known,
-            false => SupportState::UnknownUntil(Instant::now() + PAUSE),
-        };
-    }
-}
+use crate::meta::{MetaQuery, MetaRequest, QueryReply};
 
 /// Whether the answer to a query contains stripes.
 pub(super) fn asks_for_stripes(query: &MetaQuery) -> bool {

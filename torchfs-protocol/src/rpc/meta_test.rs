@@ -20,7 +20,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -49,6 +49,8 @@ struct Node {
     /// The leader that the node still believes in, before it hears of the election.
     misled: Mutex<Option<LeaderHint>>,
     attempts: AtomicUsize,
+    /// Whether its state has the first format level, as that of a node that catches up.
+    lags: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +135,7 @@ impl MetaService for Node {
     }
 
     fn format_level(&self) -> u32 {
-        self.cluster.format_level.load(Ordering::SeqCst)
+        if self.lags.load(Ordering::SeqCst) { 1 } else { self.cluster.format_level.load(Ordering::SeqCst) }
     }
 }
 
@@ -150,7 +152,8 @@ impl Fixture {
             let behaviour = Mutex::new(Behaviour::Well);
             let attempts = AtomicUsize::new(0);
             let (cluster, misled) = (Arc::clone(&cluster), Mutex::default());
-            let node = Arc::new(Node { id: MetaId(id), cluster, behaviour, misled, attempts });
+            let node =
+                Arc::new(Node { id: MetaId(id), cluster, behaviour, misled, attempts, lags: AtomicBool::new(false) });
             let offered = Arc::clone(&node);
             nodes.push((node, Running::start(|server| server.meta(offered)).await));
         }
@@ -233,6 +236,25 @@ async fn hashes_are_sent_when_the_cluster_and_the_client_know_them() {
         panic!("no listing")
     };
     assert_eq!(listing.stripes, [Stripe { hashes: Vec::new(), ..stripe }]);
+}
+
+/// Regression: a client dropped the hashes for a second after such an answer, and while another call asked.
+#[tokio::test]
+async fn no_commit_loses_its_hashes_because_a_follower_lags() {
+    let shape = StripeShape::for_content(Profile::DEFAULT, 100);
+    let hashes = vec![Some(ShardHash::of(b"label=cat")); 6];
+    let stripe = Stripe { id: StripeId(1), shape, nodes: vec![Some(NodeId(1)); 6], hashes };
+    let fixture = Fixture::start(2).await;
+    fixture.cluster.format_level.store(FORMAT_LEVEL_HASHES, Ordering::SeqCst);
+    fixture.nodes[1].0.lags.store(true, Ordering::SeqCst);
+    let client = MetaClient::connect(fixture.addrs().split_off(1), Endpoint::default()).await.expect("connects");
+    let change = ContentChange { stripes: vec![stripe.clone()], ..ContentChange::nothing() };
+    let commit = async |sequence| {
+        let op = MetaOp::Commit { ino: InodeId(2), change: change.clone() }.into();
+        client.apply(Command { op, ..command(sequence) }).await.expect("applied");
+        assert_eq!(fixture.cluster.stripes.lock()[0], stripe);
+    };
+    tokio::join!(commit(1), commit(2));
 }
 
 /// Heartbeats, leases and reports do not queue behind the requests of clients.

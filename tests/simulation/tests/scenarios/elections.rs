@@ -16,7 +16,7 @@ use torchfs_protocol::meta::{
     SetTime, Timestamp,
 };
 use torchfs_protocol::rpc::MetaFault;
-use torchfs_protocol::{ClientId, ErrorKind, InodeId, NodeId, NodeUuid, RequestId};
+use torchfs_protocol::{ClientId, ErrorKind, InodeId, MetaId, NodeId, NodeUuid, RequestId};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -490,6 +490,28 @@ async fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_
     mkdir(&session, "after").await;
     equal_replicas(&cluster).await;
     assert_eq!(names(&session).await.len(), 7);
+}
+
+/// Regression: the leader founded the cluster before all nodes had reported, and the first files got no hashes.
+#[tokio::test(start_paused = true)]
+async fn a_new_cluster_has_the_format_level_of_its_oldest_node_from_the_start() {
+    let latest = MetaSettings::default();
+    for (format_level, delay_ms) in [(latest.format_level, 0), (latest.format_level, 1050), (8, 1150), (1, 0)] {
+        let mut cluster = TestCluster { is_insecure: true, ..TestCluster::new(3, latest) };
+        cluster.restart(MetaId(1)).await;
+        cluster.restart(MetaId(2)).await;
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        cluster.settings.format_level = format_level;
+        cluster.restart(MetaId(3)).await;
+        let level_at_founding = async |node: &torchfs_meta::MetaNode| {
+            node.cluster().wait_for(Option::is_some).await.expect("runs");
+            node.state().format_level()
+        };
+        let levels = futures::future::join_all(cluster.nodes.values().map(level_at_founding));
+        assert_eq!(tokio::time::timeout(PATIENCE, levels).await.expect("is founded"), [format_level; 3]);
+        mkdir(&cluster.session().await, "first").await;
+        cluster.stop_all().await;
+    }
 }
 
 /// Metadata nodes are upgraded one after the other. Until the last one is upgraded, all of them apply entries as the

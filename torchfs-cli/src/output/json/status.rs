@@ -43,6 +43,8 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         stored_bytes: status.stored_bytes,
         stripes: status.stripes,
         degraded_stripes: status.degraded_stripes,
+        /// Stripes that lack hashes. Null if the metadata nodes run an earlier release, or still count them.
+        unhashed_stripes: findings.unhashed_stripes,
         deleted_bytes: status.deleted_bytes,
         /// Earlier versions of files, which can be restored.
         retained_versions: retained.map(|retained| retained.versions),

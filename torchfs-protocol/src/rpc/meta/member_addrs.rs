@@ -12,7 +12,6 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -30,7 +29,6 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct MemberQuery {
     last: Mutex<Option<Instant>>,
-    is_supported: AtomicBool,
 }
 
 /// Saves the members when they change.
@@ -95,12 +93,8 @@ impl MetaClient {
 
     /// Nodes of earlier releases close the connection after a request that they do not know.
     async fn supports_members(&self) -> bool {
-        let is_supported = &self.member_query.is_supported;
-        if !is_supported.load(Ordering::Relaxed) && self.supports_hashes().await {
-            let is_known = matches!(self.probe_format_level().await, Some(FORMAT_LEVEL_MEMBERS..));
-            is_supported.fetch_or(is_known, Ordering::Relaxed);
-        }
-        is_supported.load(Ordering::Relaxed)
+        self.knows_format_level(FORMAT_LEVEL_MEMBERS)
+            || matches!(self.probe_format_level(&self.target(), PROBE_DEADLINE).await, Ok(FORMAT_LEVEL_MEMBERS..))
     }
 
     /// Whether a metadata node of this cluster answers at an address.
