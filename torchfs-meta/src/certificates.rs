@@ -58,9 +58,10 @@ impl MetadataServer {
         // This checks the key before it is stored.
         let mut reply = issue(&authority, token, &JoinRequest { role, ..request.clone() })?;
         // A restore from a backup may have lost the scope of a certificate that is renewed.
-        if peer.scoped_token() == Some(token) || state::has_scope(&*self.state.view()?, token)? {
+        let scope = state::scope_of(&*self.state.view()?, token)?;
+        if peer.scoped_token() == Some(token) || !scope.is_empty() {
             let subject = Subject { cluster: authority.cluster(), role, token };
-            reply.certificate = authority.issue_scoped(&subject, &request.key)?.to_vec();
+            reply.certificate = authority.issue_scoped(&subject, &scope, &request.key)?.to_vec();
         }
         // A new cluster cannot store tokens in its first moments. Storage nodes renew a certificate that is not listed.
         if token != TokenId::NONE && self.state.format_level() >= FORMAT_LEVEL_ACCESS {

@@ -3,6 +3,7 @@
 //!
 //! Reads are answered from a view of the state taken after a read barrier: see [`Consensus::read_barrier`].
 
+mod allocations;
 mod health;
 mod holders;
 mod machines;
@@ -44,12 +45,15 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{
-    JoinReply, JoinRequest, JoinSecrets, SecretJoinReply, SecretJoinRequest, SecurityState, Subject, TokenId,
+    JoinReply, JoinRequest, JoinSecrets, ScopeDirectory, SecretJoinReply, SecretJoinRequest, SecurityState, Subject,
+    TokenId,
 };
 use torchfs_protocol::shard::space_is_being_freed;
+use torchfs_protocol::share::SharedLimit;
 use torchfs_protocol::{ClientId, Error, ErrorKind, NodeId, NodeUuid, Result, ShardId, StripeId};
 
-/// Maximum number of shards that one heartbeat reply names for deletion.
+/// Maximum number of shards that one heartbeat reply names for deletion: of garbage, and as many of stripes that were
+/// given up.
 const DELETE_MAX: usize = 512;
 
 /// A shard takes up to this much more on a disk: its header, its block hashes, and the rest of its last block.
@@ -58,7 +62,7 @@ const SHARD_OVERHEAD_BYTES: u32 = 8 << 10;
 /// Maximum number of stripes that `torchfs status` checks for missing shards.
 const SUSPECTS_MAX: usize = 256;
 
-/// Maximum number of clients that wait for changes at the same time.
+/// The limit of clients that wait for changes at the same time, of which tokens have shares.
 const WATCHERS_MAX: usize = 4096;
 
 /// Maximum number of queries that read the state at the same time, those of clients that no longer wait included.
@@ -76,7 +80,7 @@ pub struct MetadataServer {
     pub(crate) policy: Arc<dyn PlacementPolicy>,
     pub(crate) node_tracker: Mutex<NodeTracker>,
     pub(crate) repairs: Mutex<RepairPlanner>,
-    watchers: Semaphore,
+    watchers: SharedLimit,
     reads: Arc<Semaphore>,
     pub(crate) open_files: Mutex<OpenFileTracker>,
     pub(crate) client_activity: Mutex<ClientActivity>,
@@ -106,7 +110,7 @@ impl MetadataServer {
     ) -> Self {
         let proposer = Proposer::new(consensus.clone(), state.clone());
         let node_tracker = Mutex::new(NodeTracker::new(0, Instant::now()));
-        let watchers = Semaphore::new(WATCHERS_MAX);
+        let watchers = SharedLimit::new(WATCHERS_MAX);
         let leases = Leases::new(settings.lease);
         let open_files = Mutex::new(OpenFileTracker::new(settings.open_files_expiry, Instant::now()));
         MetadataServer {
@@ -376,6 +380,20 @@ impl MetadataServer {
         })
     }
 
+    async fn watch_as(&self, token: Option<TokenId>, watch: Watch) -> Result<WatchAnswer, MetaFault> {
+        let Some(_place) = self.watchers.try_acquire(token) else {
+            let message = "too many clients are watching already; this one receives no changes for now";
+            return Err(Error::new(ErrorKind::Unavailable, message).into());
+        };
+        self.leases.leads(self.read_barrier().await?);
+        let is_new = self.client_activity.lock().note(watch.client);
+        // After a restore from a backup, the numbers of lost changes are used again for other changes.
+        let seen = watch.seen.filter(|_| !is_new || !self.consensus.is_restored());
+        let answer =
+            self.leases.watch_as(token, self.state.feed(), Watch { seen, ..watch }, self.consensus.confirmed()).await;
+        Ok(answer.for_client(watch.client))
+    }
+
     async fn query_extended_in_scope(
         &self,
         token: Option<TokenId>,
@@ -405,12 +423,15 @@ impl MetadataServer {
             ExtendedQuery::Origin(_)
             | ExtendedQuery::OriginObjects(_)
             | ExtendedQuery::OriginTotals
+            | ExtendedQuery::UnhashedStripes
             | ExtendedQuery::WriteBack(_)
             | ExtendedQuery::TreeTotals(_)
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
             | ExtendedQuery::Snapshots(_)
             | ExtendedQuery::SnapshotSource(_)
+            | ExtendedQuery::SnapshotUsage(_)
+            | ExtendedQuery::ScopeDirectories
             | ExtendedQuery::TokenDescriptions
             | ExtendedQuery::IsDelegated(_) => {
                 Ok(self.read(move |view| state::query_extended(view, token, &query)).await?)
@@ -519,6 +540,7 @@ impl MetaService for MetadataServer {
         self.update_node_record(&beat, record).await?;
         if !beat.deleted.is_empty() {
             self.reclaim.lock().last_deletion = Some(Instant::now());
+            self.note_deletions(beat.node, beat.deleted.clone()).await?;
             self.proposer.propose_internal(InternalOp::Deleted(beat.deleted)).await?;
         }
         if !beat.damaged.is_empty() {
@@ -531,26 +553,15 @@ impl MetaService for MetadataServer {
                 // Shards of files that were stored after the backup look like garbage.
                 return Ok(HeartbeatReply { map, delete: Vec::new(), horizon: StripeId(0) });
             }
-            Ok(HeartbeatReply {
-                map,
-                delete: state::garbage_shards(view, node, before, DELETE_MAX)?,
-                horizon: state::horizon(view)?,
-            })
+            let mut delete = state::given_up_shards(view, node, DELETE_MAX)?;
+            delete.extend(state::garbage_shards(view, node, before, DELETE_MAX)?);
+            Ok(HeartbeatReply { map, delete, horizon: state::horizon(view)? })
         };
         Ok(self.read(reply).await?)
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault> {
-        let Ok(_place) = self.watchers.try_acquire() else {
-            let message = format!("{WATCHERS_MAX} clients are watching already; this one receives no changes for now");
-            return Err(Error::new(ErrorKind::Unavailable, message).into());
-        };
-        self.leases.leads(self.read_barrier().await?);
-        let is_new = self.client_activity.lock().note(watch.client);
-        // After a restore from a backup, the numbers of lost changes are used again for other changes.
-        let seen = watch.seen.filter(|_| !is_new || !self.consensus.is_restored());
-        let answer = self.leases.watch(self.state.feed(), Watch { seen, ..watch }, self.consensus.confirmed()).await;
-        Ok(answer.for_client(watch.client))
+        self.watch_as(None, watch).await
     }
 
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<Vec<String>, MetaFault> {
@@ -589,8 +600,8 @@ impl MetaService for MetadataServer {
         }
     }
 
-    fn scoped(self: Arc<Self>, token: TokenId) -> Option<Arc<dyn MetaService>> {
-        Some(Arc::new(scoped::ScopedService { server: self, token }))
+    fn scoped(self: Arc<Self>, token: TokenId, scope: Vec<ScopeDirectory>) -> Option<Arc<dyn MetaService>> {
+        Some(Arc::new(scoped::ScopedService::new(self, token, scope)))
     }
 
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {

@@ -61,6 +61,9 @@ pub mod serial;
 pub mod settings;
 #[cfg(feature = "network")]
 pub mod shard;
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub mod share;
 pub mod text;
 #[doc(hidden)]
 pub mod text_file;

@@ -9,7 +9,8 @@ use torchfs_tests::{Cluster, ClusterOptions, wait_until};
 
 /// Admits a user. Returns the keyring and the id of the token.
 fn admit(cluster: &Cluster, name: &str, role: &str) -> (PathBuf, String) {
-    let (keyring, token) = (cluster.dir().join(name), cluster.torchfs(["token", "create", role]).ok());
+    let create = ["token", "create"].into_iter().chain(role.split(' '));
+    let (keyring, token) = (cluster.dir().join(name), cluster.torchfs(create).ok());
     as_user(&keyring, &["connect", token.trim()]).ok();
     (keyring, token.trim().parse::<JoinToken>().expect("a token").id.to_string())
 }
@@ -36,7 +37,10 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     let (early, early_id) = admit(&cluster, "early", "client");
     let (file, data) = (cluster.dir().join("backup"), cluster.meta_dir(0));
     let (file, data) = (file.to_str().expect("UTF-8"), data.to_str().expect("UTF-8"));
+    cluster.torchfs(["mkdir", "/team", "/data", "/secret"]).ok();
     cluster.torchfs(["meta", "backup", file]).ok();
+    cluster.torchfs(["mkdir", "/lost"]).ok();
+    let (team, _) = admit(&cluster, "team", "client --write /team --read /data --write /lost");
     cluster.torchfs(["token", "revoke", &early_id]).ok();
     let ((late, late_id), (leaked, leaked_id)) =
         (admit(&cluster, "late", "admin"), admit(&cluster, "leaked", "client"));
@@ -49,6 +53,11 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
     cluster.wait_until_up();
     assert!(cluster.status()["warnings"].to_string().contains("review `torchfs token ls`"));
     as_user(&late, &["ls", "/"]).ok();
+    as_user(&team, &["put", file, "/team/f"]).ok();
+    assert!(as_user(&team, &["ls", "/team"]).ok().contains('f'));
+    cluster.torchfs(["mkdir", "/lost"]).ok();
+    let [read_only, ..] = ["/data/d", "/secret/d", "/lost/d"].map(|path| refusal(&team, &["mkdir", path]));
+    assert!(read_only.contains("write /team") && read_only.contains("the backup lacks"), "{read_only}");
     cluster.torchfs(["token", "revoke", &leaked_id]).ok();
     wait_until("it is revoked", || as_user(&leaked, &["ls", "/"]).stderr.contains("revoked"));
 
@@ -60,6 +69,7 @@ fn tokens_from_after_the_backup_can_be_revoked_and_end_with_the_confirmation() {
         let message = refusal(&late, args);
         assert!(message.contains("restored from a backup that is older than token"), "{message}");
     }
+    assert!(refusal(&team, &["ls", "/team"]).contains("restored from a backup that is older than token"));
     wait_until("storage nodes refuse it too", || !is_served_by_storage(&cluster, &late));
     wait_until("they accept listed tokens", || is_served_by_storage(&cluster, &early));
     cluster.torchfs(["token", "revoke", &early_id]).ok();

@@ -4,19 +4,49 @@ use super::MetadataServer;
 use crate::state;
 use async_trait::async_trait;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::time::Instant;
 use torchfs_protocol::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
-    MembersReply, MembersRequest, MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, Heartbeat,
+    HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch,
+    WatchAnswer,
 };
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
-use torchfs_protocol::security::{JoinReply, JoinRequest, SecretJoinReply, SecretJoinRequest, Subject, TokenId};
+use torchfs_protocol::security::{
+    JoinReply, JoinRequest, ScopeDirectory, SecretJoinReply, SecretJoinRequest, Subject, TokenId,
+};
 use torchfs_protocol::{ClientId, NodeId, NodeUuid, StripeId};
 
 /// The role of the certificate is checked before, so requests of nodes and administrators do not arrive here.
 #[derive(Debug)]
 pub(super) struct ScopedService {
-    pub(super) server: Arc<MetadataServer>,
-    pub(super) token: TokenId,
+    server: Arc<MetadataServer>,
+    token: TokenId,
+    /// The directories that the certificate of the connection names.
+    certified: Vec<ScopeDirectory>,
+    is_recovered: AtomicBool,
+}
+
+impl ScopedService {
+    pub(super) fn new(server: Arc<MetadataServer>, token: TokenId, certified: Vec<ScopeDirectory>) -> Self {
+        ScopedService { server, token, is_recovered: AtomicBool::new(certified.is_empty()), certified }
+    }
+
+    /// Gives a token from after a backup its scope back, so that it works until the restore is confirmed, as others do.
+    async fn recover_scope(&self) -> Result<(), MetaFault> {
+        if self.is_recovered.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if state::scope_of(&*self.server.state.view()?, self.token)?.is_empty() {
+            self.server.read_barrier().await?;
+            if state::restored_backup(&*self.server.state.view()?)?.is_some() {
+                let recover = ExtendedOp::RecoverScope(self.token, self.certified.clone());
+                Box::pin(self.server.proposer.propose_own(recover.into())).await?;
+            }
+        }
+        self.is_recovered.store(true, Ordering::Relaxed);
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -27,10 +57,12 @@ impl MetaService for ScopedService {
     }
 
     async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+        self.recover_scope().await?;
         self.server.apply_in_scope(Some(self.token), command).await
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
+        self.recover_scope().await?;
         let mut reply = self.server.query_in_scope(Some(self.token), query).await?;
         match &mut reply {
             // The hash of a shard is its key on storage nodes.
@@ -46,11 +78,13 @@ impl MetaService for ScopedService {
     }
 
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+        self.recover_scope().await?;
         self.server.query_extended_in_scope(Some(self.token), query).await
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault> {
-        let (mut answer, token) = (self.server.watch(watch).await?, self.token);
+        self.recover_scope().await?;
+        let (mut answer, token) = (self.server.watch_as(Some(self.token), watch).await?, self.token);
         if let Some(all) = answer.changed.take_if(|all| !all.is_empty()) {
             answer.changed = self.server.read(move |view| state::changes_in_scope(view, token, all)).await?;
         }
@@ -58,7 +92,8 @@ impl MetaService for ScopedService {
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault> {
-        self.server.allocate(request).await
+        self.recover_scope().await?;
+        self.server.allocate_for(self.token, request).await
     }
 
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply, MetaFault> {
@@ -66,10 +101,14 @@ impl MetaService for ScopedService {
     }
 
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<Vec<String>, MetaFault> {
+        if let Some(oldest) = report.oldest_uncommitted {
+            self.server.open_files.lock().add_oldest_of(self.token, oldest, Instant::now());
+        }
         self.server.report_open_files(report).await
     }
 
     async fn join(&self, request: JoinRequest, peer: Peer) -> Result<JoinReply, MetaFault> {
+        self.recover_scope().await?;
         self.server.join(request, peer).await
     }
 
@@ -93,7 +132,7 @@ impl MetaService for ScopedService {
         self.server.identify_store(beat, peer);
     }
 
-    fn scoped(self: Arc<Self>, _token: TokenId) -> Option<Arc<dyn MetaService>> {
+    fn scoped(self: Arc<Self>, _token: TokenId, _scope: Vec<ScopeDirectory>) -> Option<Arc<dyn MetaService>> {
         None
     }
 

@@ -9,6 +9,7 @@ pub(crate) use unstored::holders_of_appends;
 pub(super) use unstored::{abandon, hold_appends, in_tree, is_lost_since, recall_in_tree, revoke};
 
 use super::directory_setting::WRITE_BACK;
+use super::entry_owners::EntryOwners;
 use super::inode::{self, edit_counters};
 use super::record::InodeBody;
 use super::scope_cache::Right;
@@ -25,9 +26,9 @@ use torchfs_protocol::meta::{
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
 
-/// Maximum number of holders. Their reservations stay below the rate of numbers that a new leader skips.
+/// The limit of holders, of which tokens have shares. Their reservations stay below the rate of numbers that a new leader skips.
 const HOLDERS_MAX: usize = 128;
-/// Maximum number of directories and reservations of all holders. Each request for names reads all of them.
+/// The same for the directories and reservations of all holders. Each request for names reads all of them.
 const PARTS_MAX: usize = 2048;
 
 /// What one client holds.
@@ -65,6 +66,10 @@ fn put_table(tx: &mut Tx<'_>, table: &DelegationTable) -> TxResult<()> {
         return Ok(());
     }
     tx.put(keys::delegations(), table)
+}
+
+fn owners(tx: &Tx<'_>) -> TxResult<EntryOwners<ClientId>> {
+    EntryOwners::read(tx, &keys::delegations())
 }
 
 fn of_others(tx: &Tx<'_>) -> TxResult<DelegationTable> {
@@ -164,10 +169,17 @@ fn put_own(tx: &mut Tx<'_>, record: DelegationRecord) -> TxResult<()> {
     if is_recalled(tx, record.id)? {
         return fail(ErrorKind::Conflict, "the delegation is recalled");
     }
-    let (mut table, own_parts) = (table(tx)?, record.parts());
-    table.extend(tx.client.map(|client| (client, record)));
-    let parts: usize = table.values().map(DelegationRecord::parts).sum();
-    if own_parts > DELEGATION_PARTS_MAX || parts > PARTS_MAX || table.len() > HOLDERS_MAX {
+    let Some(client) = tx.client else { return fail(ErrorKind::InvalidInput, "only a client can hold a delegation") };
+    let (mut table, mut owners, own_parts) = (table(tx)?, owners(tx)?, record.parts());
+    let before = table.insert(client, record).map(|before| before.parts());
+    if before.is_none() {
+        owners.add(tx, client)?;
+    }
+    // Other tokens may have grown meanwhile, so only what grows must be within the share.
+    if own_parts > DELEGATION_PARTS_MAX
+        || own_parts > before.unwrap_or(0) && !owners.fits(PARTS_MAX, &table, DelegationRecord::parts)
+        || before.is_none() && !owners.fits(HOLDERS_MAX, &table, |_| 1)
+    {
         return fail(ErrorKind::Conflict, "too many directories are delegated");
     }
     put_table(tx, &table)
@@ -242,6 +254,7 @@ pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) ->
         return Ok(());
     }
     unstored::forget_appends(tx, &ended)?;
+    owners(tx)?.keep_those_in(tx, &kept)?;
     put_table(tx, &kept)
 }
 

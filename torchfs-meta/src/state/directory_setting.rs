@@ -1,5 +1,6 @@
 //! [`DirectorySetting`]: a setting that a directory has of its own, or inherits from the nearest one above that has it.
 
+use super::entry_owners::EntryOwners;
 use super::keys;
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
@@ -54,7 +55,7 @@ pub(super) fn directories(tx: &Tx<'_>) -> TxResult<Vec<(InodeId, &'static str)>>
     Ok(retentions.chain(WRITE_BACK.table(tx)?.into_keys().map(|directory| (directory, WRITE_BACK.name))).collect())
 }
 
-/// Maximum number of directories in a table. Most changes of names read all of them.
+/// The limit of directories in a table, of which tokens have shares. Most changes of names read all of them.
 const DIRECTORIES_MAX: usize = 1024;
 
 /// The description of a setting. It determines the results of operations, so a change needs a new format level.
@@ -139,20 +140,32 @@ impl<T: Copy + Serialize + DeserializeOwned> DirectorySetting<T> {
                 inode.map_or(Ok(()), |inode| tx.put(keys::inode(directory), &inode))?;
             }
             SettingStorage::Table(key) => {
-                let mut table = self.table(tx)?;
+                let (mut table, mut owners) = (self.table(tx)?, EntryOwners::read(tx, &key())?);
                 match value {
-                    Some(value) => table.insert(directory, value),
-                    None => table.remove(&directory),
-                };
-                if table.len() > DIRECTORIES_MAX {
-                    let message = format!("{DIRECTORIES_MAX} directories have a {} of their own already", self.name);
-                    return fail(ErrorKind::TooLarge, message);
+                    Some(value) if table.insert(directory, value).is_none() => {
+                        owners.add(tx, directory)?;
+                        if !owners.fits(DIRECTORIES_MAX, &table, |_| 1) {
+                            return self.refuse(table.keys().map(|at| owners.of(at) == owners.of(&directory)));
+                        }
+                    }
+                    Some(_) => {}
+                    None => {
+                        table.remove(&directory);
+                        owners.keep_those_in(tx, &table)?;
+                    }
                 }
                 tx.put(key(), &table)?;
             }
         }
         tx.walks.forget();
         Ok(())
+    }
+
+    /// Refuses a new entry. `are_own` tells for each entry, with the new one, whether the sender has made it.
+    fn refuse(&self, are_own: impl ExactSizeIterator<Item = bool>) -> TxResult<()> {
+        let (all, own) = (are_own.len() - 1, are_own.filter(|is_own| *is_own).count() - 1);
+        let share = if own < all { format!(", and the share of this token is {own} of them") } else { String::new() };
+        fail(ErrorKind::TooLarge, format!("{all} directories have a {} of their own already{share}", self.name))
     }
 
     /// The own values in the setting's table. It is empty if inodes hold them.

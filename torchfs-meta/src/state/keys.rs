@@ -63,6 +63,15 @@ pub(super) fn parity_counts() -> Vec<u8> {
     vec![META, 4]
 }
 
+pub(super) fn unhashed_stripes() -> Vec<u8> {
+    vec![META, 4, 0]
+}
+
+/// The key of the owners of the entries in a table that is one record.
+pub(super) fn owners_in(table: &[u8]) -> Vec<u8> {
+    [table, &[0]].concat()
+}
+
 pub(super) fn skipped_numbers() -> Vec<u8> {
     vec![META, 5]
 }
@@ -139,6 +148,18 @@ pub(super) enum TreeTable {
     HeldStripes,
     FrozenBytes,
     ObjectFiles,
+    SnapshotLimits,
+    Accounts,
+    AccountIds,
+    AccountNames,
+    SnapshotDetails,
+    SnapshotCounts,
+    BuildCopies,
+    RunningBuilds,
+    Allocations,
+    TokenAllocations,
+    TokenHoldings,
+    PendingDeletions,
 }
 
 impl TreeTable {
@@ -165,6 +186,10 @@ pub(super) fn frozen(ino: InodeId) -> Vec<u8> {
 
 pub(super) fn frozen_names_in(ino: InodeId, directory: InodeId) -> Vec<u8> {
     [&frozen(ino)[..], &directory.0.to_be_bytes()].concat()
+}
+
+pub(super) fn build_copy(snapshot: u64, source: InodeId) -> Vec<u8> {
+    [&TreeTable::BuildCopies.key(snapshot)[..], &source.0.to_be_bytes()].concat()
 }
 
 pub(super) fn quotas() -> Vec<u8> {
@@ -205,6 +230,10 @@ pub(super) fn listed_access() -> Vec<u8> {
 
 pub(super) fn token_descriptions() -> Vec<u8> {
     vec![ACCESS, 4]
+}
+
+pub(super) fn retired_tokens() -> Vec<u8> {
+    vec![ACCESS, 5]
 }
 
 pub(super) fn token_description(id: TokenId) -> Vec<u8> {

@@ -67,7 +67,13 @@ pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId) -> TxResult<()> {
 /// # Errors
 /// If the store fails.
 pub fn lock_holders(view: &dyn KvRead, limit: usize) -> Result<Vec<ClientId>> {
-    let (mut from, end) = (vec![keys::CLIENT_LOCKS], [keys::CLIENT_LOCKS + 1]);
+    lock_holders_after(view, None, limit)
+}
+
+/// [`lock_holders`] with higher ids than a client.
+pub(crate) fn lock_holders_after(view: &dyn KvRead, after: Option<ClientId>, limit: usize) -> Result<Vec<ClientId>> {
+    let mut from = after.map_or_else(|| vec![keys::CLIENT_LOCKS], |after| keys::end_of(&keys::locks_of_client(after)));
+    let end = [keys::CLIENT_LOCKS + 1];
     let mut clients = Vec::new();
     while clients.len() < limit
         && let Some((key, _)) = view.scan(&from, &end, 1)?.into_iter().next()

@@ -44,6 +44,7 @@ pub(super) fn confirm_restore(tx: &mut Tx<'_>, now: Timestamp) -> TxResult<()> {
     if tx.format_level()? >= FORMAT_LEVEL_LISTED_ACCESS && tx.get::<RestoredBackup>(&keys::restored_backup())?.is_some()
     {
         tx.put(keys::listed_access(), &now)?;
+        super::security::forget_recovered_scopes(tx)?;
     }
     tx.delete(keys::restored_backup());
     Ok(())
@@ -71,6 +72,7 @@ pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Re
     tx.put(keys::restored_backup(), &backup)?;
     // Their holders may have used reserved numbers since the backup.
     delegation::end(&mut tx, |_, _| true)?;
+    super::snapshot::cancel_restored_builds(&mut tx)?;
     // Storage nodes that were added since the backup must be able to register again.
     tx.delete(keys::listed_access());
     Ok(tx.into_batch())

@@ -12,6 +12,9 @@
 //!   Therefore chown does not clear the suid and sgid
 //!   bits. Callers that enforce permissions send the new mode too.
 
+mod allocation;
+#[cfg(test)]
+mod allocation_test;
 mod ancestry;
 mod balance;
 mod charges;
@@ -23,6 +26,7 @@ mod delegation;
 mod delegation_test;
 mod dir;
 mod directory_setting;
+mod entry_owners;
 mod extent;
 mod format;
 mod frozen;
@@ -45,6 +49,7 @@ mod query;
 mod quota;
 #[cfg(test)]
 mod quota_test;
+mod reclaim;
 mod record;
 mod rename;
 mod repair_survey;
@@ -57,6 +62,8 @@ mod scope_rules;
 mod scope_test;
 mod security;
 mod sequence;
+#[cfg(test)]
+mod share_test;
 mod snapshot;
 mod spread;
 mod standalone;
@@ -69,6 +76,7 @@ mod tree_count;
 mod tree_totals;
 mod tx;
 mod undelete;
+mod unhashed;
 #[cfg(test)]
 mod untrusted_test;
 mod version;
@@ -77,6 +85,9 @@ mod version_test;
 mod walk_cache;
 mod xattr;
 
+pub(crate) use allocation::{
+    AllocationExpiry, allocatable, expired_allocations, finished_deletions, given_up_shards, saved_in_the_way,
+};
 pub use balance::{BalancePlan, balance_plan, is_rebalancing};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
@@ -87,17 +98,19 @@ pub use fsck::fsck;
 pub(crate) use health::{StripeCounts, root_profile, stripe_counts};
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub use lock::lock_holders;
+pub(crate) use lock::lock_holders_after;
 pub use members::{last_meta_id, restore, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
 #[doc(hidden)]
 pub use query::query_extended;
 pub(crate) use query::{query_in_scope, query_names};
+pub(crate) use reclaim::{UnrestorableInode, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
-pub(crate) use security::{has_scope, is_unlisted};
-pub(crate) use snapshot::{SnapshotHost, run_snapshot_work};
+pub(crate) use security::{is_unlisted, scope_of};
+pub(crate) use snapshot::{SnapshotHost, run_snapshot_work, snapshots_being_removed};
 pub(crate) use spread::{spread_plan, stripe_spread};
 pub use standalone::StandaloneMetaStore;
 pub use totals::{
@@ -106,6 +119,7 @@ pub use totals::{
 };
 pub(crate) use tree_count::{COUNTED_ENTRIES_MAX, are_entries_counted};
 pub(crate) use tx::BlockingDelegation;
+pub(crate) use unhashed::are_hashes_counted;
 pub use version::next_versions;
 
 use crate::kv::{KvRead, WriteBatch};
@@ -302,7 +316,7 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         }
         MetaOp::NestedBatch(_) => match op.extended() {
             // Its changes must be alone in their entry: see `changes`.
-            Some(ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean)) => {
+            Some(ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))) => {
                 fail(ErrorKind::InvalidInput, "a step of a snapshot cannot be part of a batch")
             }
             Some(op) => Ok(run_extended(tx, times, op)?.into_base().into_single()?),
@@ -333,9 +347,13 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
     scope_rules::check_extended_op(tx, op)?;
     match op {
         ExtendedOp::Added(op) => run_added(tx, times, op),
+        ExtendedOp::Allocation(op) => allocation::run(tx, times.cluster, op).map(|()| OpReply::Done.into()),
         ExtendedOp::SetQuota { ino, quota, path } => {
             delegation::recall_in_tree(tx, *ino)?;
             quota::set(tx, *ino, *quota, path).map(|()| OpReply::Done.into())
+        }
+        ExtendedOp::SetSnapshotQuota { ino, bytes, path } => {
+            quota::set_snapshot_limit(tx, *ino, *bytes, path).map(|()| OpReply::Done.into())
         }
         ExtendedOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(|()| OpReply::Done.into()),
         ExtendedOp::HoldAppends { delegation, directory } => {
@@ -343,6 +361,9 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
         }
         ExtendedOp::AbandonDelegation(id) => delegation::abandon(tx, times, *id).map(|()| OpReply::Done.into()),
         ExtendedOp::Snapshot(op) => snapshot::run(tx, times, op),
+        ExtendedOp::RecoverScope(token, scope) => {
+            security::recover_scope(tx, *token, scope).map(|()| OpReply::Done.into())
+        }
         ExtendedOp::CreateToken(token, description) => {
             security::create_described(tx, times.wall, token, description).map(|()| OpReply::Done.into())
         }
@@ -389,7 +410,10 @@ fn run_internal(tx: &mut Tx<'_>, times: EntryTimes, op: &InternalOp) -> TxResult
         InternalOp::CollectInodes(inodes) => content::collect_inodes(tx, inodes).map(done),
         InternalOp::SetFormatLevel { level, release } => format::set(tx, *level, release).map(done),
         InternalOp::SkipNumbers { first } => cluster::skip_numbers(tx, *first).map(done),
-        InternalOp::CountStripes => parity::count_stripes(tx).map(done),
+        InternalOp::CountStripes => {
+            parity::count_stripes(tx)?;
+            unhashed::count_stripes(tx).map(done)
+        }
         InternalOp::ExpireLocks(client) => lock::expire(tx, *client).map(done),
         InternalOp::UseToken { token, key } => security::use_token(tx, times, *token, key.as_ref()).map(done),
         InternalOp::ShareAuthority(authority) => security::share_authority(tx, authority).map(done),

@@ -6,18 +6,23 @@ use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
 use super::{inode, keys, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use torchfs_protocol::meta::Timestamp;
+use torchfs_protocol::meta::{FORMAT_LEVEL_0_4, RestoredBackup, Timestamp};
 use torchfs_protocol::security::{
-    AuthorityPem, ClientAccess, FORMAT_LEVEL_SCOPES, NewToken, PublicKey, Role, SecurityOp, SecurityState, Subject,
-    TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
+    AuthorityPem, ClientAccess, FORMAT_LEVEL_SCOPES, NewToken, PublicKey, Role, ScopeDirectory, SecurityOp,
+    SecurityState, Subject, TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
 };
+use torchfs_protocol::share::fits_share;
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{ErrorKind, Result};
 
-/// Maximum number of tokens. All of them are read when one is created, and listed for each storage node.
+/// The limit of tokens. Those of clients and all others have a share each, so new nodes find room. All tokens are read when
+/// one is created, and listed for each storage node.
 const TOKENS_MAX: usize = 4096;
+
+/// Maximum number of revoked tokens that have left a full table. Each change of a token reads their ids.
+const RETIRED_MAX: usize = 65_536;
 
 /// A revoked token gives way to a new one this long after its last use. Its certificates have expired by then.
 const REVOKED_TOKEN_KEPT: Duration = Duration::from_secs(367 * 24 * 3600);
@@ -26,6 +31,9 @@ const REVOKED_TOKEN_KEPT: Duration = Duration::from_secs(367 * 24 * 3600);
 const NAME_CHARS_MAX: usize = 64;
 const SCOPE_DIRECTORIES_MAX: usize = 64;
 const SCOPE_PATH_BYTES_MAX: usize = 4096;
+
+/// Revoked tokens that have left the table, each with the time at which its certificates have expired.
+type RetiredTokens = BTreeMap<TokenId, Timestamp>;
 
 /// What every metadata node enforces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,7 +61,7 @@ pub(super) fn rules(tx: &Tx<'_>) -> TxResult<AccessRules> {
         None => tx.get(&keys::authority())?,
         replaced => replaced,
     };
-    Ok(AccessRules { allows_plain, revoked: revoked.collect(), authority })
+    Ok(AccessRules { allows_plain, revoked: revoked.chain(retired(tx)?.into_keys()).collect(), authority })
 }
 
 /// Whether a batch may change the result of [`access_rules`].
@@ -78,6 +86,10 @@ fn tokens(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenRecord)>> {
     table.iter().map(|(key, bytes)| Ok((keys::token_id(key)?, decode(key, bytes)?))).collect()
 }
 
+fn retired(tx: &Tx<'_>) -> TxResult<RetiredTokens> {
+    Ok(tx.get(&keys::retired_tokens())?.unwrap_or_default())
+}
+
 /// The access rules and tokens, without secrets. A cluster without rules allows plain connections.
 ///
 /// # Errors
@@ -86,6 +98,7 @@ pub fn security_state(view: &dyn KvRead) -> Result<SecurityState> {
     let tx = Tx::new(view);
     let allows_plain: Option<bool> = tx.get(&keys::plain_access())?;
     let mut state = SecurityState::new(allows_plain.unwrap_or(true), tokens(&tx)?);
+    state.revoked.extend(retired(&tx)?.into_keys());
     if let Some(since) = tx.get(&keys::listed_access())? {
         state.end_unlisted_access(since);
     }
@@ -107,9 +120,13 @@ pub(super) fn change(tx: &mut Tx<'_>, times: EntryTimes, op: &SecurityOp) -> TxR
         SecurityOp::CreateToken(token) => create_token(tx, times.wall, token),
         SecurityOp::RevokeToken(id) => {
             let Some(mut record) = tx.get::<TokenRecord>(&keys::token(*id))? else {
+                if retired(tx)?.contains_key(id) {
+                    return Ok(());
+                }
                 return fail(ErrorKind::NotFound, format!("there is no token {id}"));
             };
             record.revoke(times.wall);
+            super::snapshot::cancel_builds_of(tx, *id)?;
             tx.put(keys::token(*id), &record)
         }
         SecurityOp::SetPlainAccess(allows_plain) => {
@@ -128,23 +145,54 @@ fn create_token(tx: &mut Tx<'_>, now: Timestamp, token: &NewToken) -> TxResult<(
     }
     let tokens = tokens(tx)?;
     let needs_room = tokens.len() >= TOKENS_MAX && tx.format_level()? >= FORMAT_LEVEL_SCOPES;
-    let (obsolete, known): (Vec<_>, Vec<_>) = tokens.into_iter().partition(|(id, record)| {
+    let (obsolete, mut known): (Vec<_>, Vec<_>) = tokens.into_iter().partition(|(id, record)| {
         let is_unused = || record.listed(*id).last_used.is_none_or(|used| now > used.plus(REVOKED_TOKEN_KEPT));
         record.is_obsolete(now) || (needs_room && record.is_revoked() && is_unused())
     });
-    if known.iter().any(|(id, _)| *id == token.id) {
+    if known.iter().any(|(id, _)| *id == token.id) || retired(tx)?.get(&token.id).is_some_and(|until| now <= *until) {
         return fail(ErrorKind::Exists, format!("there is already a token {}", token.id));
     }
-    if known.len() >= TOKENS_MAX {
+    if tx.format_level()? >= FORMAT_LEVEL_0_4 {
+        retire_revoked(tx, now, &mut known)?;
+        check_share(token.grant, &known)?;
+    } else if known.len() >= TOKENS_MAX {
         return fail(ErrorKind::TooLarge, format!("the cluster has {TOKENS_MAX} tokens, and more are not possible"));
     }
-    for (id, _) in obsolete {
-        tx.delete(keys::token(id));
-        if tx.get::<TokenDescription>(&keys::token_description(id))?.is_some() {
-            tx.delete(keys::token_description(id));
-        }
-    }
+    obsolete.into_iter().try_for_each(|(id, _)| delete_token(tx, id))?;
     tx.put(keys::token(token.id), &TokenRecord::new(token, now))
+}
+
+fn delete_token(tx: &mut Tx<'_>, id: TokenId) -> TxResult<()> {
+    tx.delete(keys::token(id));
+    if tx.get::<TokenDescription>(&keys::token_description(id))?.is_some() {
+        tx.delete(keys::token_description(id));
+    }
+    Ok(())
+}
+
+/// Keeps only the ids of the revoked tokens, if the table is full. Forgets the ids whose certificates have expired.
+fn retire_revoked(tx: &mut Tx<'_>, now: Timestamp, known: &mut Vec<(TokenId, TokenRecord)>) -> TxResult<()> {
+    let before = retired(tx)?;
+    let mut retired = before.clone();
+    retired.retain(|_, until| now <= *until);
+    let room = if known.len() >= TOKENS_MAX { RETIRED_MAX.saturating_sub(retired.len()) } else { 0 };
+    for (id, record) in known.extract_if(.., |(_, record)| record.is_revoked()).take(room) {
+        retired.insert(id, record.listed(id).last_used.unwrap_or(now).plus(REVOKED_TOKEN_KEPT));
+        delete_token(tx, id)?;
+    }
+    if retired == before { Ok(()) } else { tx.put(keys::retired_tokens(), &retired) }
+}
+
+fn check_share(grant: TokenGrant, known: &[(TokenId, TokenRecord)]) -> TxResult<()> {
+    let is_of_clients = |grant| matches!(grant, TokenGrant::Client(_));
+    let own =
+        known.iter().filter(|(id, record)| is_of_clients(record.listed(*id).grant) == is_of_clients(grant)).count();
+    if fits_share(TOKENS_MAX, own + 1, known.len() + 1) {
+        return Ok(());
+    }
+    let kind = if is_of_clients(grant) { "clients" } else { "nodes and administrators" };
+    let message = format!("the cluster has {own} tokens of {kind}, and more are not possible: revoke some");
+    fail(ErrorKind::TooLarge, message)
 }
 
 /// See [`ExtendedOp::CreateToken`](torchfs_protocol::meta::ExtendedOp::CreateToken).
@@ -187,17 +235,48 @@ pub(super) fn create_described(
     tx.put(keys::token_description(token.id), description)
 }
 
-/// Whether the certificates of a token are limited to some directories.
-pub(crate) fn has_scope(view: &dyn KvRead, token: TokenId) -> Result<bool> {
+/// The directories to which the certificates of a token are limited. Empty if they are not.
+pub(crate) fn scope_of(view: &dyn KvRead, token: TokenId) -> Result<Vec<ScopeDirectory>> {
     let description: Option<TokenDescription> = Tx::new(view).get(&keys::token_description(token))?;
-    Ok(description.is_some_and(|description| !description.scope.is_empty()))
+    Ok(description.unwrap_or_default().scope)
+}
+
+/// See [`ExtendedOp::RecoverScope`](torchfs_protocol::meta::ExtendedOp::RecoverScope). The token gets no record, so the
+/// confirmation ends it.
+pub(super) fn recover_scope(tx: &mut Tx<'_>, token: TokenId, certified: &[ScopeDirectory]) -> TxResult<()> {
+    if tx.get::<RestoredBackup>(&keys::restored_backup())?.is_none()
+        || tx.get::<TokenDescription>(&keys::token_description(token))?.is_some()
+    {
+        return Ok(());
+    }
+    tree_totals::require_complete(tx)?;
+    let (mut scope, mut names) = (certified.to_vec(), DirectoryPaths::default());
+    for directory in &mut scope {
+        // No later inode gets the number of a directory that was lost.
+        directory.path = match inode::is_named_directory(tx, directory.ino)? {
+            true => String::from_utf8_lossy(&names.path(tx, directory.ino, "")?).into_owned(),
+            false => "a directory that the backup lacks".to_owned(),
+        };
+    }
+    tx.put(keys::token_description(token), &TokenDescription::new(None, scope))
+}
+
+/// Forgets the recovered scopes of tokens that have no record.
+pub(super) fn forget_recovered_scopes(tx: &mut Tx<'_>) -> TxResult<()> {
+    let prefix = keys::token_descriptions();
+    for (key, _) in tx.scan(&prefix, &keys::end_of(&prefix), usize::MAX)? {
+        if tx.get::<TokenRecord>(&keys::token(keys::token_id(&key)?))?.is_none() {
+            tx.delete(key);
+        }
+    }
+    Ok(())
 }
 
 /// The names and scopes of tokens, with the present paths. A client with a scope gets only its own.
 pub(super) fn descriptions(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenDescription)>> {
     let prefix = tx.scope.as_ref().map_or_else(keys::token_descriptions, |scope| keys::token_description(scope.token));
     let (mut found, mut names) = (Vec::new(), DirectoryPaths::default());
-    for (key, bytes) in tx.scan(&prefix, &keys::end_of(&prefix), TOKENS_MAX)? {
+    for (key, bytes) in tx.scan(&prefix, &keys::end_of(&prefix), 2 * TOKENS_MAX)? {
         let mut description: TokenDescription = decode(&key, &bytes)?;
         scope::mark_removed(tx, &mut description)?;
         for directory in description.scope.iter_mut().filter(|directory| !directory.is_removed) {

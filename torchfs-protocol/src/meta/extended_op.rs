@@ -4,11 +4,12 @@
 //! may contain other operations only if its decoder limits the depth.
 
 use super::added_op::AddedOp;
+use super::allocation_op::AllocationOp;
 use super::delegation::DelegationId;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
 use crate::ids::InodeId;
-use crate::security::{NewToken, TokenDescription};
+use crate::security::{NewToken, ScopeDirectory, TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
 
 /// An operation of the extended service. `into` wraps it in a `MetaOp`, so that it is batched, ordered and repeated
@@ -42,6 +43,17 @@ pub enum ExtendedOp {
     },
     /// Returns a delegation whose changes could not be stored. Snapshots that need them fail. Answers `Done`.
     AbandonDelegation(DelegationId),
+    /// Limits the bytes in the snapshots of a directory and of those below it, or lifts the limit. Answers `Done`.
+    SetSnapshotQuota {
+        ino: InodeId,
+        bytes: Option<u64>,
+        /// How errors name the directory.
+        path: String,
+    },
+    Allocation(AllocationOp),
+    /// Takes the scope of a token from one of its certificates, if an unconfirmed restore has lost the token. Only the
+    /// leader proposes it. Answers `Done`.
+    RecoverScope(TokenId, Vec<ScopeDirectory>),
 }
 
 impl ExtendedOp {
@@ -50,8 +62,11 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(op) => Some(op),
             ExtendedOp::SetQuota { .. }
+            | ExtendedOp::SetSnapshotQuota { .. }
             | ExtendedOp::CountEntries(_)
+            | ExtendedOp::RecoverScope(..)
             | ExtendedOp::Snapshot(_)
+            | ExtendedOp::Allocation(_)
             | ExtendedOp::HoldAppends { .. }
             | ExtendedOp::AbandonDelegation(_)
             | ExtendedOp::CreateToken(..) => None,

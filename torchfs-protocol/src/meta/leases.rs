@@ -6,13 +6,14 @@
 use super::{ChangeFeed, LeaseRequest, Watch, WatchAnswer};
 use crate::ids::ClientId;
 use crate::settings::WATCH_GATHER;
+use crate::share::{ShareOwner, fits_share};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum number of clients with a lease. Each change is sent to all of them, and waits for all of them.
+/// The limit of clients with a lease, of which tokens have shares. Each change is sent to all of them, and waits for all of them.
 const HOLDERS_MAX: usize = 256;
 
 /// A client delays others if it confirms a change later than this fraction of a lease. It then gets no further lease.
@@ -21,10 +22,10 @@ const PROMPT: u32 = 5;
 /// Seconds without a delay that make up for one second of delay.
 const REPAYMENT: u32 = 10;
 
-/// After delays of this many leases, no client gets a first lease.
+/// After delays of this many leases, no client of the same token gets a first lease.
 const UNPAID_FIRST_MAX: u32 = 2;
 
-/// After delays of this many leases, no lease is renewed.
+/// After delays of this many leases, no lease of the same token is renewed.
 const UNPAID_NEXT_MAX: u32 = 5;
 
 /// The leases that one metadata node has granted.
@@ -41,11 +42,12 @@ struct LeaseTable {
     /// Leases of earlier leaders may last until then.
     others_until: Option<Instant>,
     holders: BTreeMap<ClientId, LeaseHolder>,
-    delays: HolderDelays,
+    delays: BTreeMap<ShareOwner, HolderDelays>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct LeaseHolder {
+    owner: ShareOwner,
     /// Changes up to this number do not wait for the client. It has seen them, or will see them before it trusts its
     /// cache.
     seen: u64,
@@ -64,7 +66,7 @@ struct GrantedLease {
     is_first: bool,
 }
 
-/// How long clients with a lease have delayed changes of others. This limits the harm of all clients together.
+/// How long the clients of one owner have delayed changes of others. This limits the harm of all of them together.
 #[derive(Debug, Default)]
 struct HolderDelays {
     /// Delays up to this time are counted. Simultaneous delays by several clients count once.
@@ -91,7 +93,8 @@ impl LeaseTable {
         let Some(awaited) = holder.awaited.filter(|at| now.saturating_duration_since(*at) > length / PROMPT) else {
             return false;
         };
-        self.delays.add(awaited, now);
+        self.delays.retain(|_, delays| !delays.unpaid(now).is_zero());
+        self.delays.entry(holder.owner).or_default().add(awaited, now);
         true
     }
 
@@ -130,13 +133,25 @@ impl Leases {
     /// Answers [`MetaStore::watch`](super::MetaStore::watch) from `feed`, and grants or renews a lease. `confirmed` is
     /// how long ago this node was certainly the only leader; `None` if unknown.
     pub async fn watch(&self, feed: &ChangeFeed, watch: Watch, confirmed: Option<Duration>) -> WatchAnswer {
+        self.watch_as(None, feed, watch, confirmed).await
+    }
+
+    /// [`Leases::watch`] for a client of this owner.
+    #[doc(hidden)]
+    pub async fn watch_as(
+        &self,
+        owner: ShareOwner,
+        feed: &ChangeFeed,
+        watch: Watch,
+        confirmed: Option<Duration>,
+    ) -> WatchAnswer {
         if watch.wish == LeaseRequest::Leave {
             self.end(watch.client);
             return feed.since(watch.seen);
         }
         // The lease comes first. Later changes wait for this client, and earlier ones are in `due`.
         let left = confirmed.map_or(Duration::ZERO, |ago| self.length.saturating_sub(ago));
-        let given = if left.is_zero() { None } else { self.renew(watch, feed) };
+        let given = if left.is_zero() { None } else { self.renew(owner, watch, feed) };
         let changes = match given {
             // The answer grants the first lease, so it is sent at once.
             Some(GrantedLease { is_first: true, .. }) => feed.since(watch.seen),
@@ -158,7 +173,7 @@ impl Leases {
     }
 
     /// Records what the client has seen, and grants a lease if it wants one and [may have it](Leases::may_hold).
-    fn renew(&self, watch: Watch, feed: &ChangeFeed) -> Option<GrantedLease> {
+    fn renew(&self, owner: ShareOwner, watch: Watch, feed: &ChangeFeed) -> Option<GrantedLease> {
         let mut state = self.state.lock();
         let now = Instant::now();
         state.end_expired(now, self.length);
@@ -172,9 +187,14 @@ impl Leases {
             }
             holder
         });
-        let is_given = watch.wish == LeaseRequest::Lease && self.may_hold(&state, held, watch, feed);
-        let fresh =
-            LeaseHolder { seen: held.map_or(due, |held| held.seen), until: now + self.length, due, awaited: None };
+        let is_given = watch.wish == LeaseRequest::Lease && self.may_hold(&state, owner, held, watch, feed);
+        let fresh = LeaseHolder {
+            owner,
+            seen: held.map_or(due, |held| held.seen),
+            until: now + self.length,
+            due,
+            awaited: None,
+        };
         if let Some(holder) = if is_given { Some(fresh) } else { held } {
             state.holders.insert(watch.client, holder);
         }
@@ -185,12 +205,20 @@ impl Leases {
 
     /// A lease is renewed if its holder was prompt and has seen all changes up to the last renewal. A first lease is
     /// granted if there is room and the client has seen an earlier answer, which shows that it continues to ask.
-    fn may_hold(&self, state: &LeaseTable, held: Option<LeaseHolder>, watch: Watch, feed: &ChangeFeed) -> bool {
-        let unpaid = state.delays.unpaid(Instant::now());
+    fn may_hold(
+        &self,
+        state: &LeaseTable,
+        owner: ShareOwner,
+        held: Option<LeaseHolder>,
+        watch: Watch,
+        feed: &ChangeFeed,
+    ) -> bool {
+        let unpaid = state.delays.get(&owner).map_or(Duration::ZERO, |delays| delays.unpaid(Instant::now()));
         match held {
             Some(holder) => watch.seen >= Some(holder.due) && unpaid < UNPAID_NEXT_MAX * self.length,
             None => {
-                let has_room = state.holders.len() < HOLDERS_MAX;
+                let own = state.holders.values().filter(|holder| holder.owner == owner).count();
+                let has_room = fits_share(HOLDERS_MAX, own + 1, state.holders.len() + 1);
                 has_room && feed.remembers(watch.seen) && unpaid < UNPAID_FIRST_MAX * self.length
             }
         }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::ids::{InodeId, RequestId};
 use crate::meta::{ChangedObject, RequestChanges};
+use crate::security::TokenId;
 
 const LENGTH: Duration = Duration::from_secs(1);
 const NOW: Option<Duration> = Some(Duration::ZERO);
@@ -232,4 +233,24 @@ async fn all_clients_together_delay_changes_for_a_small_part_of_the_time() {
         assert!(waited < 80 * LENGTH, "confirms: {confirms}, {waited:?} of {:?}", start.elapsed());
         println!("confirms: {confirms}, {waited:?} of {:?}", start.elapsed());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_with_all_leases_or_with_late_holders_takes_none_from_another() {
+    let rig = LeaseRig::new();
+    let gets_lease = async |token, client| {
+        let watch = Watch { client: ClientId(client), seen: Some(rig.feed.last_change()), wish: LeaseRequest::Lease };
+        rig.leases.watch_as(Some(TokenId(token)), &rig.feed, watch, NOW).await.lease == LENGTH
+    };
+    for client in 0..HOLDERS_MAX as u64 {
+        assert!(gets_lease(1, 100 + client).await);
+    }
+    assert!(gets_lease(2, 10).await && !gets_lease(1, 11).await);
+    tokio::time::sleep(LENGTH).await;
+    for number in 2..=4 {
+        assert!(gets_lease(1, 10 + number).await);
+        rig.change(number);
+        assert_eq!(rig.waits(OTHER).await, LENGTH);
+    }
+    assert!(!gets_lease(1, 20).await && gets_lease(2, 21).await);
 }

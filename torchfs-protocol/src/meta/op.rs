@@ -14,7 +14,7 @@ use super::name::{Name, XattrName};
 use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
 use super::origin::FORMAT_LEVEL_ORIGINS;
 use super::quota::FORMAT_LEVEL_QUOTAS;
-use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotOp};
+use super::snapshot::SnapshotOp;
 use super::types::{Attr, AttrChange, ContentChange, IfExists, NewInode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, NodeId, NodeUuid, ShardId, StripeId, Version};
@@ -367,6 +367,19 @@ impl MetaOp {
         if let MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) = self { Some(op) } else { None }
     }
 
+    /// If the operation begins a snapshot, makes the token of its connection the maker.
+    pub(crate) fn set_snapshot_maker(
+        &mut self,
+        token: Option<crate::security::TokenId>,
+        format_level: impl Fn() -> u32,
+    ) {
+        if let MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) = self
+            && let ExtendedOp::Snapshot(op) = &mut **op
+        {
+            op.set_maker(token, format_level());
+        }
+    }
+
     /// Whether clients may propose the operation.
     #[must_use]
     pub fn is_public(&self) -> bool {
@@ -538,15 +551,22 @@ impl ExtendedOp {
     fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
         match self {
             ExtendedOp::Added(op) => op.rules(file, cluster),
+            ExtendedOp::Allocation(op) => {
+                let usual = if op.is_public() { file } else { cluster };
+                OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: false, ..usual }
+            }
             ExtendedOp::SetQuota { .. } | ExtendedOp::CountEntries(_) => {
                 OpRules { format_level: FORMAT_LEVEL_QUOTAS, ..cluster }
             }
             ExtendedOp::Snapshot(op) => {
-                let adds_records = matches!(op, SnapshotOp::Begin { .. } | SnapshotOp::SetHashes(_));
-                let usual = if op.is_public() { file } else { cluster };
-                OpRules { format_level: FORMAT_LEVEL_SNAPSHOTS, is_batched: false, adds_records, ..usual }
+                let adds_records =
+                    matches!(op, SnapshotOp::Begin { .. } | SnapshotOp::BeginWith { .. } | SnapshotOp::SetHashes(_));
+                let usual = if op.is_for_administrators() { cluster } else { file };
+                OpRules { format_level: op.format_level(), is_batched: false, adds_records, ..usual }
             }
+            ExtendedOp::SetSnapshotQuota { .. } => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
             ExtendedOp::CreateToken(..) => OpRules { format_level: FORMAT_LEVEL_SCOPES, ..cluster },
+            ExtendedOp::RecoverScope(..) => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
             ExtendedOp::HoldAppends { .. } => {
                 OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: true, ..file }
             }
@@ -559,8 +579,10 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } | ExtendedOp::CreateToken(..) => true,
             ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => true,
+            ExtendedOp::SetSnapshotQuota { .. } => true,
             ExtendedOp::Snapshot(op) => op.is_public(),
-            ExtendedOp::CountEntries(_) => false,
+            ExtendedOp::Allocation(op) => op.is_public(),
+            ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
         }
     }
 
@@ -569,8 +591,10 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(op) => op.touches(),
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
+            ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
-            ExtendedOp::CountEntries(_) | ExtendedOp::CreateToken(..) => Vec::new(),
+            ExtendedOp::Allocation(_) => Vec::new(),
+            ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) | ExtendedOp::CreateToken(..) => Vec::new(),
             ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => Vec::new(),
         }
     }
@@ -580,7 +604,10 @@ impl ExtendedOp {
         match self {
             ExtendedOp::Added(op) => op.inodes_mut(),
             ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
+            ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),
+            ExtendedOp::Allocation(_) => Vec::new(),
+            ExtendedOp::RecoverScope(_, scope) => scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CreateToken(_, description) => description.scope.iter_mut().map(|each| &mut each.ino).collect(),
             ExtendedOp::CountEntries(_) | ExtendedOp::AbandonDelegation(_) => Vec::new(),
         }

@@ -6,10 +6,12 @@
 //! - A large request then waits until the server has memory for it, for [`MEMORY_WAIT`] at most.
 //! - Requests beyond the limits of the server are refused as [busy](Error::is_busy). They are not begun, and their
 //!   clients repeat them after a pause.
+//! - Each token has a [share](crate::share) of the requests, and tokens take turns for the memory.
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::SERVER_BUSY_REFUSALS;
 use crate::settings::CONNECTION_REQUESTS_MAX;
+use crate::share::{OwnerTurns, ShareOwner, SharePermit, SharedLimit};
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -32,31 +34,39 @@ const MEMORY_WAIT: Duration = Duration::from_secs(1);
 /// Bounds the requests in progress on all connections of a server. Clones share the limits.
 #[derive(Clone, Debug)]
 pub(super) struct RequestLimiter {
-    requests: Arc<Semaphore>,
+    owner: ShareOwner,
+    requests: SharedLimit,
     memory: Arc<Semaphore>,
     memory_units: usize,
+    memory_turns: OwnerTurns,
 }
 
 impl RequestLimiter {
     /// Admits this many requests at a time, with this many bytes in all.
     pub(super) fn new(requests: usize, bytes: usize) -> Self {
         let memory_units = (bytes / MEMORY_UNIT_BYTES).max(1);
-        let (requests, memory) = (Arc::new(Semaphore::new(requests)), Arc::new(Semaphore::new(memory_units)));
-        RequestLimiter { requests, memory, memory_units }
+        let (requests, memory) = (SharedLimit::new(requests), Arc::new(Semaphore::new(memory_units)));
+        RequestLimiter { owner: None, requests, memory, memory_units, memory_turns: OwnerTurns::default() }
+    }
+
+    /// The same limits, for the requests of an owner.
+    pub(super) fn for_owner(&self, owner: ShareOwner) -> Self {
+        RequestLimiter { owner, ..self.clone() }
     }
 
     /// Begins a request. It is in progress until the result is dropped.
     ///
     /// # Errors
     /// If too many requests are in progress.
-    pub(super) fn begin(&self) -> Result<OwnedSemaphorePermit, ServerError> {
-        self.requests.clone().try_acquire_owned().map_err(|_| busy("too many requests are in progress"))
+    pub(super) fn begin(&self) -> Result<SharePermit, ServerError> {
+        self.requests.try_acquire(self.owner).ok_or_else(|| busy("too many requests are in progress"))
     }
 
     /// Waits for memory for a request. A request that is larger than the limit takes all of it.
     async fn reserve(self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let units = (bytes / MEMORY_UNIT_BYTES).min(self.memory_units) as u32;
-        timeout(MEMORY_WAIT, self.memory.acquire_many_owned(units)).await.ok()?.ok()
+        let reserving = self.memory_turns.in_turn(self.owner, self.memory.acquire_many_owned(units));
+        timeout(MEMORY_WAIT, reserving).await.ok()?.ok()
     }
 }
 
@@ -154,5 +164,24 @@ impl Admission {
         };
         let room = self.held.take().map(|held| Arc::new(RequestRoom { _connection: held, _memory: memory }));
         Admitted { message, room, is_refused }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::security::TokenId;
+    use futures::FutureExt;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_requests_of_one_token_do_not_keep_those_of_another_from_memory() {
+        let server = RequestLimiter::new(1, MEMORY_UNIT_BYTES);
+        let reserve = |token| Box::pin(server.for_owner(Some(TokenId(token))).reserve(MEMORY_UNIT_BYTES));
+        let held = reserve(1).await;
+        let mut waiting = [1, 1, 1, 2].map(reserve);
+        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+        drop(held);
+        let served = waiting.iter_mut().map(|request| request.now_or_never().flatten().is_some());
+        assert_eq!(served.collect::<Vec<_>>(), [true, false, false, true]);
     }
 }

@@ -1,6 +1,7 @@
 //! [`ConnectionLimiter`]: bounds the connections of one server and the bytes that arrive on all of them.
 //!
-//! - When all slots are taken, a new connection replaces the one that has been idle the longest.
+//! - When all slots are taken, a new connection replaces the one that has been idle the longest. With tokens that have
+//!   a scope, that is decided after its handshake, and at the cost of those that have more connections.
 //! - Bytes of a large frame count against a limit as they arrive. At the limit, one large frame at a time is still
 //!   received, so each frame completes. Peers that stall others by sending nothing for [`SILENCE`] are disconnected.
 //!
@@ -8,8 +9,9 @@
 
 use super::limits::ServerLimits;
 use crate::metrics::SERVER_CONNECTIONS;
+use crate::share::ShareOwner;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
@@ -28,6 +30,9 @@ const PROGRESS_BYTES_MIN: usize = 16 * 1024;
 /// Time between two checks for stalled peers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Maximum number of connections beyond the limit that are in their handshake.
+const CANDIDATES_MAX: usize = 64;
+
 /// The connections of one server.
 #[derive(Debug)]
 pub(super) struct ConnectionLimiter {
@@ -42,6 +47,10 @@ pub(super) struct ConnectionLimiter {
 struct ConnectionTable {
     next: u64,
     connections: BTreeMap<u64, Arc<ConnectionActivity>>,
+    /// Those of the connections that have no slot yet, because their owner is unknown.
+    candidates: BTreeSet<u64>,
+    /// The owners of the connections of clients, after their handshake.
+    owners: BTreeMap<u64, ShareOwner>,
     /// The connection that may receive beyond the limit.
     exempt: Option<u64>,
     waiting: VecDeque<(u64, Waker)>,
@@ -81,15 +90,18 @@ impl ConnectionLimiter {
     /// by busy connections.
     pub(super) fn acquire(self: &Arc<Self>, stop: &CancellationToken) -> Option<ConnectionSlot> {
         let mut table = self.table.lock();
-        if table.connections.len() >= self.limits.connections {
-            let idle = table.connections.iter().filter(|(_, activity)| activity.is_idle());
-            let (&number, _) = idle.min_by_key(|(_, activity)| activity.progress_ms.load(Ordering::Relaxed))?;
-            table.disconnect(number);
+        let number = table.next;
+        table.next += 1;
+        if table.slots() >= self.limits.connections {
+            if table.candidates.len() < CANDIDATES_MAX && table.owners.values().any(Option::is_some) {
+                table.candidates.insert(number);
+            } else {
+                let idle = table.longest_idle(|_| true)?;
+                table.disconnect(idle);
+            }
         }
         let (disconnect, progress_ms) = (stop.child_token(), AtomicU64::new(self.now_ms()));
         let activity = Arc::new(ConnectionActivity { disconnect, progress_ms, ..ConnectionActivity::default() });
-        let number = table.next;
-        table.next += 1;
         table.connections.insert(number, activity.clone());
         SERVER_CONNECTIONS.increment(1);
         Some(ConnectionSlot { number, activity, limiter: Arc::clone(self), uncounted_bytes: 0, is_exempt: false })
@@ -143,10 +155,37 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionTable {
+    fn slots(&self) -> usize {
+        self.connections.len() - self.candidates.len()
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Arc<ConnectionActivity>> {
+        self.candidates.remove(&number);
+        self.owners.remove(&number);
+        self.connections.remove(&number)
+    }
+
     fn disconnect(&mut self, number: u64) {
-        if let Some(activity) = self.connections.remove(&number) {
+        if let Some(activity) = self.remove(number) {
             activity.disconnect.cancel();
         }
+    }
+
+    fn longest_idle(&self, may_end: impl Fn(u64) -> bool) -> Option<u64> {
+        let with_slot = self.connections.iter().filter(|(number, _)| !self.candidates.contains(number));
+        let idle = with_slot.filter(|(number, activity)| activity.is_idle() && may_end(**number));
+        idle.min_by_key(|(_, activity)| activity.progress_ms.load(Ordering::Relaxed)).map(|(number, _)| *number)
+    }
+
+    /// The connection that gives way to one of this client, or of a node: an idle one, unless its owner has fewer. Else the
+    /// newest one of the owner that has most, if it then still has as many.
+    fn replaced_by(&self, client: Option<ShareOwner>) -> Option<u64> {
+        let mut counts: BTreeMap<ShareOwner, usize> = BTreeMap::new();
+        self.owners.values().for_each(|owner| *counts.entry(*owner).or_default() += 1);
+        let own = client.and_then(|owner| counts.get(&owner).copied()).unwrap_or(0);
+        let idle = self.longest_idle(|number| self.owners.get(&number).is_none_or(|owner| counts[owner] >= own));
+        let largest = self.owners.iter().max_by_key(|(_, owner)| counts[*owner]);
+        idle.or(largest.filter(|(_, owner)| counts[*owner] > own + 1).map(|(number, _)| *number))
     }
 
     /// Wakes waiting connections: all below the limit; at the limit one, if none is exempt.
@@ -174,9 +213,28 @@ impl ConnectionSlot {
         self.activity.disconnect.clone()
     }
 
-    /// Marks the connection as one of another node. No client replaces it.
-    pub(super) fn belongs_to_node(&self) {
+    /// Marks the connection as one of another node. No client replaces it. Returns whether it may stay.
+    pub(super) fn belongs_to_node(&self) -> bool {
         self.activity.is_of_node.store(true, Ordering::Relaxed);
+        self.settle(None)
+    }
+
+    /// Marks the connection as one of a client. Returns whether it may stay.
+    pub(super) fn belongs_to_client(&self, owner: ShareOwner) -> bool {
+        self.settle(Some(owner))
+    }
+
+    fn settle(&self, client: Option<ShareOwner>) -> bool {
+        let mut table = self.limiter.table.lock();
+        if table.candidates.contains(&self.number) && table.slots() >= self.limiter.limits.connections {
+            let Some(replaced) = table.replaced_by(client) else { return false };
+            table.disconnect(replaced);
+        }
+        table.candidates.remove(&self.number);
+        if let Some(owner) = client.filter(|_| table.connections.contains_key(&self.number)) {
+            table.owners.insert(self.number, owner);
+        }
+        true
     }
 
     /// Reports how many requests the connection has in flight.
@@ -243,7 +301,7 @@ impl Drop for ConnectionSlot {
         SERVER_CONNECTIONS.decrement(1);
         self.release();
         let mut table = self.limiter.table.lock();
-        table.connections.remove(&self.number);
+        table.remove(self.number);
         table.waiting.retain(|(number, _)| *number != self.number);
         // This connection may have been woken without using its turn.
         let is_at_limit = self.limiter.is_at_limit();
@@ -269,6 +327,7 @@ impl ActivityReporter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::security::TokenId;
     use futures::task::noop_waker;
 
     fn limiter(connections: usize, arriving_bytes: usize) -> (Arc<ConnectionLimiter>, CancellationToken) {
@@ -359,7 +418,7 @@ mod tests {
     fn clients_do_not_replace_the_connections_of_nodes() {
         let (limiter, stop) = limiter(1, 100);
         let node = limiter.acquire(&stop).expect("room");
-        node.belongs_to_node();
+        assert!(node.belongs_to_node());
         assert!(limiter.acquire(&stop).is_none() && !node.disconnect_token().is_cancelled());
     }
 
@@ -379,5 +438,26 @@ mod tests {
         assert!(exempt.disconnect_token().is_cancelled());
         drop(exempt);
         assert!(may_read(&mut other));
+    }
+
+    #[test]
+    fn a_token_with_all_connections_gives_way_to_other_tokens_and_to_nodes() {
+        let (limiter, stop) = limiter(5, 100);
+        let connect = |token| limiter.acquire(&stop).filter(|slot| slot.belongs_to_client(Some(TokenId(token))));
+        let take_all = |token| {
+            let busy = std::iter::from_fn(|| connect(token)).inspect(|slot| slot.reporter().requests(1));
+            busy.take(9).collect::<Vec<_>>()
+        };
+        let open = |all: &[ConnectionSlot]| all.iter().filter(|slot| !slot.disconnect_token().is_cancelled()).count();
+        let first = take_all(1);
+        assert_eq!(open(&first), 5);
+        let second = take_all(2);
+        assert_eq!((open(&first), open(&second)), (3, 2));
+        second[0].reporter().requests(0);
+        assert!(connect(1).is_none(), "an idle connection of a token with fewer stays");
+        second[0].reporter().requests(1);
+        let node = limiter.acquire(&stop).expect("may shake hands");
+        assert!(node.belongs_to_node());
+        assert_eq!((open(&first), open(&second)), (2, 2));
     }
 }

@@ -10,6 +10,7 @@ use super::group_message::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{CACHE_NODES_MAX, CacheGroupInfo, CacheNode, CacheNodeId, check_group_name};
 use crate::security::TokenId;
+use crate::share::{ShareOwner, fits_share};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -142,9 +143,8 @@ impl GroupTable {
             return Err(Error::new(ErrorKind::Exists, message));
         }
         let known = announced.joined.or(listed.map(|node| node.joined));
-        if listed.is_none() && self.groups.values().map(|group| group.entries.len()).sum::<usize>() >= CACHE_NODES_MAX {
-            let message = format!("the cluster has {CACHE_NODES_MAX} cache nodes, and no more are possible");
-            return Err(Error::new(ErrorKind::NoSpace, message));
+        if listed.is_none() {
+            self.check_share(key.scoped_token)?;
         }
         let group = self.groups.entry(key.clone()).or_default();
         let joined = known.unwrap_or_else(|| group.next_joined());
@@ -156,6 +156,18 @@ impl GroupTable {
             group.publish(self.changes);
         }
         Ok(joined)
+    }
+
+    /// Checks that an owner may have another node.
+    fn check_share(&self, owner: ShareOwner) -> Result<()> {
+        let of_owner = self.groups.iter().filter(|(key, _)| key.scoped_token == owner);
+        let own: usize = of_owner.map(|(_, group)| group.entries.len()).sum();
+        let all: usize = self.groups.values().map(|group| group.entries.len()).sum();
+        if fits_share(CACHE_NODES_MAX, own + 1, all + 1) {
+            return Ok(());
+        }
+        let message = format!("the cluster has {all} cache nodes, and this client's share of {own} is used up");
+        Err(Error::new(ErrorKind::NoSpace, message))
     }
 
     fn remove(&mut self, is_gone: impl Fn(&GroupKey, &ListedCacheNode) -> bool) {
@@ -272,5 +284,7 @@ mod tests {
         let error = join(&connection, "job", node(1, 1)).expect_err("too many");
         assert!(error.to_string().contains("4096 cache nodes"), "{error}");
         join(&connection, "job1", node(1, 1)).expect("a listed node stays");
+        let team = GroupKey { name: "job".to_owned(), scoped_token: Some(TokenId(1)), is_plain: false };
+        connection.groups.0.lock().announce(&team, node(1, 1), 0).expect("another token has its share");
     }
 }

@@ -18,8 +18,8 @@ use crate::meta::{
 };
 use crate::metrics::{Counter, InstanceCounter};
 use crate::security::{
-    CertificateAuthority, ClientAccess, Encryption, PendingKey, Role, SecurityState, Subject, TlsConfig,
-    TlsCredentials, TokenId,
+    CertificateAuthority, ClientAccess, Encryption, PendingKey, Role, ScopeDirectory, SecurityState, Subject,
+    TlsConfig, TlsCredentials, TokenId,
 };
 use crate::settings::SHARD_BYTES_MAX;
 use crate::shard::ShardBlocks;
@@ -78,7 +78,7 @@ impl MetaService for GroupLeader {
         let hint = self.successor.lock().clone().map(|addr| LeaderHint { id: MetaId(2), addr });
         hint.map_or(Ok(()), |hint| Err(MetaFault::NotLeader(Some(hint))))
     }
-    fn scoped(self: Arc<Self>, _: TokenId) -> Option<Arc<dyn MetaService>> {
+    fn scoped(self: Arc<Self>, _: TokenId, _: Vec<ScopeDirectory>) -> Option<Arc<dyn MetaService>> {
         Some(self)
     }
     fn format_level(&self) -> u32 {
@@ -109,7 +109,7 @@ fn certified(authority: &CertificateAuthority, role: Role, token: u32) -> Securi
 fn scoped(authority: &CertificateAuthority, token: u32) -> Security {
     let subject = Subject { cluster: CLUSTER, role: READER, token: TokenId(token) };
     let key = PendingKey::generate().expect("a key");
-    let certificate = authority.issue_scoped(&subject, &key.public_key()).expect("issued");
+    let certificate = authority.issue_scoped(&subject, &[], &key.public_key()).expect("issued");
     let credentials = key.certified(certificate.to_vec(), authority.certificate()).expect("ours");
     TlsConfig::new(credentials, Encryption::Always).expect("valid").into()
 }

@@ -52,7 +52,7 @@ impl ScopeRig {
 
     fn scoped(&self, access: ClientAccess) -> Security {
         let key = PendingKey::generate().expect("a key");
-        let certificate = self.authority.issue_scoped(&subject(Role::Client(access)), &key.public_key());
+        let certificate = self.authority.issue_scoped(&subject(Role::Client(access)), &[], &key.public_key());
         let credentials = key.certified(certificate.expect("issued").to_vec(), self.authority.certificate());
         TlsConfig::new(credentials.expect("ours"), Encryption::Remote).expect("valid").into()
     }

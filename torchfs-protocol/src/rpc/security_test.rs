@@ -19,8 +19,8 @@ use crate::meta::{
 use crate::placement::FailureDomain;
 use crate::security::{
     CertificateAuthority, ClientAccess, Encryption, JoinSecret, Keyring, KnownCluster, NewToken, PendingKey,
-    Permission, Role, SecretJoinReply, SecretJoinRequest, SecurityOp, Subject, TlsConfig, TlsCredentials,
-    TokenDescription, TokenGrant, TokenId,
+    Permission, Role, ScopeDirectory, SecretJoinReply, SecretJoinRequest, SecurityOp, Subject, TlsConfig,
+    TlsCredentials, TokenDescription, TokenGrant, TokenId,
 };
 use crate::settings::SHARD_DEADLINE;
 use crate::shard::memory::MemoryStore;
@@ -132,7 +132,7 @@ impl MetaService for DeafService {
     fn format_level(&self) -> u32 {
         0
     }
-    fn scoped(self: Arc<Self>, _: TokenId) -> Option<Arc<dyn MetaService>> {
+    fn scoped(self: Arc<Self>, _: TokenId, _: Vec<ScopeDirectory>) -> Option<Arc<dyn MetaService>> {
         Some(Arc::new(ScopedService))
     }
     fn node_uuid(&self, node: NodeId) -> Option<NodeUuid> {
@@ -421,6 +421,8 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
         (ExtendedOp::CreateToken(token, TokenDescription::default()), ADMIN),
         (ExtendedOp::Snapshot(SnapshotOp::Remove { parent: InodeId::ROOT, name: name("a@1") }), WRITERS),
         (ExtendedOp::Snapshot(SnapshotOp::Clean), ADMIN),
+        (ExtendedOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: true }), WRITERS),
+        (ExtendedOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: false }), ADMIN),
     ] {
         let (request, op) = (RequestId { client: ClientId(1), sequence: 1 }, MetaOp::from(op).into());
         requests.push((MetaMessage::New(Command { request, answered_below: 1, op }.into()), roles));
@@ -486,7 +488,7 @@ async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
         Connection::<MetaMessage, MetaReply>::new(server.addr.clone(), Service::Meta, endpoint)
     };
     let (key, token) = (PendingKey::generate().expect("a key"), TokenId(6));
-    let certificate = authority.issue_scoped(&Subject { cluster: CLUSTER, role, token }, &key.public_key());
+    let certificate = authority.issue_scoped(&Subject { cluster: CLUSTER, role, token }, &[], &key.public_key());
     let credentials = key.certified(certificate.expect("issued").to_vec(), authority.certificate()).expect("ours");
     let scoped = connect(TlsConfig::new(credentials, Encryption::Remote).expect("valid"));
     let (other, info) = (connect(tls(&authority, role)), PeerInfo::new(PeerKind::Program("other".to_owned())));

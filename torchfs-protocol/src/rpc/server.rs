@@ -1,7 +1,8 @@
 //! [`Server`]: answers any of the services on one listening socket.
 //!
 //! - [`ServerLimits`] bound connections, requests and memory. Requests beyond them are refused as busy. Requests that
-//!   keep the cluster running have limits of their own, so they pass under any load of clients.
+//!   keep the cluster running have limits of their own, so they pass under any load of clients. Tokens
+//!   with a scope have [shares](crate::share).
 //! - A peer that fails the handshake costs one short-lived task. A silent peer occupies no memory for long.
 //! - A change that has begun is completed even if its client disconnects.
 //! - When the server returns, none of its tasks is left.
@@ -27,8 +28,9 @@ use crate::group::CacheNodeService;
 use crate::ids::NodeId;
 use crate::metrics::SERVER_REFUSED_CONNECTIONS;
 use crate::observe::{ANSWERED_REQUESTS, Observed};
-use crate::security::{Role, TokenId};
+use crate::security::{Role};
 use crate::shard::{ScrubControl, ShardStore};
+use crate::share::ShareOwner;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -194,8 +196,7 @@ impl Server {
                 SERVER_REFUSED_CONNECTIONS.increment(1);
                 continue;
             };
-            let own = Tasks { responses: tasks.responses.for_connection(), ..tasks.clone() };
-            let (server, leave) = (self.clone(), slot.disconnect_token());
+            let (server, own, leave) = (self.clone(), tasks.clone(), slot.disconnect_token());
             tasks.tracker.spawn(async move {
                 leave.run_until_cancelled(CoalescedWakes::new(server.serve(stream, slot, &own))).await;
             });
@@ -230,10 +231,16 @@ impl Server {
         // Clients with certificates ask for the authority without TLS. They get no service.
         let is_plain = peer == Peer::Plain && accepted.welcomed.service.is_some();
         let _listed = client.filter(|_| is_plain).map(|client| self.plain_peers.connected(client.ip().to_canonical()));
-        let mut tasks = tasks.clone();
-        if is_node(peer, accepted.welcomed.service) {
-            slot.belongs_to_node();
+        let mut tasks = tasks.for_connection(peer.scoped_token());
+        let may_stay = if is_node(peer, accepted.welcomed.service) {
             tasks.urgent = tasks.urgent_of_nodes.clone();
+            slot.belongs_to_node()
+        } else {
+            accepted.welcomed.service.is_none() || slot.belongs_to_client(peer.scoped_token())
+        };
+        if !may_stay {
+            SERVER_REFUSED_CONNECTIONS.increment(1);
+            return;
         }
         let authorizer = Authorizer::new(peer, self.endpoint.security().clone());
         let locked_out = authorizer.clone().locked_out(trusted);
@@ -247,10 +254,10 @@ impl Server {
                 }
                 Some(WireService::Meta) => {
                     let addr = client.map(|client| client.ip().to_canonical());
-                    let entry = Arc::new(self.connected_peers.entry(addr, token_of(peer)));
+                    let entry = Arc::new(self.connected_peers.entry(addr, peer.token()));
                     let groups = Arc::new(self.groups.of_connection(addr, peer));
                     let service = match peer.scoped_token() {
-                        Some(token) => self.meta.and_then(|whole| whole.scoped(token)),
+                        Some(token) => self.meta.and_then(|whole| whole.scoped(token, accepted.scope)),
                         None => self.meta,
                     };
                     connection.serve(service.map(|meta| meta::MetaHandler { meta, peer, entry, groups })).await;
@@ -285,14 +292,6 @@ fn is_node(peer: Peer, service: Option<WireService>) -> bool {
         Peer::Certified(subject, _) => matches!(subject.role, Role::Meta(_) | Role::Store(_)),
         Peer::Plain => service == Some(WireService::Raft),
         Peer::Unknown => false,
-    }
-}
-
-/// The token in the certificate of a peer.
-fn token_of(peer: Peer) -> Option<TokenId> {
-    match peer {
-        Peer::Certified(subject, _) if subject.token != TokenId::NONE => Some(subject.token),
-        Peer::Certified(..) | Peer::Plain | Peer::Unknown => None,
     }
 }
 
@@ -347,6 +346,11 @@ type ServerRequest<H> =
     InFlightRequest<Admitted<<H as RequestHandler>::Request>, Budgeted<<H as RequestHandler>::Response>>;
 
 impl Tasks {
+    fn for_connection(&self, owner: ShareOwner) -> Tasks {
+        let (requests, urgent) = (self.requests.for_owner(owner), self.urgent.for_owner(owner));
+        Tasks { requests, urgent, responses: self.responses.for_connection(owner), ..self.clone() }
+    }
+
     fn limiter(&self, is_urgent: bool) -> &RequestLimiter {
         if is_urgent { &self.urgent } else { &self.requests }
     }

@@ -3,6 +3,12 @@
 use crate::ids::InodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use webpki::EndEntityCert;
+
+/// Ends the names of the directories in a certificate. They have fewer labels than the name of the holder, so releases that
+/// do not know them ignore them.
+const DNS_SUFFIX: &str = ".scope.torchfs";
 
 /// From this format level on, tokens can have a name and a scope.
 #[doc(hidden)]
@@ -54,6 +60,22 @@ impl ScopeDirectory {
     #[must_use]
     pub fn writable(ino: InodeId, path: String) -> Self {
         ScopeDirectory { ino, path, is_writable: true, is_removed: false }
+    }
+
+    /// The name of the directory in a certificate.
+    pub(super) fn dns_name(&self) -> String {
+        format!("{}-{}{DNS_SUFFIX}", if self.is_writable { "write" } else { "read" }, self.ino.0)
+    }
+
+    /// The directories that a certificate names, without their paths. Those of release 0.3 name none.
+    pub(crate) fn in_certificate(certificate: &CertificateDer<'_>) -> Vec<Self> {
+        let parse = |name: &str| {
+            let (right, number) = name.strip_suffix(DNS_SUFFIX)?.split_once('-')?;
+            let readable = ScopeDirectory::readable(InodeId(number.parse().ok()?), String::new());
+            Some(ScopeDirectory { is_writable: right == "write", ..readable })
+        };
+        let parsed = EndEntityCert::try_from(certificate);
+        parsed.map(|parsed| parsed.valid_dns_names().filter_map(parse).collect()).unwrap_or_default()
     }
 }
 

@@ -2,20 +2,21 @@
 //!
 //! The rule: a snapshot waits for the delegations in its source, and fails if one of them ends without its changes.
 
-use super::{DelegationRecord, DelegationTable, HOLDERS_MAX, end, give_back, put_own, recall, table};
+use super::{DelegationRecord, DelegationTable, HOLDERS_MAX, end, give_back, owners, put_own, recall, table};
 use crate::kv::KvRead;
 use crate::state::tx::{Tx, TxResult, fail};
 use crate::state::{EntryTimes, inode, keys, quota};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use torchfs_protocol::meta::{DELEGATION_PARTS_MAX, DelegationId, FORMAT_LEVEL_0_4, Timestamp};
+use torchfs_protocol::share::ShareOwner;
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
 
 /// Holders of appends leave the other places to write-back.
 const APPEND_HOLDERS_MAX: usize = HOLDERS_MAX / 2;
 
 /// Lost delegations that are remembered. All holders may be revoked at once.
-const LOST_MAX: usize = HOLDERS_MAX;
+const LOST_MAX: usize = 2 * HOLDERS_MAX;
 
 /// The directories in which each client has appends. Unlike delegated ones, they keep no other client out.
 type HeldAppends = BTreeMap<ClientId, BTreeSet<InodeId>>;
@@ -24,6 +25,7 @@ type HeldAppends = BTreeMap<ClientId, BTreeSet<InodeId>>;
 #[derive(Debug, Serialize, Deserialize)]
 struct LostDelegation {
     ended: Timestamp,
+    owner: ShareOwner,
     /// Its directories include those with appends.
     record: DelegationRecord,
 }
@@ -52,13 +54,14 @@ pub(in crate::state) fn hold_appends(tx: &mut Tx<'_>, id: DelegationId, director
     }) {
         return fail(ErrorKind::Stale, "a later delegation exists");
     }
-    let directories = appends.entry(client).or_default();
-    directories.insert(directory);
-    if directories.len() > DELEGATION_PARTS_MAX || appends.len() > APPEND_HOLDERS_MAX {
-        return fail(ErrorKind::Conflict, "too many appends are held");
-    }
     let new = || DelegationRecord { id, directories: BTreeSet::new(), reservations: Vec::new() };
     put_own(tx, delegations.get(&client).cloned().unwrap_or_else(new))?;
+    let is_new = !appends.contains_key(&client);
+    let directories = appends.entry(client).or_default();
+    directories.insert(directory);
+    if directories.len() > DELEGATION_PARTS_MAX || is_new && !owners(tx)?.fits(APPEND_HOLDERS_MAX, &appends, |_| 1) {
+        return fail(ErrorKind::Conflict, "too many appends are held");
+    }
     tx.put(keys::held_appends(), &appends)
 }
 
@@ -123,15 +126,24 @@ pub(in crate::state) fn abandon(tx: &mut Tx<'_>, times: EntryTimes, id: Delegati
 
 fn end_as_lost(tx: &mut Tx<'_>, times: EntryTimes, is_chosen: impl Fn(ClientId, DelegationId) -> bool) -> TxResult<()> {
     let chosen = with_appends(tx)?.into_iter().find(|(client, record)| is_chosen(*client, record.id));
-    if let Some((_, record)) = chosen
+    if let Some((client, record)) = chosen
         && tx.format_level()? >= FORMAT_LEVEL_0_4
     {
         let mut all = lost(tx)?;
-        all.push_back(LostDelegation { ended: times.wall, record });
-        all.drain(..all.len().saturating_sub(LOST_MAX));
+        all.push_back(LostDelegation { ended: times.wall, owner: owners(tx)?.of(&client), record });
+        if all.len() > LOST_MAX {
+            forget_one(&mut all);
+        }
         tx.put(keys::lost_delegations(), &all)?;
     }
     end(tx, is_chosen)
+}
+
+/// Forgets the oldest one of the owner that has most, so that no token hides the losses of another.
+fn forget_one(all: &mut VecDeque<LostDelegation>) {
+    let count = |owner| all.iter().filter(|lost| lost.owner == owner).count();
+    let chosen = (0..all.len()).rev().max_by_key(|&at| count(all[at].owner));
+    all.remove(chosen.unwrap_or(0));
 }
 
 fn lost(tx: &Tx<'_>) -> TxResult<VecDeque<LostDelegation>> {
@@ -140,7 +152,7 @@ fn lost(tx: &Tx<'_>) -> TxResult<VecDeque<LostDelegation>> {
 
 /// Whether changes below `source` may have been lost with a delegation since a time.
 pub(in crate::state) fn is_lost_since(tx: &Tx<'_>, source: InodeId, since: Timestamp) -> TxResult<bool> {
-    for LostDelegation { ended, record } in lost(tx)? {
+    for LostDelegation { ended, record, .. } in lost(tx)? {
         if ended >= since && reaches_into(tx, &record, source)? {
             return Ok(true);
         }

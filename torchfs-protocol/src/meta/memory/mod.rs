@@ -367,9 +367,14 @@ impl NamespaceModel {
                 Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
                 // The model counts on request.
                 Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),
-                Some(ExtendedOp::Snapshot(_) | ExtendedOp::CreateToken(..)) => {
-                    fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name")
-                }
+                Some(
+                    ExtendedOp::Snapshot(_)
+                    | ExtendedOp::SetSnapshotQuota { .. }
+                    | ExtendedOp::CreateToken(..)
+                    | ExtendedOp::RecoverScope(..),
+                ) => fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name"),
+                // Only tokens with a scope have allocations.
+                Some(ExtendedOp::Allocation(_)) => Ok(OpReply::Done),
                 // Only snapshots look at them.
                 Some(ExtendedOp::HoldAppends { .. }) => Ok(OpReply::Done),
                 Some(ExtendedOp::AbandonDelegation(id)) => self.run_added(&AddedOp::ReturnDelegation(*id)),

@@ -17,7 +17,7 @@ use crate::rpc::group_table::GroupConnection;
 use crate::rpc::peers::{ConnectedClient, PeerEntry, PeerReport};
 use crate::rpc::request_handler::RequestHandler;
 use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
-use crate::security::{JoinReply, JoinRequest, SecretJoinReply, SecretJoinRequest, Subject, TokenId};
+use crate::security::{JoinReply, JoinRequest, ScopeDirectory, SecretJoinReply, SecretJoinRequest, Subject, TokenId};
 use crate::settings::LIST_BYTES_MAX;
 use async_trait::async_trait;
 use std::fmt::Debug;
@@ -77,9 +77,10 @@ pub trait MetaService: Debug + Send + Sync + 'static {
     /// Tells which peer sends a heartbeat, before it is answered.
     #[doc(hidden)]
     fn identify_store(&self, _beat: &Heartbeat, _peer: Option<ConnectedClient>) {}
-    /// The service for the clients of a token with a scope. If there is none, all their requests are refused.
+    /// The service for a client of a token with a scope, whose certificate names these directories. If there is none, all
+    /// its requests are refused.
     #[doc(hidden)]
-    fn scoped(self: Arc<Self>, _token: TokenId) -> Option<Arc<dyn MetaService>> {
+    fn scoped(self: Arc<Self>, _token: TokenId, _scope: Vec<ScopeDirectory>) -> Option<Arc<dyn MetaService>> {
         None
     }
     /// The id of a storage node by its number.
@@ -151,13 +152,16 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
     match query {
         ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
         ExtendedQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
+        ExtendedQuery::SnapshotUsage(directories) => directories.len() * size_of::<u64>() * 2,
         ExtendedQuery::Quotas { .. }
+        | ExtendedQuery::ScopeDirectories
         | ExtendedQuery::Machines
-        | ExtendedQuery::Snapshots(SnapshotQuery::List { .. })
+        | ExtendedQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_))
         | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
         ExtendedQuery::Origin(_)
         | ExtendedQuery::OriginObjects(_)
         | ExtendedQuery::OriginTotals
+        | ExtendedQuery::UnhashedStripes
         | ExtendedQuery::WriteBack(_)
         | ExtendedQuery::Holders
         | ExtendedQuery::IsDelegated(_)
@@ -311,7 +315,10 @@ impl MetaHandler {
         Ok(self.groups.answer(request)?)
     }
 
-    async fn apply(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+    async fn apply(&self, mut command: Command) -> Result<ExtendedResponse, MetaFault> {
+        for op in command.op.ops_mut() {
+            op.set_snapshot_maker(self.peer.token(), || self.meta.format_level());
+        }
         let (client, requests) = (command.request.client, &*ANSWERED_REQUESTS);
         let answer = requests.watch(&requests.metadata_writes, self.meta.apply_extended(command), is_failure).await;
         self.meta.identify_client(client, &|| self.entry.client());
