@@ -212,13 +212,13 @@ fn without_inode(message: &str) -> &str {
 fn next_step(error: &Error) -> Option<&'static str> {
     match error.kind() {
         ErrorKind::NoSpace if error.is_over_quota() => {
-            Some("remove files there, or let an administrator raise the limit; `torchfs quota ls` shows all limits")
+            Some("free space there, or let an administrator raise the limit; `torchfs quota ls` shows all limits")
         }
         ErrorKind::NoSpace if error.os_error().is_some() => {
             Some("free space on the disk of this machine that holds the file")
         }
         ErrorKind::NoSpace => {
-            Some("delete files; `torchfs df` shows full storage nodes, `torchfs status` full metadata disks")
+            Some("`torchfs df` shows what fills the storage nodes, and `torchfs status` full metadata disks")
         }
         ErrorKind::Unavailable | ErrorKind::Timeout if is_blocked_by_holder(error) => {
             Some("try again: a client that stores nothing loses the directory within a minute, if storage nodes are up")

@@ -64,7 +64,7 @@ fn what_does_not_fit_a_quota_replaces_nothing() {
     let mut attempts = 0;
     wait_until("the mount queues", || {
         attempts += 1;
-        fs::write(mount.join(&format!("queued-{attempts}")), "good").expect("writes");
+        fs::write(mount.join(format!("queued-{attempts}")), "good").expect("writes");
         mount.stats()["write_back"]["directories"] != 0
     });
     let moved = format!(r#"python3 -c 'import shutil; shutil.move("late/next", "queued-{attempts}")'"#);

@@ -147,9 +147,10 @@ async fn everything_that_0_3_stored_is_there() {
     let json =
         |command: &mut Command| -> Value { serde_json::from_str(&run(command.arg("--json")).ok()).expect("JSON") };
     let list = |what: &str| json(&mut cluster.command([what, "ls"]));
-    let quota = json!({"path": "/team", "bytes": 3018, "files": 2, "quota_bytes": 1 << 20, "quota_files": 10});
-    assert_eq!(list("quota"), json!([quota]));
+    let mut quota = json!({"path": "/team", "bytes": 3018, "files": 2, "quota_bytes": 1 << 20, "quota_files": 10});
     let snapshot = &list("snapshot")["snapshots"][0];
+    (quota["bytes_in_snapshots"], quota["quota_snapshot_bytes"]) = (snapshot["added_bytes"].clone(), Value::Null);
+    assert_eq!(list("quota"), json!([quota]));
     assert!(snapshot["path"] == "/team@v1" && snapshot["state"] == "ready" && snapshot["files"] == 3, "{snapshot}");
     cluster.torchfs(["rm", "/team@v1/kept"]).failed_with(exit::PERMISSION);
     let tokens = list("token");

@@ -227,6 +227,9 @@ pub fn quota(usage: &QuotaUsage) -> impl Serialize + use<> {
         /// The limits. Null is no limit.
         quota_bytes: usage.quota.bytes,
         quota_files: usage.quota.files,
+        /// What counts against `--snapshot-bytes`, or null if that is unknown; and that limit.
+        bytes_in_snapshots: usage.snapshots.map(|snapshots| snapshots.bytes),
+        quota_snapshot_bytes: usage.snapshots.and_then(|snapshots| snapshots.limit),
     }
 }
 
@@ -244,6 +247,12 @@ pub fn snapshot(snapshot: &SnapshotInfo, state: &'static str) -> impl Serialize 
         added_bytes: snapshot.added_bytes,
         /// Null until a client has computed it.
         digest: snapshot.digest.map(|digest| hex(&digest)),
+        /// Empty if it has none.
+        message: snapshot.message.clone(),
+        protected: snapshot.is_protected,
+        /// That of its maker. Null for the first administrator, without TLS, and for a snapshot of release 0.3.
+        token: snapshot.token.map(|id| id.to_string()),
+        token_name: snapshot.token_name.clone(),
     }
 }
 
@@ -271,7 +280,7 @@ pub fn tree_change(word: &'static str, path: &[u8], change: &TreeChange) -> impl
 }
 
 /// `df --json`. The fields of a limit are null if no quota has one.
-pub fn space(cluster: &SpaceJson, room: QuotaRoom, snapshot_bytes: u64) -> impl Serialize {
+pub fn space(cluster: &SpaceJson, room: QuotaRoom, snapshot_bytes: u64, quotas: &[QuotaUsage]) -> impl Serialize {
     object! {
         #[serde(flatten)]
         cluster: cluster,
@@ -281,6 +290,8 @@ pub fn space(cluster: &SpaceJson, room: QuotaRoom, snapshot_bytes: u64) -> impl 
         quota_free_files: room.files.map(|files| files.free),
         /// The part of `used_bytes` that nothing but snapshots uses.
         snapshot_bytes: snapshot_bytes,
+        /// The quotas whose snapshots have data or a limit, as in `quota ls`.
+        snapshots_by_quota: quotas.iter().map(quota).collect::<Vec<_>>(),
     }
 }
 

@@ -63,9 +63,9 @@ pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionD
 pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 pub use vfs::Vfs;
+pub use write_back::WriteBackStats;
 #[doc(hidden)]
 pub use write_back::{Job, QueueMarkGuard};
-pub use write_back::WriteBackStats;
 #[doc(hidden)]
 pub use writing::bulk;
 pub use writing::retention::StripeRetention;

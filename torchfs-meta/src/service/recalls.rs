@@ -111,22 +111,27 @@ impl MetadataServer {
     /// Recalls a delegation, and waits a moment for its end.
     pub(super) async fn recall(&self, blocking: BlockingDelegation) -> Result<(), MetaFault> {
         let began = Instant::now();
+        self.begin_recall(blocking).await?;
+        while self.is_recalled(blocking.id)?.is_some() {
+            if began.elapsed() >= RETURN_WAIT {
+                return Err(self.blocked(blocking)?.into());
+            }
+            sleep(RETURN_CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Recalls a delegation, unless it is recalled or has ended.
+    pub(super) async fn begin_recall(&self, blocking: BlockingDelegation) -> Result<(), MetaFault> {
         {
             let contested = &mut self.recalls.lock().contested;
             if contested.len() < CONTESTED_MAX || contested.contains_key(&blocking.ino) {
-                contested.insert(blocking.ino, began);
+                contested.insert(blocking.ino, Instant::now());
             }
         }
-        while let Some(is_recalled) = self.is_recalled(blocking.id)? {
-            if began.elapsed() >= RETURN_WAIT {
-                return Err(self.blocked(blocking)?.into());
-            } else if is_recalled {
-                sleep(RETURN_CHECK_INTERVAL).await;
-            } else {
-                self.proposer
-                    .propose_own(AddedOp::RecallDelegation { delegation: blocking.id, revokes: false }.into())
-                    .await?;
-            }
+        if self.is_recalled(blocking.id)? == Some(false) {
+            let recall = AddedOp::RecallDelegation { delegation: blocking.id, revokes: false };
+            self.proposer.propose_own(recall.into()).await?;
         }
         Ok(())
     }

@@ -54,6 +54,7 @@ mod record;
 mod rename;
 mod repair_survey;
 mod resolve;
+mod restore;
 mod retention;
 mod scope;
 mod scope_cache;
@@ -99,7 +100,7 @@ pub(crate) use health::{StripeCounts, root_profile, stripe_counts};
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub use lock::lock_holders;
 pub(crate) use lock::lock_holders_after;
-pub use members::{last_meta_id, restore, restored_backup};
+pub use members::{last_meta_id, restored_backup};
 pub use parity::are_stripes_counted;
 pub use query::query;
 #[doc(hidden)]
@@ -107,6 +108,7 @@ pub use query::query_extended;
 pub(crate) use query::{query_in_scope, query_names};
 pub(crate) use reclaim::{UnrestorableInode, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
+pub use restore::restore;
 pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub(crate) use security::{is_unlisted, scope_of};
@@ -128,7 +130,7 @@ use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
     OpReply, SnapshotOp, Timestamp,
 };
-use torchfs_protocol::security::TokenId;
+use torchfs_protocol::security::{SecurityOp, TokenId};
 use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 use tree_cache::TreeCache;
@@ -330,7 +332,12 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
         MetaOp::RemoveNode(node) => cluster::remove_node(tx, *node).map(done),
         MetaOp::ReportGoodShards(shards) => stripe::mark_good(tx, shards).map(done),
         MetaOp::SetLock { ino, action, lock } => lock::set(tx, *ino, *action, *lock),
-        MetaOp::Security(op) => security::change(tx, times, op).map(done),
+        MetaOp::Security(op) => {
+            if let SecurityOp::RevokeToken(token) = op {
+                snapshot::cancel_builds_of(tx, *token)?;
+            }
+            security::change(tx, times, op).map(done)
+        }
         MetaOp::MoveShard { shard, from, to } => moved::move_shard(tx, *shard, *from, *to).map(done),
         MetaOp::ReportHashes { node, hashes } => moved::report_hashes(tx, *node, hashes).map(done),
         MetaOp::SetRebalancing(is_rebalancing) => balance::set_rebalancing(tx, *is_rebalancing).map(done),

@@ -126,7 +126,6 @@ pub(super) fn change(tx: &mut Tx<'_>, times: EntryTimes, op: &SecurityOp) -> TxR
                 return fail(ErrorKind::NotFound, format!("there is no token {id}"));
             };
             record.revoke(times.wall);
-            super::snapshot::cancel_builds_of(tx, *id)?;
             tx.put(keys::token(*id), &record)
         }
         SecurityOp::SetPlainAccess(allows_plain) => {

@@ -42,6 +42,9 @@ use torchfs_protocol::{Error, ErrorKind, InodeId};
 /// The limit of snapshots, of which each token has a share.
 const SNAPSHOTS_MAX: u64 = 16_384;
 
+/// Maximum number of stripes that one step releases, and about that of the entries that it removes.
+const STEP_RECORDS: usize = 512;
+
 /// The same for snapshots that are not built yet. Also the maximum number of remembered failures.
 const BUILDS_MAX: usize = 256;
 

@@ -3,8 +3,8 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
+use super::format_level::FORMAT_LEVEL_0_4;
 use super::machines::MachineHealth;
-use super::op::FORMAT_LEVEL_0_4;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 use super::query::{MetaQuery, QueryReply};
 use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};

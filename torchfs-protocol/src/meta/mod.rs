@@ -16,6 +16,7 @@ mod extended_query;
 mod extended_request;
 mod extended_response;
 mod feed;
+mod format_level;
 mod health;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
@@ -72,6 +73,9 @@ pub use extended_response::ExtendedResponse;
 #[doc(hidden)]
 pub use feed::ChangeObserver;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
+pub use format_level::FORMAT_LEVEL;
+#[doc(hidden)]
+pub use format_level::FORMAT_LEVEL_0_4;
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
 };
@@ -85,11 +89,9 @@ pub use name::{Name, XattrName};
 pub use nested_batch::{NestedBatch, NoBatch};
 #[doc(hidden)]
 pub use old_encodings::StoredOutcome;
-#[doc(hidden)]
-pub use op::FORMAT_LEVEL_0_4;
 pub use op::{
-    FORMAT_LEVEL, FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, MetaOp,
-    OpReply, OpRules, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level,
+    FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, MetaOp, OpReply, OpRules,
+    RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level,
 };
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use origin::{FORMAT_LEVEL_ORIGINS, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};

@@ -8,6 +8,7 @@ use super::added_op::AddedOp;
 use super::delegation::FORMAT_LEVEL_WRITE_BACK;
 use super::extended_op::ExtendedOp;
 use super::feed::ChangedObject;
+use super::format_level::FORMAT_LEVEL_0_4;
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
 use super::name::{Name, XattrName};
@@ -24,14 +25,6 @@ use crate::placement::FailureDomain;
 use crate::security::{FORMAT_LEVEL_SCOPES, Permission, SecurityOp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-
-/// The highest format level that this release supports. Each change of the log's content, or of the effect of applying
-/// it, takes the next level. A level is used only once every metadata node supports it.
-pub const FORMAT_LEVEL: u32 = 10;
-
-/// The format level of everything that release 0.4 adds.
-#[doc(hidden)]
-pub const FORMAT_LEVEL_0_4: u32 = 10;
 
 /// From this format level on, metadata stores the [hashes](crate::layout::Stripe::hashes) of shards.
 pub const FORMAT_LEVEL_HASHES: u32 = 4;

@@ -3,8 +3,8 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::feed::ChangedObject;
+use super::format_level::FORMAT_LEVEL_0_4;
 use super::name::{Name, XattrName};
-use super::op::FORMAT_LEVEL_0_4;
 use super::types::{Attr, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, Version};

@@ -28,7 +28,7 @@ use crate::group::CacheNodeService;
 use crate::ids::NodeId;
 use crate::metrics::SERVER_REFUSED_CONNECTIONS;
 use crate::observe::{ANSWERED_REQUESTS, Observed};
-use crate::security::{Role};
+use crate::security::Role;
 use crate::shard::{ScrubControl, ShardStore};
 use crate::share::ShareOwner;
 use futures::StreamExt;

@@ -366,6 +366,7 @@ class TorchFileSystem(AbstractFileSystem):
         if os.path.isdir(lpath):
             self.makedirs(rpath, exist_ok=True)
             return
+        self._agent.check_room(path_of(rpath), os.path.getsize(lpath))
         with open(lpath, "rb") as source, self.open(rpath, _open_mode(mode)) as target:
             callback.set_size(os.fstat(source.fileno()).st_size)
             while block := source.read(self.blocksize):

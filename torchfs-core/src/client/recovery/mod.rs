@@ -77,7 +77,7 @@ impl File {
             (record, state.overlay.pieces(), state.changes, state.recovery_copy.clone())
         };
         // Recovery may need these stripes, so this client must not delete them when it ends.
-        self.client.meta().uncommitted().forget(&stripes_of(&pieces));
+        self.client.stripes().keep_for_recovery(&stripes_of(&pieces));
         let (store, staging) = (recovery.clone(), self.client.inner.writing.staging.clone());
         let saved = blocking(move || {
             let saved = store.save(&staging, record, &pieces)?;

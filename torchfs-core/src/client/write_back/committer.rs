@@ -3,7 +3,7 @@
 mod slow_upload;
 
 use super::ChangeQueue;
-use super::state::QueuedChange;
+use super::change::QueuedChange;
 use crate::client::writing::small_writes::{SmallWriteLocation, write_group};
 use crate::content::FileContent;
 use crate::error::Result;

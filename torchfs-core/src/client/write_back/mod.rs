@@ -5,6 +5,7 @@
 //! top of the session's cache, which knows only what metadata has (docs/decisions/0068-write-back.md).
 
 mod admission;
+mod change;
 mod committer;
 mod direct;
 mod files;

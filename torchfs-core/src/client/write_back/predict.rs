@@ -2,7 +2,8 @@
 //!
 //! It knows only operations that succeed. All others go to metadata, which has the errors.
 
-use super::state::{ChangeEffects, Grant, HeldDirectory, QueueState, QueuedChange, QueuedName};
+use super::change::QueuedChange;
+use super::state::{ChangeEffects, Grant, HeldDirectory, QueueState, QueuedName};
 use crate::client::recovery::queue_mark::MarkKey;
 use crate::error::ErrorKind;
 use crate::ids::{InodeId, Version};

@@ -1,8 +1,8 @@
 //! [`LossReach`]: what may depend on the changes of a queue that was refused or lost, and which changes of a queue
 //! depend on each other. Bookkeeping only.
 
+use super::change::QueuedChange;
 use super::job::Job;
-use super::state::QueuedChange;
 use crate::client::recovery::queue_mark::MarkKey;
 use crate::ids::InodeId;
 use crate::meta::{ChangedObject, FileKind, MetaOp};

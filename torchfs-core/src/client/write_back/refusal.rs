@@ -2,10 +2,11 @@
 //! `torchfs recover`. A refusal takes no changes with it that can be committed without the refused ones.
 
 use super::ChangeQueue;
+use super::change::QueuedChange;
 use super::job::Job;
 use super::reach::{ChangeOrigin, LossReach, independent_groups};
 use super::saved::counted_changes;
-use super::state::{QueueRefusal, QueuedChange};
+use super::state::QueueRefusal;
 use crate::blocking::blocking;
 use crate::client::recovery::entries::RecoveryEntry;
 use crate::client::recovery::queue_mark::MarkHold;

@@ -1,6 +1,6 @@
 //! [`Relocation`]: turns a saved queue into creates below another directory, one for each inode that the queue leaves.
 
-use super::state::QueuedChange;
+use super::change::QueuedChange;
 use crate::error::Result;
 use crate::ids::InodeId;
 use crate::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, WRITE_BACK_INODE};

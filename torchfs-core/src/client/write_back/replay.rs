@@ -3,10 +3,11 @@
 //!
 //! Each step recognises its own result, because a run may be killed before it has recorded the step.
 
+use super::change::QueuedChange;
 use super::progress::{ProgressRecord, ReplayProgress, ReplayedInode};
 use super::relocation::{Relocation, TARGET};
 use super::saved::{self, counted_changes};
-use super::state::{QueuedChange, SEQUENCE_BYTES_MAX};
+use super::state::SEQUENCE_BYTES_MAX;
 use crate::client::writing::small_writes::{SmallWriteLocation, write_group};
 use crate::client::{Client, UnsavedWrite};
 use crate::error::{Error, ErrorKind, IfFound, Result};

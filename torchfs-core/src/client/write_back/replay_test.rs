@@ -1,7 +1,7 @@
 //! Tests `recover` of a queue against a model, with random queues, conflicts and interruptions.
 
+use super::change::QueuedChange;
 use super::saved;
-use super::state::QueuedChange;
 use crate::cache::Cache;
 use crate::client::{Client, UnsavedWrite, unsaved_writes};
 use crate::error::{Error, ErrorKind, Result};

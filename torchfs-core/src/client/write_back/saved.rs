@@ -1,6 +1,6 @@
 //! The data file of a refused queue, which `torchfs recover` reads.
 
-use super::state::QueuedChange;
+use super::change::QueuedChange;
 use crate::blocking::blocking;
 use crate::client::UnsavedWrite;
 use crate::client::recovery::record::RecoveryRecord;

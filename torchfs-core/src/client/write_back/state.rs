@@ -1,14 +1,14 @@
 //! [`QueueState`]: the queued changes and the delegation that protects them. Bookkeeping only.
 
+use super::change::QueuedChange;
 use super::job::Job;
 use super::reach::{ChangeOrigin, LossReach, named_directories};
 use crate::client::recovery::entries::{RecoveryEntry, UnsavedWrite};
 use crate::error::{Error, Result};
-use crate::ids::{InodeId, Version};
+use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::meta::{Attr, DelegationId, FileKind, MetaOp, Name};
 use crate::settings::BATCH_OPS_MAX;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
@@ -37,24 +37,6 @@ const GRANT_AGE_MAX: Duration = Duration::from_secs(60);
 const DENIAL_TIME: Duration = Duration::from_secs(30);
 /// Maximum number of refused directories to remember.
 const DENIALS_MAX: usize = 4096;
-
-/// An accepted operation. `torchfs recover` decodes it, so a change needs a new version in `saved.rs`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct QueuedChange {
-    /// It names no stripes yet.
-    pub op: MetaOp,
-    pub time: crate::meta::Timestamp,
-    /// The inode that it creates, changes, moves or removes, with the later changes that are folded into it.
-    pub attr: Attr,
-    /// Whether the inode must get exactly these attributes: see [`SequenceStep::shown`](crate::meta::SequenceStep).
-    pub is_shown: bool,
-    /// The first content of the file; empty for none.
-    pub content: Bytes,
-    /// The inode that a rename replaces, with its version.
-    pub replaced: Option<(InodeId, Version)>,
-    /// For content: the directory and name with which the file was created.
-    pub name: Option<(InodeId, Name)>,
-}
 
 /// The inode of a name after the queued changes.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@
 
 use super::account::AccountId;
 use super::jobs::SnapshotJobs;
-use super::{details, hold};
+use super::{STEP_RECORDS, details, hold};
 use crate::state::frozen::{self, FrozenRecord, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
 use crate::state::record::InodeRecord;
@@ -12,9 +12,6 @@ use crate::state::tx::{Tx, TxResult};
 use crate::state::{EntryTimes, inode, list};
 use torchfs_protocol::InodeId;
 use torchfs_protocol::meta::{FileKind, Name};
-
-/// Maximum number of stripes that one step releases, and about that of the entries that it removes.
-pub(super) const STEP_RECORDS: usize = 512;
 
 /// Number of entries that one scan reads. Those behind a directory are read again.
 const PAGE_ENTRIES: usize = 32;

@@ -3,7 +3,7 @@
 //! A build copies an earlier state, so it may name the stripes that have lost their last live byte since its start. A
 //! stripe is held until all builds that ran at that moment have ended. Later builds do not keep it.
 
-use super::clean::STEP_RECORDS;
+use super::STEP_RECORDS;
 use crate::state::keys::{self, TreeTable};
 use crate::state::record::StripeHold;
 use crate::state::tx::{Tx, TxResult, decode};

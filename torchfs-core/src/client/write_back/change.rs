@@ -1,0 +1,24 @@
+//! [`QueuedChange`]: one entry of a write-back queue.
+
+use crate::ids::{InodeId, Version};
+use crate::meta::{Attr, MetaOp, Name, Timestamp};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// An accepted operation. `torchfs recover` decodes it, so a change needs a new version in `saved.rs`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct QueuedChange {
+    /// It names no stripes yet.
+    pub op: MetaOp,
+    pub time: Timestamp,
+    /// The inode that it creates, changes, moves or removes, with the later changes that are folded into it.
+    pub attr: Attr,
+    /// Whether the inode must get exactly these attributes: see [`SequenceStep::shown`](crate::meta::SequenceStep).
+    pub is_shown: bool,
+    /// The first content of the file; empty for none.
+    pub content: Bytes,
+    /// The inode that a rename replaces, with its version.
+    pub replaced: Option<(InodeId, Version)>,
+    /// For content: the directory and name with which the file was created.
+    pub name: Option<(InodeId, Name)>,
+}

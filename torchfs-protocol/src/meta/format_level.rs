@@ -1,0 +1,9 @@
+//! The format levels of this release. Those of single features stand beside the features.
+
+/// The highest format level that this release supports. Each change of the log's content, or of the effect of applying
+/// it, takes the next level. A level is used only once every metadata node supports it.
+pub const FORMAT_LEVEL: u32 = 10;
+
+/// The format level of everything that release 0.4 adds.
+#[doc(hidden)]
+pub const FORMAT_LEVEL_0_4: u32 = 10;
