@@ -39,6 +39,7 @@ pub(super) fn commit(
     if version.is_some_and(|version| version != inode.version) {
         return fail(ErrorKind::Stale, format!("inode {ino} has version {} by now", inode.version));
     }
+    let allocated_before = inode.allocated;
     charges::reweigh(tx, ino, &mut inode, |tx, inode| {
         if version.is_none() || !is_move(inode, content) {
             keep_replaced(tx, times, ino, inode, content)?;
@@ -50,6 +51,9 @@ pub(super) fn commit(
         }
         change(tx, times, ino, inode, content)
     })?;
+    if inode.allocated > allocated_before {
+        quota::check_without_name(tx, &inode)?;
+    }
     inode::put(tx, ino, &inode)?;
     Ok(inode.attr(ino))
 }

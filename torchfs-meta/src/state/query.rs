@@ -101,7 +101,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         }
         ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(quota::room(tx, *ino)?),
         ExtendedQuery::WriteRoom { ino, .. } => {
-            ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::room(tx, *ino)?.bytes, ..WriteRoom::default() })
+            ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::write_room(tx, *ino)?, ..WriteRoom::default() })
         }
         ExtendedQuery::SnapshotSource(ino) => ExtendedAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),
         ExtendedQuery::SnapshotUsage(directories) => ExtendedAnswer::SnapshotUsage(snapshot::usage(tx, directories)?),

@@ -1,13 +1,16 @@
 //! Sets and lists quotas, and answers queries for totals. `tree_totals.rs` enforces the limits.
 
 use super::keys::TreeTable;
-use super::record::EntryRecord;
+use super::record::{EntryRecord, InodeBody, InodeRecord};
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail, successor};
 use super::xattr::name_in;
 use super::{charges, inode, keys, scope, tree_totals};
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::meta::{FileKind, Name, Quota, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals};
+use torchfs_protocol::meta::{
+    FORMAT_LEVEL_0_4, FileKind, LimitRoom, Name, Quota, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals, quota_exceeded,
+};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -80,6 +83,36 @@ pub(super) fn room(tx: &Tx<'_>, ino: InodeId) -> TxResult<QuotaRoom> {
         room.narrow(record.quota, record.totals);
     }
     Ok(room)
+}
+
+/// What a writer may add to a file, or to a directory.
+pub(super) fn write_room(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<LimitRoom>> {
+    let Some(file) = inode::find(tx, ino)?.filter(|inode| inode.nlink == 0) else { return Ok(room(tx, ino)?.bytes) };
+    let rest = |room: LimitRoom| LimitRoom { free: room.free.saturating_sub(file.allocated), ..room };
+    Ok(room_without_name(tx, &file)?.map(rest))
+}
+
+/// Fails if a file that has grown has no name, and would not fit with one.
+pub(super) fn check_without_name(tx: &Tx<'_>, file: &InodeRecord) -> TxResult<()> {
+    let Some(LimitRoom { free, limit }) = room_without_name(tx, file)?.filter(|room| file.allocated > room.free) else {
+        return Ok(());
+    };
+    let bytes = file.allocated;
+    Err(quota_exceeded(&format!("a file without a name would have {bytes} bytes, and {free} of {limit} are free"))
+        .into())
+}
+
+/// No total counts a file without a name, so a token with a scope could fill the cluster with one temporary file. It gets
+/// the room of its last directory. A small file always fits, because a write-back queue must not fail for a quota.
+fn room_without_name(tx: &Tx<'_>, file: &InodeRecord) -> TxResult<Option<LimitRoom>> {
+    let InodeBody::File { directory: Some(mut directory), .. } = file.body else { return Ok(None) };
+    if file.nlink > 0 || tx.scoped_token().is_none() || tx.format_level()? < FORMAT_LEVEL_0_4 {
+        return Ok(None);
+    }
+    while let Some(removed) = inode::find(tx, directory)?.filter(|inode| inode.nlink == 0) {
+        directory = inode::parent_of(directory, &removed)?;
+    }
+    Ok(room(tx, directory)?.bytes.map(|room| LimitRoom { free: room.free.max(PACK_BYTES_MAX), ..room }))
 }
 
 /// See [`ExtendedQuery::TreeTotals`](torchfs_protocol::meta::ExtendedQuery::TreeTotals). Changes may be queued in the

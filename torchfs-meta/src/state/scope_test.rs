@@ -50,6 +50,30 @@ fn a_batch_shows_the_hashes_of_a_stripe_once_even_if_that_operation_fails() {
 }
 
 #[test]
+fn a_file_without_a_name_grows_only_as_far_as_it_would_fit_with_one() {
+    const MIB: u32 = 1 << 20;
+    let mut team = Team::new();
+    team.machine.limit(team.team, Some((3 * MIB).into()), None).expect("sets");
+    let temporary = team.machine.directory(team.team, "tmp");
+    let ino = team.machine.made(create(temporary, "f", None));
+    team.machine.made(MetaOp::Unlink { parent: temporary, name: name("f") });
+    team.machine.run(MetaOp::Rmdir { parent: team.team, name: name("tmp") }).expect("removes");
+    let append = |number: u32| {
+        let mut change = one_stripe(number.into(), (number * MIB).into(), MIB);
+        for index in change.stripes[0].shape.stored_shards().collect::<Vec<_>>() {
+            change.stripes[0].set_hash(index, ShardHash::of(b"shard"));
+        }
+        MetaOp::Commit { ino, change }
+    };
+    assert_eq!(team.batch((1..=2).map(append).collect()), [Ok(()), Ok(())]);
+    let query = ExtendedQuery::WriteRoom { ino, profile: torchfs_protocol::layout::Profile::DEFAULT, bytes: 1 };
+    let answer = query_extended(&team.machine.kv, Some(team.token), &query).expect("answers");
+    assert!(matches!(answer, ExtendedAnswer::WriteRoom(room) if room.quota.is_some_and(|it| it.free == MIB.into())));
+    assert_eq!(team.batch((3..=4).map(append).collect()), [Ok(()), Err(ErrorKind::NoSpace)]);
+    team.machine.run(append(5)).expect("a client without a scope has no such limit");
+}
+
+#[test]
 fn replaced_content_of_a_file_that_was_linked_into_the_scope_stays_outside() {
     let mut team = Team::new();
     team.machine.keep_versions(1000);
