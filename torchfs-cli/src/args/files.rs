@@ -152,7 +152,7 @@ pub struct StatArgs {
 #[command(after_help = "\
 Examples:
   torchfs mkdir -p /datasets/imagenet/train
-  torchfs mkdir -p -m 777 /teams/vision        all users of a mount may create files there")]
+  torchfs mkdir -p -m 777 /teams/vision    all users of a mount may write there")]
 pub struct MkdirArgs {
     /// Create missing parent directories; an existing directory is no error
     #[arg(short, long)]

@@ -9,7 +9,7 @@ use std::ffi::OsString;
 Examples:
   torchfs snapshot /data v3                    makes /data@v3
   torchfs snapshot /data v4 -m 'new labels'    with a message
-  torchfs snapshot protect /data@v4            only an administrator can lift this
+  torchfs snapshot protect /data@v4            until an administrator lifts it
   torchfs snapshot ls
   torchfs snapshot diff /data@v3               what has changed in /data since
   torchfs snapshot restore /data@v3            makes /data equal to it again
@@ -20,8 +20,9 @@ Examples:
 A snapshot is a read-only directory beside its source, with the files of one moment. Read it like any other: on a mount, \
 with `torchfs get`, or as torchfs:///data@v3 in Python. It shares the stored data of its source, and no writer waits for it.
 
-A snapshot counts in no quota. It keeps the space of its files until it is removed. Small files that were written one by \
-one cannot be compacted while they are shared, so run `torchfs compact` first. docs/snapshots.md has all rules.")]
+A snapshot keeps the space of its files until it is removed; `torchfs quota set --snapshot-bytes` limits that. Small files \
+that were written one by one cannot be compacted while they are shared, so run `torchfs compact` first. docs/snapshots.md \
+has all rules.")]
 pub struct SnapshotArgs {
     #[command(subcommand)]
     pub action: Option<SnapshotAction>,

@@ -173,6 +173,7 @@ impl MetaSession {
     ///
     /// # Errors
     /// The error of a query.
+    #[doc(hidden)]
     pub async fn snapshot_usage(&self, directories: &[InodeId]) -> Result<Vec<Option<super::SnapshotUsage>>> {
         let mut all = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
@@ -188,6 +189,7 @@ impl MetaSession {
     ///
     /// # Errors
     /// The error of the query. `Unsupported` below format level 10.
+    #[doc(hidden)]
     pub async fn scope_directories(&self) -> Result<Vec<InodeId>> {
         let answer = self.store().query_extended(ExtendedQuery::ScopeDirectories).await?;
         expect_variant!(answer, ExtendedAnswer::ScopeDirectories(directories) => directories)
