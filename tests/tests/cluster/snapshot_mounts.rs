@@ -42,5 +42,5 @@ fn only_a_snapshot_that_needs_a_stopped_queue_fails() {
     cluster.torchfs(["snapshot", "/b", "v1"]).ok();
     let refused = cluster.torchfs(["snapshot", "/a", "v1"]);
     mount.thaw();
-    assert!(refused.code != Some(0) && refused.stderr.contains("may lack closed files"), "{}", refused.stderr);
+    assert!(refused.code != Some(0) && refused.stderr.contains("or its appends in /"), "{}", refused.stderr);
 }

@@ -6,7 +6,7 @@
 mod unstored;
 
 pub(crate) use unstored::holders_of_appends;
-pub(super) use unstored::{abandon, hold_appends, in_tree, is_lost_since, recall_in_tree, revoke};
+pub(super) use unstored::{abandon, hold_appends, in_tree, lost_since, recall_in_tree, revoke};
 
 use super::directory_setting::WRITE_BACK;
 use super::entry_owners::EntryOwners;

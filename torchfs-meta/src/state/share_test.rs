@@ -109,7 +109,10 @@ fn a_token_takes_neither_the_places_for_appends_nor_the_record_of_a_loss_from_an
         a.hold_appends(&mut machine, client).expect("holds");
         a.run(&mut machine, client, ExtendedOp::AbandonDelegation(id(client))).expect("abandons");
     }
-    assert!(delegation::is_lost_since(&Tx::new(&machine.kv), b.directory, time(100)).expect("reads"));
+    assert_eq!(
+        delegation::lost_since(&Tx::new(&machine.kv), b.directory, time(100)).expect("reads"),
+        Some(b.directory)
+    );
 }
 
 #[test]

@@ -150,12 +150,17 @@ fn lost(tx: &Tx<'_>) -> TxResult<VecDeque<LostDelegation>> {
     Ok(tx.get(&keys::lost_delegations())?.unwrap_or_default())
 }
 
-/// Whether changes below `source` may have been lost with a delegation since a time.
-pub(in crate::state) fn is_lost_since(tx: &Tx<'_>, source: InodeId, since: Timestamp) -> TxResult<bool> {
-    for LostDelegation { ended, record, .. } in lost(tx)? {
-        if ended >= since && reaches_into(tx, &record, source)? {
-            return Ok(true);
+/// A directory in `source` whose changes may have been lost with a delegation since a time.
+pub(in crate::state) fn lost_since(tx: &Tx<'_>, source: InodeId, since: Timestamp) -> TxResult<Option<InodeId>> {
+    for LostDelegation { record, .. } in lost(tx)?.into_iter().filter(|lost| lost.ended >= since) {
+        for &directory in &record.directories {
+            if quota::upwards(tx, directory, &BTreeSet::new())?.contains(&source) {
+                return Ok(Some(directory));
+            }
+        }
+        if record.has_reserved(source) {
+            return Ok(Some(source));
         }
     }
-    Ok(false)
+    Ok(None)
 }

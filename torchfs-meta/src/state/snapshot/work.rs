@@ -4,8 +4,9 @@ use super::account::LimitCheck;
 use super::reader::SourceReader;
 use super::{details, hold};
 use crate::kv::KvRead;
-use crate::state::delegation::{blocking_delegation, delegations, in_tree, is_lost_since};
+use crate::state::delegation::{blocking_delegation, delegations, in_tree, lost_since};
 use crate::state::frozen::{self, SnapshotRecord};
+use crate::state::quota::DirectoryPaths;
 use crate::state::scope_cache::Right;
 use crate::state::tx::{BlockingDelegation, Tx};
 use crate::state::{inode, scope, security};
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::holder_waits::blocking_holder;
 use torchfs_protocol::meta::{BuildStep, DelegationId, ExtendedOp, MetaOp, SnapshotOp};
+use torchfs_protocol::text::printable;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 
 /// How long a build waits for holders of delegations. The leader revokes those of silent holders much sooner.
@@ -124,10 +126,12 @@ impl BuildJob {
 
     fn lacks_closed_files(&self, view: &dyn KvRead, earlier: &[DelegationId]) -> Result<bool> {
         let (tx, source) = (Tx::new(view), self.record.source);
-        if is_lost_since(&tx, source, self.record.created.minus(REQUEST_DELAY_MAX))? {
+        if let Some(directory) = lost_since(&tx, source, self.record.created.minus(REQUEST_DELAY_MAX))? {
             let message = format!(
-                "it may lack closed files, because a machine has not stored its write-back queue or its appends: \
-                 run 'torchfs recover' on that machine, or repeat this in {} s to do without them",
+                "it may lack closed files, because a machine has not stored its write-back queue or its appends in {}: make \
+                 room if a quota is full there, or run 'torchfs recover' on that machine. If the machine is gone, repeat this in \
+                 {} s to do without them",
+                printable(&DirectoryPaths::default().path(&tx, directory, "")?),
                 REQUEST_DELAY_MAX.as_secs()
             );
             return Err(Error::new(ErrorKind::Conflict, message));
