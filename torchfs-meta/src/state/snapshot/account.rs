@@ -209,7 +209,7 @@ impl LimitCheck {
                 let path: String = tx.get(&keys::quota(directory))?.unwrap_or_default();
                 return Err(quota_exceeded(&format!(
                     "the snapshots of {path} may have {limit} bytes, and would have at least {total}: remove older \
-                     ones with 'torchfs snapshot rm'"
+                     ones with 'torchfs snapshot rm', or raise --snapshot-bytes"
                 )));
             }
             room = room.min(limit - total);
