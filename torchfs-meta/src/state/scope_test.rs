@@ -5,7 +5,7 @@ use super::*;
 use crate::kv::{Durability, Kv};
 use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
-use torchfs_protocol::meta::{ContentChange, IfExists, MetaQuery, NewInode, NewKind};
+use torchfs_protocol::meta::{ContentChange, ExtendedAnswer, ExtendedQuery, IfExists, MetaQuery, NewInode, NewKind};
 use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 
 /// A cluster with `/team`, `/secret`, and a token that may write the former.
