@@ -59,7 +59,7 @@ Some columns:
   size    the bytes of all files, as in `torchfs du`
   added   the part of the size that no other snapshot had when it was built
   id      no other snapshot ever has it, also not a later one with the same path
-  token   the name or id of the token that made it; empty for the first administrator")]
+  token   its maker's token; empty for the first administrator")]
     Ls {
         /// Only the snapshots of this directory, and those below it [default: all]
         #[arg(value_name = "PATH")]
