@@ -20,6 +20,8 @@ use torchfs_objects::{ObjectSource, ObjectUrl};
 /// By then, the disks must be empty. The timers of the simulated cluster take a minute together.
 const FREEING_DEADLINE: Duration = Duration::from_secs(90);
 
+const COLLECTION_TIME: Duration = Duration::from_secs(5);
+
 /// Runs through all phases.
 ///
 /// # Errors
@@ -89,6 +91,10 @@ async fn import_lazily(client: &Client, server: &MockHub, directory: &str) -> Re
 
 async fn remove_everything(state: &ScenarioState, client: &Client) -> Result<()> {
     let machines = &state.machines;
+    // After its pause, A avoids nodes, and repair moves those shards. The old copies wait minutes for a collection. That
+    // deletes no uncommitted stripe of the last day.
+    machines.collection.notify_waiters();
+    sleep(COLLECTION_TIME).await;
     for snapshot in client.snapshots().await?.iter().filter(|snapshot| snapshot.state == SnapshotState::Ready) {
         client.remove_snapshot(&snapshot.path).await?;
     }
@@ -100,9 +106,8 @@ async fn remove_everything(state: &ScenarioState, client: &Client) -> Result<()>
     while !shards().is_empty() && began.elapsed() < FREEING_DEADLINE {
         sleep(POLL_INTERVAL).await;
     }
-    state.log("the space has returned, or the deadline has passed");
     if let Some(shard) = shards().first() {
-        let kind = if machines.committed.stripe(shard.stripe).is_some() { "committed" } else { "uncommitted" };
+        let kind = if state.space.borrow().was_committed(shard.stripe) { "committed" } else { "uncommitted" };
         machines.violation(format!("the {kind} shard {shard} remains after everything was removed"));
     }
     for rule in machines.committed.inconsistencies() {

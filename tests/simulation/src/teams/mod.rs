@@ -109,6 +109,7 @@ struct ScenarioState {
     is_pause_due: Cell<bool>,
     results: RefCell<Vec<String>>,
     slowest_call: Cell<Duration>,
+    space: RefCell<SpaceCheck>,
     counts: RefCell<BTreeMap<NeighbourEvent, u64>>,
 }
 
@@ -151,7 +152,6 @@ pub struct TeamScenario {
     state: Rc<ScenarioState>,
     neighbour: Option<Neighbour>,
     schedule: FaultSchedule,
-    space: SpaceCheck,
     rng: StdRng,
     next_fault: Option<Duration>,
     faults: u64,
@@ -173,6 +173,7 @@ impl TeamScenario {
             is_pause_due: Cell::default(),
             results: RefCell::default(),
             slowest_call: Cell::default(),
+            space: RefCell::default(),
             counts: RefCell::default(),
         });
         let shared = state.clone();
@@ -199,14 +200,14 @@ impl TeamScenario {
         let clients = (0..=MACHINE_OF_ADMINISTRATOR).map(client_ip);
         let ips = (0..METAS).map(meta_ip).chain((0..STORES).map(store_ip)).chain(clients);
         let schedule = FaultSchedule::on_request(machines.clone(), seed, ips.collect());
-        let (space, rng) = (SpaceCheck::default(), StdRng::seed_from_u64(!seed));
-        TeamScenario { state, neighbour, schedule, space, rng, next_fault: None, faults: 0 }
+        let rng = StdRng::seed_from_u64(!seed);
+        TeamScenario { state, neighbour, schedule, rng, next_fault: None, faults: 0 }
     }
 
     /// Checks the space, and begins and ends the faults that are due.
     pub fn step(&mut self, sim: &mut Sim<'_>) {
         self.schedule.step(sim);
-        self.space.step(&self.state.machines, sim.elapsed());
+        self.state.space.borrow_mut().step(&self.state.machines, sim.elapsed());
         if self.state.is_pause_due.take() {
             self.schedule.inject(sim, LastingFault::Isolated(client_ip(MACHINE_B)), PAUSE);
         }
@@ -239,7 +240,7 @@ impl TeamScenario {
         for event in REQUIRED_EVENTS.iter().filter(|event| self.neighbour.is_some() && !counts.contains_key(event)) {
             machines.violation(format!("team A has not met {event:?}"));
         }
-        let (slowest, uncommitted) = (slowest_call.get(), self.space.uncommitted_bytes_max);
+        let (slowest, uncommitted) = (slowest_call.get(), self.state.space.borrow().uncommitted_bytes_max);
         println!("seed {seed} totals: {counts:?}, slowest call {slowest:.1?}, at most {uncommitted} uncommitted bytes");
     }
 }

@@ -22,6 +22,12 @@ pub struct SpaceCheck {
 }
 
 impl SpaceCheck {
+    /// Whether a file has used the stripe.
+    #[must_use]
+    pub fn was_committed(&self, stripe: StripeId) -> bool {
+        self.ever_committed.contains(&stripe)
+    }
+
     /// Checks the bound, if that is due.
     pub fn step(&mut self, machines: &Machines, now: Duration) {
         if now < self.next {
