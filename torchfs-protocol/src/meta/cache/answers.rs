@@ -4,7 +4,8 @@
 //! and names may share. A part is valid if it was requested after the time in its slot. So a change never has to search
 //! for entries, and an answer that was in flight during a change is never valid.
 //!
-//! While no leader answers, outdated answers are better than none. Then only changes by this client count.
+//! While no leader answers, outdated answers are better than none. Then only changes by this client count. They are
+//! recorded one by one, because a query that loses its answer through a shared slot waits for the end of the outage.
 
 use super::CacheLimit;
 use super::answer_part::{AnswerKey, AnswerPart, ListedName, Moment};
@@ -18,6 +19,7 @@ use crate::meta::{
     Attr, ChangeObserver, ChangedObject, Content, DirEntry, FileKind, Listing, MetaQuery, MetaRequest, MetaResponse,
     Name, QueryReply, XattrName,
 };
+use rustc_hash::FxHashMap;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::size_of;
@@ -25,6 +27,16 @@ use std::sync::Weak;
 
 /// Twice the number of changes in a very busy moment.
 const SLOTS: usize = 65_536;
+
+/// The hash of an inode or a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Slot(u64);
+
+impl Slot {
+    fn index(self) -> usize {
+        self.0 as usize % SLOTS
+    }
+}
 
 #[derive(Debug)]
 struct CachedAnswer {
@@ -38,8 +50,10 @@ pub struct AnswerCache {
     now: Moment,
     /// Time of the last change in each slot. Empty while nothing is cached.
     changed: Vec<Moment>,
-    /// The same for changes by this client.
-    changed_here: Vec<Moment>,
+    /// The time of the latest changes by this client, by the hashes of their objects.
+    changed_here: FxHashMap<Slot, Moment>,
+    /// As `changed`, for its earlier changes.
+    changed_here_earlier: Vec<Moment>,
     all_changed: Moment,
     /// Changes by other clients do not count.
     pub may_be_old: bool,
@@ -69,7 +83,7 @@ impl AnswerKey {
         }
     }
 
-    fn slot(&self) -> usize {
+    fn slot(&self) -> Slot {
         match self {
             AnswerKey::Entry(parent, name) => slot(*parent, Some(name)),
             key => slot(key.ino(), None),
@@ -100,7 +114,7 @@ impl AnswerCache {
             return;
         }
         for change in changes {
-            self.changed[slot_of(change)] = self.now;
+            self.changed[slot_of(change).index()] = self.now;
             self.observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.changed(change));
         }
     }
@@ -111,7 +125,7 @@ impl AnswerCache {
         self.all_changed = self.now;
         self.observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.all_changed());
         self.changed = vec![Moment::default(); SLOTS];
-        self.changed_here = self.changed.clone();
+        (self.changed_here, self.changed_here_earlier) = (FxHashMap::default(), self.changed.clone());
         (self.young, self.old, self.young_bytes) = (HashMap::new(), HashMap::new(), 0);
         self.names = DirectoryNames::default();
         self.listed = ListedFiles::default();
@@ -131,12 +145,22 @@ impl AnswerCache {
         let directories: BTreeSet<InodeId> = inodes(&touched).filter(|ino| self.knows_names(*ino)).collect();
         self.forget(&touched);
         let now = self.now;
-        touched.iter().for_each(|change| self.changed_here[slot_of(change)] = now);
+        touched.iter().for_each(|change| self.note_own_change(slot_of(change)));
         made.into_iter().for_each(|ino| self.names.made(now, ino));
         directories.into_iter().for_each(|ino| self.names.renew(now, ino));
         told.names.iter().for_each(|(directory, name)| self.names.add(*directory, name));
         told.removed.into_iter().for_each(|ino| self.names.forget(ino));
         pieces.into_iter().for_each(|(key, piece)| self.put(key, now, piece));
+    }
+
+    fn note_own_change(&mut self, slot: Slot) {
+        if self.changed_here.len() == SLOTS / 2 {
+            for (slot, time) in self.changed_here.drain() {
+                let earlier = &mut self.changed_here_earlier[slot.index()];
+                *earlier = time.max(*earlier);
+            }
+        }
+        self.changed_here.insert(slot, self.now);
     }
 
     /// Whether the names in a directory are known.
@@ -372,16 +396,17 @@ impl AnswerCache {
     }
 
     /// Whether an answer requested at this time may be used now.
-    fn is_valid(&self, slot: usize, asked: Moment) -> bool {
+    fn is_valid(&self, slot: Slot, asked: Moment) -> bool {
         if self.may_be_old {
-            return self.changed_here.get(slot).is_some_and(|changed| asked >= *changed);
+            let changed = self.changed_here.get(&slot).or(self.changed_here_earlier.get(slot.index()));
+            return changed.is_some_and(|changed| asked >= *changed);
         }
         self.counts(slot, asked)
     }
 
     /// Whether no known change came after this time.
-    fn counts(&self, slot: usize, asked: Moment) -> bool {
-        asked >= self.all_changed && self.changed.get(slot).is_some_and(|changed| asked >= *changed)
+    fn counts(&self, slot: Slot, asked: Moment) -> bool {
+        asked >= self.all_changed && self.changed.get(slot.index()).is_some_and(|changed| asked >= *changed)
     }
 }
 
@@ -404,17 +429,17 @@ fn is_outcome(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NoAttribute)
 }
 
-fn slot_of(change: &ChangedObject) -> usize {
+fn slot_of(change: &ChangedObject) -> Slot {
     match change {
         ChangedObject::Inode(ino) => slot(*ino, None),
         ChangedObject::Name(parent, name) => slot(*parent, Some(name)),
     }
 }
 
-fn slot(ino: InodeId, name: Option<&Name>) -> usize {
+fn slot(ino: InodeId, name: Option<&Name>) -> Slot {
     let mut hasher = DefaultHasher::new();
     (ino, name).hash(&mut hasher);
-    hasher.finish() as usize % SLOTS
+    Slot(hasher.finish())
 }
 
 /// Approximate size in memory.

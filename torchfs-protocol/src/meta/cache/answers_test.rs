@@ -342,3 +342,21 @@ fn the_files_of_a_large_data_set_are_opened_from_memory_after_they_were_listed()
         assert_eq!(answers.answer(&MetaQuery::Open(InodeId(number))), None, "it may have changed");
     }
 }
+
+#[test]
+fn in_an_outage_a_change_of_this_client_hides_only_what_it_has_changed() {
+    let mut answers = remembering();
+    let change = |answers: &mut AnswerCache, ino| {
+        let op = MetaOp::SetRetention { ino: InodeId(ino), retention: None };
+        answers.done(answers.now(), &op.into(), &OpReply::Done.into());
+    };
+    let is_known = |answers: &mut AnswerCache, ino| answers.answer(&MetaQuery::Attr(InodeId(ino))).is_some();
+    // So many that some of them share a slot.
+    (0..4000).for_each(|ino| learn(&mut answers, &MetaQuery::Attr(InodeId(ino)), found(ino)));
+    (0..2000).for_each(|ino| change(&mut answers, ino));
+    answers.may_be_old = true;
+    assert_eq!((0..4000).filter(|&ino| is_known(&mut answers, ino)).collect::<Vec<_>>(), Vec::from_iter(2000..4000));
+
+    (10_000..10_000 + SLOTS as u64).for_each(|ino| change(&mut answers, ino));
+    assert!(!(0..2000).any(|ino| is_known(&mut answers, ino)), "it forgets no change when it has made many");
+}
