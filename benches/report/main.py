@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import json
 import os
 import re
 import shlex
@@ -43,6 +44,8 @@ class Section:
 JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
+    "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
+    "index": Section("the start of a job on a snapshot, with a listing and with an index", 4 * 3600),
     "serial": Section("the work of the agent and the mount that more cores cannot share", 1800),
 }
 SECTIONS = {
@@ -59,7 +62,7 @@ SECTIONS = {
 
 
 def arguments() -> argparse.Namespace:
-    sections = "".join(f"  {name:8}{section.summary}\n" for name, section in SECTIONS.items())
+    sections = "".join(f"  {name:9}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
         description="Prints the tables of benches/README.md. All take about an hour; run nothing else meanwhile.",
@@ -69,8 +72,8 @@ def arguments() -> argparse.Namespace:
         "  BASELINE=old/target/release/torchfs BASELINE_PACKAGE=old/torchfs-py/src benches/run loaders scale\n\n"
         "environment:\n"
         "  TORCHFS           the program to measure; default: cargo builds it\n"
-        "  BASELINE          another torchfs, which `loaders`, `scale`, `mounts`, `large` and `writes` measure too\n"
-        "  BASELINE_PACKAGE  the directory that contains its Python package, for `loaders` and `scale`\n"
+        "  BASELINE          another torchfs, for `loaders`, `scale`, `metadata`, `mounts`, `large` and `writes`\n"
+        "  BASELINE_PACKAGE  the directory that contains its Python package, for `loaders`, `scale` and `metadata`\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
@@ -97,7 +100,7 @@ def arguments() -> argparse.Namespace:
             parser.error(f"{variable} is {given}, which is no program")
     if os.environ.get("BASELINE"):
         has_package = Path(os.environ.get("BASELINE_PACKAGE") or os.devnull, "torchfs/__init__.py").exists()
-        if not has_package and {"loaders", "scale"} & set(options.sections or SECTIONS):
+        if not has_package and {"loaders", "scale", "metadata"} & set(options.sections or SECTIONS):
             parser.error("BASELINE needs its Python package: set BASELINE_PACKAGE to torchfs-py/src of its sources")
     elif any(name.startswith("baseline") for name in options.systems or ()):
         parser.error("--systems names the baseline: set BASELINE and BASELINE_PACKAGE")
@@ -112,6 +115,14 @@ def torchfs_program() -> str:
     if subprocess.run(["cargo", "build", "--release", "-p", "torchfs-cli"], cwd=REPOSITORY, check=False).returncode:
         sys.exit("cargo could not build torchfs")
     return str(REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "release/torchfs")
+
+
+def index_generator() -> str:
+    if given := os.environ.get("INDEX_GENERATOR"):
+        return given
+    command = ["cargo", "bench", "-p", "torchfs-benches", "--bench", "generated_index", "--no-run", "--message-format=json"]
+    built = map(json.loads, subprocess.check_output(command, cwd=REPOSITORY, text=True).splitlines())
+    return next(str(each["executable"]) for each in built if each.get("target", {}).get("name") == "generated_index")
 
 
 def weed_program() -> str:
@@ -156,6 +167,8 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         if name == "loaders":
             servers = subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
             variables += [f"SERVERS={servers}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
+        if name == "index":
+            variables.append(f"INDEX_GENERATOR={index_generator()}")
         return ["env", *variables, python, *program]
     weed = ["--weed", weed_program()] if name in ("mounts", "large", "writes") else []
     return [sys.executable, *program, *weed]

@@ -47,7 +47,7 @@ def systems(text: str) -> list[str]:
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("loaders, scale, serial, large, and mounts with BASELINE").add_argument
+    add = parser.add_argument_group("loaders, scale, metadata, index, serial, large, and mounts with BASELINE").add_argument
     add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; with --tiny 1)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
     add = parser.add_argument_group("loaders and serial").add_argument
@@ -57,8 +57,8 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")
     add("--window", type=positive, metavar="MIB", help="window of the sampler in MiB (default: half the cache, at most 256)")
-    add = parser.add_argument_group("scale").add_argument
-    add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000)")
+    add = parser.add_argument_group("scale, metadata and index").add_argument
+    add("--files", type=numbers, metavar="N,...", help="sizes of the dataset (default 100000,1000000; for `index` 10000,1000000)")
 
 
 def parse_flags() -> argparse.Namespace:

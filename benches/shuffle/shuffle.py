@@ -18,6 +18,11 @@ BATCH, EPOCHS, HIDDEN, RANKS = 32, 3, 64, (1, 8)
 IMAGENET_SAMPLES, IMAGENET_CLASSES = 1_281_167, 1000
 # The mix is measured on this many samples at the beginning of an epoch.
 MIXED_SAMPLES_MAX = 200_000
+# `shuffle` is that of a state. It selects the order whatever the size of the dataset.
+FULL_SHUFFLES: dict[str, dict[str, Any]] = {
+    "full shuffle": {"state": {"shuffle": 1}},
+    "full shuffle, computed": {"state": {"shuffle": 4}},
+}
 
 
 class Images(NamedTuple):
@@ -62,9 +67,12 @@ def read_images(directory: Path, name: str) -> Images:
 def batches(samples: int, ranks: int, seed: int, epoch: int, options: dict[str, Any]) -> Tensor:
     """The indices of the whole batches of an epoch, as steps x ranks x batch."""
     steps, orders = min(samples, MIXED_SAMPLES_MAX) // (ranks * BATCH), []
+    arguments = {name: value for name, value in options.items() if name != "state"}
     for rank in range(ranks):
         # The sampler adds the epoch to the seed, so neighbouring seeds would share orders.
-        sampler = ResumableSampler(Length(samples), ranks, rank, seed=seed * EPOCHS, **options)
+        sampler = ResumableSampler(Length(samples), ranks, rank, seed=seed * EPOCHS, **arguments)
+        if "state" in options:
+            sampler.load_state_dict({**sampler.state_dict(), **options["state"]})
         sampler.set_epoch(epoch)
         orders.append(torch.tensor(list(islice(sampler, steps * BATCH))).view(steps, BATCH))
     return torch.stack(orders, 1)
@@ -106,7 +114,7 @@ def print_header(*cells: str) -> None:
 
 def fashion_mnist(directory: Path, seeds: int) -> None:
     train, test = read_images(directory, "train"), read_images(directory, "t10k")
-    orders: dict[str, dict[str, Any]] = {"full shuffle": {}}
+    orders = dict(FULL_SHUFFLES)
     for size, window in ((110, 256), (12, 256), (12, 64), (12, 16)):
         orders[f"{window} MiB, samples of {size} KB"] = {"window": f"{window}MiB", "sample_bytes": f"{size}KB"}
     orders["as stored"] = {"shuffle": False}
@@ -124,7 +132,7 @@ def fashion_mnist(directory: Path, seeds: int) -> None:
 
 
 def imagenet_shape() -> None:
-    orders: dict[str, dict[str, Any]] = {"full shuffle": {}}
+    orders = dict(FULL_SHUFFLES)
     for window in ("2 GiB", "1 GiB", "256 MiB", "64 MiB"):
         orders[window] = {"window": window, "sample_bytes": "110KB"}
     print_header("order", "1 rank: classes in 32", "8 ranks: classes in the 32 of a rank", "8 ranks: classes in all 256")

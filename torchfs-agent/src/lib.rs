@@ -9,6 +9,7 @@ mod appends;
 mod connection;
 mod frame;
 mod handles;
+mod indexes;
 mod location;
 mod names;
 mod orders;

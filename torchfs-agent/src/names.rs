@@ -2,6 +2,7 @@
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, attributes, done, listed, quoted, with_attributes};
 use crate::frame::{FrameStream, header_pieces};
+use crate::indexes::bound_directory;
 use crate::request::{AgentRequest, check_entries, required, required_path};
 use crate::state::OWN_BYTES;
 use futures::future::{join_all, try_join_all};
@@ -11,6 +12,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_core::client::DatasetListing;
 use torchfs_core::meta::{AttrChange, DirEntry, FileKind, QuotaUsage, RenameMode, SetTime, Timestamp};
 use torchfs_core::namespace::{TreePage, TreePages};
 use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
@@ -175,8 +177,7 @@ async fn followed(client: &Client, directory: &RemotePath, link: &DirEntry) -> R
 
 /// Sends the sizes and paths of all regular files below a directory, in several answers.
 pub async fn list_files(client: &Client, request: AgentRequest, stream: &mut FrameStream) -> io::Result<()> {
-    let mut listing =
-        pin!(async { RequestResult::Ok(client.list_files(&required_path(request.path, "path")?).await?) });
+    let mut listing = pin!(async { listing_at(client, &required_path(request.path, "path")?, request.bound).await });
     let listing = loop {
         match timeout(LISTING_SIGN_INTERVAL, &mut listing).await {
             Ok(Ok(listing)) => break listing,
@@ -205,6 +206,13 @@ pub async fn list_files(client: &Client, request: AgentRequest, stream: &mut Fra
             return Ok(());
         }
     }
+}
+
+pub async fn listing_at(client: &Client, path: &[u8], bound: Option<u64>) -> RequestResult<DatasetListing> {
+    Ok(match bound {
+        Some(bound) => bound_directory(client, path, bound).await?.listing(client).await?,
+        None => client.list_files(path).await?,
+    })
 }
 
 /// The last `count` names of a path.

@@ -2,6 +2,8 @@
 
 use crate::answer::{RequestError, RequestResult, done};
 use crate::frame::FrameStream;
+use crate::indexes::{bound_view, positions};
+use crate::names::listing_at;
 use crate::request::{AgentRequest, FilesField, required, required_path, split_paths, take_column};
 use crate::state::{AgentPeer, AgentState};
 use bytes::Bytes;
@@ -32,18 +34,21 @@ pub async fn announce_indices(peer: &AgentPeer, request: AgentRequest, payload: 
     let terms = terms_of(&request);
     let AgentRequest { workers, batch_size, continues, .. } = request;
     let (name, epoch) = (required(request.name, "name")?, required(request.epoch, "epoch")?);
-    let (path, digest) = (required_path(request.path, "path")?, required(request.digest, "digest")?);
-    let mut rest = &payload[..];
-    let indices = take_column(&mut rest, required(request.count, "count")?)?;
-    if !rest.is_empty() || request.world_size.is_some() {
+    let (path, indices) = (required_path(request.path, "path")?, positions(&payload, request.count)?);
+    if request.world_size.is_some() {
         return Err(RequestError::invalid("expected `count` indices as the payload, all of one rank"));
     }
-    let listing = peer.client.list_files(&path).await?;
-    if listing.digest() != digest {
-        let message = format!("{}: it has other files since it was listed", String::from_utf8_lossy(&path));
-        return Err(RequestError::new(Errno::STALE, message));
-    }
-    let indices = indices.iter().copied().map(u32::from_le_bytes).collect();
+    let (listing, indices) = if let Some(select) = request.select {
+        bound_view(&peer.client, &path, request.bound, select).await?.part(&peer.client, indices).await?
+    } else {
+        let digest = required(request.digest, "digest")?;
+        let listing = listing_at(&peer.client, &path, request.bound).await?;
+        if listing.digest() != digest {
+            let message = format!("{}: it has other files since it was listed", String::from_utf8_lossy(&path));
+            return Err(RequestError::new(Errno::STALE, message));
+        }
+        (listing, indices)
+    };
     let order = IndexOrder { name, epoch, listing, indices, workers, batch_size, continues };
     Ok(announced_header(peer.agent.schedule.announce_indices(&peer.client, &peer.orders, order, terms).await?))
 }

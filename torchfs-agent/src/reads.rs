@@ -3,6 +3,7 @@
 use crate::answer::{EntryErrors, RequestError, RequestResult, attributes};
 use crate::frame::{FrameStream, header_pieces};
 use crate::handles::AgentHandle;
+use crate::indexes::{bound_directory, bound_view, positions};
 use crate::request::{AgentRequest, check_entries, required, required_path, split_paths, take_column};
 use crate::state::{AgentPeer, AgentState, OWN_BYTES};
 use bytes::Bytes;
@@ -24,6 +25,9 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[u8]) -> RequestResult<BatchReader> {
     let count = required(request.count, "count")?;
     check_entries(count)?;
+    if request.bound.is_some() || request.select.is_some() {
+        return open_bound(peer, request, payload).await;
+    }
     let ranges = if request.ranges { take_ranges(&mut payload, count)? } else { vec![(0, u64::MAX); count] };
     let versions: &[[u8; 24]] = if request.versions { take_column(&mut payload, count)? } else { &[] };
     if let Some(handle) = request.handle {
@@ -58,6 +62,22 @@ pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[
     }
     peer.agent.counters.opens.fetch_add(if is_single { 1 } else { count as u64 }, Relaxed);
     Ok(peer.client.open_batch(&entries).await)
+}
+
+/// Resolves whole files of a dataset in a snapshot, by their paths or by their indices.
+async fn open_bound(peer: &AgentPeer, request: AgentRequest, payload: &[u8]) -> RequestResult<BatchReader> {
+    if request.ranges || request.versions || request.handle.is_some() {
+        return Err(RequestError::invalid("a `read` with `bound` has no `ranges`, `versions` or `handle`"));
+    }
+    let (client, path, count) =
+        (&peer.client, required_path(request.directory, "directory")?, required(request.count, "count")?);
+    peer.agent.counters.opens.fetch_add(count as u64, Relaxed);
+    if let Some(select) = request.select {
+        let view = bound_view(client, &path, request.bound, select).await?;
+        return Ok(view.open_batch(client, &positions(payload, request.count)?).await?);
+    }
+    let paths = split_paths(payload, count)?.map(|path| &path[..path.len().min(PATH_BYTES_MAX + 1)]).collect();
+    Ok(bound_directory(client, &path, required(request.bound, "bound")?).await?.open_batch(client, paths).await?)
 }
 
 fn take_ranges(payload: &mut &[u8], count: usize) -> RequestResult<Vec<(i64, u64)>> {

@@ -4,6 +4,7 @@ use crate::answer::{RequestError, RequestResult};
 use rustix::io::Errno;
 use serde::{Deserialize, Deserializer, de};
 use torchfs_core::policy::OrderName;
+use torchfs_core::snapshot_index::Selection;
 
 /// The version of the protocol. Requests and fields are added without a new one.
 pub const PROTOCOL: u32 = 1;
@@ -55,6 +56,9 @@ pub enum AgentOp {
     RestoreSnapshot,
     ProtectSnapshot,
     UnprotectSnapshot,
+    IndexSnapshot,
+    OpenFrozen,
+    IndexRows,
     #[default]
     #[serde(other)]
     Unknown,
@@ -79,6 +83,8 @@ impl AgentOp {
                 | AgentOp::RestoreSnapshot
                 | AgentOp::ProtectSnapshot
                 | AgentOp::UnprotectSnapshot
+                | AgentOp::IndexSnapshot
+                | AgentOp::OpenFrozen
         )
     }
 }
@@ -135,6 +141,9 @@ pub struct AgentRequest {
     pub force: bool,
     pub id: Option<String>,
     pub to_id: Option<String>,
+    pub index: Option<bool>,
+    pub bound: Option<u64>,
+    pub select: Option<Selection>,
 }
 
 /// Both end the orders of a name with their connection.

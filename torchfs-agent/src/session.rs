@@ -4,7 +4,7 @@ use crate::answer::{EntryErrors, RequestError, RequestResult, done, has_queued, 
 use crate::frame::{FrameStream, SEND_BUFFER_BYTES};
 use crate::request::{AgentOp, AgentRequest, ENTRIES_MAX, PROTOCOL};
 use crate::state::{AgentPeer, AgentState};
-use crate::{names, orders, reads, snapshots, writes};
+use crate::{indexes, names, orders, reads, snapshots, writes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
@@ -120,6 +120,7 @@ impl AgentSession {
                 peer.agent.appends.commit().await.ok();
                 return Box::pin(names::list_files(&peer.client, request, stream)).await;
             }
+            AgentOp::IndexRows => return Box::pin(indexes::send_rows(&peer.client, request, &payload, stream)).await,
             AgentOp::Control => Box::pin(orders::control(&peer.agent, payload, stream)).await?,
             _ if op.is_about_snapshots() => Box::pin(snapshots::answer(peer, request, stream)).await?,
             _ if op.changes_files() => Box::pin(execute_change(peer, request, payload)).await,
@@ -156,7 +157,7 @@ impl AgentSession {
             op if op != AgentOp::Hello && !self.has_greeted => {
                 return Err(RequestError::new(Errno::PROTO, "the first request must be `hello`"));
             }
-            AgentOp::Read => {
+            AgentOp::Read | AgentOp::IndexRows => {
                 let directory_bytes = request.directory.as_ref().map_or(0, |directory| directory.0.len());
                 request.count.unwrap_or(0).saturating_mul(reads::ENTRY_BYTES + directory_bytes).min(READ_BYTES_MAX)
             }
@@ -202,7 +203,7 @@ async fn admit(agent: &AgentState, header: usize, payload: usize) -> RequestResu
 /// Resolves the entries of a `read`, after committing the appends that are gathered for them.
 async fn open_with_appends(peer: &AgentPeer, request: AgentRequest, payload: &[u8]) -> RequestResult<BatchReader> {
     let pending = peer.agent.appends.pending_sizes();
-    if !pending.is_empty() && request.handle.is_none() {
+    if !pending.is_empty() && request.handle.is_none() && request.bound.is_none() {
         let batch = reads::open_batch(peer, request.clone(), payload).await?;
         if !batch.inodes().any(|ino| pending.contains_key(&ino)) {
             return Ok(batch);

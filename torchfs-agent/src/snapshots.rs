@@ -2,6 +2,7 @@
 
 use crate::answer::{EntryErrors, RequestError, RequestResult, done, quoted};
 use crate::frame::FrameStream;
+use crate::indexes;
 use crate::request::{AgentOp, AgentRequest, check_entries, required, required_path};
 use crate::state::{AgentPeer, OWN_BYTES};
 use futures::future::BoxFuture;
@@ -19,7 +20,8 @@ use torchfs_core::backoff::Backoff;
 use torchfs_core::meta::{FileKind, SnapshotInfo, SnapshotState, snapshot_name};
 use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, RemotePath, Result, SnapshotOptions};
 use torchfs_transfer::{
-    RestoreOptions, TreeChangeKind, choose_restore_target, diff_trees, links_out_of, restore_snapshot,
+    IndexReport, RestoreOptions, TreeChangeKind, choose_restore_target, diff_trees, index_large_snapshot,
+    index_snapshot, links_out_of, restore_snapshot,
 };
 
 /// Time between two empty answers.
@@ -80,6 +82,8 @@ pub async fn answer(peer: &AgentPeer, request: AgentRequest, stream: &mut FrameS
         AgentOp::RemoveSnapshot => remove(&peer.client, request).boxed(),
         AgentOp::SnapshotDigest => digest(peer, request).boxed(),
         AgentOp::DiffSnapshot => diff(peer, request, AnswerList::new("differences", &sender)).boxed(),
+        AgentOp::IndexSnapshot => index(peer, request).boxed(),
+        AgentOp::OpenFrozen => open_frozen(&peer.client, request, AnswerList::new("groups", &sender)).boxed(),
         AgentOp::RestoreSnapshot => restore(peer, request).boxed(),
         _ => list(&peer.client, AnswerList::new("snapshots", &sender)).boxed(),
     };
@@ -110,26 +114,73 @@ async fn create(peer: &AgentPeer, request: AgentRequest, own_build: &OnceLock<u6
     peer.agent.appends.commit().await?;
     let mut options = SnapshotOptions::default();
     (options.message, options.is_protected) = (request.message, request.protect);
-    let snapshot = if request.exist_ok {
+    let (snapshot, is_new) = if request.exist_ok {
         Box::pin(create_or_join(&peer.client, &source, &label, &options)).await?
     } else {
         let number = peer.client.begin_snapshot(source.as_slice(), &label, &options).await?;
-        Box::pin(peer.client.wait_for_snapshot(*own_build.get_or_init(|| number), |_| {})).await?
+        Box::pin(peer.client.wait_for_snapshot(*own_build.get_or_init(|| number), |_| {}))
+            .await
+            .map(|made| (made, true))?
     };
+    // Of all machines that ask for the same snapshot, only its maker builds the index unasked.
+    let indexed = match request.index {
+        Some(true) => {
+            let built = build_index(peer, &snapshot.path).await;
+            Ok(Some(built.context(|| "the snapshot is made, but its index is not")?))
+        }
+        None if is_new => index_large_snapshot(&peer.client, &snapshot, Arc::default()).await,
+        _ => Ok(None),
+    };
+    let index_warning = json!(match indexed {
+        Ok(report) => report.as_ref().and_then(skipped_archives),
+        // A cluster that is not upgraded yet has no indexes.
+        Err(error) if error.kind() == ErrorKind::Unsupported => None,
+        Err(error) => Some(format!("the snapshot is made, but its index is not: {error}")),
+    });
     let links = links_out_of(&peer.client, &snapshot.path).await;
     let links = links.context(|| "the snapshot is made, but its symbolic links could not be listed")?;
     let example = links.example.map_or_else(|| "null".to_owned(), |(path, _)| quoted(path.bytes()));
     let (snapshot, count) = (described(&snapshot), links.count);
-    Ok(format!(r#"{{"snapshot":{snapshot},"outside_links":{count},"first_outside_link":{example}}}"#))
+    Ok(format!(
+        r#"{{"snapshot":{snapshot},"outside_links":{count},"first_outside_link":{example},"index_warning":{index_warning}}}"#
+    ))
+}
+
+/// If all ranks ask at once, the first one builds it, and the others find it.
+async fn build_index(peer: &AgentPeer, path: &[u8]) -> Result<IndexReport> {
+    let _turn = peer.agent.digest_turns.acquire().await;
+    index_snapshot(&peer.client, path, Arc::default()).await
+}
+
+fn skipped_archives(report: &IndexReport) -> Option<String> {
+    let ((path, reason), count) = (report.skipped.first()?, report.skipped.len());
+    Some(format!(
+        "the index lacks the members of {count} of the archives, so datasets read the headers themselves. {path}: {reason}"
+    ))
+}
+
+async fn index(peer: &AgentPeer, request: AgentRequest) -> RequestResult {
+    let path = required_path(request.path, "path")?;
+    identified(&peer.client, &path, request.id.as_deref()).await?;
+    Ok(json!({ "index_warning": skipped_archives(&build_index(peer, &path).await?) }).to_string())
+}
+
+async fn open_frozen(client: &Client, request: AgentRequest, mut answer: AnswerList<'_>) -> RequestResult {
+    let (fields, view) = indexes::open(client, request).await?;
+    for group in view.as_ref().map_or(&[][..], |view| view.groups()) {
+        answer.push(indexes::described(group)).await;
+    }
+    Ok(format!("{{{fields},{}", &answer.into_last_answer()[1..]))
 }
 
 /// Creates a snapshot, or returns the one that has its name or is about to get it. That one may have outlived its source.
+/// Also returns whether it is new.
 async fn create_or_join(
     client: &Client,
     source: &[u8],
     label: &str,
     options: &SnapshotOptions,
-) -> Result<SnapshotInfo> {
+) -> Result<(SnapshotInfo, bool)> {
     let (path, ending) = path_of_snapshot(client, source, label).await?;
     let mut pauses = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1);
     for _ in 0..CREATE_ATTEMPTS {
@@ -142,11 +193,11 @@ async fn create_or_join(
                 client.protect_snapshot(&path).await?;
                 found.is_protected = true;
             }
-            return Ok(found);
+            return Ok((found, false));
         }
         match client.begin_snapshot(source, label, options).await {
             Err(error) if error.kind() == ErrorKind::Exists && occupant.is_none() => {}
-            number => return Box::pin(client.wait_for_snapshot(number?, |_| {})).await,
+            number => return Box::pin(client.wait_for_snapshot(number?, |_| {})).await.map(|made| (made, true)),
         }
         let late = |_| Error::new(ErrorKind::Timeout, "another program has begun this snapshot, and it is not ready");
         timeout(BUILD_DEADLINE, wait_for_builds(client, &ending)).await.map_err(late)??;

@@ -38,7 +38,9 @@ pub use permissions::{ChmodArgs, ChownArgs, ModeChange};
 pub use quota::{QuotaAction, QuotaArgs, QuotaLimit};
 pub use refusal::report_refusal;
 pub use sim::{ReadOrder, SimArgs};
-pub use snapshot::{SnapshotAction, SnapshotArgs, SnapshotCreateArgs, SnapshotDigestArgs, SnapshotRestoreArgs};
+pub use snapshot::{
+    SnapshotAction, SnapshotArgs, SnapshotCreateArgs, SnapshotDigestArgs, SnapshotIndexArgs, SnapshotRestoreArgs,
+};
 pub use sync::{SyncArgs, SyncPaths};
 pub use torchfs_core::RemotePath;
 pub use trace::{ReadMode, TraceAction, TraceArgs, TraceRecordArgs, TraceReplayArgs, TraceSummaryArgs};

@@ -152,7 +152,11 @@ pub mod policy;
 #[cfg(feature = "client")]
 mod progress;
 #[cfg(feature = "client")]
+mod recent_map;
 mod remote_path;
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod snapshot_index;
 #[cfg(feature = "client")]
 pub mod stripe;
 #[cfg(feature = "cache")]

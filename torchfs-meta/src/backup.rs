@@ -5,8 +5,8 @@
 //! checksums of its own.
 
 use crate::kv::{DamagePolicy, FjallEngine, KvEngine};
-use crate::node::store_options;
 use crate::raft::{BackupSnapshot, StateStore};
+use crate::store_size::store_options;
 use crate::{authority, damaged_log, identity};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};

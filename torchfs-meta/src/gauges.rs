@@ -10,7 +10,7 @@ use torchfs_protocol::Result;
 use torchfs_protocol::meta::{MetaHealth, NodeState, VerdictFacts};
 use torchfs_protocol::metrics::{
     META_APPLIED_INDEX, META_DAMAGED_STRIPES, META_DEGRADED_STRIPES, META_FORMAT_LEVEL, META_FULLEST_DISK_RATIO,
-    META_IS_LEADER, META_LOST_STRIPES, META_METADATA_NODES_DOWN, META_STORAGE_NODES_DOWN, META_TERM,
+    META_IS_LEADER, META_LEASES, META_LOST_STRIPES, META_METADATA_NODES_DOWN, META_STORAGE_NODES_DOWN, META_TERM,
     META_UNAVAILABLE_STRIPES, META_VERDICT,
 };
 
@@ -57,6 +57,7 @@ pub async fn update_health(server: Arc<MetadataServer>) {
                 Ok(HealthGauges::default())
             }
         };
+        META_LEASES.of(server.consensus.id()).set(server.leases.count() as f64);
         // This fails before the cluster is founded. A node that cannot read its state ends.
         if let Ok(found) = found {
             for (gauge, value) in [

@@ -39,6 +39,7 @@ mod service;
 mod settings;
 mod space_reclaimer;
 pub mod state;
+mod store_size;
 mod stripe_ids;
 mod version_reclaimer;
 

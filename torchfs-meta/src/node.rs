@@ -4,15 +4,14 @@ use crate::config::MetaConfig;
 use crate::damage_monitor::DamageMonitor;
 use crate::disk_reserve::DiskReserve;
 use crate::identity::{self, DirectoryLock, Incarnations};
-use crate::kv::{ClosedSignal, DamagePolicy, Durability, FjallEngine, KvEngine, KvStore, StoreOptions};
+use crate::kv::{ClosedSignal, DamagePolicy, FjallEngine, KvEngine, KvStore};
 use crate::leader_tasks::LeaderTasks;
 use crate::node_security::NodeSecurity;
-use crate::raft::{
-    Consensus, DiskUsage, JoinOptions, LogId, LogStore, NodeReports, OwnDirectory, RaftPeers, StateStore,
-};
+use crate::raft::{Consensus, JoinOptions, LogId, LogStore, NodeReports, OwnDirectory, RaftPeers, StateStore};
 use crate::service::MetadataServer;
 use crate::settings::MetaSettings;
 use crate::space_reclaimer::SpaceReclaimer;
+use crate::store_size::store_options;
 use crate::{damaged_log, gauges};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -32,15 +31,6 @@ use torchfs_protocol::rpc::{ExpectedCluster, Listener, MetaService, Security, Se
 use torchfs_protocol::security::JoinSecrets;
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result};
 use tracing::{error, warn};
-
-/// Block cache sizes. The state is read all the time, the log only by followers that lag far behind.
-const STATE_CACHE_BYTES: u64 = 64 << 20;
-const LOG_CACHE_BYTES: u64 = 4 << 20;
-
-/// Maximum size of a store's memtable, and its maximum share of a small disk. The table must fit when the disk is
-/// nearly full.
-const MEMTABLE_BYTES_MAX: u64 = 16 << 20;
-const MEMTABLE_DISK_SHARE: u64 = 32;
 
 /// Deadline of each step of a shutdown. After it, the next step begins.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(10);
@@ -428,13 +418,6 @@ fn open_stores(
     let log_store = LogStore::open(&*log, state.clone())?;
     log_store.check_reaches(&state_store)?;
     Ok((log_store, state_store, [log, state]))
-}
-
-/// The options of the log and of the state in a data directory.
-pub(crate) fn store_options(directory: &Path, damage: DamagePolicy) -> Result<[StoreOptions; 2]> {
-    let memtable_bytes = MEMTABLE_BYTES_MAX.min(DiskUsage::of(directory)?.capacity_bytes / MEMTABLE_DISK_SHARE);
-    let log = StoreOptions { cache_bytes: LOG_CACHE_BYTES, memtable_bytes, durability: Durability::Disk, damage };
-    Ok([log, StoreOptions { cache_bytes: STATE_CACHE_BYTES, durability: Durability::Process, ..log }])
 }
 
 /// Lets the node join the cluster, and stops it when it cannot continue.

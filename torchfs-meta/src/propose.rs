@@ -78,7 +78,7 @@ impl Proposer {
     ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         check(&command.op)?;
         self.consensus.check_space(&command).await.map_err(|refused| self.fault(refused))?;
-        self.propose_unchecked(token, command).await
+        self.propose_unchecked(token, &command).await
     }
 
     /// Proposes an internal change of the leader, and waits until it is applied.
@@ -94,6 +94,12 @@ impl Proposer {
     /// # Errors
     /// As for [`Proposer::propose`].
     pub async fn propose_own(&self, op: MetaOp) -> Result<OpReply, MetaFault> {
+        self.propose_repeatedly(op, 0).await
+    }
+
+    /// As [`Proposer::propose_own`]. After a timeout in the same term, it repeats the request at most `retries` times. The
+    /// change is applied once.
+    pub(crate) async fn propose_repeatedly(&self, op: MetaOp, mut retries: u32) -> Result<OpReply, MetaFault> {
         let (sequence, answered_below) = {
             let mut inner = self.inner.lock();
             inner.sequence += 1;
@@ -103,21 +109,30 @@ impl Proposer {
         };
         let _open = OpenRequest(self, sequence);
         let request = RequestId { client: self.client, sequence };
-        let (response, _) = self.propose_unchecked(None, Command { request, answered_below, op: op.into() }).await?;
-        Ok(response.into_base().into_single()?)
+        let (command, term) = (Command { request, answered_below, op: op.into() }, self.consensus.leading());
+        loop {
+            match self.propose_unchecked(None, &command).await {
+                Err(MetaFault::Failed(error))
+                    if error.kind() == ErrorKind::Timeout && retries > 0 && self.consensus.leading() == term =>
+                {
+                    retries -= 1;
+                }
+                outcome => return Ok(outcome?.0.into_base().into_single()?),
+            }
+        }
     }
 
     async fn propose_unchecked(
         &self,
         token: Option<TokenId>,
-        command: Command,
+        command: &Command,
     ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
         check_format_level(command.op.format_level(), self.state.format_level())?;
         let has_two_times = self.state.format_level() >= FORMAT_LEVEL_TWO_TIMES;
         let wall = has_two_times.then(|| self.consensus.reports().wall_time());
-        let mut proposal = Proposal::new(self.cluster_time(), wall, &command)?;
+        let mut proposal = Proposal::new(self.cluster_time(), wall, command)?;
         if let Some(token) = token {
             check_format_level(FORMAT_LEVEL_SCOPES, self.state.format_level())?;
             proposal = proposal.with_scope(token)?;

@@ -4,10 +4,12 @@
 //! Reads are answered from a view of the state taken after a read barrier: see [`Consensus::read_barrier`].
 
 mod allocations;
+mod changes;
 mod health;
 mod holders;
 mod machines;
 mod numbers;
+mod read_slots;
 mod recalls;
 mod room;
 mod scoped;
@@ -31,6 +33,7 @@ use health::SurveyCache;
 use machines::SpreadCache;
 use numbers::TermNumbers;
 use parking_lot::Mutex;
+use read_slots::{ReadKind, ReadSlots};
 use recalls::RecallTracker;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -65,9 +68,6 @@ const SUSPECTS_MAX: usize = 256;
 /// The limit of clients that wait for changes at the same time, of which tokens have shares.
 const WATCHERS_MAX: usize = 4096;
 
-/// Maximum number of queries that read the state at the same time, those of clients that no longer wait included.
-const READS_MAX: usize = 64;
-
 /// The request handler of a metadata node.
 #[derive(Debug)]
 pub struct MetadataServer {
@@ -81,7 +81,7 @@ pub struct MetadataServer {
     pub(crate) node_tracker: Mutex<NodeTracker>,
     pub(crate) repairs: Mutex<RepairPlanner>,
     watchers: SharedLimit,
-    reads: Arc<Semaphore>,
+    reads: ReadSlots,
     pub(crate) open_files: Mutex<OpenFileTracker>,
     pub(crate) client_activity: Mutex<ClientActivity>,
     surveys: SurveyCache,
@@ -124,7 +124,7 @@ impl MetadataServer {
             node_tracker,
             repairs: Mutex::default(),
             watchers,
-            reads: Arc::new(Semaphore::new(READS_MAX)),
+            reads: ReadSlots::new(),
             open_files,
             client_activity: Mutex::default(),
             surveys: SurveyCache::default(),
@@ -148,12 +148,19 @@ impl MetadataServer {
         &self,
         work: impl FnOnce(&dyn KvRead) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let is_stopping = |_| Error::new(ErrorKind::Cancelled, "the node is shutting down");
-        // The thread keeps the permit, because it continues if the client gives up.
-        let permit = self.reads.clone().acquire_owned().await.map_err(is_stopping)?;
+        self.read_as(ReadKind::Other, work).await
+    }
+
+    async fn read_as<T: Send + 'static>(
+        &self,
+        kind: ReadKind,
+        work: impl FnOnce(&dyn KvRead) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        // The thread keeps the slot, because it continues if the client gives up.
+        let slot = self.reads.acquire(kind).await?;
         let view = self.state.view()?;
         let read = blocking(move || {
-            let _permit = permit;
+            let _slot = slot;
             work(&*view)
         });
         read.await
@@ -380,20 +387,6 @@ impl MetadataServer {
         })
     }
 
-    async fn watch_as(&self, token: Option<TokenId>, watch: Watch) -> Result<WatchAnswer, MetaFault> {
-        let Some(_place) = self.watchers.try_acquire(token) else {
-            let message = "too many clients are watching already; this one receives no changes for now";
-            return Err(Error::new(ErrorKind::Unavailable, message).into());
-        };
-        self.leases.leads(self.read_barrier().await?);
-        let is_new = self.client_activity.lock().note(watch.client);
-        // After a restore from a backup, the numbers of lost changes are used again for other changes.
-        let seen = watch.seen.filter(|_| !is_new || !self.consensus.is_restored());
-        let answer =
-            self.leases.watch_as(token, self.state.feed(), Watch { seen, ..watch }, self.consensus.confirmed()).await;
-        Ok(answer.for_client(watch.client))
-    }
-
     async fn query_extended_in_scope(
         &self,
         token: Option<TokenId>,
@@ -404,6 +397,7 @@ impl MetadataServer {
             ExtendedQuery::Names { holder, query } => {
                 self.read_names(token, Some(holder), query).await.map(ExtendedAnswer::Names)
             }
+            ExtendedQuery::Changes { client, seen } => Ok(self.changes_now(token, client, seen).await?),
             // They are machines of other tokens.
             ExtendedQuery::Holders if token.is_some() => Ok(ExtendedAnswer::Holders(Vec::new())),
             ExtendedQuery::Snapshots(SnapshotQuery::Progress(_)) => {

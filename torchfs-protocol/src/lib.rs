@@ -51,6 +51,8 @@ pub mod patience;
 pub mod placement;
 #[cfg(feature = "runtime")]
 pub mod private_dir;
+#[doc(hidden)]
+pub mod process_limit;
 #[cfg(feature = "network")]
 pub mod rpc;
 #[cfg(feature = "network")]

@@ -137,6 +137,9 @@ table! {
         "stripes with more bad shards than parity that storage nodes try to restore";
     META_LOST_STRIPES: Gauge["node"] = "torchfs_meta_lost_stripes",
         "stripes whose content cannot be restored";
+    META_LEASES: Gauge["node"] = "torchfs_meta_leases", "clients with a lease; each change waits for all of them";
+    META_WATCHES: Counter = "torchfs_meta_watches_total", "answered watches: requests of clients that wait for changes";
+    META_REFUSED_LEASES: Counter = "torchfs_meta_refused_leases_total", "watches that asked for a lease and got none";
     META_PROPOSAL_SECONDS: Histogram = "torchfs_meta_proposal_seconds",
         "time from the proposal of a change until a majority has stored it and the leader has applied it";
 }

@@ -74,8 +74,8 @@ pub const META_DEADLINE: Duration = Duration::from_secs(20);
 /// So two waits and some delay fit into a [`LEASE`].
 pub const WATCH_WAIT: Duration = Duration::from_millis(200);
 
-/// How long the answer to a watch without a lease waits for further changes after the first. It limits each client to
-/// 200 requests per second.
+/// How long the answer to a watch without a lease waits for further changes after the first, at least. It grows with
+/// the number of such watches, up to [`WATCH_WAIT`].
 pub const WATCH_GATHER: Duration = Duration::from_millis(5);
 
 /// How long a client that watches may answer from memory. A hung client delays the changes of others by at most this
@@ -89,7 +89,8 @@ pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Clients treat their lease as this much shorter, because clocks may differ in speed by some percent.
 pub const LEASE_MARGIN: Duration = Duration::from_millis(50);
 
-/// A client without queries for this long does not renew its lease, so that others do not wait for it.
+/// A client without queries for this long does not renew its lease, so that others do not wait for it. It then
+/// stops watching, unless it has locks, a delegation or a subscriber.
 pub const LEASE_IDLE: Duration = Duration::from_secs(30);
 
 /// Approximate maximum number of changes in the answer to one watch.

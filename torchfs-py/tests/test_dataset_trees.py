@@ -24,6 +24,8 @@ from urls import counted, new_directory, orders_named, sent_requests
 
 import torchfs
 from torchfs._client import frozen
+from torchfs._client.agent import agent_for
+from torchfs._client.indexes import FrozenDirectory
 
 SUFFIXES = (".png", ".bin", ".npy", ".tar")
 
@@ -357,6 +359,8 @@ def test_a_loader_delivers_no_sample_of_a_later_snapshot(change, fs, point):
     if change == "made again":
         publish("friday", "v1")
         wait_until(lambda: os.path.exists(f"{mounted}/{name}"))
+    # Without this, the agent would take up to ten seconds to notice, and these few samples would have ended.
+    FrozenDirectory.open(agent_for(), f"{top}/{name}")
     for (kind, root), batches in passes.items():
         with pytest.raises(OSError, match="snapshot") as raised:
             for batch in batches:

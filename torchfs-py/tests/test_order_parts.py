@@ -1,9 +1,11 @@
 """Long orders are drawn and announced in parts. The samples stay the same, and the parts add up to them."""
 
+import errno
 import gc
 import itertools
 import random
 import sys
+import threading
 
 import pytest
 import test_same_samples as kinds
@@ -18,6 +20,7 @@ from urls import orders_named, sent_requests
 import torchfs
 from torchfs import ScheduledSampler, announce
 from torchfs._client.handles import put
+from torchfs._orders.named_plan import NamedPlan
 
 pytestmark = pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
 
@@ -30,6 +33,23 @@ def small_parts(monkeypatch):
         monkeypatch.setattr(f"torchfs._orders.samples.{name}", PART)
     monkeypatch.setattr("torchfs._samplers.rehearsal._OWN_SAMPLES_AT_ONCE", PART)
     monkeypatch.setattr("torchfs._samplers.rehearsal._LISTED_MAX", 1)
+
+
+@pytest.fixture
+def growing(monkeypatch):
+    """All orders grow as those on an index do: here from 4 samples to `PART`."""
+    monkeypatch.setattr("torchfs._orders.samples.is_indexed", lambda _: True)
+    monkeypatch.setattr("torchfs._orders.samples._FIRST_PART_INDEXED", 4)
+    monkeypatch.setattr("torchfs._orders.samples._PART_INDEXED", PART)
+
+
+@pytest.fixture(params=["equal", "growing"])
+def first_part(request):
+    """Returns a function for the samples in the first part, without workers. One that grows has two batches."""
+    if request.param == "equal":
+        return lambda _: PART
+    request.getfixturevalue("growing")
+    return lambda batch_size: max(4, 2 * (batch_size or 1))
 
 
 @pytest.fixture
@@ -69,7 +89,7 @@ def seeded():
     (lambda data: DistributedSampler(range(59), 2, 1), True),
     (torchfs.ResumableSampler, True),
 ])
-def test_the_parts_add_up_to_the_same_samples(make, is_predictable, batch_size, data, epochs):
+def test_the_parts_add_up_to_the_same_samples(make, is_predictable, batch_size, data, epochs, first_part):
     def training(wrap):
         torch.manual_seed(2)
         loader, seen = wrap(DataLoader(data, batch_size, sampler=make(data))), []
@@ -81,11 +101,11 @@ def test_the_parts_add_up_to_the_same_samples(make, is_predictable, batch_size, 
     plain = training(lambda loader: loader)
     assert training(announce) == plain
     assert epochs()[:3] == [[index for batch, _ in epoch for index in batch] for epoch in plain]
-    assert [len(order) for order in epochs()[3:]] == [PART] * is_predictable
+    assert [len(order) for order in epochs()[3:]] == [first_part(batch_size)] * is_predictable
 
 
 @pytest.mark.parametrize("name", kinds.SAMPLERS)
-def test_samplers_of_all_kinds_yield_the_same_in_parts(name, data, epochs):
+def test_samplers_of_all_kinds_yield_the_same_in_parts(name, data, epochs, first_part):
     plain = kinds.training(kinds.SAMPLERS[name])
     assert kinds.training(lambda: ScheduledSampler(kinds.SAMPLERS[name](), data)) == plain
     assert epochs() == [[step[0] for step in epoch] for epoch in plain]
@@ -136,11 +156,38 @@ def test_the_parts_end_when_the_sampler_chooses_otherwise(data, epochs):
     assert epochs() == [[0] * 2 * PART]
 
 
-def test_a_resumed_loader_announces_the_parts_that_remain(data, epochs):
+def test_a_resumed_loader_announces_the_parts_that_remain(data, epochs, first_part):
     first, second = (StatefulDataLoader(data, 4, sampler=DistributedSampler(data, 1, 0)) for _ in range(2))
     list(itertools.islice(first, 9))
     announce(second).load_state_dict(first.state_dict())
     assert read(second) == epochs()[0] == list(first.sampler)[36:]
+
+
+def test_a_growing_order_begins_where_a_resumed_loader_reads(data, epochs, mount, growing):
+    first, second = (StatefulDataLoader(data, None, sampler=DistributedSampler(data, 1, 0)) for _ in range(2))
+    list(itertools.islice(first, 23))
+    announce(second).load_state_dict(first.state_dict())
+    assert list(second) == epochs()[0] == list(first.sampler)[23:]
+    assert [len(entries) for _, entries in mount.orders] == [4, 16, 16, 1, 4]
+
+
+def test_the_loader_goes_on_while_a_growing_part_is_sent(data, epochs, growing, monkeypatch):
+    extend, may_send = NamedPlan.extend, threading.Event()
+    monkeypatch.setattr(NamedPlan, "extend", lambda *arguments: may_send.wait(30) and extend(*arguments))
+    samples = iter(ScheduledSampler(range(60), data))
+    assert list(itertools.islice(samples, 4)) == epochs()[0] == [0, 1, 2, 3]
+    may_send.set()
+    assert list(samples) == epochs()[0][4:] == list(range(4, 60))
+
+
+def test_a_growing_part_that_is_refused_ends_the_order_with_a_warning(data, epochs, growing, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.E2BIG, "too many entries")
+
+    monkeypatch.setattr(NamedPlan, "extend", refuse)
+    with pytest.warns(RuntimeWarning, match="too many entries") as warned:
+        assert list(ScheduledSampler(range(60), data)) == list(range(60))
+    assert len(warned) == 1 and epochs() == [[0, 1, 2, 3]]
 
 
 @pytest.fixture(scope="module")
@@ -184,6 +231,24 @@ def test_an_agent_always_knows_the_next_batch(kind, trouble, agent, url, monkeyp
         assert [each["entries"] for each in orders_named(name) if each["epoch"] == epoch + 1] == [PART]
     assert sum(each.get("continues", False) for each in sent) == 6
     if trouble == "none":
+        assert sum(row["opens"] for row in torchfs.stats(url)["epochs"] if name in str(row["name"])) == 120
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("kind", ["indices", "records"])
+def test_an_agent_takes_growing_parts(kind, is_killed, agent, url, growing):
+    dataset, name = DATASETS[kind](url), f"growing {kind} {is_killed}"
+    loader = announce(DataLoader(dataset, 4, sampler=DistributedSampler(dataset, 1, 0), collate_fn=numbers), name=name)
+    for epoch in range(2):
+        loader.sampler.set_epoch(epoch)
+        seen = []
+        for batch in loader:
+            seen += batch
+            if is_killed and (epoch, len(seen)) == (0, 20):
+                kill(agent)
+        assert seen == list(loader.sampler)
+        assert [each["entries"] for each in orders_named(name) if each["epoch"] == epoch + 1] == [8]
+    if not is_killed:
         assert sum(row["opens"] for row in torchfs.stats(url)["epochs"] if name in str(row["name"])) == 120
 
 

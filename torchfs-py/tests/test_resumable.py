@@ -2,6 +2,7 @@
 
 import copy
 import json
+import pickle
 import random
 import shutil
 from collections import Counter
@@ -17,6 +18,12 @@ import torchfs
 from torchfs.resumable import ResumableSampler
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+
+
+@pytest.fixture
+def computed(monkeypatch):
+    """Every full shuffle is computed, as that of a large dataset is."""
+    monkeypatch.setattr("torchfs.resumable._STORED_SAMPLES_MAX", 0)
 
 
 def samplers(size, ranks, state=None, **options):
@@ -43,11 +50,12 @@ def test_without_a_resume_it_equals_a_distributed_sampler():
 
 
 @pytest.mark.parametrize("options", [{}, {"pad": False}, {"drop_last": True}], ids=str)
-def test_jobs_of_any_size_complete_an_epoch(options):
+@pytest.mark.parametrize("shuffle", [1, 4], ids=["stored", "computed"])
+def test_jobs_of_any_size_complete_an_epoch(shuffle, options):
     choose = random.Random(2)
     for _ in range(200):
         size = choose.randrange(1, 60)
-        state, seen = {"seed": 4, "epoch": 2, "consumed": 0}, []
+        state, seen = {"seed": 4, "epoch": 2, "consumed": 0, "shuffle": shuffle}, []
         for _ in range(choose.randrange(4)):
             job = samplers(size, choose.randint(1, 6), state, **options)
             steps = choose.randint(0, (size - len(seen)) // len(job))
@@ -214,6 +222,46 @@ def test_a_distributed_checkpoint_of_an_earlier_release_loads_and_a_new_one_is_c
         rest(range(1, 10), "new")
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize("form", ["sampler", "template", "loader", "template of a loader", "loader with workers"])
+@pytest.mark.parametrize("release", ["0.2", "0.3", "this"])
+def test_a_distributed_checkpoint_keeps_its_order_where_a_new_one_is_computed(release, form, tmp_path, request):
+    def made():
+        sampler, workers = ResumableSampler(range(40)), int("workers" in form)
+        return StatefulDataLoader(range(40), None, sampler=sampler, num_workers=workers) if "loader" in form else sampler
+
+    if release == "this":
+        request.getfixturevalue("computed")
+    saved = made()
+    samples = iter(saved)
+    next(samples)
+    state = saved.state_dict()
+    dcp.save({"data": as_earlier_release(state) if release == "0.2" else state}, checkpoint_id=tmp_path)
+    rest = list(samples)
+    assert (rest == list(DistributedSampler(range(40), 1, 0))[1:]) == (release != "this")
+    request.getfixturevalue("computed")
+    resumed = made()
+    state = {"data": resumed.state_dict() if "template" in form else resumed}
+    dcp.load(state, checkpoint_id=tmp_path)
+    if "template" in form:
+        resumed.load_state_dict(state["data"])
+    assert list(resumed) == rest
+
+
+@pytest.mark.parametrize("form", ["state of 0.2", "state of 0.3", "pickle"])
+def test_a_training_of_an_earlier_release_keeps_the_order_of_a_distributed_sampler(form, computed):
+    sampler, theirs = ResumableSampler(range(50), 3, 1, seed=2), DistributedSampler(range(50), 3, 1, seed=2)
+    state = {**sampler.state_dict(), "consumed": 9, "shuffle": 1}
+    sampler.load_state_dict(as_earlier_release(state) if form == "state of 0.2" else state)
+    if form == "pickle":
+        del sampler._loaded_shuffle
+        sampler = pickle.loads(pickle.dumps(sampler))
+    assert list(sampler) == list(theirs)[3:]
+    sampler.set_epoch(1)
+    theirs.set_epoch(1)
+    assert list(sampler) == list(theirs) and sampler.state_dict()["shuffle"] == 1
+
+
 def test_a_first_state_is_saved_whole(tmp_path):
     state = ResumableSampler(range(9)).state_dict()
     torch.save(state, tmp_path / "state.pt")
@@ -235,6 +283,10 @@ def test_bad_input_is_explained(monkeypatch):
         sampler.load_state_dict({"yielded": 3})
     with pytest.raises(ValueError, match="consumed 11 samples, and the dataset has 10"):
         sampler.load_state_dict({"seed": 0, "epoch": 0, "consumed": 11})
+    with pytest.raises(ValueError, match="unknown order 5, which may need a later release"):
+        sampler.load_state_dict({**sampler.state_dict(), "shuffle": 5})
+    with pytest.raises(ValueError, match="saved with shuffle=True"):
+        ResumableSampler(range(10), shuffle=False).load_state_dict({**sampler.state_dict(), "shuffle": 4})
     with pytest.raises(ValueError, match="from this sampler"):
         next(sampler.track(DataLoader(range(10))))
     monkeypatch.setenv("WORLD_SIZE", "2")

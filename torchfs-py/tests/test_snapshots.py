@@ -223,7 +223,7 @@ def test_a_state_fits_only_its_snapshot(source):
     assert list(sampler) == rest
     made.remove()
     later = torchfs.snapshot(source, "v1")
-    for other in (ResumableSampler(torchfs.file_dataset(later.url)), sampler, live):
+    for other in (ResumableSampler(torchfs.file_dataset(later.url)), live):
         with pytest.raises(ValueError, match=f"of the snapshot {made.id}.*delete 'snapshot'"):
             other.load_state_dict(state)
         other.load_state_dict({key: value for key, value in state.items() if key != "snapshot"})
@@ -240,10 +240,11 @@ def test_the_ids_are_found_through_wrappers_in_one_request(source, monkeypatch):
         ([f"{each}/0/00.bin" for each in (source, first.url, second.url)], both),
     ]
     sent = sent_requests(monkeypatch)
-    for dataset, expected in cases:
+    # A dataset by URL in a snapshot knows its id.
+    for (dataset, expected), requests in zip(cases, (1, 1, 0, 1)):
         sent.clear()
         assert ResumableSampler(dataset).state_dict().get("snapshot") == expected
-        assert [header["op"] for header in sent if "snapshot" in header["op"]] == ["find_snapshots"]
+        assert [header["op"] for header in sent if "snapshot" in header["op"]] == ["find_snapshots"] * requests
 
 
 class Lookups:

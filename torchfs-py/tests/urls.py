@@ -12,7 +12,7 @@ import torchfs
 from torchfs._client.connection import Connection
 
 TESTS = Path(__file__).parent
-LATER_REQUESTS = ("list_files", "announce_indices", "copy_files", "create_copy", "list_directories", "settings")
+LATER_REQUESTS = ("list_files", "announce_indices", "copy_files", "create_copy", "list_directories", "settings", "open_frozen")
 
 
 def new_directory(fs):

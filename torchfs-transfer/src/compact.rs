@@ -32,7 +32,7 @@ use torchfs_core::meta::{
 use torchfs_core::namespace::{TreePage, TreePages};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
-use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result, StripeId};
+use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result, StripeId};
 
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;
@@ -81,7 +81,8 @@ impl CompactReport {
 /// Moves the small files below a directory into shared stripes, in the order of their names, and parts of other files
 /// out of short and sparse stripes. Contents, times and versions stay the same, so caches stay valid. The space of the
 /// old stripes is freed some minutes later. A stripe stays if files share its bytes, as with snapshots and copies, or
-/// if it is also used by an earlier version or by a file outside of the directory.
+/// if it is also used by an earlier version or by a file outside of the directory. The files of a snapshot
+/// with an index stay too.
 ///
 /// # Errors
 /// `NotFound` or `NotDirectory` for `path`, or if the cluster lets this client move nothing. All other errors are in
@@ -120,6 +121,9 @@ pub(crate) async fn compact_directory(
     };
     if client.is_scoped() {
         compactor.read_only = directories.iter().filter(|it| !it.is_writable).map(|it| it.ino).collect();
+    }
+    if root.is_frozen() {
+        compactor.note_snapshot(root.ino, path.clone()).await?;
     }
     compactor.collect(root.ino, path).await;
     compactor.finish().await;
@@ -160,6 +164,10 @@ struct Compactor<'a> {
     borders: HashMap<RemotePath, InodeId>,
     /// The wasteful files found so far that may have further names. Successive snapshots name the same files.
     linked: HashSet<InodeId>,
+    /// The directories found so far that are, or are in, a snapshot with an index.
+    indexed: HashSet<RemotePath>,
+    /// Their wasteful files. If one moved, each reader of the index would ask metadata for it.
+    unmovable: HashSet<InodeId>,
     /// The directories with wasteful files, and those above them. The second walk enters no others.
     wasteful_directories: HashSet<RemotePath>,
     ledger: StripeLedger,
@@ -178,6 +186,8 @@ impl<'a> Compactor<'a> {
             read_only,
             borders,
             linked,
+            indexed: HashSet::new(),
+            unmovable: HashSet::new(),
             wasteful_directories,
             ledger,
             report,
@@ -223,12 +233,22 @@ impl<'a> Compactor<'a> {
         for entry in entries {
             // A snapshot of a scope directory is in the scope, and has its name outside.
             let is_snapshot = entry.attr.is_frozen() && entry.name.as_bytes().contains(&b'@');
+            if walk == Walk::Survey && is_snapshot && entry.attr.kind == FileKind::Directory && !self.client.is_scoped()
+            {
+                self.note_snapshot(entry.attr.ino, directory.join(entry.name.as_bytes())).await?;
+            }
             if entry.attr.kind == FileKind::File {
                 self.add(walk, (directory, border), entry, &listed, &stripes).await;
             } else if self.scopes.contains(&entry.attr.ino) || is_snapshot && !self.scopes.is_empty() {
                 self.borders.insert(directory.join(entry.name.as_bytes()), entry.attr.ino);
             }
         }
+        Ok(())
+    }
+
+    async fn note_snapshot(&mut self, directory: InodeId, path: RemotePath) -> Result<()> {
+        let found = self.client.meta().snapshot_index(directory).await.if_found()?;
+        self.indexed.extend(found.is_some_and(|found| found.is_indexed).then_some(path));
         Ok(())
     }
 
@@ -273,6 +293,12 @@ impl<'a> Compactor<'a> {
         let is_recent = self.options.unchanged_since.is_some_and(|since| file.attr.ctime > since);
         let is_wasteful = file.extents().iter().any(|(_, source)| source.is_wasteful());
         let Some(profile) = file.attr.profile.filter(|_| !is_recent && is_wasteful) else { return };
+        if file.attr.is_frozen() && upwards(directory).any(|path| self.indexed.contains(&path)) {
+            self.unmovable.insert(file.attr.ino);
+        }
+        if self.unmovable.contains(&file.attr.ino) {
+            return self.ledger.stays(&file);
+        }
         if (file.attr.nlink > 1 || file.attr.is_frozen()) && !self.linked.insert(file.attr.ino) {
             return;
         }

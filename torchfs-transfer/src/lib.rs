@@ -2,7 +2,7 @@
 //! with [`put_stream`] and [`get_stream`]. [`sync_to_cluster`] and [`sync_from_cluster`] copy only what has changed.
 //! [`sync_from_objects`] and [`sync_to_objects`] do that for buckets. [`copy_tree`] and [`sync_within_cluster`] copy
 //! inside a cluster, and move no data. [`diff_trees`] compares two directories of a cluster, and [`restore_snapshot`]
-//! makes one equal to a snapshot.
+//! makes one equal to a snapshot. [`index_snapshot`] lets large jobs start without a listing.
 //!
 //! Copies leave out the snapshots below their source, and delete none in their target.
 //!
@@ -34,6 +34,7 @@ mod fetch_plan;
 mod get;
 mod import;
 mod import_check;
+mod index;
 mod links;
 mod local_file;
 mod local_tree;
@@ -75,6 +76,9 @@ pub use diff::{TreeChange, TreeChangeKind, TreeDiff, diff_trees};
 pub use exclusions::Exclusions;
 pub use get::get_tree;
 pub use import::{import_lazy, import_object_lazy};
+#[doc(hidden)]
+pub use index::index_large_snapshot;
+pub use index::{IndexReport, index_snapshot, remove_snapshot_index};
 pub use links::{LinkCount, SourceLinks, links_out_of};
 pub use objects::report::{ObjectReport, SkipReason};
 pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_to_objects};

@@ -17,11 +17,14 @@ mod steps;
 mod streams;
 mod tar_format;
 mod tar_records;
+mod tar_rows;
 #[cfg(test)]
 mod test;
 pub mod zip_encoding;
 mod zip_format;
 mod zip_index;
+
+pub(crate) use tar_rows::archive_rows;
 
 use crate::op_queue::is_of_the_cluster;
 use crate::tasks::{blocking, joined};

@@ -160,6 +160,13 @@ def observe_group(cluster: Cluster, observer: Observer) -> None:
     observer.command("sim --files 20 --machines 2")
 
 
+def status_with_holder(cluster: Cluster, *flags: str) -> list[Any]:
+    """A mount returns its delegation some seconds after its last change, so this makes one."""
+    tempfile.mkdtemp(dir=cluster.mountpoint / "queued")
+    subprocess.run(["sync", cluster.mountpoint / "queued"], check=True)
+    return cluster.json("status", *flags)
+
+
 def observe_mount(cluster: Cluster, observer: Observer) -> None:
     point, trace = cluster.mountpoint, cluster.directory / "trace"
     (point / ".torchfs/schedule").write_text('{"epoch": 0}\ndata/a\ndata/b\ndata/a\ndata/missing\n')
@@ -191,13 +198,14 @@ def observe_mount(cluster: Cluster, observer: Observer) -> None:
     for action, path in [("warm", "data"), ("check", "data"), ("pin", "data/a"), ("pins", None), ("warm", "missing")]:
         observer.request(action, path)
     observer.request("unpin", "data/a")
-    observer.command("status")
+    observer.observe("status", lambda: status_with_holder(cluster))
 
 
 def observe_failures(cluster: Cluster, observer: Observer) -> None:
     cluster.kill("store-0")
     wait_until("a storage node is down", lambda: cluster.stores_in("down") == 1)
-    for words in ["status --files", "fsck", "node ls"]:
+    observer.observe("status --files with a node down", lambda: status_with_holder(cluster, "--files"))
+    for words in ["fsck", "node ls"]:
         observer.command(words, when="with a node down")
 
     cluster.kill("store-1", "store-2")

@@ -15,6 +15,7 @@ Examples:
   torchfs snapshot restore /data@v3            makes /data equal to it again
   torchfs snapshot restore /data@v3 --to /exp  a writable clone
   torchfs snapshot digest /data@v3             a hash to log with a training
+  torchfs snapshot index /data@v3              jobs start without a listing
   torchfs snapshot rm /data@v3
 
 A snapshot is a read-only directory beside its source, with the files of one moment. Read it like any other: on a mount, \
@@ -124,6 +125,13 @@ Readers see the files change one by one. The command continues after an interrup
 The first digest reads all files. The cluster keeps their hashes, so the next snapshot reads only what has changed. Modes, \
 owners and times are not part of the digest. docs/snapshots.md shows how b3sum reproduces it.")]
     Digest(SnapshotDigestArgs),
+    /// Build the index of a snapshot, so that datasets by URL start at once and leave the metadata leader alone
+    #[command(after_help = "\
+The index has the names and places of all files, and of the members of .tar files. It takes about 13 bytes for each. \
+`torchfs snapshot` builds it by itself for 10,000 files or more, and for 1 GiB of .tar files. Programs need no change.
+
+The index of a token with a scope serves only that token. docs/training/large-jobs.md has all rules.")]
+    Index(SnapshotIndexArgs),
 }
 
 #[derive(Debug, Args)]
@@ -134,6 +142,21 @@ pub struct SnapshotCreateArgs {
     /// Protect it: nobody can remove it until an administrator runs `snapshot unprotect`
     #[arg(long)]
     pub protect: bool,
+    /// Build its index, also if it is small [default: from 10,000 files on, or 1 GiB of .tar files]
+    #[arg(long, conflicts_with = "no_index")]
+    pub index: bool,
+    /// Build no index. `snapshot index` can do that later
+    #[arg(long)]
+    pub no_index: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SnapshotIndexArgs {
+    #[arg(value_name = "SNAPSHOT")]
+    pub path: OsString,
+    /// Remove the index instead. Jobs that use it fail some minutes later
+    #[arg(long)]
+    pub remove: bool,
 }
 
 #[derive(Debug, Args)]

@@ -1,8 +1,9 @@
-//! `torchfs snapshot`: lists, protects and removes snapshots. Its submodules make, compare, restore and hash them.
+//! `torchfs snapshot`: lists, protects and removes snapshots. Its submodules make, compare, restore, hash and index them.
 
 mod create;
 mod diff;
 mod digest;
+mod index;
 mod restore;
 
 use super::connect;
@@ -21,6 +22,9 @@ pub async fn run(global: &GlobalArgs, args: SnapshotArgs, stop: &mut StopSignals
     let action = match (action, path) {
         (Some(_), None) if options.message.is_some() || options.protect => {
             return Err(CommandError::usage("--message and --protect are for a new snapshot, and come after `create`"));
+        }
+        (Some(_), None) if options.index || options.no_index => {
+            return Err(CommandError::usage("--index and --no-index are for a new snapshot, and come after `create`"));
         }
         (Some(action), None) => action,
         (None, Some(path)) => SnapshotAction::Create { path, label, options },
@@ -44,6 +48,7 @@ pub async fn run(global: &GlobalArgs, args: SnapshotArgs, stop: &mut StopSignals
         }
         SnapshotAction::Diff { old, new } => stop.or_interrupted(diff::run(global, old, new, is_json)).await,
         SnapshotAction::Restore(args) => Box::pin(restore::run(global, &args, is_json, stop)).await,
+        SnapshotAction::Index(args) => stop.or_interrupted(index::run(global, &args, is_json)).await,
         SnapshotAction::Digest(args) => stop.or_interrupted(digest::run(global, &args, is_json)).await,
     }
 }

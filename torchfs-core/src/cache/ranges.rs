@@ -6,7 +6,7 @@ use super::epochs::Availability;
 use super::readahead::ReadBuffers;
 use super::{Cache, CachedFile};
 use crate::ids::InodeId;
-use crate::policy::{DataFile, EpochProgress, OrderName};
+use crate::policy::{DataFile, OrderName};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ pub(crate) struct RecordMemory(#[expect(dead_code, reason = "it is only dropped"
 #[derive(Debug)]
 pub(crate) struct RecordRead {
     pub name: OrderName,
-    pub epoch: EpochProgress,
+    /// The number of its epoch, and the entries of that.
+    pub epoch: (u64, u64),
     pub file: InodeId,
     pub found: Availability,
     /// Whether its bytes come from the memory of the order. Other reads count as reads when they reach the cache.
@@ -58,8 +59,8 @@ impl Cache {
         self.shared.counters.hits.add(count(Availability::Complete));
         self.shared.counters.misses.add(count(Availability::InFlight));
         let mut index = self.shared.index();
-        for RecordRead { name, epoch, file, found, .. } in reads {
-            index.epochs.opened((Some(name), Some(epoch.epoch)), *file, |_| epoch.entries, *found);
+        for RecordRead { name, epoch: (epoch, entries), file, found, .. } in reads {
+            index.epochs.opened((Some(name), Some(*epoch)), *file, |_| *entries, *found);
         }
     }
 

@@ -12,6 +12,7 @@ use crate::integrity::ShardHash;
 use crate::layout::{Stripe, widen_to_chunks};
 use crate::metrics::{GROUP_FAILURES, GROUP_NODES, InstanceCounter};
 use crate::policy::group::{HomeCandidate, earlier_homes, ranked_homes};
+use crate::recent_map::RecentMap;
 use crate::shard::{ShardBlocks, ShardRead};
 use crate::stripe::offload;
 use bytes::Bytes;
@@ -65,12 +66,17 @@ pub(super) struct GroupNodes {
     failures: InstanceCounter,
 }
 
-/// The nodes at one time. All fields have the same order.
+/// Shards whose homes a list remembers at least, in under 2 MiB. Ranking visits every node.
+const HOMES_KEPT: usize = 32 * 1024;
+
+/// The nodes at one time. All lists have the same order.
 #[derive(Debug, Default)]
 pub(super) struct GroupNodeList {
     listed: Arc<[CacheNode]>,
     candidates: Vec<HomeCandidate>,
     pub nodes: Vec<Arc<GroupNode>>,
+    /// The results of [`GroupNodeList::homes`] by the key of the shard.
+    homes: Mutex<RecentMap<u64, [Option<u32>; 2], HOMES_KEPT>>,
 }
 
 /// One cache node, until it leaves.
@@ -291,14 +297,26 @@ fn request_for(wanted: &[ShardChunks], fetch_for: Option<ReadPurpose>) -> GroupR
 }
 
 impl GroupNodeList {
+    /// The indices of the best two homes of a shard, the best first.
+    fn homes(&self, key: ShardKey) -> impl Iterator<Item = usize> + use<> {
+        let known = self.homes.lock().get(key.rank_key()).copied();
+        let homes = known.unwrap_or_else(|| {
+            let ranked = ranked_homes(key.rank_key(), &self.candidates, 2);
+            let homes = [0, 1].map(|rank| ranked.get(rank).map(|&index| index as u32));
+            self.homes.lock().insert(key.rank_key(), homes);
+            homes
+        });
+        homes.into_iter().flatten().map(|index| index as usize)
+    }
+
     /// The index of the node to ask for a shard: its home or, if that is avoided, the next in rank.
     pub fn node_for(&self, key: ShardKey) -> Option<usize> {
-        ranked_homes(key.rank_key(), &self.candidates, 2).into_iter().find(|&index| !self.nodes[index].is_avoided())
+        self.homes(key).find(|&index| !self.nodes[index].is_avoided())
     }
 
     /// Whether no other node ranks first for a shard.
     pub fn is_home(&self, id: CacheNodeId, key: ShardKey) -> bool {
-        ranked_homes(key.rank_key(), &self.candidates, 1).first().is_none_or(|&index| self.listed[index].id == id)
+        self.homes(key).next().is_none_or(|index| self.listed[index].id == id)
     }
 
     /// The nodes that were the home of a shard before this one, the latest first.
@@ -323,7 +341,7 @@ impl GroupNodeList {
                 }
             });
         }
-        GroupNodeList { listed, candidates, nodes }
+        GroupNodeList { listed, candidates, nodes, homes: Mutex::default() }
     }
 }
 

@@ -50,6 +50,8 @@ pub use orders::epochs::{AnnouncedOrder, EpochOrder, PathList};
 #[doc(hidden)]
 pub use orders::file_listing::DatasetListing;
 #[doc(hidden)]
+pub use orders::frozen::{DatasetView, FrozenDirectory, ViewRow};
+#[doc(hidden)]
 pub use orders::indices::IndexOrder;
 pub use orders::pins::Pin;
 pub use orders::records::{RecordOrder, RecordRange};
@@ -57,6 +59,8 @@ pub use orders::warm::{WarmOrder, Warming};
 #[doc(hidden)]
 pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
+#[doc(hidden)]
+pub use paths::snapshot_indexing::IndexBuild;
 pub use paths::snapshots::SnapshotOptions;
 pub use paths::tree::PatternScope;
 pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};

@@ -98,6 +98,12 @@ impl FileContent {
         }
     }
 
+    /// The reverse of [`FileContent::new`].
+    pub(crate) fn to_content(&self) -> Content {
+        let stripes = self.stripes.values().map(|stripe| Stripe::clone(stripe)).collect();
+        Content { extents: self.extents.extents().to_vec(), stripes }
+    }
+
     /// The version that a commit produces if no other client commits in between.
     pub(crate) fn changed(&self, change: &ContentChange, attr: Attr) -> FileContent {
         let mut extents = self.extents.clone();

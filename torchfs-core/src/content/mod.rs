@@ -17,6 +17,7 @@
 //! ```
 
 mod file_content;
+mod indexed;
 mod location;
 mod origin_objects;
 mod origin_parts;

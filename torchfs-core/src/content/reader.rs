@@ -1,12 +1,14 @@
 //! [`RangeReader`]: fetches the bytes of located ranges from their sources.
 
 use super::file_content::FileContent;
+use super::indexed::{IndexedExtents, is_plausible};
 use super::location::{FileRange, Location, OriginPart, stripe_range};
 use super::origin_parts::{OriginParts, PartContent};
 use crate::cache::ByteSource;
 use crate::cache_group::{GroupReader, ReadIntent};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
+use crate::meta::{Attr, Content};
 use crate::namespace::Namespace;
 use crate::stripe::{StripeIo, StripeRead};
 use async_trait::async_trait;
@@ -33,6 +35,7 @@ pub struct RangeReader {
     origins: Arc<OriginParts>,
     group: Option<Arc<GroupReader>>,
     intent: ReadIntent,
+    indexed: Arc<IndexedExtents>,
 }
 
 impl RangeReader {
@@ -42,7 +45,7 @@ impl RangeReader {
         origins: Arc<OriginParts>,
         group: Option<Arc<GroupReader>>,
     ) -> Self {
-        RangeReader { namespace, stripes, origins, group, intent: ReadIntent::Unknown }
+        RangeReader { namespace, stripes, origins, group, intent: ReadIntent::Unknown, indexed: Arc::default() }
     }
 
     pub(crate) fn namespace(&self) -> &Namespace {
@@ -112,6 +115,32 @@ impl RangeReader {
     pub async fn open(&self, ino: InodeId) -> Result<FileContent> {
         let (attr, content) = self.namespace.open(ino).await?;
         Ok(FileContent::new(attr, content))
+    }
+
+    /// Notes that a range of the index of a snapshot has the extents of a frozen file.
+    pub(crate) fn note_indexed(&self, ino: InodeId, index: &Arc<FileContent>, range: Range<u64>) {
+        self.indexed.add(ino, (index.clone(), range));
+    }
+
+    /// As [`RangeReader::open`], but an index may answer. Then the content may have moved since.
+    pub(crate) fn open_listed(&self, ino: InodeId) -> BoxFuture<'_, Result<FileContent>> {
+        Box::pin(async move {
+            let Some((index, range)) = self.indexed.get(ino) else { return self.open(ino).await };
+            let bytes = match self.fetch(index.range(range)?).await {
+                // The index was removed.
+                Err(error) if error.kind() == ErrorKind::Stale => return self.open(ino).await,
+                bytes => bytes?,
+            };
+            let found = postcard::from_bytes::<(Attr, Content)>(&bytes).ok();
+            let (attr, content) =
+                found.filter(|(attr, content)| attr.ino == ino && is_plausible(content)).ok_or_else(|| {
+                    Error::new(
+                        ErrorKind::Corrupt,
+                        "the index of the snapshot is damaged: the extents of a file cannot be decoded",
+                    )
+                })?;
+            Ok(FileContent::new(attr, content))
+        })
     }
 
     /// The bytes that a caller should keep requested, so that all sources are busy.

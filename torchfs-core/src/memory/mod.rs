@@ -3,13 +3,11 @@
 //! Each use has a cap of its own, so none waits for another. What grows with the dataset or with the number of readers
 //! comes on top: docs/limits.md has its sizes.
 
-mod limit;
-
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::size_text;
-use limit::ProcessLimit;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
+use torchfs_protocol::process_limit::ProcessLimit;
 
 const MIB: u64 = 1 << 20;
 

@@ -97,6 +97,7 @@ impl Namespace {
     ///
     /// The client holds a *lease* for it, and each change of another client waits one round trip for this one. So call
     /// it only in programs that live for long and repeat their queries, and [leave](Namespace::leave) at the end.
+    /// A client that has sent next to no query for 30 seconds has no lease until it sends more.
     pub async fn cache_metadata(&self) {
         self.watcher.cache_metadata().await;
     }

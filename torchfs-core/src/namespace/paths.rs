@@ -4,7 +4,7 @@ use super::Namespace;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, Name, Resolved};
+use crate::meta::{Attr, FileKind, MetaSession, Name, Resolved};
 use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use futures::future::BoxFuture;
 use std::borrow::Cow;
@@ -20,7 +20,7 @@ impl Namespace {
     /// Resolves a path from the root, and follows a link at its end. Only the last name may be missing.
     pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
         match self.has_cached_names(path) {
-            true => self.resolve_names(path, TrailingLink::Follow, &UserCredentials::ROOT).await,
+            true => resolve_names(self, path, TrailingLink::Follow, &UserCredentials::ROOT).await,
             false => self.session().resolve(path).await,
         }
     }
@@ -28,9 +28,32 @@ impl Namespace {
     /// Like [`Namespace::resolve`], but returns a link at the end itself.
     pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
         match self.has_cached_names(path) {
-            true => self.resolve_names(path, TrailingLink::Return, &UserCredentials::ROOT).await,
+            true => resolve_names(self, path, TrailingLink::Return, &UserCredentials::ROOT).await,
             false => self.session().resolve_no_follow(path).await,
         }
+    }
+
+    /// Tells [observers](MetaSession::observe) all changes that were acknowledged before the call, and returns the inode
+    /// at a path. That needs no request with a lease, and one without, which all waiting callers share.
+    ///
+    /// `None` if the path leads nowhere, or if observers may lack changes: the client caches no metadata, or has queued some.
+    ///
+    /// # Errors
+    /// If metadata does not answer. During an outage, this returns when answers from memory are allowed.
+    pub(crate) fn resolve_observed<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Option<InodeId>>> {
+        Box::pin(async move {
+            let found = async {
+                if !self.watcher.catch_up().await? {
+                    return Ok(None);
+                }
+                let session = self.as_of_catch_up();
+                Ok::<_, Error>(resolve_names(&session, path, TrailingLink::Follow, &UserCredentials::ROOT).await?.attr)
+            };
+            match found.await {
+                Err(error) if error.kind().is_transient() => Err(error),
+                found => Ok(found.ok().flatten().map(|attr| attr.ino).filter(|_| !self.has_queued_changes())),
+            }
+        })
     }
 
     /// The inode at a path, as `reader` finds it.
@@ -39,7 +62,7 @@ impl Namespace {
     /// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists.
     pub(crate) fn find<'a>(&'a self, reader: &'a UserCredentials, path: &'a [u8]) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
-            let Resolved { name, attr, .. } = self.resolve_names(&plain(path), TrailingLink::Follow, reader).await?;
+            let Resolved { name, attr, .. } = resolve_names(self, &plain(path), TrailingLink::Follow, reader).await?;
             let name = || name.as_ref().map(Name::to_string).unwrap_or_default();
             attr.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("there is no '{}'", name())))
         })
@@ -49,59 +72,59 @@ impl Namespace {
     pub(crate) fn has_cached_names(&self, path: &[u8]) -> bool {
         self.watcher.has_lease() && path.len() <= PATH_BYTES_MAX
     }
+}
 
-    /// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
-    fn resolve_names<'a>(
-        &'a self,
-        path: &'a [u8],
-        last_link: TrailingLink,
-        reader: &'a UserCredentials,
-    ) -> BoxFuture<'a, Result<Resolved>> {
-        Box::pin(async move {
-            let (root, mut way) = (self.attr(InodeId::ROOT).await?, Vec::<(Name, Attr)>::new());
-            let (mut rest, mut links) = (reversed_components(path), 0);
-            while let Some(component) = rest.pop() {
-                if is_idle(&component) {
-                    continue;
-                }
-                let directory = way.last().map_or(&root, |(_, attr)| attr);
-                if !reader.may_search(directory) {
-                    return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
-                }
-                if component == b".." {
-                    way.pop();
-                    continue;
-                }
-                let name = Name::new(component)?;
-                let found = match self.lookup(directory.ino, name.clone()).await {
-                    Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                    Err(_) if rest.iter().all(|component| is_idle(component)) => {
-                        return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });
-                    }
-                    Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
-                    Ok(found) => found,
-                };
-                if found.kind == FileKind::Symlink && (last_link == TrailingLink::Follow || !rest.is_empty()) {
-                    links += 1;
-                    if links > LINKS_FOLLOWED_MAX {
-                        let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");
-                        return Err(Error::new(ErrorKind::SymlinkLoop, message));
-                    }
-                    let target = self.read_link(found.ino).await?;
-                    if target.starts_with(b"/") {
-                        way.clear();
-                    }
-                    rest.extend(reversed_components(&target));
-                } else if found.kind == FileKind::Directory || rest.is_empty() {
-                    way.push((name, found));
-                } else {
-                    return Err(Error::new(ErrorKind::NotDirectory, format!("'{name}' is not a directory")));
-                }
+/// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
+fn resolve_names<'a>(
+    session: &'a MetaSession,
+    path: &'a [u8],
+    last_link: TrailingLink,
+    reader: &'a UserCredentials,
+) -> BoxFuture<'a, Result<Resolved>> {
+    Box::pin(async move {
+        let (root, mut way) = (session.attr(InodeId::ROOT).await?, Vec::<(Name, Attr)>::new());
+        let (mut rest, mut links) = (reversed_components(path), 0);
+        while let Some(component) = rest.pop() {
+            if is_idle(&component) {
+                continue;
             }
-            let (name, attr) = way.pop().map_or((None, root), |(name, attr)| (Some(name), attr));
-            Ok(Resolved { parent: way.last().map_or(InodeId::ROOT, |(_, parent)| parent.ino), name, attr: Some(attr) })
-        })
-    }
+            let directory = way.last().map_or(&root, |(_, attr)| attr);
+            if !reader.may_search(directory) {
+                return Err(Error::new(ErrorKind::PermissionDenied, "a directory on the way may not be searched"));
+            }
+            if component == b".." {
+                way.pop();
+                continue;
+            }
+            let name = Name::new(component)?;
+            let found = match session.lookup(directory.ino, name.clone()).await {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                Err(_) if rest.iter().all(|component| is_idle(component)) => {
+                    return Ok(Resolved { parent: directory.ino, name: Some(name), attr: None });
+                }
+                Err(_) => return Err(Error::new(ErrorKind::NotFound, format!("there is no '{name}' on the way"))),
+                Ok(found) => found,
+            };
+            if found.kind == FileKind::Symlink && (last_link == TrailingLink::Follow || !rest.is_empty()) {
+                links += 1;
+                if links > LINKS_FOLLOWED_MAX {
+                    let message = format!("more than {LINKS_FOLLOWED_MAX} links on the way");
+                    return Err(Error::new(ErrorKind::SymlinkLoop, message));
+                }
+                let target = session.read_link(found.ino).await?;
+                if target.starts_with(b"/") {
+                    way.clear();
+                }
+                rest.extend(reversed_components(&target));
+            } else if found.kind == FileKind::Directory || rest.is_empty() {
+                way.push((name, found));
+            } else {
+                return Err(Error::new(ErrorKind::NotDirectory, format!("'{name}' is not a directory")));
+            }
+        }
+        let (name, attr) = way.pop().map_or((None, root), |(name, attr)| (Some(name), attr));
+        Ok(Resolved { parent: way.last().map_or(InodeId::ROOT, |(_, parent)| parent.ino), name, attr: Some(attr) })
+    })
 }
 
 fn reversed_components(path: &[u8]) -> Vec<Vec<u8>> {

@@ -116,6 +116,11 @@ impl TreePages {
         TreePages { is_depth_first: true, ..self }
     }
 
+    /// Sets the entries of a page.
+    pub(crate) fn with_page_entries(self, page_entries: u32) -> Self {
+        TreePages { page_entries, ..self }
+    }
+
     /// Keeps extents out of the client's cache of metadata, for a caller that remembers them itself.
     pub(crate) fn unremembered(self) -> Self {
         TreePages { is_remembered: false, ..self }

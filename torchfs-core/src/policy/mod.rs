@@ -4,6 +4,7 @@
 //! policies: an [`EvictionPolicy`](eviction::EvictionPolicy) orders the files that may leave, and a
 //! [`PrefetchPolicy`](prefetch::PrefetchPolicy) names the file to fetch next. A [`Timeline`] knows the announced
 //! orders of one reader, and when each file is read next. Several readers announce theirs under an [`OrderName`] each.
+//! The rules by which it follows a reader are in `follower`, which orders that wait in memory use too.
 //!
 //! A cache of two files, whose reader has announced that it will read three:
 //!
@@ -34,6 +35,7 @@
 //! ```
 
 pub mod eviction;
+pub(crate) mod follower;
 #[doc(hidden)]
 pub mod group;
 mod order_name;
@@ -44,12 +46,12 @@ pub mod prefetch;
 mod residency;
 mod timeline;
 
+pub use follower::EpochProgress;
 pub use order_name::OrderName;
 pub use pin_set::PinSet;
 pub use planner::AffectedFiles;
 pub use residency::{Fetch, InsertCause, ResidencyEngine, Resident, Usage};
-pub(crate) use timeline::check_continued;
+pub(crate) use timeline::FileList;
 pub use timeline::{
-    AnnouncedOpen, DataFile, Dataset, ENTRIES_MAX, EpochProgress, PreparedSchedule, REORDER_DEFAULT, Schedule,
-    Timeline, interleave,
+    AnnouncedOpen, DataFile, Dataset, ENTRIES_MAX, PreparedSchedule, REORDER_DEFAULT, Schedule, Timeline, interleave,
 };

@@ -11,10 +11,11 @@
 //! They are still used block by block: each block is restored from the same block of k others.
 
 use super::flow::FlowPosition;
-use super::range_read::{CONDITION_DEADLINE, FailedRead, StripeRangeRead};
+use super::range_read::{DELETED, FailedRead, StripeRangeRead};
 use super::{StripeIo, join, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{ShardRange, Stripe};
+use crate::meta::StripeCondition;
 use crate::settings::BLOCK_BYTES;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -58,7 +59,7 @@ impl StripeIo {
                 failed.error.kind(),
                 ErrorKind::Unavailable | ErrorKind::DataLoss | ErrorKind::PermissionDenied
             );
-            let moved = if may_have_moved { self.look_up_nodes(&stripe).await } else { None };
+            let moved = if may_have_moved { self.look_up_nodes(&stripe).await? } else { None };
             let Some(moved) = moved else {
                 return self.read_damaged(&stripe, stripe.shape.covering(range), failed).await;
             };
@@ -71,15 +72,20 @@ impl StripeIo {
         })
     }
 
-    /// Asks metadata for the nodes of a stripe. `None` if they are the same as before.
-    async fn look_up_nodes(&self, stripe: &Arc<Stripe>) -> Option<Arc<Stripe>> {
-        let records = self.shared.meta.stripe_records(vec![stripe.id]);
-        let record = tokio::time::timeout(CONDITION_DEADLINE, records).await.ok()?.ok()?.pop()??;
-        let has_moved = record.nodes != stripe.nodes;
-        has_moved.then(|| {
-            self.shared.relocated.insert(record);
-            self.shared.relocated.locate(stripe)
-        })
+    /// Asks metadata for the nodes of a stripe. `None` unless it names others. Fails if the stripe was deleted, which
+    /// nodes that are gone cannot tell.
+    async fn look_up_nodes(&self, stripe: &Arc<Stripe>) -> Result<Option<Arc<Stripe>>> {
+        let lookups = &self.shared.lookups;
+        match lookups.record(stripe.id).await {
+            Ok(Some(record)) if record.nodes != stripe.nodes => {
+                self.shared.relocated.insert(record);
+                Ok(Some(self.shared.relocated.locate(stripe)))
+            }
+            Ok(None) if lookups.condition(stripe.id).await == Some(StripeCondition::Deleted) => {
+                Err(Error::new(DELETED.0, format!("stripe {} {}", stripe.id, DELETED.1)))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Reads ranges of shards again, block by block, after a read for which too many shards were damaged. Each block may

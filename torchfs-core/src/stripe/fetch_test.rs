@@ -201,7 +201,7 @@ async fn nodes_that_are_away_are_not_damage() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deleted_stripe_is_stale_and_not_damage() {
-    for away in 0..=3 {
+    for away in 0..=6 {
         let rig = StripeRig::new(6);
         let (stripe, _) = rig.write(Profile::DEFAULT, 500_000, 10).await;
         (0..away).for_each(|index| rig.make(Trouble::Down, &stripe, index));
@@ -307,6 +307,22 @@ async fn a_read_succeeds_after_all_shards_have_moved() {
     }
     rig.assert_reads(&stripe, 0..500_000, &content).await;
     assert_eq!(rig.reported().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lookups_of_many_stripes_share_a_request() {
+    let (rig, mut written) = (StripeRig::new(12), Vec::new());
+    for seed in 0..20 {
+        written.push(rig.write(Profile::DEFAULT, 5000, seed).await);
+    }
+    for (stripe, _) in &written {
+        rig.meta.records.lock().insert(stripe.id, Stripe::clone(stripe));
+    }
+    let lookups = written.iter().map(|(stripe, _)| rig.io.shared.lookups.record(stripe.id));
+    for (found, (stripe, _)) in futures::future::join_all(lookups).await.into_iter().zip(&written) {
+        assert_eq!(found.expect("answers"), Some(Stripe::clone(stripe)));
+    }
+    assert_eq!(rig.meta.lookups.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,6 +21,7 @@ mod encode;
 mod fetch;
 mod flow;
 mod latency;
+mod lookups;
 mod many;
 mod packer;
 mod proof_fallback;
@@ -66,6 +67,7 @@ use crate::shard::ShardStores;
 use crate::traffic::TrafficStats;
 use bytes::{Bytes, BytesMut};
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
+use lookups::StripeLookups;
 use proof_fallback::ProofFallback;
 use release::ReleaseQueue;
 use relocated::RelocatedStripes;
@@ -102,6 +104,7 @@ struct StripeIoState {
     reads: Arc<FlowControl>,
     sends: Arc<FlowControl>,
     relocated: Arc<RelocatedStripes>,
+    lookups: StripeLookups,
     /// `None` for the records of other clients.
     reporter: Option<DamageReporter>,
     writes: write::Writes,
@@ -143,6 +146,7 @@ impl StripeIo {
         let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
         let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
         let shared = StripeIoState {
+            lookups: StripeLookups::new(&meta),
             releases: ReleaseQueue::new(meta.clone(), stores.clone()),
             meta,
             stores,
@@ -173,6 +177,7 @@ impl StripeIo {
             reads: FlowControl::with_lateness(own.stores.clone(), 2 * SMALL_REQUEST_BYTES, Lateness::Silence),
             sends: own.sends.clone(),
             relocated: Arc::default(),
+            lookups: StripeLookups::new(&own.meta),
             reporter: None,
             writes: write::Writes::default(),
             releases: own.releases.clone(),

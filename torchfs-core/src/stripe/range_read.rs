@@ -29,7 +29,6 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// A read chooses any k shards if that costs at most one part in this many of further bytes.
@@ -49,10 +48,7 @@ impl From<Error> for FailedRead {
     }
 }
 
-/// How long a failed read waits for metadata to say whether the stripe was deleted, and whether its shards have moved.
-pub(super) const CONDITION_DEADLINE: Duration = Duration::from_secs(5);
-
-const DELETED: (ErrorKind, &str) = (ErrorKind::Stale, "was deleted; open the file again");
+pub(super) const DELETED: (ErrorKind, &str) = (ErrorKind::Stale, "was deleted; open the file again");
 const LOST: (ErrorKind, &str) = (ErrorKind::DataLoss, "is lost: too few of its shards exist");
 const UNAVAILABLE: (ErrorKind, &str) = (ErrorKind::Unavailable, "cannot be read now");
 const REFUSED: (ErrorKind, &str) = (ErrorKind::PermissionDenied, "cannot be read with this token");
@@ -485,10 +481,8 @@ impl<'a> StripeRangeRead<'a> {
 
 /// Asks metadata whether a stripe with missing shards was deleted.
 async fn tell_loss_from_deletion(shared: &StripeIoState, stripe: StripeId, is_lost: bool) -> (ErrorKind, &'static str) {
-    let stripes = [stripe];
-    let conditions = tokio::time::timeout(CONDITION_DEADLINE, shared.meta.stripe_conditions(&stripes)).await;
-    match conditions.ok().and_then(Result::ok).as_deref() {
-        Some([StripeCondition::Deleted]) => DELETED,
+    match shared.lookups.condition(stripe).await {
+        Some(StripeCondition::Deleted) => DELETED,
         Some(_) if is_lost => LOST,
         None if is_lost => UNKNOWN,
         _ => UNAVAILABLE,

@@ -9,20 +9,23 @@ use crate::error::Result;
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::layout::Stripe;
 use crate::meta::MetaSession;
+use crate::recent_map::RecentMap;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of waiting shards. Further ones are dropped.
 const QUEUE_MAX: usize = 1024;
-/// Maximum number of shards remembered as looked up. Beyond it, all are forgotten and may be looked up again.
-const REMEMBERED_MAX: usize = 16 * 1024;
+/// Shards that are remembered as looked up, at least. Others may be looked up again.
+const REMEMBERED: usize = 16 * 1024;
 /// Maximum number of shards in one request.
 const BATCH_MAX: usize = 256;
+/// Pause before a request that would not be full. When a node fails, all machines of a job look up the same shards.
+const BATCH_PAUSE: Duration = Duration::from_millis(100);
 /// A shard that fails after this time is looked up again. It may have moved or was repaired meanwhile.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 
@@ -41,7 +44,7 @@ pub(super) struct FailedShard {
 pub(super) struct DamageReporter {
     meta: MetaSession,
     relocated: Arc<RelocatedStripes>,
-    reported: Mutex<HashMap<FailedShard, Instant>>,
+    reported: Mutex<RecentMap<FailedShard, Instant, REMEMBERED>>,
     task: Mutex<Option<Task>>,
 }
 
@@ -67,11 +70,8 @@ impl DamageReporter {
 
     fn is_new(&self, shard: FailedShard) -> bool {
         let mut reported = self.reported.lock();
-        if reported.get(&shard).is_some_and(|at| at.elapsed() < REPEAT_AFTER) {
+        if reported.get(shard).is_some_and(|at| at.elapsed() < REPEAT_AFTER) {
             return false;
-        }
-        if reported.len() >= REMEMBERED_MAX {
-            reported.clear();
         }
         reported.insert(shard, Instant::now());
         true
@@ -95,6 +95,9 @@ async fn look_up_all(meta: MetaSession, relocated: Arc<RelocatedStripes>, mut wa
     while waiting.recv_many(&mut shards, BATCH_MAX).await > 0 {
         if let Err(error) = look_up(&meta, &relocated, &shards).await {
             tracing::warn!(%error, shards = shards.len(), "failed shards could not be looked up or reported");
+        }
+        if waiting.len() < BATCH_MAX {
+            sleep(BATCH_PAUSE).await;
         }
         shards.clear();
     }

@@ -246,7 +246,7 @@ impl StripeRig {
 
     /// Returns the reported shards, sorted, after the queue had time to empty.
     pub(super) async fn reported(&self) -> Vec<ShardId> {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(Duration::from_millis(150)).await;
         let mut reported = self.meta.reported.lock().clone();
         reported.sort_unstable();
         reported

@@ -4,6 +4,7 @@
 //! atomic only within one key space: after a power cut, two key spaces of one store may be at different points.
 
 use super::{ClosedSignal, Durability, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch, fjall_journal};
+use fjall::compaction::Leveled;
 use fjall::config::PinningPolicy;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
 use parking_lot::RwLock;
@@ -21,6 +22,10 @@ const JOURNAL_BYTES_MAX: u64 = 256 << 20;
 /// Number of open table files per store: an eighth of the process's descriptors, within these bounds. fjall needs 10.
 const TABLE_FILES_MIN: usize = 10;
 const TABLE_FILES_MAX: usize = 256;
+
+/// The size of a table, in memtables. The first level holds four tables, and every fourth flush rewrites all of it. With
+/// smaller tables, compaction would fall behind: fjall compacts only once after each flush.
+const TABLE_MEMTABLES: u64 = 2;
 
 /// How synchronous writes reach the disk. `fdatasync` writes everything needed to read the journal back, but not the
 /// modification time, which saves a commit of the file system.
@@ -119,7 +124,12 @@ impl KvStore for FjallStore {
     }
 
     fn is_outdated(&self, name: &str) -> Result<bool> {
-        let is_outdated = |space: &Keyspace| space.config.filter_block_pinning_policy.contains(&false);
+        // fjall does not tell the size of a key space's memtable, but that of its tables.
+        let compaction = space_options(self.0.options.memtable_bytes).compaction_strategy.get_config();
+        let is_outdated = |space: &Keyspace| {
+            space.config.filter_block_pinning_policy.contains(&false)
+                || space.config.compaction_strategy.get_config() != compaction
+        };
         self.with(|files| Ok(files.spaces.get(name).is_some_and(is_outdated)))
     }
 
@@ -164,6 +174,7 @@ impl KvStore for FjallStore {
 fn space_options(memtable_bytes: u64) -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(memtable_bytes)
+        .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_MEMTABLES * memtable_bytes)))
         .filter_block_pinning_policy(PinningPolicy::all(true))
         .index_block_pinning_policy(PinningPolicy::all(true))
 }
@@ -182,6 +193,7 @@ fn open_files(path: &Path, options: &StoreOptions) -> Result<OpenDatabase> {
             .cache_size(options.cache_bytes)
             .max_cached_files(Some((descriptors::limit() / 8).clamp(TABLE_FILES_MIN, TABLE_FILES_MAX)))
             .max_journaling_size(JOURNAL_BYTES_MAX)
+            // Of several workers, one spins while the others compact.
             .worker_threads(1);
         let database = builder.open()?;
         let names = database.list_keyspace_names();
@@ -388,12 +400,54 @@ mod tests {
         FjallStore::open(directory.path(), &OPTIONS).expect("opens")
     }
 
+    /// A counter of this thread's reads and writes.
+    fn thread_bytes(name: &str) -> u64 {
+        let io = std::fs::read_to_string("/proc/thread-self/io").expect("reads");
+        io.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect("a number")
+    }
+
+    #[test]
+    fn the_bytes_written_for_a_name_grow_slowly_with_the_number_of_names() {
+        // As many names as fill a memtable. With memtables of 16 MiB, the sizes would be 100,000 and a million.
+        const NAMES: u32 = 100;
+        let directory = tempfile::tempdir().expect("directory");
+        let store = FjallStore::open(directory.path(), &StoreOptions { memtable_bytes: 128 << 10, ..OPTIONS });
+        let store = store.expect("opens");
+        let kv = store.space("state").expect("space");
+        let space = store.with(|files| Ok(files.spaces["state"].clone())).expect("is open");
+        let start = thread_bytes("wchar: ");
+        let mut bytes_per_name = Vec::new();
+        for round in 0..60 {
+            // A name in a snapshot has records in seven tables.
+            let record = |table: u8, name: u32| ([&[table][..], &name.to_be_bytes()].concat(), Some(vec![table; 40]));
+            let names = || round * NAMES..(round + 1) * NAMES;
+            let changes = (0..7).flat_map(|table| names().map(move |name| record(table, name))).collect();
+            kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
+            // This is what fjall's worker does.
+            flush(&space).expect("flushes");
+            space.tree.compact(space.config.compaction_strategy.clone(), 0).expect("compacts");
+            bytes_per_name.push((thread_bytes("wchar: ") - start) / u64::from((round + 1) * NAMES));
+        }
+        let (few, many) = (bytes_per_name[5], bytes_per_name[59]);
+        assert!(2 * many < 5 * few, "{few} bytes for each of few names, {many} for each of ten times as many");
+    }
+
+    #[test]
+    fn a_key_space_for_another_size_of_memtables_is_outdated() {
+        let directory = tempfile::tempdir().expect("directory");
+        // As releases 0.2 and 0.3 create it.
+        let earlier = || space_options(16 << 20).compaction_strategy(Arc::new(Leveled::default()));
+        drop(Database::builder(directory.path()).open().expect("opens").keyspace("earlier", earlier).expect("creates"));
+        for (memtable_bytes, is_outdated) in [(16 << 20, false), (64 << 20, true), (16 << 20, false)] {
+            let store = FjallStore::open(directory.path(), &StoreOptions { memtable_bytes, ..OPTIONS }).expect("opens");
+            store.space("new").expect("space");
+            assert_eq!(["earlier", "new"].map(|name| store.is_outdated(name).expect("reads")), [true, is_outdated]);
+        }
+    }
+
     #[test]
     fn a_lookup_reads_no_filter_although_the_cache_is_too_small_for_it() {
-        let read_bytes = || -> u64 {
-            let io = std::fs::read_to_string("/proc/thread-self/io").expect("reads");
-            io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).expect("a number")
-        };
+        let read_bytes = || thread_bytes("rchar: ");
         let directory = tempfile::tempdir().expect("directory");
         let open =
             || FjallStore::open(directory.path(), &StoreOptions { cache_bytes: 1024, ..OPTIONS }).expect("opens");
@@ -406,7 +460,7 @@ mod tests {
             let space = store.with(|files| Ok(files.spaces[name].clone())).expect("is open");
             flush(&space).expect("flushes");
             // The table leaves the first level, whose filters fjall always keeps.
-            space.tree.compact(Arc::new(fjall::compaction::Leveled::default()), 0).expect("compacts");
+            space.tree.compact(Arc::new(Leveled::default()), 0).expect("compacts");
         }
         assert!(store.drop_journals().expect("flushes"));
         let [outdated, new] = ["outdated", "new"].map(|name| {

@@ -8,10 +8,12 @@ pub(crate) mod conformance;
 mod fjall;
 mod fjall_journal;
 pub mod memory;
+mod overlay;
 
 #[cfg(test)]
 pub(crate) use self::fjall::create_outdated_space;
 pub use self::fjall::{FjallEngine, FjallStore};
+pub(crate) use overlay::visit_changed;
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -110,8 +112,8 @@ pub trait KvStore: Debug + Send + Sync {
     /// The names of all key spaces.
     fn spaces(&self) -> Result<Vec<String>>;
 
-    /// Whether a key space has the options of an earlier release, with which large ones are slow. Only a copy into a new
-    /// key space changes them.
+    /// Whether a key space has the options of an earlier release, with which large ones are slow, or those for another
+    /// size of memtables. Only a copy into a new key space changes them.
     fn is_outdated(&self, _name: &str) -> Result<bool> {
         Ok(false)
     }

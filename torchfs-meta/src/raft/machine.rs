@@ -6,15 +6,16 @@
 //!
 //! The state itself is Raft's snapshot. Taking one writes nothing, and a follower is sent a view of the latest state.
 
+use super::group::GroupedState;
 use super::snapshot::{SnapshotFile, SnapshotMeta};
-use super::{ExtendedOutcome, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
+use super::{ExtendedOutcome, LogEntry, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
 use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
 use crate::settings::FORMAT_LEVEL_TWO_TIMES;
 use crate::state::{self, AccessRules, EntryTimes};
 use futures::{Stream, StreamExt};
 use openraft::entry::RaftEntry;
-use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,10 @@ const GENERATION: &[u8] = b"generation";
 
 /// Maximum number of entries that one blocking task applies.
 const APPLY_MAX: usize = 256;
+
+/// A group of entries ends when their changes have this size. An entry of this size begins a new group, so that earlier
+/// ones do not wait for it.
+const GROUP_BYTES_MAX: usize = 32 << 10;
 
 /// Number of records in a batch of a copy of the state.
 const COPY_RECORDS: usize = 1024;
@@ -87,6 +92,24 @@ struct StateGeneration {
     kv: Arc<dyn Kv>,
     generation: u64,
 }
+
+/// What the state machine keeps from one entry to the next.
+#[derive(Debug)]
+struct Applier {
+    state: GroupedState,
+    record: AppliedRecord,
+}
+
+/// What follows when the changes of an entry are written.
+struct EntryEffects {
+    index: u64,
+    outcome: Result<ExtendedResponse>,
+    changed: Option<RequestChanges>,
+    sets_level: bool,
+    changes_access: bool,
+}
+
+type Responder = ApplyResponder<TypeConfig>;
 
 impl AppliedRecord {
     /// The index of the last applied entry.
@@ -276,50 +299,79 @@ impl StateStore {
         Ok(Snapshot { snapshot: SnapshotFile::of_view(view, meta.clone(), path), meta })
     }
 
-    fn apply(&self, record: &mut AppliedRecord, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
-        let kv = self.current().kv;
+    /// Applies entries in groups. Each group is one write.
+    fn apply(&self, applier: &mut Applier, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
+        let mut group = Vec::new();
         for (entry, responder) in entries {
-            let mut changed = record.clone();
-            changed.applied = Some(entry.log_id());
-            let mut batch = WriteBatch::default();
-            let mut outcome = Ok(OpReply::Done.into());
-            let mut changed_keys = None;
-            let mut sets_level = false;
-            match &entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Membership(membership) => {
-                    changed.membership = StoredMembership::new(Some(entry.log_id()), membership.clone());
-                }
-                EntryPayload::Normal(proposal) => {
-                    let (time, wall, token, command) = proposal.decode_with_scope()?;
-                    let times = self.entry_times(record.time, time, wall);
-                    changed.time = times.cluster;
-                    (batch, outcome) = state::apply_extended(&*kv, times, token, &command)?;
-                    sets_level =
-                        matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. })));
-                    changed_keys = Some(RequestChanges { by: command.request, what: state::changes(&batch) });
-                }
+            if matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.len() >= GROUP_BYTES_MAX) {
+                self.commit(applier, &mut group)?;
             }
-            let changes_access = state::changes_access(&batch);
-            batch.changes.push((RECORD.to_vec(), Some(encode(&changed)?)));
-            kv.write(batch, Durability::Process)?;
-            *record = changed;
-            self.set_cluster_time(record.time);
-            if sets_level {
-                self.format_level.store(state::format_level(&*kv)?, Ordering::Release);
-            }
-            if changes_access {
-                self.access_rules.send_replace(Arc::new(state::access_rules(&*kv)?));
-            }
-            // The feed comes before the answer, so that every query after the acknowledgement sees the change.
-            if let Some(changed_keys) = changed_keys {
-                self.feed.push(record.index(), changed_keys);
-            }
-            if let Some(responder) = responder {
-                responder.send(ProposalOutcome(outcome.map(|response| self.keep_extended(record.index(), response))));
+            let effects = match self.apply_entry(applier, &entry) {
+                Ok(effects) => effects,
+                Err(error) => return self.commit(applier, &mut group).and(Err(error)),
+            };
+            // The times of the next entry depend on the format level.
+            let is_last = effects.sets_level || applier.state.unwritten_bytes() >= GROUP_BYTES_MAX;
+            group.push((effects, responder));
+            if is_last {
+                self.commit(applier, &mut group)?;
             }
         }
+        self.commit(applier, &mut group)?;
         self.learn_cluster()
+    }
+
+    /// Adds the changes of an entry to its group. After an error, it has added nothing.
+    fn apply_entry(&self, Applier { state, record }: &mut Applier, entry: &LogEntry) -> Result<EntryEffects> {
+        let (index, outcome) = (entry.log_id().index, Ok(OpReply::Done.into()));
+        let mut effects = EntryEffects { index, outcome, changed: None, sets_level: false, changes_access: false };
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(membership) => {
+                record.membership = StoredMembership::new(Some(entry.log_id()), membership.clone());
+            }
+            EntryPayload::Normal(proposal) => {
+                let (time, wall, token, command) = proposal.decode_with_scope()?;
+                let times = self.entry_times(record.time, time, wall);
+                let batch;
+                (batch, effects.outcome) = state::apply_extended(state, times, token, &command)?;
+                effects.sets_level =
+                    matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. })));
+                effects.changed = Some(RequestChanges { by: command.request, what: state::changes(&batch) });
+                effects.changes_access = state::changes_access(&batch);
+                record.time = times.cluster;
+                state.add(batch);
+            }
+        }
+        record.applied = Some(entry.log_id());
+        Ok(effects)
+    }
+
+    /// Writes the changes of a group, announces them, and answers.
+    fn commit(&self, applier: &mut Applier, group: &mut Vec<(EntryEffects, Option<Responder>)>) -> Result<()> {
+        if group.is_empty() {
+            return Ok(());
+        }
+        let Applier { state, record } = applier;
+        state.add(WriteBatch { changes: vec![(RECORD.to_vec(), Some(encode(record)?))] });
+        state.write()?;
+        self.set_cluster_time(record.time);
+        if group.iter().any(|(effects, _)| effects.sets_level) {
+            self.format_level.store(state::format_level(state)?, Ordering::Release);
+        }
+        if group.iter().any(|(effects, _)| effects.changes_access) {
+            self.access_rules.send_replace(Arc::new(state::access_rules(state)?));
+        }
+        // The feed comes before the answers, so that every query after an acknowledgement sees the change.
+        for (effects, _) in group.iter_mut() {
+            effects.changed.take().into_iter().for_each(|changed| self.feed.push(effects.index, changed));
+        }
+        for (EntryEffects { index, outcome, .. }, responder) in group.drain(..) {
+            if let Some(responder) = responder {
+                responder.send(ProposalOutcome(outcome.map(|response| self.keep_extended(index, response))));
+            }
+        }
+        Ok(())
     }
 
     /// Returns an answer as a [`ProposalOutcome`] carries it, and keeps what that loses.
@@ -434,7 +486,7 @@ impl StateStore {
             );
             return Ok(());
         }
-        tracing::info!("rewriting the metadata of an earlier release once, so that it is fast with many files");
+        tracing::info!("rewriting the metadata once, so that its store fits this release and this machine");
         let generation = old.generation + 1;
         let (kv, mut from) = (self.store.space(&space_name(generation))?, Vec::new());
         loop {
@@ -479,6 +531,8 @@ fn newest_snapshot(directory: &Path) -> Result<Option<(SnapshotMeta, SnapshotFil
 pub struct StateMachine {
     state: Arc<StateStore>,
     record: AppliedRecord,
+    /// `None` while it is in use, and when its cache may be outdated.
+    grouped: Option<GroupedState>,
 }
 
 impl StateMachine {
@@ -489,7 +543,7 @@ impl StateMachine {
     pub fn new(state: Arc<StateStore>) -> Result<Self> {
         let record = read_record(&*state.current().kv)?;
         state.remove_outdated_snapshots()?;
-        Ok(StateMachine { state, record })
+        Ok(StateMachine { state, record, grouped: None })
     }
 
     /// Runs disk access on a blocking thread.
@@ -517,9 +571,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut chunks = entries.ready_chunks(APPLY_MAX);
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
-            let mut record = self.record.clone();
-            let apply = move |state: &StateStore| state.apply(&mut record, chunk).map(|()| record);
-            self.record = self.blocking(apply).await?;
+            let state = self.grouped.take().unwrap_or_else(|| GroupedState::new(self.state.current().kv));
+            let mut applier = Applier { state, record: self.record.clone() };
+            let applier = self.blocking(move |state| state.apply(&mut applier, chunk).map(|()| applier)).await?;
+            (self.record, self.grouped) = (applier.record, Some(applier.state));
         }
         Ok(())
     }
@@ -530,6 +585,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
         let meta = meta.clone();
+        self.grouped = None;
         self.record = self.blocking(move |state| state.install(&meta, &snapshot)).await?;
         Ok(())
     }

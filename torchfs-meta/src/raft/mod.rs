@@ -10,6 +10,7 @@
 mod catch_up;
 mod consensus;
 mod gate;
+mod group;
 mod installation;
 mod joining;
 mod log;

@@ -10,7 +10,10 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{InternalOp, MetaOp, MetaQuery, QueryReply, XattrMode, XattrName};
+use torchfs_protocol::meta::{
+    ExtendedOp, FORMAT_LEVEL, IfExists, InternalOp, MetaOp, MetaQuery, Name, NewInode, NewKind, QueryReply, XattrMode,
+    XattrName,
+};
 use torchfs_protocol::{ClientId, ClusterId, InodeId, RequestId};
 
 const STATE_OPTIONS: StoreOptions = StoreOptions {
@@ -177,6 +180,59 @@ async fn a_snapshot_makes_an_equal_state_that_survives_opening_again() {
     assert_eq!(machine.applied_state().await.expect("reads").0, Some(entry(19).log_id));
     apply(&mut machine, 20..25).await;
     assert_ne!(dump(&copy), dump(&state));
+}
+
+/// Entries that read, scan, replace and delete what earlier ones have written. Some fail, and one is large.
+fn dependent_entries() -> Vec<LogEntry> {
+    let (parent, name) = (InodeId::ROOT, |number: u64| Name::new(format!("{}", number % 7)).expect("name"));
+    let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 1, gid: 2, mtime: None };
+    let create = |name| MetaOp::Create { parent, name, inode: inode.clone(), if_exists: IfExists::Fail, content: None };
+    let xattr = |bytes| {
+        let name = XattrName::new("user.a").expect("name");
+        MetaOp::SetXattr { ino: parent, name, value: vec![7; bytes], mode: XattrMode::Either }
+    };
+    let entry = |index: u64| {
+        let op = match index {
+            0 => MetaOp::Internal(InternalOp::Found { cluster: ClusterId(7), profile: Profile::DEFAULT }),
+            20 => MetaOp::Internal(InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release: "1".to_owned() }),
+            30 => ExtendedOp::CountEntries(100).into(),
+            150 => xattr(40_000),
+            _ if index.is_multiple_of(11) => xattr(index as usize * 7 % 1000),
+            _ if index.is_multiple_of(3) => MetaOp::Unlink { parent, name: name(index) },
+            _ => create(name(index)),
+        };
+        // Each tenth entry repeats an earlier request.
+        let request = RequestId { client: ClientId(index % 2), sequence: index - u64::from(index % 10 == 9) * 2 };
+        let command = Command { request, answered_below: index.saturating_sub(9), op: op.into() };
+        let proposal = Proposal::new(Timestamp { seconds: index as i64, nanos: 0 }, None, &command);
+        LogEntry { payload: openraft::EntryPayload::Normal(proposal.expect("encodes")), ..entry(index) }
+    };
+    (0..200).map(entry).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_state_and_the_feed_do_not_depend_on_the_grouping_of_entries() {
+    let mut results = Vec::new();
+    // With 0, each entry has a new state machine, which has cached nothing.
+    for group in [0, 1, 2, 7, 64, 200] {
+        let directory = tempfile::tempdir().expect("directory");
+        let (_, mut machine, state) = open(&directory);
+        for entries in dependent_entries().chunks(group.max(1)) {
+            if group == 0 {
+                machine = StateMachine::new(state.clone()).expect("opens");
+            }
+            let entries: Vec<_> = entries.iter().map(|entry| Ok((entry.clone(), None))).collect();
+            machine.apply(futures::stream::iter(entries)).await.expect("applies");
+        }
+        assert_eq!(crate::state::fsck(&*state.view().expect("view")).expect("reads"), Vec::<String>::new());
+        let changes: Vec<_> = (0..200).map(|index| state.feed().last_change_by(ClientId(1), index)).collect();
+        let journal = std::fs::read(directory.path().join("state/0.jnl")).expect("reads");
+        let journal_bytes = journal.iter().rposition(|byte| *byte != 0).expect("has batches");
+        results.push(((dump(&state), changes), journal_bytes));
+    }
+    let ((alone, alone_bytes), (_, together_bytes)) = (&results[0], &results[5]);
+    assert!(results.iter().all(|(result, _)| result == alone));
+    assert!(4 * together_bytes < *alone_bytes, "{together_bytes} bytes in groups, {alone_bytes} alone");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 
 use super::MetadataServer;
 use super::holders::{DelegationStatus, HolderTracker, is_writable};
+use super::read_slots::ReadKind;
 use crate::kv::KvRead;
 use crate::state::{self, BlockingDelegation};
 use std::collections::BTreeMap;
@@ -101,11 +102,12 @@ impl MetadataServer {
         query: &MetaQuery,
     ) -> Result<Result<QueryReply, BlockingDelegation>> {
         let query = query.clone();
-        match query {
-            MetaQuery::Lookup { .. } => state::query_names(&*self.state.view()?, token, client, &query),
-            // These read many records.
-            _ => self.read(move |view| state::query_names(view, token, client, &query)).await,
-        }
+        let kind = match query {
+            MetaQuery::Lookup { .. } => return state::query_names(&*self.state.view()?, token, client, &query),
+            MetaQuery::List { .. } => ReadKind::Listing,
+            _ => ReadKind::Other,
+        };
+        self.read_as(kind, move |view| state::query_names(view, token, client, &query)).await
     }
 
     /// Recalls a delegation, and waits a moment for its end.

@@ -84,11 +84,7 @@ impl MetaService for ScopedService {
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault> {
         self.recover_scope().await?;
-        let (mut answer, token) = (self.server.watch_as(Some(self.token), watch).await?, self.token);
-        if let Some(all) = answer.changed.take_if(|all| !all.is_empty()) {
-            answer.changed = self.server.read(move |view| state::changes_in_scope(view, token, all)).await?;
-        }
-        Ok(answer)
+        self.server.watch_as(Some(self.token), watch).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault> {

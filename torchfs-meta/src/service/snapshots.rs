@@ -4,6 +4,7 @@ use super::MetadataServer;
 use crate::kv::KvRead;
 use crate::state::{BlockingDelegation, SnapshotHost, run_snapshot_work};
 use async_trait::async_trait;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -14,6 +15,9 @@ use tracing::debug;
 
 /// Time between two looks for work.
 const WORK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A step without an answer makes all builds start again. So it is repeated while a store waits for its compaction.
+const STEP_RETRIES: u32 = 30;
 
 impl MetadataServer {
     /// Builds and removes snapshots while this node leads, until dropped.
@@ -57,11 +61,15 @@ impl SnapshotHost for MetadataServer {
 
     async fn propose(&self, op: MetaOp) -> Result<()> {
         self.skip_numbers().await.map_err(error_of)?;
-        self.proposer.propose_own(op).await.map(drop).map_err(error_of)
+        self.proposer.propose_repeatedly(op, STEP_RETRIES).await.map(drop).map_err(error_of)
     }
 
     async fn ask_to_return(&self, blocking: BlockingDelegation) -> Result<()> {
         self.begin_recall(blocking).await.map_err(error_of)
+    }
+
+    fn spool_directory(&self) -> PathBuf {
+        self.state.snapshot_directory().to_owned()
     }
 
     fn is_metadata_full(&self) -> bool {

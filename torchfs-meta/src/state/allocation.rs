@@ -4,6 +4,7 @@
 //! stripe with a record in `stripe.rs` is never given up here, and one that is given up never gets such a record.
 
 use super::inode::counters;
+use super::key::Key;
 use super::keys::{self, TreeTable};
 use super::tx::{Tx, TxResult, decode, fail};
 use super::{quota, tree_totals};
@@ -68,24 +69,24 @@ fn data_bytes(profile: Profile, shard_bytes: u32) -> u64 {
     u64::from(profile.data) * u64::from(shard_bytes.max(1))
 }
 
-fn record_key(stripe: StripeId) -> Vec<u8> {
+fn record_key(stripe: StripeId) -> Key {
     TreeTable::Allocations.key(stripe.0)
 }
 
-fn holdings_key(token: TokenId) -> Vec<u8> {
+fn holdings_key(token: TokenId) -> Key {
     TreeTable::TokenHoldings.key(token.0.into())
 }
 
 /// The keys of a token's stripes begin with this. Their values are the times of the allocation, or of the saving.
-fn index_prefix(token: TokenId, is_saved: bool) -> Vec<u8> {
-    [TreeTable::TokenAllocations.key(token.0.into()), vec![is_saved.into()]].concat()
+fn index_prefix(token: TokenId, is_saved: bool) -> Key {
+    Key::of(&[&TreeTable::TokenAllocations.key(token.0.into()), &[is_saved.into()]])
 }
 
 fn index_key(record: &AllocationRecord, stripe: StripeId) -> Vec<u8> {
     [&index_prefix(record.token, record.is_saved)[..], &stripe.0.to_be_bytes()].concat()
 }
 
-fn deletions_prefix(node: NodeId) -> Vec<u8> {
+fn deletions_prefix(node: NodeId) -> Key {
     TreeTable::PendingDeletions.key(node.0.into())
 }
 

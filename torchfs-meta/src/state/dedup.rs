@@ -85,7 +85,7 @@ pub(super) fn remember(
     if known != Some(record) {
         tx.put(keys::client(client), &record)?;
     }
-    tx.put_encoded(keys::answer(client, sequence), answer);
+    tx.put_encoded(keys::answer(client, sequence), &answer);
     Ok(())
 }
 
@@ -128,7 +128,8 @@ struct ForgetProgress {
 /// would make each request slower than the last.
 fn forget_answers(tx: &mut Tx<'_>, client: ClientId, range: Range<u64>, limit: usize) -> TxResult<ForgetProgress> {
     let below = range.end;
-    let end = if below == u64::MAX { keys::end_of(&keys::answers(client)) } else { keys::answer(client, below) };
+    let end =
+        if below == u64::MAX { keys::end_of(&keys::answers(client)) } else { keys::answer(client, below).to_vec() };
     let found = tx.scan(&keys::answer(client, range.start), &end, limit)?;
     let last = found.last().filter(|_| found.len() >= limit).and_then(|(key, _)| keys::last_number(key));
     let answers = found.len();

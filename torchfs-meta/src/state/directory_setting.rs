@@ -1,6 +1,7 @@
 //! [`DirectorySetting`]: a setting that a directory has of its own, or inherits from the nearest one above that has it.
 
 use super::entry_owners::EntryOwners;
+use super::key::Key;
 use super::keys;
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
@@ -75,7 +76,7 @@ enum SettingStorage<T> {
     /// In a field of the directory's record.
     Inode(fn(&mut InodeBody) -> Option<&mut Option<T>>),
     /// In one record with this key, for all directories. It leaves the format of inodes as it is.
-    Table(fn() -> Vec<u8>),
+    Table(fn() -> Key),
 }
 
 impl<T: Copy + Serialize + DeserializeOwned> DirectorySetting<T> {

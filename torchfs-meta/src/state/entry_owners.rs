@@ -1,6 +1,7 @@
 //! [`EntryOwners`]: which tokens with a scope have made the entries of a table, for their
 //! [shares](torchfs_protocol::share). It is a record beside the table, whose format stays as it is.
 
+use super::key::Key;
 use super::keys;
 use super::tx::{Tx, TxResult};
 use serde::Serialize;
@@ -12,7 +13,7 @@ use torchfs_protocol::share::{ShareOwner, fits_share};
 
 /// The owners in one table. Below format level 10 there is only one, so its share is the limit of earlier releases.
 pub(super) struct EntryOwners<K> {
-    key: Vec<u8>,
+    key: Key,
     sender: ShareOwner,
     tokens: BTreeMap<K, TokenId>,
 }

@@ -6,7 +6,6 @@
 use super::keys;
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use std::collections::BTreeMap;
-use std::mem::take;
 use std::ops::Range;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_VERSIONS, OriginObjectId};
@@ -173,7 +172,7 @@ fn is_removed(chunk: &[Extent], removed: &[Range<u64>]) -> bool {
 /// removed extents.
 pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId, extents_max: usize) -> TxResult<(LiveChange, usize)> {
     let (mut live, mut count) = (LiveChange::new(), 0);
-    let (mut from, to) = (keys::extents_of(ino), keys::end_of(&keys::extents_of(ino)));
+    let (mut from, to) = (keys::extents_of(ino).to_vec(), keys::end_of(&keys::extents_of(ino)));
     loop {
         let page = tx.scan(&from, &to, SCAN_CHUNKS)?;
         let is_last = page.len() < SCAN_CHUNKS;
@@ -208,37 +207,19 @@ pub(super) fn all(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<Extent>> {
     Ok(merged(load(tx, ino, 0..u64::MAX)?.into_iter().flat_map(|(_, chunk)| chunk).collect()))
 }
 
-/// Returns the extents of all files in a range of inode numbers, in this order and merged as by [`all`]. One scan reads
-/// at most `chunks_max` chunks. Files that it does not reach are left out.
-pub(super) fn of_range(
-    tx: &Tx<'_>,
-    first: InodeId,
-    last: InodeId,
-    chunks_max: usize,
-) -> TxResult<Vec<(InodeId, Vec<Extent>)>> {
-    let (from, to) = (keys::extents_of(first), keys::end_of(&keys::extents_of(last)));
-    let chunk = |key: &[u8], bytes: &[u8]| Ok((keys::numbered(key)?, decode::<Vec<Extent>>(key, bytes)?));
-    let chunks = tx.read_range(&from, &to, chunks_max, chunk)?;
-    let is_whole = chunks.len() < chunks_max;
-    let mut files: Vec<(InodeId, Vec<Extent>)> = Vec::with_capacity(chunks.len());
-    for (ino, chunk) in chunks {
-        match files.last_mut().filter(|(last, _)| *last == ino) {
-            Some((_, extents)) => extents.extend(chunk),
-            None => files.push((ino, chunk)),
-        }
+/// As [`all`], from the keys and values of all chunks of a file.
+pub(super) fn of_chunks<'a>(mut chunks: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> TxResult<Vec<Extent>> {
+    let mut extents: Vec<Extent> = chunks.next().map_or(Ok(Vec::new()), |(key, bytes)| decode(key, bytes))?;
+    for (key, bytes) in chunks {
+        extents.extend(decode::<Vec<Extent>>(key, bytes)?);
     }
-    if !is_whole {
-        // The last file may have more chunks.
-        files.pop();
-    }
-    files.iter_mut().filter(|(_, extents)| extents.len() > 1).for_each(|(_, extents)| *extents = merged(take(extents)));
-    Ok(files)
+    Ok(merged(extents))
 }
 
 /// Reads the chunks that touch a range or end exactly at its start. An append continues the last chunk.
 fn load(tx: &Tx<'_>, ino: InodeId, range: Range<u64>) -> TxResult<Vec<(Vec<u8>, Vec<Extent>)>> {
     let mut chunks = Vec::new();
-    let mut from = keys::extents(ino, range.start);
+    let mut from = keys::extents(ino, range.start).to_vec();
     let to = keys::end_of(&keys::extents_of(ino));
     // Most changes touch one chunk.
     let mut limit = 2;
@@ -302,15 +283,15 @@ fn subtract(extents: &[Extent], removed: &[Range<u64>]) -> Vec<Extent> {
 }
 
 /// Merges neighbours that are contiguous in both file and stripe.
-fn merged(extents: Vec<Extent>) -> Vec<Extent> {
-    let mut joined: Vec<Extent> = Vec::with_capacity(extents.len());
-    for extent in extents {
-        match joined.last_mut() {
-            Some(last) if continues(last, &extent) => last.len += extent.len,
-            _ => joined.push(extent),
+fn merged(mut extents: Vec<Extent>) -> Vec<Extent> {
+    extents.dedup_by(|extent, last| {
+        let is_contiguous = continues(last, extent);
+        if is_contiguous {
+            last.len += extent.len;
         }
-    }
-    joined
+        is_contiguous
+    });
+    extents
 }
 
 fn continues(first: &Extent, next: &Extent) -> bool {

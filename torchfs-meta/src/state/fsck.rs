@@ -161,7 +161,8 @@ impl RecordChecker {
         let queued = key_set(tx, keys::ORPHANS)?;
         let orphans = self.inodes.iter().filter(|(_, inode)| inode.nlink == 0);
         let since = |inode: &InodeRecord| inode.orphan_since.unwrap_or_default();
-        let expected: BTreeSet<_> = orphans.map(|(&ino, inode)| keys::orphan(since(inode), InodeId(ino))).collect();
+        let expected: BTreeSet<_> =
+            orphans.map(|(&ino, inode)| keys::orphan(since(inode), InodeId(ino)).to_vec()).collect();
         self.expect(queued == expected, || "the queue of inodes without a name is not what the inodes say".to_owned());
         Ok(())
     }
@@ -303,12 +304,12 @@ impl RecordChecker {
                 let Some(node) = node else { continue };
                 self.expect(self.nodes.contains(&node.0), || format!("stripe {id} is on node {node}, not known"));
                 match record.garbage_since {
-                    Some(since) => garbage.insert(keys::garbage(*node, since, stripe.shard(index))),
-                    None => of_node.insert(keys::stripe_of_node(*node, stripe.id)),
+                    Some(since) => garbage.insert(keys::garbage(*node, since, stripe.shard(index)).to_vec()),
+                    None => of_node.insert(keys::stripe_of_node(*node, stripe.id).to_vec()),
                 };
             }
             if record.garbage_since.is_none() && record.is_flawed() {
-                flawed.insert(keys::flawed(stripe.id));
+                flawed.insert(keys::flawed(stripe.id).to_vec());
             }
         }
         let is_trimmed =
@@ -353,7 +354,7 @@ impl RecordChecker {
             let is_file = self.inodes.get(&ino).map(|inode| inode.kind() == FileKind::File);
             self.expect(is_file, || format!("inode {ino} has locks and is no file"));
             let clients = lock::clients(&lock::read(tx, InodeId(ino))?);
-            of_clients.extend(clients.into_iter().map(|client| keys::client_lock(client, InodeId(ino))));
+            of_clients.extend(clients.into_iter().map(|client| keys::client_lock(client, InodeId(ino)).to_vec()));
         }
         let found = key_set(tx, keys::CLIENT_LOCKS)?;
         self.expect(found == of_clients, || "the locks of clients are not what the files say".to_owned());

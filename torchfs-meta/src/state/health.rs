@@ -198,7 +198,7 @@ fn stripes_of_node(
 ) -> Result<Vec<StripeRecord>> {
     let tx = Tx::new(view);
     let prefix = keys::stripes_of_node(node);
-    let from = after.map_or(prefix.clone(), |after| successor(&keys::stripe_of_node(node, after)));
+    let from = after.map_or(prefix.to_vec(), |after| successor(&keys::stripe_of_node(node, after)));
     let found = tx.scan(&from, &keys::end_of(&prefix), limit)?;
     let ids = found.iter().filter_map(|(key, _)| keys::last_number(key));
     Ok(ids.map(|id| stripe::get_named(&tx, StripeId(id))).collect::<TxResult<Vec<_>>>()?)

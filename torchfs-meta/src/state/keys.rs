@@ -1,5 +1,6 @@
 //! The keys of all records: one prefix byte per table, then big-endian numbers. `docs/metadata-state.md` lists them.
 
+use super::key::Key;
 use super::tx::{TxResult, broken};
 use torchfs_protocol::meta::{ChangedObject, Name, OriginId, OriginObjectId, Timestamp, WRITE_BACK_INODE, XattrName};
 use torchfs_protocol::security::TokenId;
@@ -43,98 +44,98 @@ pub(super) const OBJECTS: u8 = 0x1d;
 pub(super) const ORIGIN_BYTES: u8 = 0x1e;
 pub(super) const RECALLS: u8 = 0x1f;
 
-pub(super) fn cluster() -> Vec<u8> {
-    vec![META, 0]
+pub(super) fn cluster() -> Key {
+    Key::of(&[&[META, 0]])
 }
 
-pub(super) fn counters() -> Vec<u8> {
-    vec![META, 1]
+pub(super) fn counters() -> Key {
+    Key::of(&[&[META, 1]])
 }
 
-pub(super) fn garbage_bytes() -> Vec<u8> {
-    vec![META, 2]
+pub(super) fn garbage_bytes() -> Key {
+    Key::of(&[&[META, 2]])
 }
 
-pub(super) fn format_level() -> Vec<u8> {
-    vec![META, 3]
+pub(super) fn format_level() -> Key {
+    Key::of(&[&[META, 3]])
 }
 
-pub(super) fn parity_counts() -> Vec<u8> {
-    vec![META, 4]
+pub(super) fn parity_counts() -> Key {
+    Key::of(&[&[META, 4]])
 }
 
-pub(super) fn unhashed_stripes() -> Vec<u8> {
-    vec![META, 4, 0]
+pub(super) fn unhashed_stripes() -> Key {
+    Key::of(&[&[META, 4, 0]])
 }
 
 /// The key of the owners of the entries in a table that is one record.
-pub(super) fn owners_in(table: &[u8]) -> Vec<u8> {
-    [table, &[0]].concat()
+pub(super) fn owners_in(table: &[u8]) -> Key {
+    Key::of(&[table, &[0]])
 }
 
-pub(super) fn skipped_numbers() -> Vec<u8> {
-    vec![META, 5]
+pub(super) fn skipped_numbers() -> Key {
+    Key::of(&[&[META, 5]])
 }
 
-pub(super) fn rebalancing() -> Vec<u8> {
-    vec![META, 6]
+pub(super) fn rebalancing() -> Key {
+    Key::of(&[&[META, 6]])
 }
 
-pub(super) fn last_meta_id() -> Vec<u8> {
-    vec![META, 7]
+pub(super) fn last_meta_id() -> Key {
+    Key::of(&[&[META, 7]])
 }
 
-pub(super) fn restored_backup() -> Vec<u8> {
-    vec![META, 8]
+pub(super) fn restored_backup() -> Key {
+    Key::of(&[&[META, 8]])
 }
 
-pub(super) fn retained_totals() -> Vec<u8> {
-    vec![META, 9]
+pub(super) fn retained_totals() -> Key {
+    Key::of(&[&[META, 9]])
 }
 
-pub(super) fn retentions() -> Vec<u8> {
-    vec![META, 10]
+pub(super) fn retentions() -> Key {
+    Key::of(&[&[META, 10]])
 }
 
-pub(super) fn last_backup() -> Vec<u8> {
-    vec![META, 11]
+pub(super) fn last_backup() -> Key {
+    Key::of(&[&[META, 11]])
 }
 
-pub(super) fn origin_totals() -> Vec<u8> {
-    vec![META, 12]
+pub(super) fn origin_totals() -> Key {
+    Key::of(&[&[META, 12]])
 }
 
-pub(super) fn write_backs() -> Vec<u8> {
-    vec![META, 13]
+pub(super) fn write_backs() -> Key {
+    Key::of(&[&[META, 13]])
 }
 
-pub(super) fn delegations() -> Vec<u8> {
-    vec![META, 14]
+pub(super) fn delegations() -> Key {
+    Key::of(&[&[META, 14]])
 }
 
-pub(super) fn held_appends() -> Vec<u8> {
-    vec![META, 19]
+pub(super) fn held_appends() -> Key {
+    Key::of(&[&[META, 19]])
 }
 
-pub(super) fn lost_delegations() -> Vec<u8> {
-    vec![META, 20]
+pub(super) fn lost_delegations() -> Key {
+    Key::of(&[&[META, 20]])
 }
 
-pub(super) fn count_progress() -> Vec<u8> {
-    vec![META, 15]
+pub(super) fn count_progress() -> Key {
+    Key::of(&[&[META, 15]])
 }
 
-pub(super) fn snapshot_summary() -> Vec<u8> {
-    vec![META, 16]
+pub(super) fn snapshot_summary() -> Key {
+    Key::of(&[&[META, 16]])
 }
 
-pub(super) fn snapshot_jobs() -> Vec<u8> {
-    vec![META, 17]
+pub(super) fn snapshot_jobs() -> Key {
+    Key::of(&[&[META, 17]])
 }
 
 /// No record has this key. A command deletes it to say that no client can have cached what it changes.
-pub(super) fn unwatched() -> Vec<u8> {
-    vec![META, 18]
+pub(super) fn unwatched() -> Key {
+    Key::of(&[&[META, 18]])
 }
 
 /// The tables inside of [`TREES`], by the second byte of their keys.
@@ -160,88 +161,89 @@ pub(super) enum TreeTable {
     TokenAllocations,
     TokenHoldings,
     PendingDeletions,
+    SnapshotIndexes,
 }
 
 impl TreeTable {
-    pub(super) fn start(self) -> Vec<u8> {
-        vec![TREES, self as u8]
+    pub(super) fn start(self) -> Key {
+        Key::of(&[&[TREES, self as u8]])
     }
 
-    pub(super) fn end(self) -> Vec<u8> {
-        vec![TREES, self as u8 + 1]
+    pub(super) fn end(self) -> Key {
+        Key::of(&[&[TREES, self as u8 + 1]])
     }
 
-    pub(super) fn key(self, number: u64) -> Vec<u8> {
-        [&[TREES, self as u8][..], &number.to_be_bytes()].concat()
+    pub(super) fn key(self, number: u64) -> Key {
+        Key::of(&[&[TREES, self as u8], &number.to_be_bytes()])
     }
 }
 
-pub(super) fn tree_totals(directory: InodeId) -> Vec<u8> {
+pub(super) fn tree_totals(directory: InodeId) -> Key {
     TreeTable::Totals.key(directory.0)
 }
 
-pub(super) fn frozen(ino: InodeId) -> Vec<u8> {
+pub(super) fn frozen(ino: InodeId) -> Key {
     TreeTable::Frozen.key(ino.0)
 }
 
-pub(super) fn frozen_names_in(ino: InodeId, directory: InodeId) -> Vec<u8> {
-    [&frozen(ino)[..], &directory.0.to_be_bytes()].concat()
+pub(super) fn frozen_names_in(ino: InodeId, directory: InodeId) -> Key {
+    Key::of(&[&frozen(ino), &directory.0.to_be_bytes()])
 }
 
-pub(super) fn build_copy(snapshot: u64, source: InodeId) -> Vec<u8> {
-    [&TreeTable::BuildCopies.key(snapshot)[..], &source.0.to_be_bytes()].concat()
+pub(super) fn build_copy(snapshot: u64, source: InodeId) -> Key {
+    Key::of(&[&TreeTable::BuildCopies.key(snapshot), &source.0.to_be_bytes()])
 }
 
-pub(super) fn quotas() -> Vec<u8> {
+pub(super) fn quotas() -> Key {
     TreeTable::Quotas.start()
 }
 
-pub(super) fn quota(directory: InodeId) -> Vec<u8> {
+pub(super) fn quota(directory: InodeId) -> Key {
     TreeTable::Quotas.key(directory.0)
 }
 
-pub(super) fn names(ino: InodeId) -> Vec<u8> {
+pub(super) fn names(ino: InodeId) -> Key {
     number(NAMES, ino.0)
 }
 
-pub(super) fn names_in(ino: InodeId, directory: InodeId) -> Vec<u8> {
-    [&names(ino)[..], &directory.0.to_be_bytes()].concat()
+pub(super) fn names_in(ino: InodeId, directory: InodeId) -> Key {
+    Key::of(&[&names(ino), &directory.0.to_be_bytes()])
 }
 
-pub(super) fn recall(notice: InodeId) -> Vec<u8> {
+pub(super) fn recall(notice: InodeId) -> Key {
     number(RECALLS, notice.0)
 }
 
-pub(super) fn plain_access() -> Vec<u8> {
-    vec![ACCESS, 0]
+pub(super) fn plain_access() -> Key {
+    Key::of(&[&[ACCESS, 0]])
 }
 
-pub(super) fn authority() -> Vec<u8> {
-    vec![ACCESS, 1]
+pub(super) fn authority() -> Key {
+    Key::of(&[&[ACCESS, 1]])
 }
 
-pub(super) fn replacement_authority() -> Vec<u8> {
-    vec![ACCESS, 2]
+pub(super) fn replacement_authority() -> Key {
+    Key::of(&[&[ACCESS, 2]])
 }
 
-pub(super) fn listed_access() -> Vec<u8> {
-    vec![ACCESS, 3]
+pub(super) fn listed_access() -> Key {
+    Key::of(&[&[ACCESS, 3]])
 }
 
-pub(super) fn token_descriptions() -> Vec<u8> {
-    vec![ACCESS, 4]
+pub(super) fn token_descriptions() -> Key {
+    Key::of(&[&[ACCESS, 4]])
 }
 
-pub(super) fn retired_tokens() -> Vec<u8> {
-    vec![ACCESS, 5]
+pub(super) fn retired_tokens() -> Key {
+    Key::of(&[&[ACCESS, 5]])
 }
 
-pub(super) fn token_description(id: TokenId) -> Vec<u8> {
-    [&token_descriptions()[..], &id.0.to_be_bytes()].concat()
+pub(super) fn token_description(id: TokenId) -> Key {
+    Key::of(&[&token_descriptions(), &id.0.to_be_bytes()])
 }
 
-pub(super) fn token(id: TokenId) -> Vec<u8> {
-    [&[TOKENS][..], &id.0.to_be_bytes()].concat()
+pub(super) fn token(id: TokenId) -> Key {
+    Key::of(&[&[TOKENS], &id.0.to_be_bytes()])
 }
 
 /// The token at the end of a key.
@@ -252,158 +254,158 @@ pub(super) fn token_id(key: &[u8]) -> TxResult<TokenId> {
     }
 }
 
-pub(super) fn inode(ino: InodeId) -> Vec<u8> {
+pub(super) fn inode(ino: InodeId) -> Key {
     number(INODES, ino.0)
 }
 
-pub(super) fn entries(parent: InodeId) -> Vec<u8> {
+pub(super) fn entries(parent: InodeId) -> Key {
     number(ENTRIES, parent.0)
 }
 
-pub(super) fn entry(parent: InodeId, name: &Name) -> Vec<u8> {
-    [&entries(parent), name.as_bytes()].concat()
+pub(super) fn entry(parent: InodeId, name: &Name) -> Key {
+    Key::of(&[&entries(parent), name.as_bytes()])
 }
 
 /// The key of a chunk of extents contains the end of its last extent. A forward scan from an offset thus starts with
 /// the chunk that covers it.
-pub(super) fn extents(ino: InodeId, end: u64) -> Vec<u8> {
-    [&extents_of(ino)[..], &end.to_be_bytes()].concat()
+pub(super) fn extents(ino: InodeId, end: u64) -> Key {
+    Key::of(&[&extents_of(ino), &end.to_be_bytes()])
 }
 
-pub(super) fn extents_of(ino: InodeId) -> Vec<u8> {
+pub(super) fn extents_of(ino: InodeId) -> Key {
     number(EXTENTS, ino.0)
 }
 
-pub(super) fn xattrs(ino: InodeId) -> Vec<u8> {
+pub(super) fn xattrs(ino: InodeId) -> Key {
     number(XATTRS, ino.0)
 }
 
-pub(super) fn xattr_total(ino: InodeId) -> Vec<u8> {
+pub(super) fn xattr_total(ino: InodeId) -> Key {
     number(XATTR_TOTALS, ino.0)
 }
 
-pub(super) fn xattr(ino: InodeId, name: &XattrName) -> Vec<u8> {
-    [&xattrs(ino), name.as_bytes()].concat()
+pub(super) fn xattr(ino: InodeId, name: &XattrName) -> Key {
+    Key::of(&[&xattrs(ino), name.as_bytes()])
 }
 
-pub(super) fn origin(id: OriginId) -> Vec<u8> {
+pub(super) fn origin(id: OriginId) -> Key {
     number(ORIGINS, id.0)
 }
 
-pub(super) fn object(id: OriginObjectId) -> Vec<u8> {
+pub(super) fn object(id: OriginObjectId) -> Key {
     number(OBJECTS, id.0)
 }
 
-pub(super) fn origin_bytes(ino: InodeId) -> Vec<u8> {
+pub(super) fn origin_bytes(ino: InodeId) -> Key {
     number(ORIGIN_BYTES, ino.0)
 }
 
-pub(super) fn stripe(id: StripeId) -> Vec<u8> {
+pub(super) fn stripe(id: StripeId) -> Key {
     number(STRIPES, id.0)
 }
 
-pub(super) fn stripes_of_node(node: NodeId) -> Vec<u8> {
-    [&[STRIPES_OF_NODE][..], &node.0.to_be_bytes()].concat()
+pub(super) fn stripes_of_node(node: NodeId) -> Key {
+    Key::of(&[&[STRIPES_OF_NODE], &node.0.to_be_bytes()])
 }
 
-pub(super) fn stripe_of_node(node: NodeId, id: StripeId) -> Vec<u8> {
-    [&stripes_of_node(node)[..], &id.0.to_be_bytes()].concat()
+pub(super) fn stripe_of_node(node: NodeId, id: StripeId) -> Key {
+    Key::of(&[&stripes_of_node(node), &id.0.to_be_bytes()])
 }
 
-pub(super) fn flawed(id: StripeId) -> Vec<u8> {
+pub(super) fn flawed(id: StripeId) -> Key {
     number(FLAWED, id.0)
 }
 
-pub(super) fn garbage_before(node: NodeId, time: Timestamp) -> Vec<u8> {
-    [&[GARBAGE][..], &node.0.to_be_bytes(), &time_bytes(time)].concat()
+pub(super) fn garbage_before(node: NodeId, time: Timestamp) -> Key {
+    Key::of(&[&[GARBAGE], &node.0.to_be_bytes(), &time_bytes(time)])
 }
 
-pub(super) fn garbage_of(node: NodeId) -> Vec<u8> {
-    [&[GARBAGE][..], &node.0.to_be_bytes()].concat()
+pub(super) fn garbage_of(node: NodeId) -> Key {
+    Key::of(&[&[GARBAGE], &node.0.to_be_bytes()])
 }
 
-pub(super) fn garbage(node: NodeId, since: Timestamp, shard: ShardId) -> Vec<u8> {
-    [&garbage_before(node, since)[..], &shard.stripe.0.to_be_bytes(), &[shard.index]].concat()
+pub(super) fn garbage(node: NodeId, since: Timestamp, shard: ShardId) -> Key {
+    Key::of(&[&garbage_before(node, since), &shard.stripe.0.to_be_bytes(), &[shard.index]])
 }
 
-pub(super) fn trimmed(id: StripeId) -> Vec<u8> {
+pub(super) fn trimmed(id: StripeId) -> Key {
     number(TRIMMED, id.0)
 }
 
-pub(super) fn forgotten(id: StripeId) -> Vec<u8> {
+pub(super) fn forgotten(id: StripeId) -> Key {
     number(FORGOTTEN, id.0)
 }
 
-pub(super) fn orphans_before(time: Timestamp) -> Vec<u8> {
-    [&[ORPHANS][..], &time_bytes(time)].concat()
+pub(super) fn orphans_before(time: Timestamp) -> Key {
+    Key::of(&[&[ORPHANS], &time_bytes(time)])
 }
 
-pub(super) fn orphan(since: Timestamp, ino: InodeId) -> Vec<u8> {
-    [&orphans_before(since)[..], &ino.0.to_be_bytes()].concat()
+pub(super) fn orphan(since: Timestamp, ino: InodeId) -> Key {
+    Key::of(&[&orphans_before(since), &ino.0.to_be_bytes()])
 }
 
-pub(super) fn versions_in(owner: InodeId) -> Vec<u8> {
+pub(super) fn versions_in(owner: InodeId) -> Key {
     number(VERSIONS, owner.0)
 }
 
 /// The key of the earlier versions of a name in a directory, or of a file's content.
-pub(super) fn versions(owner: InodeId, name: Option<&Name>) -> Vec<u8> {
-    [&versions_in(owner)[..], name.map_or(&[], Name::as_bytes)].concat()
+pub(super) fn versions(owner: InodeId, name: Option<&Name>) -> Key {
+    Key::of(&[&versions_in(owner), name.map_or(&[], Name::as_bytes)])
 }
 
-pub(super) fn node(id: NodeId) -> Vec<u8> {
-    [&[NODES][..], &id.0.to_be_bytes()].concat()
+pub(super) fn node(id: NodeId) -> Key {
+    Key::of(&[&[NODES], &id.0.to_be_bytes()])
 }
 
-pub(super) fn removed_node(uuid: NodeUuid) -> Vec<u8> {
-    [&[REMOVED_NODES][..], &uuid.0.to_be_bytes()].concat()
+pub(super) fn removed_node(uuid: NodeUuid) -> Key {
+    Key::of(&[&[REMOVED_NODES], &uuid.0.to_be_bytes()])
 }
 
-pub(super) fn draining_node(id: NodeId) -> Vec<u8> {
-    [&[DRAINING_NODES][..], &id.0.to_be_bytes()].concat()
+pub(super) fn draining_node(id: NodeId) -> Key {
+    Key::of(&[&[DRAINING_NODES], &id.0.to_be_bytes()])
 }
 
-pub(super) fn locks(ino: InodeId) -> Vec<u8> {
+pub(super) fn locks(ino: InodeId) -> Key {
     number(LOCKS, ino.0)
 }
 
-pub(super) fn lock_queue(ino: InodeId) -> Vec<u8> {
+pub(super) fn lock_queue(ino: InodeId) -> Key {
     number(LOCK_QUEUES, ino.0)
 }
 
-pub(super) fn locks_of_client(id: ClientId) -> Vec<u8> {
+pub(super) fn locks_of_client(id: ClientId) -> Key {
     number(CLIENT_LOCKS, id.0)
 }
 
-pub(super) fn client_lock(id: ClientId, ino: InodeId) -> Vec<u8> {
-    [&locks_of_client(id)[..], &ino.0.to_be_bytes()].concat()
+pub(super) fn client_lock(id: ClientId, ino: InodeId) -> Key {
+    Key::of(&[&locks_of_client(id), &ino.0.to_be_bytes()])
 }
 
-pub(super) fn client(id: ClientId) -> Vec<u8> {
+pub(super) fn client(id: ClientId) -> Key {
     number(CLIENTS, id.0)
 }
 
-pub(super) fn clients_seen_before(time: Timestamp) -> Vec<u8> {
-    [&[CLIENTS_SEEN][..], &time_bytes(time)].concat()
+pub(super) fn clients_seen_before(time: Timestamp) -> Key {
+    Key::of(&[&[CLIENTS_SEEN], &time_bytes(time)])
 }
 
-pub(super) fn client_seen(time: Timestamp, id: ClientId) -> Vec<u8> {
-    [&clients_seen_before(time)[..], &id.0.to_be_bytes()].concat()
+pub(super) fn client_seen(time: Timestamp, id: ClientId) -> Key {
+    Key::of(&[&clients_seen_before(time), &id.0.to_be_bytes()])
 }
 
-pub(super) fn answers(client: ClientId) -> Vec<u8> {
+pub(super) fn answers(client: ClientId) -> Key {
     number(ANSWERS, client.0)
 }
 
-pub(super) fn answer(client: ClientId, sequence: u64) -> Vec<u8> {
-    [&answers(client)[..], &sequence.to_be_bytes()].concat()
+pub(super) fn answer(client: ClientId, sequence: u64) -> Key {
+    Key::of(&[&answers(client), &sequence.to_be_bytes()])
 }
 
 /// The inode or name that a record belongs to, if clients cache this kind of record.
 pub(super) fn subject(key: &[u8]) -> Option<ChangedObject> {
     let (table, rest) = key.split_first()?;
     if *table == META {
-        return (key == write_backs()).then_some(ChangedObject::Inode(WRITE_BACK_INODE));
+        return (write_backs() == key).then_some(ChangedObject::Inode(WRITE_BACK_INODE));
     }
     let (number, name) = rest.split_first_chunk()?;
     let ino = InodeId(u64::from_be_bytes(*number));
@@ -441,8 +443,8 @@ pub(super) fn last_number(key: &[u8]) -> Option<u64> {
     key.last_chunk().map(|bytes| u64::from_be_bytes(*bytes))
 }
 
-fn number(table: u8, number: u64) -> Vec<u8> {
-    [&[table][..], &number.to_be_bytes()].concat()
+fn number(table: u8, number: u64) -> Key {
+    Key::of(&[&[table], &number.to_be_bytes()])
 }
 
 /// Encodes a time in twelve bytes that sort chronologically, including times before 1970.

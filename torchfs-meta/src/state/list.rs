@@ -1,5 +1,6 @@
 //! Lists a directory in pages, which are limited in entries and in bytes.
 
+use super::read_ahead::ReadAhead;
 use super::record::{EntryRecord, InodeBody, InodeRecord};
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, decode, fail, successor};
@@ -15,13 +16,6 @@ const ENTRY_BYTES: usize = 100;
 
 /// Number of entries whose inodes and extents are read together.
 const ENTRIES_AT_ONCE: usize = 256;
-
-/// Maximum number of records in one scan. Some may belong to files in other directories.
-const RECORDS_AT_ONCE: usize = 2 * ENTRIES_AT_ONCE;
-
-/// Inodes whose numbers differ by at most this much are read with one scan. Seeking one record takes as long as reading
-/// several.
-const GAP_MAX: u64 = 8;
 
 /// Which details a listing includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,14 +45,14 @@ pub(super) fn list(
         true => entries(tx, ino, after, limit + 1)?,
         false => entries_into_scope(tx, ino, after, limit + 1)?,
     };
-    let mut page = ListPage::default();
-    let (count, mut found) = (found.len(), found.into_iter().take(limit).peekable());
-    while found.peek().is_some() && page.bytes < LIST_BYTES_MAX {
-        let some: Vec<(Name, EntryRecord)> = found.by_ref().take(ENTRIES_AT_ONCE).collect();
-        let records = PrefetchedRecords::of(tx, &some, detail)?;
-        for (name, entry) in some {
+    let mut page = ListPage { entries: Vec::with_capacity(found.len()), ..ListPage::default() };
+    let (count, mut found) = (found.len(), found.into_iter());
+    while page.entries.len() < count.min(limit) && page.bytes < LIST_BYTES_MAX {
+        let some = ENTRIES_AT_ONCE.min(count.min(limit) - page.entries.len());
+        let records = PrefetchedRecords::of(tx, &found.as_slice()[..some], detail)?;
+        for (name, entry) in found.by_ref().take(some) {
             if page.bytes < LIST_BYTES_MAX {
-                page.add(tx, name, entry.ino, &records)?;
+                page.add(tx, name, entry.ino, &records, detail)?;
             }
         }
     }
@@ -74,7 +68,7 @@ pub(super) fn entries(
     limit: usize,
 ) -> TxResult<Vec<(Name, EntryRecord)>> {
     let prefix = keys::entries(ino);
-    let from = after.map_or_else(|| prefix.clone(), |after| successor(&keys::entry(ino, after)));
+    let from = after.map_or_else(|| prefix.to_vec(), |after| successor(&keys::entry(ino, after)));
     let entry = |key: &[u8], bytes: &[u8]| Ok((xattr::name_in::<Name>(key, &prefix)?, decode(key, bytes)?));
     tx.read_range(&from, &keys::end_of(&prefix), limit, entry)
 }
@@ -98,49 +92,32 @@ fn entries_into_scope(
     Ok(found)
 }
 
-/// Inodes and extents that are read in advance, ordered by inode number. Files that were created one after the other
-/// have neighbouring records.
-struct PrefetchedRecords {
-    detail: ListDetail,
-    inodes: Vec<(InodeId, InodeRecord)>,
-    extents: Vec<(InodeId, Vec<Extent>)>,
+/// The inodes and extents of entries, as far as they could be read in advance.
+#[derive(Debug, Default)]
+pub(super) struct PrefetchedRecords {
+    inodes: Option<ReadAhead>,
+    extents: Option<ReadAhead>,
 }
 
 impl PrefetchedRecords {
-    fn of(tx: &Tx<'_>, entries: &[(Name, EntryRecord)], detail: ListDetail) -> TxResult<PrefetchedRecords> {
-        let mut records = PrefetchedRecords { detail, inodes: Vec::new(), extents: Vec::new() };
-        let mut numbers: Vec<InodeId> = entries.iter().map(|(_, entry)| entry.ino).collect();
-        numbers.sort_unstable();
-        for run in numbers.chunk_by(|one, next| next.0 - one.0 <= GAP_MAX) {
-            if let [first, .., last] = *run {
-                records.read(tx, first, last)?;
-            }
+    pub(super) fn of(tx: &Tx<'_>, entries: &[(Name, EntryRecord)], detail: ListDetail) -> TxResult<PrefetchedRecords> {
+        assert!(!tx.has_writes(), "a listing reads a view of the state");
+        let read = |table: u8| tx.read_stored(&[table], entries.iter().map(|(_, entry)| entry.ino));
+        let extents = (detail == ListDetail::Content).then(|| read(keys::EXTENTS)).transpose()?;
+        Ok(PrefetchedRecords { inodes: Some(read(keys::INODES)?), extents })
+    }
+
+    pub(super) fn inode(&self, tx: &Tx<'_>, ino: InodeId) -> TxResult<InodeRecord> {
+        match self.inodes.as_ref().and_then(|inodes| inodes.records_of(ino.0)?.next()) {
+            Some((key, bytes)) => decode(key, bytes),
+            None => inode::get_named(tx, ino),
         }
-        Ok(records)
     }
 
-    fn read(&mut self, tx: &Tx<'_>, first: InodeId, last: InodeId) -> TxResult<()> {
-        let (from, to) = (keys::inode(first), keys::end_of(&keys::inode(last)));
-        let inode = |key: &[u8], bytes: &[u8]| Ok((keys::numbered(key)?, decode(key, bytes)?));
-        self.inodes.extend(tx.read_range(&from, &to, RECORDS_AT_ONCE, inode)?);
-        if self.detail == ListDetail::Content {
-            self.extents.extend(extent::of_range(tx, first, last, RECORDS_AT_ONCE)?);
-        }
-        Ok(())
+    pub(super) fn extents(&self, tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<Extent>> {
+        let chunks = self.extents.as_ref().and_then(|extents| extents.records_of(ino.0));
+        chunks.map_or_else(|| extent::all(tx, ino), extent::of_chunks)
     }
-
-    fn inode(&self, tx: &Tx<'_>, ino: InodeId) -> TxResult<InodeRecord> {
-        find(&self.inodes, ino).map_or_else(|| inode::get_named(tx, ino), Ok)
-    }
-
-    fn extents(&self, tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<Extent>> {
-        find(&self.extents, ino).map_or_else(|| extent::all(tx, ino), Ok)
-    }
-}
-
-fn find<T: Clone>(records: &[(InodeId, T)], ino: InodeId) -> Option<T> {
-    let at = records.binary_search_by_key(&ino, |(number, _)| *number).ok()?;
-    Some(records[at].1.clone())
 }
 
 #[derive(Debug, Default)]
@@ -151,11 +128,18 @@ struct ListPage {
 }
 
 impl ListPage {
-    fn add(&mut self, tx: &Tx<'_>, name: Name, ino: InodeId, records: &PrefetchedRecords) -> TxResult<()> {
+    fn add(
+        &mut self,
+        tx: &Tx<'_>,
+        name: Name,
+        ino: InodeId,
+        records: &PrefetchedRecords,
+        detail: ListDetail,
+    ) -> TxResult<()> {
         let found = records.inode(tx, ino)?;
         let attr = found.attr(ino);
         let extents = match found.body {
-            InodeBody::File { .. } if records.detail == ListDetail::Content && attr.allocated > 0 => {
+            InodeBody::File { .. } if detail == ListDetail::Content && attr.allocated > 0 => {
                 records.extents(tx, ino)?
             }
             _ => Vec::new(),

@@ -3,6 +3,7 @@
 //! Waiting requests are a separate record. Watching clients are notified when it changes, so that a client learns that
 //! it got a lock. A change of a lock that no client waits for notifies no client.
 
+use super::key::Key;
 use super::tx::{Tx, TxResult, broken};
 use super::{inode, keys};
 use crate::kv::KvRead;
@@ -106,7 +107,7 @@ fn write(tx: &mut Tx<'_>, ino: InodeId, before: &FileLocks, locks: &FileLocks) -
     Ok(())
 }
 
-fn put_or_delete<T: Serialize>(tx: &mut Tx<'_>, key: Vec<u8>, record: Option<&T>) -> TxResult<()> {
+fn put_or_delete<T: Serialize>(tx: &mut Tx<'_>, key: Key, record: Option<&T>) -> TxResult<()> {
     match record {
         Some(record) => tx.put(key, record)?,
         None => tx.delete(key),

@@ -33,6 +33,7 @@ mod frozen;
 mod fsck;
 mod health;
 mod inode;
+mod key;
 pub mod keys;
 mod lazy_file;
 mod list;
@@ -49,6 +50,7 @@ mod query;
 mod quota;
 #[cfg(test)]
 mod quota_test;
+mod read_ahead;
 mod reclaim;
 mod record;
 mod rename;
@@ -196,7 +198,7 @@ pub(crate) fn apply_extended(
 pub fn changes(batch: &WriteBatch) -> Vec<ChangedObject> {
     // The steps of a snapshot would overflow the feed, which empties the caches of all clients.
     let unwatched = keys::unwatched();
-    if batch.changes.iter().any(|(key, _)| *key == unwatched) {
+    if batch.changes.iter().any(|(key, _)| unwatched == *key) {
         return Vec::new();
     }
     let mut changes: Vec<ChangedObject> = batch.changes.iter().filter_map(|(key, _)| keys::subject(key)).collect();

@@ -128,7 +128,7 @@ fn status_promises_no_more_failures_than_the_weakest_file_survives() {
     machine.run(MetaOp::Internal(collect)).expect("collects");
     machine.sound();
     // The previous release did not count.
-    let changes = vec![(keys::parity_counts(), None)];
+    let changes = vec![(keys::parity_counts().to_vec(), None)];
     machine.kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
     machine.run(weak(3)).expect("creates");
     machine.run(unlink()).expect("unlinks");

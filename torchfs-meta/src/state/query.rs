@@ -84,7 +84,7 @@ pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &Extende
         ExtendedQuery::UnhashedStripes => ExtendedAnswer::UnhashedStripes(UnhashedCount::read(tx)?.of_all()),
         ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(origin::totals(tx)?),
         ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(delegation::setting(tx, *ino)?),
-        ExtendedQuery::Holders | ExtendedQuery::Machines => {
+        ExtendedQuery::Holders | ExtendedQuery::Machines | ExtendedQuery::Changes { .. } => {
             return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot answer this"));
         }
         ExtendedQuery::IsDelegated(id) => ExtendedAnswer::IsDelegated(delegation::exists(tx, *id)?),

@@ -145,7 +145,7 @@ pub(super) fn exact_totals(
 
 /// See [`ExtendedQuery::Quotas`](torchfs_protocol::meta::ExtendedQuery::Quotas).
 pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsage>> {
-    let from = after.map_or_else(keys::quotas, |after| successor(&keys::quota(after)));
+    let from = after.map_or_else(|| keys::quotas().to_vec(), |after| successor(&keys::quota(after)));
     let (mut found, mut names, mut bytes) = (Vec::new(), DirectoryPaths::default(), 0);
     for entry in tx.entries(&from, &keys::end_of(&keys::quotas()), 1024) {
         let (key, label) = entry?;

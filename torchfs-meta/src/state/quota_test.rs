@@ -142,7 +142,7 @@ fn fsck_finds_a_wrong_total() {
     use crate::kv::{Durability, Kv};
     let mut machine = Machine::founded();
     machine.made(create(ROOT, "a", None));
-    let changes = vec![(keys::tree_totals(ROOT), None)];
+    let changes = vec![(keys::tree_totals(ROOT).to_vec(), None)];
     machine.kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
     assert_eq!(fsck(&machine.kv).expect("reads"), ["directory 1 has no totals"]);
 }

@@ -58,7 +58,7 @@ pub(super) fn check_op(tx: &Tx<'_>, op: &MetaOp) -> TxResult<()> {
                 && tx.get::<()>(&keys::client_lock(lock.owner.client, *ino))?.is_some() => {}
         MetaOp::SetLock { ino, .. } => require(tx, *ino, Read)?,
         MetaOp::DropVersions(all) => all.iter().take(VERSIONS_DROPPED_MAX).try_for_each(|ino| check_drop(tx, *ino))?,
-        MetaOp::NestedBatch(_) => {}
+        MetaOp::NestedBatch(_) => return Ok(()),
         MetaOp::ReportShards(_) => refuse(tx, "report shards")?,
         MetaOp::Register { .. }
         | MetaOp::Internal(_)
@@ -115,10 +115,15 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
         | ExtendedOp::HoldAppends { directory: ino, .. }
         | ExtendedOp::Snapshot(
             SnapshotOp::SetDigest { root: ino, .. }
+            | SnapshotOp::RemoveIndex { root: ino }
             | SnapshotOp::SetProtection { root: ino, is_protected: true }
             | SnapshotOp::Begin { parent: ino, source: None, .. }
             | SnapshotOp::BeginWith { parent: ino, source: None, .. },
         ) => require(tx, *ino, Write),
+        ExtendedOp::Snapshot(SnapshotOp::AddIndex { root, content }) => {
+            require(tx, *root, Write)?;
+            check_stripes(tx, content)
+        }
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
         ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. })
         | ExtendedOp::AbandonDelegation(_) => Ok(()),
@@ -210,6 +215,7 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
         // Their answers leave out what is not in the scope.
         ExtendedQuery::Names { .. }
         | ExtendedQuery::WriteBack(_)
+        | ExtendedQuery::Changes { .. }
         | ExtendedQuery::Holders
         | ExtendedQuery::TreeTotals(_)
         | ExtendedQuery::Quotas { .. }

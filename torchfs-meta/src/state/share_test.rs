@@ -143,7 +143,7 @@ fn with_all_tokens(level: u32) -> Machine {
     for token in (1..=4096).map(|id| token(id, CLIENT)) {
         let mut record = TokenRecord::new(&token, time(100));
         record.note_renewal(token.id, time(100)).expect("is valid");
-        batch.changes.push((keys::token(token.id), Some(tx::encode(&record).expect("encodes"))));
+        batch.changes.push((keys::token(token.id).to_vec(), Some(tx::encode(&record).expect("encodes"))));
     }
     machine.kv.write(batch, Durability::Process).expect("writes");
     machine.run(MetaOp::Security(SecurityOp::RevokeToken(TokenId(1)))).expect("revokes");

@@ -1,7 +1,7 @@
 //! Snapshots: requests, and the beginning and end of their builds.
 //!
 //! A snapshot is a tree of frozen inodes, whose extents name the stripes of the source. The leader copies it from one
-//! view of the state (`reader`, `copy`), and removes it in steps (`clean`). `turns` decides what comes next.
+//! view of the state (`source`, `reader`, `copy`), and removes it in steps (`clean`). `turns` decides what comes next.
 
 mod account;
 mod cancel;
@@ -10,11 +10,14 @@ mod clean;
 mod copy;
 mod details;
 mod hold;
+mod index;
 mod jobs;
 mod query;
 mod reader;
 #[cfg(test)]
 mod snapshot_test;
+mod source;
+mod spool;
 mod turns;
 mod work;
 
@@ -79,6 +82,8 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResu
             tx.put(TreeTable::Snapshots.key(number), &record)?;
         }
         SnapshotOp::Build { number, attempt, step } => build(tx, times, *number, *attempt, step)?,
+        SnapshotOp::AddIndex { root, content } => index::add(tx, times, of_root(tx, *root)?.0, content)?,
+        SnapshotOp::RemoveIndex { root } => index::remove(tx, times, of_root(tx, *root)?.0, tx.scoped_token())?,
         SnapshotOp::Clean => clean::step(tx, times)?,
         SnapshotOp::Clear(number) => clean::clear(tx, times, *number)?,
     }
@@ -96,7 +101,7 @@ fn begin(
     let name = snapshot_name(source_name, label)?;
     inode::directory(tx, parent)?;
     let source = source_name.map_or(Ok(parent), |source| dir::existing(tx, (parent, source)).map(|entry| entry.ino))?;
-    let totals = reader::check_source(tx, source)?;
+    let totals = source::check_source(tx, source)?;
     require_free(tx, (parent, &name))?;
     let mut jobs = SnapshotJobs::read(tx)?;
     if jobs.build_for(tx, (parent, &name))?.is_some() {
@@ -233,6 +238,7 @@ fn remove(tx: &mut Tx<'_>, times: EntryTimes, location: (InodeId, &Name)) -> TxR
             "the snapshot is protected: only an administrator can lift that, with 'torchfs snapshot unprotect'";
         return fail(ErrorKind::NotPermitted, message);
     }
+    index::remove(tx, times, number, None)?;
     dir::remove_uncharged(tx, times, location, entry)?;
     set_parent(tx, entry.ino, entry.ino)?;
     record.phase = SnapshotPhase::Clearing { trail: vec![(entry.ino, None)], is_repeated: false };

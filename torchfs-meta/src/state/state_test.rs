@@ -318,7 +318,7 @@ fn answers_that_a_client_has_are_not_kept() {
 #[test]
 fn a_damaged_record_stops_the_replica_and_is_no_answer() {
     let mut machine = Machine::founded();
-    let changes = vec![(keys::inode(InodeId::ROOT), Some(vec![1, 255, 255]))];
+    let changes = vec![(keys::inode(InodeId::ROOT).to_vec(), Some(vec![1, 255, 255]))];
     machine.kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
     let command = machine.command(create(InodeId::ROOT, "a", None));
     assert_eq!(apply(&machine.kv, time(1).into(), &command).expect_err("is damaged").kind(), ErrorKind::Corrupt);
@@ -358,7 +358,7 @@ fn a_commit_keeps_the_ctime_that_the_writer_saw() {
     let change = AttrChange { mtime: Some(at(500)), ..AttrChange::default() };
     machine.run(MetaOp::SetAttr { ino, change }).expect("sets");
     assert_eq!(ctime(&mut machine, 1005, at(500)), time(1003), "a time that was set before the commit");
-    let changes = vec![(keys::format_level(), None)];
+    let changes = vec![(keys::format_level().to_vec(), None)];
     machine.kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
     assert_eq!(ctime(&mut machine, 1100, at(1090)), time(1100), "earlier releases go by the time of the commit");
 }

@@ -173,7 +173,7 @@ pub fn orphans(view: &dyn KvRead, after: &[u8], before: Timestamp, limit: usize)
 /// The key after which [`orphans`] finds the inodes that lost their last name at a time or later.
 #[must_use]
 pub fn orphans_key(time: Timestamp) -> Vec<u8> {
-    keys::orphans_before(time)
+    keys::orphans_before(time).to_vec()
 }
 
 /// At most `limit` inodes without a name that have content, and are due for collection within a range of time. Examines a
@@ -222,7 +222,7 @@ pub fn has_silent_clients(view: &dyn KvRead, before: Timestamp) -> Result<bool> 
 /// The stripes with a shard on one of these nodes, and those with a missing or bad shard.
 pub(super) fn degraded(tx: &Tx<'_>, down: &BTreeSet<NodeId>) -> TxResult<BTreeSet<u64>> {
     let mut stripes = BTreeSet::new();
-    let prefixes = down.iter().map(|&node| keys::stripes_of_node(node));
+    let prefixes = down.iter().map(|&node| keys::stripes_of_node(node).to_vec());
     for prefix in prefixes.chain([vec![keys::FLAWED]]) {
         for entry in tx.entries(&prefix, &keys::end_of(&prefix), PAGE) {
             stripes.extend(keys::last_number(&entry?.0));

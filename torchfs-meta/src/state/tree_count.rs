@@ -65,7 +65,7 @@ pub(super) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResu
         *own.entry(charged).or_default() += charges::weight(tx, ino, inode)?;
         for &directory in directories.iter().filter(|_| directories.len() > 1) {
             *own.entry(directory).or_default() += TreeTotals::of_shared_names(1);
-            *shared.entry(keys::names_in(ino, directory)).or_default() += 1;
+            *shared.entry(keys::names_in(ino, directory).to_vec()).or_default() += 1;
         }
         let expected = NamesRecord { count: directories.len() as u32, charged };
         if inode.kind() != FileKind::Directory && charges::names(tx, ino, inode)? != Some(expected) {

@@ -3,16 +3,18 @@
 //! The state machine accesses the store only through this type. It turns every failure of the store into
 //! [`TxError::Broken`], which cannot be confused with the outcome of an operation.
 
+use super::key::Key;
+use super::read_ahead::ReadAhead;
 use super::record::SnapshotSummary;
 use super::scope_cache::ScopeCache;
 use super::tree_cache::TreeCache;
 use super::walk_cache::WalkCache;
-use crate::kv::{KeyValue, KvRead, WriteBatch};
+use crate::kv::{KeyValue, KvRead, WriteBatch, visit_changed};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::Range;
 use torchfs_protocol::holder_waits::{UNKNOWN_HOLDER, blocked_error};
 use torchfs_protocol::meta::DelegationId;
 use torchfs_protocol::security::TokenId;
@@ -58,9 +60,14 @@ pub(super) fn broken<T>(message: impl Into<String>) -> TxResult<T> {
 /// Encodes a record with its format byte.
 pub(super) fn encode<T: Serialize>(record: &T) -> TxResult<Vec<u8>> {
     let mut bytes = Vec::with_capacity(RECORD_BYTES_USUAL);
+    append(record, &mut bytes).map(|()| bytes)
+}
+
+fn append<T: Serialize>(record: &T, bytes: &mut Vec<u8>) -> TxResult<()> {
     bytes.push(FORMAT);
-    postcard::to_extend(record, bytes)
-        .map_err(|error| TxError::Broken(Error::caused(ErrorKind::Corrupt, "encode a metadata record", error)))
+    let failed = |error| TxError::Broken(Error::caused(ErrorKind::Corrupt, "encode a metadata record", error));
+    *bytes = postcard::to_extend(record, std::mem::take(bytes)).map_err(failed)?;
+    Ok(())
 }
 
 /// Decodes what [`encode`] made.
@@ -81,16 +88,20 @@ pub(super) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> TxResult<
     }
 }
 
-/// The new value of a key; `None` deletes the key.
-type PendingValue = Option<Vec<u8>>;
+/// Where the new value of a key is in [`Tx::values`]; `None` deletes the key.
+type PendingValue = Option<Range<usize>>;
 
 /// Pending writes on top of a view.
 #[derive(Debug)]
 pub(super) struct Tx<'a> {
     base: &'a dyn KvRead,
-    pending: BTreeMap<Vec<u8>, PendingValue>,
+    /// Copies of records in `base`.
+    ahead: Vec<ReadAhead>,
+    pending: BTreeMap<Key, PendingValue>,
+    /// All values that were written, one after the other.
+    values: Vec<u8>,
     /// The previous pending value of each written key, newest last.
-    undo: Vec<(Vec<u8>, Option<PendingValue>)>,
+    undo: Vec<(Key, Option<PendingValue>)>,
     /// The value of [`Tx::format_level`], once it is read.
     pub(super) known_format_level: OnceCell<u32>,
     pub(super) walks: WalkCache,
@@ -132,10 +143,12 @@ pub(super) struct Savepoint(usize);
 
 impl<'a> Tx<'a> {
     pub(super) fn new(base: &'a dyn KvRead) -> Self {
-        let (pending, undo, walks, tree) = Default::default();
+        let (ahead, pending, values, undo, walks, tree) = Default::default();
         Tx {
             base,
+            ahead,
             pending,
+            values,
             undo,
             known_format_level: OnceCell::new(),
             walks,
@@ -161,54 +174,68 @@ impl<'a> Tx<'a> {
 
     /// Like [`Tx::get`], for a key whose records have several types.
     pub(super) fn get_with<T>(&self, key: &[u8], read: impl Fn(&[u8]) -> TxResult<T>) -> TxResult<Option<T>> {
-        match self.pending.get(key) {
-            Some(None) => Ok(None),
-            Some(Some(bytes)) => read(bytes).map(Some),
+        let known = match self.pending.get(&Key::of(&[key])) {
+            Some(pending) => Some(self.value(pending)),
+            None => self.ahead.iter().find_map(|ahead| ahead.get(key)),
+        };
+        match known {
+            Some(bytes) => bytes.map(read).transpose(),
             None => self.base.get(key).map_err(TxError::Broken)?.map(|bytes| read(&bytes)).transpose(),
         }
     }
 
-    pub(super) fn put<T: Serialize>(&mut self, key: Vec<u8>, record: &T) -> TxResult<()> {
-        self.put_encoded(key, encode(record)?);
+    fn value(&self, pending: &PendingValue) -> Option<&[u8]> {
+        pending.clone().map(|range| &self.values[range])
+    }
+
+    /// Makes [`Tx::get`] cheap for the keys that begin with a prefix and one of these inodes. It changes no result.
+    pub(super) fn read_ahead(&mut self, prefix: &[u8], inodes: &[InodeId]) -> TxResult<()> {
+        let records = self.read_stored(prefix, inodes.iter().copied())?;
+        self.ahead.push(records);
+        Ok(())
+    }
+
+    /// Reads the records whose keys begin with a prefix and one of these inodes, without the pending writes.
+    pub(super) fn read_stored(&self, prefix: &[u8], inodes: impl Iterator<Item = InodeId>) -> TxResult<ReadAhead> {
+        let mut numbers: Vec<u64> = inodes.map(|ino| ino.0).collect();
+        numbers.sort_unstable();
+        ReadAhead::read(self.base, prefix, &numbers).map_err(TxError::Broken)
+    }
+
+    pub(super) fn has_writes(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(super) fn put<T: Serialize>(&mut self, key: impl AsRef<[u8]>, record: &T) -> TxResult<()> {
+        let start = self.values.len();
+        append(record, &mut self.values)?;
+        self.change(key.as_ref(), Some(start..self.values.len()));
         Ok(())
     }
 
     /// Stores a record that [`encode`] returned.
-    pub(super) fn put_encoded(&mut self, key: Vec<u8>, record: Vec<u8>) {
-        self.change(key, Some(record));
+    pub(super) fn put_encoded(&mut self, key: impl AsRef<[u8]>, record: &[u8]) {
+        let start = self.values.len();
+        self.values.extend_from_slice(record);
+        self.change(key.as_ref(), Some(start..self.values.len()));
     }
 
-    pub(super) fn delete(&mut self, key: Vec<u8>) {
-        self.change(key, None);
+    pub(super) fn delete(&mut self, key: impl AsRef<[u8]>) {
+        self.change(key.as_ref(), None);
     }
 
-    fn change(&mut self, key: Vec<u8>, value: PendingValue) {
+    fn change(&mut self, key: &[u8], value: PendingValue) {
+        let key = Key::of(&[key]);
         let before = self.pending.insert(key.clone(), value);
         self.undo.push((key, before));
     }
 
     /// Reads at most `limit` entries with `from <= key < to`, including pending writes.
     pub(super) fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> TxResult<Vec<KeyValue>> {
-        let mut found = Vec::new();
-        let mut from = from.to_vec();
-        while found.len() < limit && from.as_slice() < to {
-            let wanted = limit - found.len();
-            let stored = self.base.scan(&from, to, wanted).map_err(TxError::Broken)?;
-            // A full page does not show what is stored after its last entry. Only the next page does.
-            let next = (stored.len() == wanted).then(|| stored.last().map(|(key, _)| successor(key))).flatten();
-            let end = next.clone().unwrap_or_else(|| to.to_vec());
-            let room = limit - found.len();
-            found.extend(self.overlay(stored, &from, &end).into_iter().take(room));
-            match next {
-                Some(next) => from = next,
-                None => break,
-            }
-        }
-        Ok(found)
+        self.read_range(from, to, limit, |key, value| Ok((key.to_vec(), value.to_vec())))
     }
 
-    /// Reads at most `limit` entries with `from <= key < to`, like [`Tx::scan`], but without copying their bytes if no
-    /// write is pending.
+    /// Like [`Tx::scan`], but without copying the bytes.
     pub(super) fn read_range<T>(
         &self,
         from: &[u8],
@@ -216,28 +243,21 @@ impl<'a> Tx<'a> {
         limit: usize,
         read: impl Fn(&[u8], &[u8]) -> TxResult<T>,
     ) -> TxResult<Vec<T>> {
-        if !self.pending.is_empty() {
-            return self.scan(from, to, limit)?.iter().map(|(key, value)| read(key, value)).collect();
-        }
-        let mut found = Vec::new();
-        self.base.visit(from, to, limit, &mut |key, value| found.push(read(key, value))).map_err(TxError::Broken)?;
-        found.into_iter().collect()
+        let (mut found, mut failure) = (Vec::new(), None);
+        self.visit(from, to, limit, &mut |key, value| match read(key, value) {
+            Ok(record) => found.push(record),
+            Err(error) => drop(failure.get_or_insert(error)),
+        })?;
+        failure.map_or(Ok(found), Err)
     }
 
-    fn overlay(&self, stored: Vec<KeyValue>, from: &[u8], to: &[u8]) -> Vec<KeyValue> {
-        let range = (Bound::Included(from), Bound::Excluded(to));
-        let mut pending = self.pending.range::<[u8], _>(range).peekable();
-        if pending.peek().is_none() {
-            return stored;
+    fn visit(&self, from: &[u8], to: &[u8], limit: usize, visit: &mut dyn FnMut(&[u8], &[u8])) -> TxResult<()> {
+        if from >= to || limit == 0 {
+            return Ok(());
         }
-        let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = stored.into_iter().collect();
-        for (key, value) in pending {
-            match value {
-                Some(value) => merged.insert(key.clone(), value.clone()),
-                None => merged.remove(key),
-            };
-        }
-        merged.into_iter().collect()
+        let changes = self.pending.range(Key::of(&[from])..Key::of(&[to]));
+        let changes = changes.map(|(key, pending)| (&**key, self.value(pending)));
+        visit_changed(self.base, changes, (from, to), limit, visit).map_err(TxError::Broken)
     }
 
     pub(super) fn savepoint(&self) -> Savepoint {
@@ -268,7 +288,8 @@ impl<'a> Tx<'a> {
 
     /// Returns the writes in key order.
     pub(super) fn into_batch(self) -> WriteBatch {
-        WriteBatch { changes: self.pending.into_iter().collect() }
+        let changes = self.pending.iter().map(|(key, value)| (key.to_vec(), self.value(value).map(<[u8]>::to_vec)));
+        WriteBatch { changes: changes.collect() }
     }
 }
 

@@ -98,7 +98,7 @@ pub(super) fn versions(
         return Ok(listing);
     }
     let prefix = keys::versions_in(ino);
-    let from = after.map_or_else(|| prefix.clone(), |after| successor(&keys::versions(ino, Some(after))));
+    let from = after.map_or_else(|| prefix.to_vec(), |after| successor(&keys::versions(ino, Some(after))));
     let names = tx.scan(&from, &keys::end_of(&prefix), PAGE_NAMES + 1)?;
     listing.more = names.len() > PAGE_NAMES;
     for (key, bytes) in names.iter().take(PAGE_NAMES) {

@@ -223,7 +223,7 @@ fn below_the_format_level_nothing_is_kept_and_records_are_the_old_ones() {
     let all = machine.kv.scan(keys::FROM, keys::TO, usize::MAX).expect("reads");
     assert!(all.iter().all(|(key, _)| key[0] != keys::VERSIONS && *key != keys::retained_totals()));
     let queued: Vec<_> = all.iter().filter(|(key, _)| key[0] == keys::ORPHANS).collect();
-    assert_eq!(queued, [&(keys::orphan(time(100), ino), vec![1])]);
+    assert_eq!(queued, [&(keys::orphan(time(100), ino).to_vec(), vec![1])]);
     let (_, inode) = all.iter().find(|(key, _)| *key == keys::inode(ino)).expect("is there");
     assert_eq!(inode[..2], [1, 0], "a file without its directory");
 }

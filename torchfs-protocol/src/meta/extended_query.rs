@@ -3,6 +3,7 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
+use super::feed::WatchAnswer;
 use super::format_level::FORMAT_LEVEL_0_4;
 use super::machines::MachineHealth;
 use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
@@ -71,6 +72,11 @@ pub enum ExtendedQuery {
     ScopeDirectories,
     /// The number of stripes in use that lack hashes. `None` while the leader counts them.
     UnhashedStripes,
+    /// What a watch of this client would answer, but at once. It neither grants a lease nor confirms changes.
+    Changes {
+        client: ClientId,
+        seen: Option<u64>,
+    },
 }
 
 /// The answer to the [`ExtendedQuery`] of the same name.
@@ -95,6 +101,11 @@ pub enum ExtendedAnswer {
     SnapshotUsage(Vec<Option<SnapshotUsage>>),
     ScopeDirectories(Vec<InodeId>),
     UnhashedStripes(Option<u64>),
+    /// No change after `last` was acknowledged before the query. The answer is cut short if it ends before that.
+    Changes {
+        answer: WatchAnswer,
+        last: u64,
+    },
 }
 
 impl ExtendedQuery {
@@ -115,7 +126,8 @@ impl ExtendedQuery {
             }
             ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Some(FORMAT_LEVEL_0_4),
-            ExtendedQuery::Snapshots(SnapshotQuery::Details(_)) => Some(FORMAT_LEVEL_0_4),
+            ExtendedQuery::Changes { .. } => Some(FORMAT_LEVEL_0_4),
+            ExtendedQuery::Snapshots(SnapshotQuery::Details(_) | SnapshotQuery::Index(_)) => Some(FORMAT_LEVEL_0_4),
             ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
             ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
             ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),

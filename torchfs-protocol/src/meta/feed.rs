@@ -150,6 +150,16 @@ impl ChangeFeed {
         self.recent.lock().known(seen).is_some()
     }
 
+    /// Whether the changes after `seen` fill an answer, so that it may be cut short.
+    pub(super) fn fills_answer(&self, seen: Option<u64>) -> bool {
+        let (recent, mut count) = (self.recent.lock(), 0);
+        let is_full = |(_, changed): &(u64, RequestChanges)| {
+            count += changed.what.len();
+            count >= WATCH_CHANGES_MAX
+        };
+        recent.known(seen).is_some_and(|seen| recent.after(seen).any(is_full))
+    }
+
     /// Returns the number of the last change by `client` up to and including `number`. Returns a later number if the
     /// feed no longer has that change.
     #[must_use]
@@ -172,7 +182,8 @@ impl ChangeFeed {
     }
 
     /// Waits for at most [`WATCH_WAIT`] until another client has changed something after `watch.seen`, and returns all
-    /// changes since then. After the first change it waits for `gather`, to return several changes at once.
+    /// changes since then. After the first change it waits for `gather`, to return several changes at once,
+    /// unless the answer is full or the changes are unknown.
     pub async fn changes(&self, watch: Watch, gather: Duration) -> WatchAnswer {
         let mut last = self.last.subscribe();
         let changed = async {
@@ -182,7 +193,7 @@ impl ChangeFeed {
                 }
             }
             // Even the shortest sleep takes a millisecond.
-            if !gather.is_zero() {
+            if !gather.is_zero() && self.remembers(watch.seen) && !self.fills_answer(watch.seen) {
                 tokio::time::sleep(gather).await;
             }
         };

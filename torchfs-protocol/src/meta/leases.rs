@@ -5,7 +5,7 @@
 
 use super::{ChangeFeed, LeaseRequest, Watch, WatchAnswer};
 use crate::ids::ClientId;
-use crate::settings::WATCH_GATHER;
+use crate::settings::{WATCH_GATHER, WATCH_WAIT};
 use crate::share::{ShareOwner, fits_share};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -28,6 +28,10 @@ const UNPAID_FIRST_MAX: u32 = 2;
 /// After delays of this many leases, no lease of the same token is renewed.
 const UNPAID_NEXT_MAX: u32 = 5;
 
+/// Watches without a lease gather changes for this long for each such watch of their token. Up to 200 of them together
+/// then send 1,000 requests a second at most, and each further one five.
+const GATHER_PER_WATCH: Duration = Duration::from_millis(1);
+
 /// The leases that one metadata node has granted.
 #[derive(Debug)]
 pub struct Leases {
@@ -43,6 +47,24 @@ struct LeaseTable {
     others_until: Option<Instant>,
     holders: BTreeMap<ClientId, LeaseHolder>,
     delays: BTreeMap<ShareOwner, HolderDelays>,
+    /// The number of watches without a lease that wait.
+    paced: BTreeMap<ShareOwner, u32>,
+}
+
+/// Counts a watch without a lease until it is dropped.
+struct PacedWatch<'a> {
+    leases: &'a Leases,
+    owner: ShareOwner,
+    gather: Duration,
+}
+
+impl Drop for PacedWatch<'_> {
+    fn drop(&mut self) {
+        let paced = &mut self.leases.state.lock().paced;
+        if let Some(count @ 2..) = paced.remove(&self.owner) {
+            paced.insert(self.owner, count - 1);
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -156,10 +178,30 @@ impl Leases {
             // The answer grants the first lease, so it is sent at once.
             Some(GrantedLease { is_first: true, .. }) => feed.since(watch.seen),
             Some(_) => feed.changes(watch, Duration::ZERO).await,
-            None => feed.changes(watch, WATCH_GATHER).await,
+            None => {
+                let paced = self.pace(owner, watch.client);
+                feed.changes(watch, paced.gather).await
+            }
         };
         let lease = if given.is_some_and(|given| changes.upto >= given.due) { left } else { Duration::ZERO };
         WatchAnswer { lease, ..changes }
+    }
+
+    /// The number of clients with a lease.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn count(&self) -> usize {
+        let now = Instant::now();
+        self.state.lock().holders.values().filter(|holder| holder.until > now).count()
+    }
+
+    fn pace(&self, owner: ShareOwner, client: ClientId) -> PacedWatch<'_> {
+        let mut state = self.state.lock();
+        // Changes wait for the client until its last lease has ended.
+        let gather_max = if state.holders.contains_key(&client) { WATCH_GATHER } else { WATCH_WAIT };
+        let count = state.paced.entry(owner).or_default();
+        *count += 1;
+        PacedWatch { leases: self, owner, gather: (GATHER_PER_WATCH * *count).clamp(WATCH_GATHER, gather_max) }
     }
 
     /// Ends the lease of a client.
@@ -199,12 +241,15 @@ impl Leases {
             state.holders.insert(watch.client, holder);
         }
         drop(state);
-        self.moved.send_replace(());
+        if held.is_some() {
+            self.moved.send_replace(());
+        }
         is_given.then_some(GrantedLease { due, is_first: held.is_none() })
     }
 
     /// A lease is renewed if its holder was prompt and has seen all changes up to the last renewal. A first lease is
-    /// granted if there is room and the client has seen an earlier answer, which shows that it continues to ask.
+    /// granted if there is room and the client has seen an earlier answer, which shows that it continues to ask. An
+    /// answer that is cut short could not tell the client of it.
     fn may_hold(
         &self,
         state: &LeaseTable,
@@ -219,7 +264,10 @@ impl Leases {
             None => {
                 let own = state.holders.values().filter(|holder| holder.owner == owner).count();
                 let has_room = fits_share(HOLDERS_MAX, own + 1, state.holders.len() + 1);
-                has_room && feed.remembers(watch.seen) && unpaid < UNPAID_FIRST_MAX * self.length
+                has_room
+                    && unpaid < UNPAID_FIRST_MAX * self.length
+                    && feed.remembers(watch.seen)
+                    && !feed.fills_answer(watch.seen)
             }
         }
     }

@@ -123,12 +123,15 @@ async fn an_answer_that_leaves_out_something_gives_no_lease() {
         by: BY_OTHER,
         what: (from..from + 3000).map(|ino| ChangedObject::Inode(InodeId(ino))).collect(),
     };
+    rig.hold(HOLDER).await;
     rig.feed.push(2, many(0));
     rig.feed.push(3, many(3000));
     rig.feed.push(4, many(6000));
     let first = rig.watch(HOLDER, Some(1)).await;
     assert!(3000 + 3000 > WATCH_CHANGES_MAX && first.upto == 3, "{}", first.upto);
     assert_eq!(first.lease, Duration::ZERO);
+    assert_eq!(rig.watch(ClientId(100), Some(1)).await.lease, Duration::ZERO);
+    assert_eq!(rig.leases.count(), 1, "no change waits for a client that cannot know of its first lease");
     // It has not seen all changes that were due. The next lease begins when the recorded one has ended.
     assert_eq!(rig.watch(HOLDER, Some(3)).await.lease, Duration::ZERO);
     assert_eq!(rig.watch(HOLDER, Some(4)).await.lease, LENGTH);
@@ -253,4 +256,23 @@ async fn a_token_with_all_leases_or_with_late_holders_takes_none_from_another() 
         assert_eq!(rig.waits(OTHER).await, LENGTH);
     }
     assert!(!gets_lease(1, 20).await && gets_lease(2, 21).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_without_leases_is_paced_but_no_holder_and_no_other_token() {
+    let rig = LeaseRig::new();
+    rig.hold(HOLDER).await;
+    rig.change(2);
+    let answered_after = async |token: Option<TokenId>, client| {
+        let (watch, start) = (Watch { client, seen: Some(1), wish: LeaseRequest::Nothing }, Instant::now());
+        let answer = rig.leases.watch_as(token, &rig.feed, watch, NOW).await;
+        assert_eq!(answer.upto, 2);
+        start.elapsed()
+    };
+    let crowd =
+        (0..300).map(|client| (None, ClientId(100 + client))).chain([(None, HOLDER), (Some(TokenId(1)), ClientId(99))]);
+    let waits = futures::future::join_all(crowd.map(|(token, client)| answered_after(token, client))).await;
+    assert_eq!(waits.iter().filter(|wait| **wait == WATCH_WAIT).count(), 101);
+    assert_eq!(waits[300..], [WATCH_GATHER; 2]);
+    assert_eq!(answered_after(None, ClientId(99)).await, WATCH_GATHER, "the crowd has gone");
 }

@@ -112,8 +112,8 @@ pub use session_layer::SessionLayer;
 #[doc(hidden)]
 pub use snapshot::{
     BuildStep, ContentHash, FORMAT_LEVEL_SNAPSHOTS, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart,
-    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotDetails, SnapshotOp, SnapshotQuery, check_snapshot_message,
-    snapshot_name,
+    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotDetails, SnapshotIndex, SnapshotOp, SnapshotQuery,
+    check_snapshot_message, snapshot_name,
 };
 pub use snapshot::{SnapshotInfo, SnapshotState, SnapshotTotals};
 pub use subdirectory::Subdirectory;

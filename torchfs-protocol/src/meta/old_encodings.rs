@@ -73,6 +73,7 @@ impl ExtendedQuery {
             ExtendedQuery::TreeTotals(_)
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
+            | ExtendedQuery::Changes { .. }
             | ExtendedQuery::Machines
             | ExtendedQuery::UnhashedStripes
             | ExtendedQuery::Snapshots(_)
@@ -99,6 +100,7 @@ impl ExtendedAnswer {
             ExtendedQuery::TreeTotals(_)
             | ExtendedQuery::QuotaRoom(_)
             | ExtendedQuery::Quotas { .. }
+            | ExtendedQuery::Changes { .. }
             | ExtendedQuery::Machines
             | ExtendedQuery::UnhashedStripes
             | ExtendedQuery::Snapshots(_)
@@ -126,6 +128,7 @@ impl ExtendedAnswer {
             ExtendedAnswer::TreeTotals(_)
             | ExtendedAnswer::QuotaRoom(_)
             | ExtendedAnswer::Quotas(_)
+            | ExtendedAnswer::Changes { .. }
             | ExtendedAnswer::Machines(_)
             | ExtendedAnswer::UnhashedStripes(_)
             | ExtendedAnswer::Snapshots(_)

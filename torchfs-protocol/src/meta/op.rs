@@ -451,7 +451,10 @@ impl MetaOp {
             MetaOp::Commit { change, .. }
             | MetaOp::CommitIfVersion { change, .. }
             | MetaOp::MoveExtents { change, .. } => Some(change),
-            _ => None,
+            _ => match self.extended()? {
+                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. }) => Some(content),
+                _ => None,
+            },
         }
     }
 
@@ -461,6 +464,10 @@ impl MetaOp {
             MetaOp::Commit { change, .. }
             | MetaOp::CommitIfVersion { change, .. }
             | MetaOp::MoveExtents { change, .. } => Some(change),
+            MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) => match &mut **op {
+                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. }) => Some(content),
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -552,8 +559,13 @@ impl ExtendedOp {
                 OpRules { format_level: FORMAT_LEVEL_QUOTAS, ..cluster }
             }
             ExtendedOp::Snapshot(op) => {
-                let adds_records =
-                    matches!(op, SnapshotOp::Begin { .. } | SnapshotOp::BeginWith { .. } | SnapshotOp::SetHashes(_));
+                let adds_records = matches!(
+                    op,
+                    SnapshotOp::Begin { .. }
+                        | SnapshotOp::BeginWith { .. }
+                        | SnapshotOp::SetHashes(_)
+                        | SnapshotOp::AddIndex { .. }
+                );
                 let usual = if op.is_for_administrators() { cluster } else { file };
                 OpRules { format_level: op.format_level(), is_batched: false, adds_records, ..usual }
             }

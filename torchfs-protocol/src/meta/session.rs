@@ -1,7 +1,7 @@
 //! [`MetaSession`]: one client's access to a [`MetaStore`]. It numbers requests so that retries are exactly-once,
 //! batches concurrent requests, and has a typed method for each operation.
 
-use super::cache::MetaCache;
+use super::cache::{Freshness, MetaCache};
 use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A client of a metadata store. Cheap to clone; clones share the numbering.
@@ -30,6 +31,7 @@ pub struct MetaSession {
     sender: Arc<RequestSender>,
     uncommitted: Arc<UncommittedStripes>,
     gather: Arc<Batcher<MetaOp, OpReply>>,
+    freshness: Freshness,
 }
 
 /// Sends the requests of one client to the store.
@@ -161,7 +163,7 @@ impl MetaSession {
             let sender = sends.clone();
             async move { sender.send_group(ops).await }
         });
-        MetaSession { sender, uncommitted, gather: Arc::new(gather) }
+        MetaSession { sender, uncommitted, gather: Arc::new(gather), freshness: Freshness::Now }
     }
 
     /// The stripes that this client has written and not committed.
@@ -298,7 +300,7 @@ impl MetaSession {
     pub async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         match self.sender.layer().filter(|layer| !layer.is_empty()) {
             Some(layer) => layer.query(query).await,
-            None => self.sender.cache.query(query).await,
+            None => self.sender.cache.query(query, self.freshness).await,
         }
     }
 
@@ -624,6 +626,8 @@ impl MetaSession {
     /// Names this client in its queries from now on, so that they do not wait for its own delegations.
     pub fn query_as_holder(&self) {
         self.sender.cache.query_as_holder(self.sender.client);
+        // A holder must watch for recalls.
+        self.note_use();
     }
 }
 
@@ -645,7 +649,7 @@ impl MetaSession {
     /// Ask this before looking at the changes.
     #[must_use]
     pub fn may_recall(&self) -> bool {
-        self.sender.layer().is_none_or(|layer| layer.is_empty()) && self.sender.cache.may_recall()
+        self.sender.cache.may_recall() && !self.has_queued_changes()
     }
 
     /// As [`MetaSession::list_with_extents`], but the session does not remember the answer.
@@ -656,5 +660,60 @@ impl MetaSession {
             None => self.sender.cache.query_once(query).await?,
         };
         expect_variant!(answer, QueryReply::Listing(listing) => listing)
+    }
+}
+
+/// For the task that watches.
+#[doc(hidden)]
+impl MetaSession {
+    /// Learns all changes that were acknowledged before the call, also without a lease. `pass_on` gets each answer.
+    /// Returns `false` if the session cannot follow the changes now.
+    pub async fn catch_up(&self, pass_on: &(dyn Fn(&WatchAnswer) + Sync)) -> Result<bool> {
+        let pass_on = |changes: &WatchAnswer| {
+            self.sender.layer().inspect(|layer| layer.watched(changes));
+            pass_on(changes);
+        };
+        self.sender.cache.catch_up(self.sender.client, &pass_on).await
+    }
+
+    /// A session whose answers may lack the changes since the last [catch-up](MetaSession::catch_up).
+    #[must_use]
+    pub fn as_of_catch_up(&self) -> MetaSession {
+        MetaSession { freshness: Freshness::LastCatchUp, ..self.clone() }
+    }
+
+    /// The number of the last change that the session has learned of.
+    #[must_use]
+    pub fn seen(&self) -> Option<u64> {
+        self.sender.cache.seen()
+    }
+
+    /// Whether the client has accepted changes that metadata lacks. Observers do not know them.
+    #[must_use]
+    pub fn has_queued_changes(&self) -> bool {
+        self.sender.layer().is_some_and(|layer| !layer.is_empty())
+    }
+
+    /// [`SessionLayer::has_delegation`].
+    #[must_use]
+    pub fn has_delegation(&self) -> bool {
+        self.sender.layer().is_some_and(|layer| layer.has_delegation())
+    }
+
+    /// Keeps the client from being idle for a [`LEASE_IDLE`](crate::settings::LEASE_IDLE). So do frequent queries.
+    pub fn note_use(&self) {
+        self.sender.cache.note_use();
+    }
+
+    /// For how long the client has been idle.
+    #[must_use]
+    pub fn idle_time(&self) -> Duration {
+        self.sender.cache.idle_time()
+    }
+
+    /// Notified when the client stops being idle.
+    #[must_use]
+    pub fn resumed(&self) -> Arc<Notify> {
+        self.sender.cache.resumed()
     }
 }

@@ -28,6 +28,9 @@ pub trait SessionLayer: Debug + Send + Sync {
     /// Sends a request after the accepted changes.
     async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse>;
 
-    /// Receives each answer to a watch.
+    /// Whether the client may hold a delegation, whose recall it must notice.
+    fn has_delegation(&self) -> bool;
+
+    /// Receives each answer to a watch, and to a catch-up.
     fn watched(&self, changes: &WatchAnswer);
 }

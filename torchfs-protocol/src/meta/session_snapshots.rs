@@ -3,7 +3,7 @@
 use super::session::{expect_variant, unexpected};
 use super::{
     ContentHash, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, FROZEN_HASHES_MAX, MetaSession, Name,
-    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
+    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotIndex, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
 };
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
@@ -56,6 +56,20 @@ impl MetaSession {
     /// The error of the query.
     pub async fn find_snapshots(&self, query: SnapshotQuery) -> Result<Vec<SnapshotInfo>> {
         expect_variant!(self.query_snapshots(query).await?, SnapshotAnswer::Snapshots(found) => found)
+    }
+
+    /// [`SnapshotQuery::Index`]. Below format level 10, no snapshot has one.
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn snapshot_index(&self, directory: InodeId) -> Result<SnapshotIndex> {
+        match self.query_snapshots(SnapshotQuery::Index(directory)).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                let found = self.find_snapshots(SnapshotQuery::OfDirectory(directory)).await?.pop().ok_or(error)?;
+                Ok(SnapshotIndex { id: found.id(), is_indexed: false, file: None })
+            }
+            answer => expect_variant!(answer?, SnapshotAnswer::Index(index) => *index),
+        }
     }
 
     /// [`ExtendedQuery::SnapshotSource`].

@@ -5,7 +5,7 @@
 use super::feed::ChangedObject;
 use super::format_level::FORMAT_LEVEL_0_4;
 use super::name::{Name, XattrName};
-use super::types::{Attr, Timestamp};
+use super::types::{Attr, Content, ContentChange, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, Version};
 use crate::layout::Extent;
@@ -225,6 +225,11 @@ pub enum SnapshotOp {
     SetProtection { root: InodeId, is_protected: bool },
     /// Removes a part of the tree of the snapshot with this number. Only the leader proposes it.
     Clear(u64),
+    /// Gives the snapshot with this root an index: a frozen file without a name. That of a token with a scope is for this
+    /// token alone. Fails with `Exists` if the sender has one already.
+    AddIndex { root: InodeId, content: ContentChange },
+    /// Removes the indexes of the snapshot with this root. A token with a scope removes only its own.
+    RemoveIndex { root: InodeId },
 }
 
 /// A step of the build of a snapshot.
@@ -292,6 +297,8 @@ impl SnapshotOp {
             SnapshotOp::BeginWith { .. }
             | SnapshotOp::Cancel(_)
             | SnapshotOp::SetProtection { .. }
+            | SnapshotOp::AddIndex { .. }
+            | SnapshotOp::RemoveIndex { .. }
             | SnapshotOp::Clear(_) => FORMAT_LEVEL_0_4,
         }
     }
@@ -323,6 +330,7 @@ impl SnapshotOp {
                 Vec::new()
             }
             SnapshotOp::Cancel(_) | SnapshotOp::SetProtection { .. } | SnapshotOp::Clear(_) => Vec::new(),
+            SnapshotOp::AddIndex { .. } | SnapshotOp::RemoveIndex { .. } => Vec::new(),
         }
     }
 
@@ -332,6 +340,8 @@ impl SnapshotOp {
             | SnapshotOp::Remove { parent: ino, .. }
             | SnapshotOp::BeginWith { parent: ino, .. }
             | SnapshotOp::SetProtection { root: ino, .. }
+            | SnapshotOp::AddIndex { root: ino, .. }
+            | SnapshotOp::RemoveIndex { root: ino }
             | SnapshotOp::SetDigest { root: ino, .. } => vec![ino],
             SnapshotOp::Cancel(_) | SnapshotOp::Clear(_) => Vec::new(),
             SnapshotOp::SetHashes(_) | SnapshotOp::Build { .. } | SnapshotOp::Clean => Vec::new(),
@@ -359,6 +369,8 @@ pub enum SnapshotQuery {
     Hashes(Vec<InodeId>),
     /// The details of the snapshots with these numbers, in the same order. `None` for those that the sender cannot see.
     Details(Vec<u64>),
+    /// The snapshot that a directory is in, and its index. Fails with `InvalidInput` for a live directory.
+    Index(InodeId),
 }
 
 /// The answer to a [`SnapshotQuery`].
@@ -369,6 +381,19 @@ pub enum SnapshotAnswer {
     Totals(SnapshotTotals),
     Hashes(Vec<Option<ContentHash>>),
     Details(Vec<Option<SnapshotDetails>>),
+    Index(Box<SnapshotIndex>),
+}
+
+/// The answer to [`SnapshotQuery::Index`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotIndex {
+    /// [`SnapshotInfo::id`].
+    pub id: String,
+    /// Whether the snapshot has an index for any token.
+    pub is_indexed: bool,
+    /// The one that the sender can trust, if it may read the whole snapshot.
+    pub file: Option<(Attr, Content)>,
 }
 
 #[cfg(test)]

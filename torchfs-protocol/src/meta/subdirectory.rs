@@ -62,6 +62,13 @@ impl Subdirectory {
         }
     }
 
+    fn changes_to_outer(&self, changes: &mut WatchAnswer) {
+        for change in changes.changed.iter_mut().flatten().flat_map(|changed| &mut changed.what) {
+            let (ChangedObject::Inode(ino) | ChangedObject::Name(ino, _)) = change;
+            self.to_outer(ino);
+        }
+    }
+
     /// Answers a query without leaving the directory.
     async fn answer(&self, query: MetaQuery) -> Result<QueryReply> {
         match query {
@@ -235,12 +242,21 @@ impl MetaStore for Subdirectory {
                 }
                 Ok(answer)
             }
+            ExtendedQuery::Changes { .. } => {
+                let mut answer = self.inner.query_extended(query).await?;
+                if let ExtendedAnswer::Changes { answer, .. } = &mut answer {
+                    self.changes_to_outer(answer);
+                }
+                Ok(answer)
+            }
             ExtendedQuery::Quotas { .. } => {
                 Err(Error::new(ErrorKind::Unsupported, "only a client of the whole file system can list its quotas"))
             }
             ExtendedQuery::Snapshots(mut query) => {
                 match &mut query {
-                    SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) => self.to_inner(ino),
+                    SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) | SnapshotQuery::Index(ino) => {
+                        self.to_inner(ino)
+                    }
                     SnapshotQuery::List { .. } => {
                         let message = "only a client of the whole file system can list its snapshots";
                         return Err(Error::new(ErrorKind::Unsupported, message));
@@ -273,10 +289,7 @@ impl MetaStore for Subdirectory {
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
         let mut changes = self.inner.watch(watch).await?;
-        for change in changes.changed.iter_mut().flatten().flat_map(|changed| &mut changed.what) {
-            let (ChangedObject::Inode(ino) | ChangedObject::Name(ino, _)) = change;
-            self.to_outer(ino);
-        }
+        self.changes_to_outer(&mut changes);
         Ok(changes)
     }
 

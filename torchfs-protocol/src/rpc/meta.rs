@@ -3,12 +3,14 @@
 //! Every request may be sent several times and to several nodes. Mutations carry an id that makes them exactly-once.
 //! Other requests are safe to repeat.
 
+mod attempt_deadline;
 mod attempt_failures;
 mod cluster_search;
 mod format_level;
 mod groups;
 mod handler;
 mod introduction;
+mod leader_probes;
 mod member_addrs;
 
 pub(super) use handler::MetaHandler;
@@ -18,7 +20,7 @@ use super::connection::Connection;
 use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use super::handshake::Greeted;
 use super::hash_support;
-use super::{Endpoint, LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
+use super::{Endpoint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
@@ -33,6 +35,7 @@ use crate::settings::{CHANGE_REPEATED_MAX, META_ATTEMPT_DEADLINE, META_DEADLINE}
 use crate::shard::space_is_being_freed;
 use crate::waits::WaitCause;
 use async_trait::async_trait;
+use attempt_deadline::AttemptDeadline;
 use attempt_failures::AttemptFailures;
 use cluster_search::find_cluster;
 use format_level::KnownFormatLevel;
@@ -79,6 +82,9 @@ pub struct MetaClient {
     patience: Patience,
     format_level: KnownFormatLevel,
     member_query: member_addrs::MemberQuery,
+    attempt_deadline: AttemptDeadline,
+    /// Held by the request that sends probes.
+    last_probes: tokio::sync::Mutex<Option<leader_probes::ProbeRound>>,
 }
 
 type NodeConnection = Connection<MetaMessage, MetaReply>;
@@ -113,8 +119,8 @@ impl<T> RepeatableRequest<'_, T> {
 /// The result of one attempt.
 enum AttemptOutcome<T> {
     Answer(Result<T>),
-    /// Another node leads.
-    Leader(LeaderHint),
+    /// Another node leads, at this address.
+    Leader(String),
     /// The node leads, or may lead, but cannot answer now.
     Busy(Error),
     /// Another node may answer.
@@ -151,6 +157,8 @@ impl MetaClient {
                 patience: Patience::default(),
                 format_level: KnownFormatLevel::default(),
                 member_query: member_addrs::MemberQuery::default(),
+                attempt_deadline: AttemptDeadline::default(),
+                last_probes: tokio::sync::Mutex::default(),
             };
             // After a failure, the first request that depends on the level asks again.
             drop(client.probe_format_level(&client.target(), PROBE_DEADLINE).await);
@@ -197,15 +205,18 @@ impl MetaClient {
         let (mut election, mut overload) =
             (Backoff::new(PAUSE_MIN, PAUSE_MAX), Backoff::new(PAUSE_MIN, BUSY_PAUSE_MAX));
         loop {
-            let failure = match self.attempt_watched(&target, &ask, &failures).await {
+            let left = META_DEADLINE.saturating_sub(start.elapsed()).max(META_ATTEMPT_DEADLINE);
+            let deadline = self.attempt_deadline.get().min(left);
+            let failure = match self.attempt_watched(&target, &ask, deadline, &failures).await {
                 AttemptOutcome::Answer(answer) => {
                     holder.inspect(|holder| self.patience.end_wait_for(holder));
                     return answer;
                 }
-                AttemptOutcome::Leader(hint) => {
-                    let said = format!("{} says that {} leads", target.addr(), hint.addr);
+                AttemptOutcome::Leader(leader) => {
+                    self.member_query.note_failure();
+                    let said = format!("{} says that {leader} leads", target.addr());
                     failures.note(target.addr(), Error::new(ErrorKind::Unavailable, said));
-                    target = self.node_at(hint.addr);
+                    target = self.node_at(leader);
                     redirects += 1;
                     if redirects <= REDIRECTS_MAX && !target.is_paused() {
                         continue;
@@ -225,6 +236,7 @@ impl MetaClient {
                     error
                 }
                 AttemptOutcome::Failed(error) => {
+                    self.member_query.note_failure();
                     failures.note(target.addr(), error.clone());
                     turn = self.after(&turn);
                     target = Arc::clone(&turn);
@@ -244,55 +256,40 @@ impl MetaClient {
         }
     }
 
-    /// Makes one attempt at a node. If the node is silent, the other nodes are asked too. Later requests begin with the
-    /// node that answered.
+    /// Makes one attempt at a node. If the node is silent, the other nodes are asked who leads. Later requests begin with
+    /// the node that answered.
     async fn attempt_watched<T>(
         &self,
         target: &NodeConnection,
         ask: &RepeatableRequest<'_, T>,
+        deadline: Duration,
         failures: &AttemptFailures,
     ) -> AttemptOutcome<T> {
+        let began = Instant::now();
         let mut attempt = pin!(async {
-            let outcome = attempt(target, ask, META_ATTEMPT_DEADLINE).await;
-            if let AttemptOutcome::Answer(_) = outcome {
-                self.prefer(target);
+            let outcome = attempt(target, ask, deadline).await;
+            match &outcome {
+                AttemptOutcome::Answer(_) => {
+                    self.prefer(target);
+                    self.attempt_deadline.note_answer(began.elapsed());
+                }
+                AttemptOutcome::Failed(_) if began.elapsed() >= deadline => {
+                    self.attempt_deadline.note_timeout(deadline)
+                }
+                _ => {}
             }
             outcome
         });
         tokio::select! {
             biased;
             outcome = &mut attempt => return outcome,
-            () = target.progress().silent_for(PATIENCE, Instant::now()) => {}
+            () = target.progress().silent_for(PATIENCE, began) => {}
         }
         ask.may_be_done();
         tokio::select! {
+            biased;
             outcome = &mut attempt => outcome,
-            outcome = self.ask_others(target, ask, failures) => outcome,
-        }
-    }
-
-    /// Ends only when another node answers or names another leader.
-    async fn ask_others<T>(
-        &self,
-        silent: &NodeConnection,
-        ask: &RepeatableRequest<'_, T>,
-        failures: &AttemptFailures,
-    ) -> AttemptOutcome<T> {
-        let mut pauses = Backoff::new(PAUSE_MIN, PROBE_DEADLINE);
-        loop {
-            let others = self.nodes.lock().all.clone();
-            for other in others.iter().filter(|other| other.addr() != silent.addr()) {
-                match attempt(other, ask, PROBE_DEADLINE).await {
-                    AttemptOutcome::Answer(answer) => {
-                        self.prefer(other);
-                        return AttemptOutcome::Answer(answer);
-                    }
-                    AttemptOutcome::Leader(hint) if hint.addr != silent.addr() => return AttemptOutcome::Leader(hint),
-                    AttemptOutcome::Busy(error) | AttemptOutcome::Failed(error) => failures.note(other.addr(), error),
-                    AttemptOutcome::Leader(_) => {}
-                }
-            }
-            sleep(pauses.next_pause()).await;
+            leader = self.ask_others(target, failures) => AttemptOutcome::Leader(leader),
         }
     }
 
@@ -346,7 +343,7 @@ async fn attempt<T>(node: &NodeConnection, ask: &RepeatableRequest<'_, T>, deadl
     };
     match (ask.take)(response) {
         Some(Ok(answer)) => AttemptOutcome::Answer(Ok(answer)),
-        Some(Err(MetaFault::NotLeader(Some(hint)))) => AttemptOutcome::Leader(hint),
+        Some(Err(MetaFault::NotLeader(Some(hint)))) => AttemptOutcome::Leader(hint.addr),
         Some(Err(MetaFault::NotLeader(None))) => {
             AttemptOutcome::Failed(Error::new(ErrorKind::Unavailable, format!("{} knows of no leader", node.addr())))
         }
@@ -476,11 +473,13 @@ impl MetaStore for MetaClient {
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
         let make = || MetaRpcRequest::Heartbeat { beat: beat.clone() };
         let reply = self.ask_once(&make, taking!(Heartbeat), META_DEADLINE).await;
+        self.member_query.note_periodic_request();
         self.update_addrs().await;
         reply
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
+        self.member_query.note_periodic_request();
         let make = || MetaRpcRequest::Watch { watch };
         self.ask_once(&make, taking!(Watch), META_DEADLINE).await
     }

@@ -40,6 +40,7 @@ pub(crate) mod payload;
 mod peer_report;
 mod peers;
 mod plain_peers;
+mod poll_turns;
 mod pool;
 mod raft;
 mod request_handler;

@@ -3,6 +3,7 @@
 //! - [`ServerLimits`] bound connections, requests and memory. Requests beyond them are refused as busy. Requests that
 //!   keep the cluster running have limits of their own, so they pass under any load of clients. Tokens
 //!   with a scope have [shares](crate::share).
+//! - On a metadata node, clients and handshakes [take turns](super::poll_turns), so that Raft does not wait for them.
 //! - A peer that fails the handshake costs one short-lived task. A silent peer occupies no memory for long.
 //! - A change that has begun is completed even if its client disconnects.
 //! - When the server returns, none of its tasks is left.
@@ -17,6 +18,7 @@ use super::group_table::CacheGroups;
 use super::limits::{CONNECTIONS_MAX, ServerLimits, URGENT_REQUEST_BYTES_MAX};
 use super::peers::ConnectedPeers;
 use super::plain_peers::PlainPeers;
+use super::poll_turns::PollTurns;
 use super::request_handler::RequestHandler;
 use super::response_budget::{Budgeted, ResponseBudget};
 use super::secure_stream::SecureStream;
@@ -81,6 +83,9 @@ struct Tasks {
     /// Admits such requests of other nodes, so that clients cannot keep them out.
     urgent_of_nodes: RequestLimiter,
     responses: ResponseBudget,
+    client_turns: PollTurns,
+    /// A handshake has a deadline, so it does not wait behind the requests of clients.
+    handshake_turns: PollTurns,
 }
 
 impl Server {
@@ -173,6 +178,8 @@ impl Server {
                 urgent: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
                 urgent_of_nodes: RequestLimiter::new(self.limits.urgent_requests, URGENT_REQUEST_BYTES_MAX),
                 responses: ResponseBudget::new(self.limits.response_bytes, self.limits.connection_response_bytes),
+                client_turns: PollTurns::new(),
+                handshake_turns: PollTurns::new(),
             };
             // Also stops all tasks if this future is dropped.
             let _stop_on_drop = tasks.stop.clone().drop_guard();
@@ -223,7 +230,14 @@ impl Server {
     async fn serve_as(self, node: Option<NodeId>, stream: Box<dyn Socket>, slot: ConnectionSlot, tasks: &Tasks) {
         let client = stream.peer_addr().ok();
         let trusted = self.endpoint.security().borrow().trusted().to_vec();
-        let Some(accepted) = self.endpoint.accept(stream, &self.offered(), node).await else { return };
+        let offered = self.offered();
+        let accepted = {
+            let accepting = pin!(self.endpoint.accept(stream, &offered, node));
+            if self.meta.is_some() { tasks.handshake_turns.run(accepting).await } else { accepting.await }
+        };
+        let Some(accepted) = accepted else { return };
+        let is_of_node = is_node(accepted.peer, accepted.welcomed.service);
+        let turns = Some(tasks.client_turns.clone()).filter(|_| self.meta.is_some() && !is_of_node);
         if let (Some(cluster), Some(client)) = (accepted.welcomed.missed, client) {
             self.expected.note(ClusterRequest { cluster, client });
         }
@@ -232,7 +246,7 @@ impl Server {
         let is_plain = peer == Peer::Plain && accepted.welcomed.service.is_some();
         let _listed = client.filter(|_| is_plain).map(|client| self.plain_peers.connected(client.ip().to_canonical()));
         let mut tasks = tasks.for_connection(peer.scoped_token());
-        let may_stay = if is_node(peer, accepted.welcomed.service) {
+        let may_stay = if is_of_node {
             tasks.urgent = tasks.urgent_of_nodes.clone();
             slot.belongs_to_node()
         } else {
@@ -267,6 +281,13 @@ impl Server {
                 Some(WireService::Cache) if peer == Peer::Unknown => {}
                 Some(WireService::Cache) => connection.serve(self.cache.map(CacheNodeHandler)).await,
                 None => {}
+            }
+        };
+        let served = pin!(served);
+        let served = async {
+            match turns {
+                Some(turns) => turns.run(served).await,
+                None => served.await,
             }
         };
         tokio::select! {

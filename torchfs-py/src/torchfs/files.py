@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
 from torchfs._client.agent import Agent, agent_for, contents
+from torchfs._client.frozen import reading
 from torchfs._client.tree_walk import TreeWalk
 from torchfs._client.urls import is_url, path_of, url_of
 from torchfs._datasets.batches import ReadsBatches, read
@@ -48,24 +49,26 @@ class FileDataset(ListsFiles):
             self.root = os.path.abspath(root)
             # Raises if the process of the mount was killed. A directory outside of a mount is fine.
             find_mount(self.root)
-        walk = TreeWalk(agent_for(meta), self.root)
+        walk = TreeWalk(agent_for(meta), self.root, binds=True)
         self._snapshot_roots, wanted = walk.snapshot_roots(), lower_suffixes(suffixes)
-        with self._reading():
-            found = walk.listing()
+        with reading(self._snapshot_roots, walk.is_bound):
+            indexed = walk.indexed("files", wanted)
+            found = indexed[0] if indexed else walk.listing()
         self._snapshot_roots = walk.snapshot_roots()
         walk.report()
-        files = ListedFiles(os.path.join(self.root, ""), found, range(len(found))).with_suffixes(wanted)
+        files = ListedFiles(os.path.join(self.root, ""), found, range(len(found)))
+        files = files if indexed else files.with_suffixes(wanted)
         if not files:
             warn(f"the dataset of {self.root} has no samples: {walk.why_empty(wanted)}")
         if type(self).paths is FileDataset.paths:
             self._listed = files
         else:
-            self.paths = list(files)
+            self.paths = files.all_paths()
 
     @cached_property
     def paths(self) -> List[str]:
         """The path of each sample. The list is made at its first use, and changing it changes the dataset."""
-        return list(self._listed)
+        return self._listed.all_paths()
 
     def __len__(self) -> int:
         files = self._files
@@ -83,15 +86,14 @@ class FileDataset(ListsFiles):
     def _samples_at_once(self, indices: Sequence[int]) -> List[Any]:
         if self._agent is None:
             return [FileDataset.__getitem__(self, index) for index in indices]
-        files = self._files
-        with self._reading():
-            if files is None:
-                paths: Iterable[str] = [self.paths[index] for index in indices]
+        files, transform = self._files, self.transform
+        if files is None:
+            paths: Iterable[str] = [self.paths[index] for index in indices]
+            with self._reading():
                 found = contents(read(self._agent, paths))
-            else:
-                names = files.names(indices)
-                paths, found = map(files.prefix.__add__, names), files.read(self._agent, names)
-        transform = self.transform
+        else:
+            with self._reading_listed(files):
+                found, paths = files.read(self._agent, indices, with_paths=transform is not None)
         return found if transform is None else [transform(content, path) for content, path in zip(found, paths)]
 
 
@@ -134,6 +136,8 @@ def first_path(dataset: Any) -> Optional[str]:
         return dataset.root
     if _is_subset(dataset):
         return first_path(dataset.dataset)
+    if listed := _listed_files(dataset):
+        return listed[0]
     return next((path for path in paths_of(dataset) if path != os.devnull), None)
 
 

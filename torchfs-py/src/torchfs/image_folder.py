@@ -20,6 +20,7 @@ from PIL import Image
 from torchvision.datasets import folder
 
 from torchfs._client.agent import Agent, agent_for, contents
+from torchfs._client.frozen import reading
 from torchfs._client.listing import Listing
 from torchfs._client.tree_walk import UPLOAD_PREFIX, TreeWalk
 from torchfs._client.urls import is_url, url_of
@@ -70,10 +71,10 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         # torchvision before 0.18 lacks this argument.
         optional = {"allow_empty": True} if allow_empty else {}
         self._defers_samples = is_compact = _has_plain_samples(type(self))
-        walk = self._walk = TreeWalk(self._agent, _root_of(root))
+        walk = self._walk = TreeWalk(self._agent, _root_of(root), binds=True)
         self._snapshot_roots = walk.snapshot_roots()
         try:
-            with self._reading():
+            with reading(self._snapshot_roots, lambda: is_compact and walk.is_bound()):
                 super().__init__(root, transform, target_transform, loader, is_valid_file, **optional)
                 del self._defers_samples
                 if is_compact:
@@ -103,7 +104,7 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
 
     @cached_property
     def _sample_list(self) -> list[tuple[str, int]]:
-        return list(zip(self._listed, self._listed_targets()))
+        return list(zip(self._listed.all_paths(), self._listed_targets()))
 
     def __len__(self) -> int:
         files = self._files
@@ -111,6 +112,8 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
 
     def __getitem__(self, index: int) -> tuple[Any, Any]:
         files = self._files
+        if files is not None and files.binding and isinstance(self.loader, _UrlLoader):
+            return ImageFolder._samples_at_once(self, [index])[0]
         with self._reading():
             if files is None:
                 return folder.ImageFolder.__getitem__(self, index)
@@ -164,8 +167,10 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         classes = sorted(self.class_to_idx.items())
         if any(name in ("", ".", "..") or "/" in name or "@" in name for name, _ in classes):
             return False
-        prefix, listing = os.path.join(self.root, ""), walk.plain_listing()
-        if listing is None:
+        prefix = os.path.join(self.root, "")
+        if not is_valid_file and self._list_by_index(walk, classes, allow_empty):
+            return True
+        if (listing := walk.plain_listing()) is None:
             return False
         numbers, empty = array("I"), []
         self._class_targets, self._class_ends = [], []
@@ -184,6 +189,21 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         if empty and not allow_empty:
             raise _no_files(self.root, empty, self.extensions)
         self._listed = ListedFiles(prefix, listing, numbers)
+        return True
+
+    def _list_by_index(self, walk: TreeWalk, classes: list[tuple[str, int]], allow_empty: bool) -> bool:
+        """Leaves the samples in the index of the snapshot. Returns False unless that has exactly those, and very many."""
+        suffixes = (self.extensions,) if isinstance(self.extensions, str) else tuple(self.extensions)
+        if (indexed := walk.indexed("classes", suffixes)) is None:
+            return False
+        listing, counts = indexed[0], {each.name: each.rows for each in indexed[1] if each.rows}
+        filled = [(name, target) for name, target in classes if name in counts]
+        if [name for name, _ in filled] != list(counts):
+            return False
+        if len(filled) < len(classes) and not allow_empty:
+            raise _no_files(self.root, [name for name, _ in classes if name not in counts], self.extensions)
+        self._class_targets, self._class_ends = [target for _, target in filled], list(accumulate(counts.values()))
+        self._listed = ListedFiles(os.path.join(self.root, ""), listing, range(len(listing)))
         return True
 
     def _keep(self, samples: list[tuple[str, int]]) -> None:
@@ -235,14 +255,14 @@ class ImageFolder(ListsFiles, folder.ImageFolder):
         if not isinstance(self.loader, _UrlLoader):
             return [ImageFolder.__getitem__(self, index) for index in indices]
         files = self._files
-        with self._reading():
-            if files is not None and is_url(files.prefix):
-                names = files.names(indices)
-                urls, found = [files.prefix + name for name in names], files.read(self._agent, names)
-                targets = list(map(self._listed_target, indices))
-            else:
-                chosen = [self.samples[index] for index in indices]
-                urls, targets = [url for url, _ in chosen], [target for _, target in chosen]
+        if files is not None and is_url(files.prefix):
+            with self._reading_listed(files):
+                found, urls = files.read(self._agent, indices, with_paths=True)
+            targets = list(map(self._listed_target, indices))
+        else:
+            chosen = [self.samples[index] for index in indices]
+            urls, targets = [url for url, _ in chosen], [target for _, target in chosen]
+            with self._reading():
                 found = contents(read(self._agent, urls))
         return [self._transformed(self.loader.decode(content, url), target) for content, url, target in zip(found, urls, targets)]
 

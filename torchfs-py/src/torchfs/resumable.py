@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch.utils.data.distributed import DistributedSampler
 
@@ -17,8 +16,10 @@ from torchfs._client.frozen import SnapshotRoot
 from torchfs._datasets.bound_loaders import bind_loaders, snapshot_roots
 from torchfs._datasets.fingerprints import fingerprint
 from torchfs._datasets.snapshot_ids import snapshot_ids
+from torchfs._samplers.permutation import KeyedPermutation, stored_samples
+from torchfs._samplers.probed_fingerprint import is_probed, needs_probes, probed_fingerprint
 from torchfs._samplers.sizes import has_near_copies, mean_sample_bytes, size_in_bytes
-from torchfs._samplers.state_template import loadable
+from torchfs._samplers.state_template import SHUFFLE_COMPUTED, SHUFFLE_STORED, loadable
 from torchfs._samplers.windows import RUNS_MIN, WindowOrder
 
 __all__ = ["ResumableSampler", "is_resumable", "resume_lightning"]
@@ -31,9 +32,15 @@ _SHUFFLE_IN_WINDOWS = 3
 # The same in release 0.3, which gave a rank the same sections of the dataset in every window.
 _SHUFFLE_WITH_FIXED_DEAL = 2
 
+# Up to this length, a full shuffle is that of DistributedSampler, which is stored.
+_STORED_SAMPLES_MAX = 1 << 21
+
 
 class ResumableSampler(DistributedSampler):
-    """Yields what DistributedSampler yields, and has a state that is the same on all ranks.
+    """A DistributedSampler with a state that is the same on all ranks.
+
+    It yields what DistributedSampler yields, except that it shuffles more than 2,097,152 samples in another order. That one
+    is computed, so it takes no memory and begins at once. After `load_state_dict`, the kind of order is that of the state.
 
     The state has `seed`, `epoch` and `consumed`. Its `samples`, `shuffle` and `fingerprint` tell which order that refers to.
     If the dataset is in a snapshot, `snapshot` has its id.
@@ -59,6 +66,8 @@ class ResumableSampler(DistributedSampler):
     _window_order: WindowOrder | None = None
     # The epoch that release 0.3 began. It keeps that order.
     _fixed_deal_epoch: int | None = None
+    # The full shuffle of the loaded state. A sampler from an earlier release's pickle has this value.
+    _loaded_shuffle: int | None = SHUFFLE_STORED
 
     def __init__(
         self,
@@ -81,6 +90,7 @@ class ResumableSampler(DistributedSampler):
         self.seed: int = seed
         self.epoch: int = 0
         self.pad = pad
+        self._loaded_shuffle = None
         if window is not None:
             if not shuffle:
                 raise ValueError("window= is a way to shuffle, so it does not go with shuffle=False")
@@ -155,8 +165,7 @@ class ResumableSampler(DistributedSampler):
             if not isinstance(state.get(key), int):
                 raise ValueError(f"the state of a ResumableSampler has the whole number {key!r}, but this is {state!r}")
         self._check_snapshot(state.get("snapshot"))
-        has_fixed_deal = state.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL
-        self._check_identity({**state, "shuffle": _SHUFFLE_IN_WINDOWS} if has_fixed_deal else state)
+        self._check_identity(self._comparable(state))
         if not 0 <= state["consumed"] <= len(self.dataset):
             raise ValueError(f"the state has consumed {state['consumed']} samples, and the dataset has {len(self.dataset)}")
         if self._window_order:
@@ -165,13 +174,15 @@ class ResumableSampler(DistributedSampler):
             if "shuffle" not in state:
                 raise ValueError(f"a state with a window names its order in 'shuffle', but this is {state!r}")
             self._start_ranks = state["window_ranks"]
-            self._fixed_deal_epoch = state["epoch"] if has_fixed_deal else None
+            self._fixed_deal_epoch = state["epoch"] if state["shuffle"] == _SHUFFLE_WITH_FIXED_DEAL else None
+        self._loaded_shuffle = state.get("shuffle", SHUFFLE_STORED)
         self.seed = state["seed"]
         self._move(state["epoch"], state["consumed"])
 
     def _identify(self) -> None:
         shuffle = _SHUFFLE_IN_WINDOWS if self._window_sizes else int(bool(self.shuffle))
-        self._identity = {"samples": len(self.dataset), "shuffle": shuffle, "fingerprint": fingerprint(self.dataset)}
+        number = (probed_fingerprint if needs_probes(self.dataset) else fingerprint)(self.dataset)
+        self._identity = {"samples": len(self.dataset), "shuffle": shuffle, "fingerprint": number}
         if self._window_sizes:
             self._window_order = WindowOrder(self.dataset, self._window_sizes["window"], self._window_sizes["sample_bytes"])
 
@@ -189,6 +200,21 @@ class ResumableSampler(DistributedSampler):
                 "To begin a new epoch, call set_epoch and load no state"
             )
 
+    def _comparable(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """`state` as this sampler would have saved it, where the two may differ for the same samples."""
+        comparable = dict(state)
+        if state.get("shuffle") == _SHUFFLE_WITH_FIXED_DEAL:
+            comparable["shuffle"] = _SHUFFLE_IN_WINDOWS
+        elif state.get("shuffle") == SHUFFLE_COMPUTED:
+            comparable["shuffle"] = SHUFFLE_STORED
+        # Only one of the two datasets may have an index.
+        saved = state.get("fingerprint")
+        if saved is not None and state.get("samples") in (None, len(self.dataset)):
+            is_other_kind = is_probed(saved) != is_probed(self._identity.get("fingerprint"))
+            if is_other_kind and saved == (probed_fingerprint if is_probed(saved) else fingerprint)(self.dataset):
+                del comparable["fingerprint"]
+        return comparable
+
     def _check_identity(self, state: Mapping[str, int]) -> None:
         """States of earlier releases have none of these keys."""
         window_fits = all(state.get(key) == self._window_sizes.get(key) for key in ("window", "sample_bytes"))
@@ -203,7 +229,8 @@ class ResumableSampler(DistributedSampler):
             reason = f"it was saved with window={state.get('window')}, and the sampler has window={window}"
         elif state.get("shuffle", own["shuffle"]) != own["shuffle"]:
             known = {0: "shuffle=False", 1: "shuffle=True", _SHUFFLE_IN_WINDOWS: "a window"}
-            reason = "it was saved with " + known.get(state["shuffle"], f"the unknown order {state['shuffle']!r}")
+            unknown = f"the unknown order {state['shuffle']!r}, which may need a later release of torchfs"
+            reason = "it was saved with " + known.get(state["shuffle"], unknown)
         elif state.get("fingerprint", own["fingerprint"]) != own["fingerprint"]:
             reason = "the dataset has other samples now, or has them in another order"
         elif not window_fits:
@@ -217,6 +244,14 @@ class ResumableSampler(DistributedSampler):
         """False for a sampler from an earlier release's pickle, and after its dataset has changed its length."""
         return self._identity.get("samples") == len(self.dataset)
 
+    def _is_computed(self) -> bool:
+        """Whether the order is a `KeyedPermutation`."""
+        if not self.shuffle or self._window_order:
+            return False
+        if self._loaded_shuffle is None:
+            return len(self.dataset) > _STORED_SAMPLES_MAX
+        return self._loaded_shuffle == SHUFFLE_COMPUTED
+
     def _move(self, epoch: int, consumed: int) -> None:
         self.epoch, self._start, self._resumes = epoch, consumed, consumed > 0
         self._drawn, self._received, self._drawn_for_workers = 0, None, False
@@ -226,6 +261,8 @@ class ResumableSampler(DistributedSampler):
         if not self._is_identified():
             self._identify()
         state: dict[str, Any] = {"seed": self.seed, "epoch": self.epoch, "consumed": consumed, **self._identity}
+        if self._is_computed():
+            state["shuffle"] = SHUFFLE_COMPUTED
         if self._snapshot:
             state["snapshot"] = self._snapshot
         if order := self._window_order:
@@ -253,12 +290,12 @@ class ResumableSampler(DistributedSampler):
             begun = self._window_order.window_at(self._start - 1)
             seed, fixed_deal = self.seed + self.epoch, self.epoch == self._fixed_deal_epoch
             return self._window_order.samples(seed, self._places(), begun, self._start_ranks, fixed_deal=fixed_deal)
-        if self.shuffle:
-            order = torch.randperm(len(self.dataset), generator=torch.Generator().manual_seed(self.seed + self.epoch))
-        else:
-            order = torch.arange(len(self.dataset))
-        places = self._places()
-        return iter(order[torch.arange(places.start, places.stop, places.step) % len(order)].tolist() if places else [])
+        length, places = len(self.dataset), self._places()
+        if not self.shuffle or not places:
+            return (place % length for place in places)
+        if self._is_computed():
+            return KeyedPermutation(length, self.seed, self.epoch).samples(places)
+        return stored_samples(length, self.seed + self.epoch, places)
 
     def _places(self) -> range:
         """The places in the permutation that this rank reads in this pass. Padding lies beyond its end."""

@@ -24,14 +24,71 @@ pub enum TarInput<'a> {
     Streamed(&'a mut dyn Read),
 }
 
+/// Where a member is in its archive.
+#[derive(Debug)]
+pub struct TarExtent {
+    pub name: Vec<u8>,
+    pub kind: MemberKind,
+    /// The offsets of its first header, and of its data.
+    pub start: u64,
+    pub offset: u64,
+    pub is_sparse: bool,
+}
+
+/// A member whose data comes next.
+struct FoundMember {
+    header: MemberHeader,
+    start: u64,
+    is_file: bool,
+    is_sparse: bool,
+    /// The ranges of the file that the data has.
+    ranges: Vec<Range<u64>>,
+    data_bytes: u64,
+    /// With the map of a sparse file.
+    stored_bytes: u64,
+}
+
 /// Sends all members.
 ///
 /// # Errors
 /// Those of `input` and `sender`; `UnexpectedEof` for a truncated archive; others for a damaged one.
-pub fn read(mut input: TarInput<'_>, sender: &mut GroupSender) -> io::Result<()> {
-    let (mut global, mut records) = (TarRecords::default(), None);
+pub fn read(input: TarInput<'_>, sender: &mut GroupSender) -> io::Result<()> {
+    each_member(input, &mut |input, member| match sender.admit(member.header)? {
+        Some(admitted) if member.is_file => input.add_file(admitted, member.ranges, sender),
+        other => {
+            other.into_iter().for_each(|admitted| sender.add(admitted));
+            input.skip(member.data_bytes)
+        }
+    })
+}
+
+/// Finds where all members are, and reads only their headers.
+///
+/// # Errors
+/// As [`read`], and those of `visit`.
+pub fn scan(
+    cursor: ArchiveCursor,
+    archive: &FileContent,
+    mut visit: impl FnMut(TarExtent) -> io::Result<()>,
+) -> io::Result<()> {
+    each_member(TarInput::Shared(cursor, archive), &mut |input, member| {
+        let FoundMember { header: MemberHeader { name, kind, .. }, start, is_sparse, data_bytes, .. } = member;
+        visit(TarExtent { name, kind, start, offset: input.position(), is_sparse })?;
+        input.skip(data_bytes)
+    })
+}
+
+/// `consume` reads or skips the data of a member.
+fn each_member(
+    mut input: TarInput<'_>,
+    consume: &mut dyn FnMut(&mut TarInput<'_>, FoundMember) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut global, mut records, mut start) = (TarRecords::default(), None, 0);
     let mut next = input.first_header()?;
     while let Some(header) = next {
+        if records.is_none() {
+            start = input.position().saturating_sub(BLOCK_BYTES);
+        }
         match header.entry_type().as_byte() {
             b'g' => global.add_pax(&input.extension(&header)?)?,
             b'x' | b'X' => records.get_or_insert_with(|| global.clone()).add_pax(&input.extension(&header)?)?,
@@ -43,7 +100,12 @@ pub fn read(mut input: TarInput<'_>, sender: &mut GroupSender) -> io::Result<()>
                 let message = "is a later volume of a multi-volume archive, which is not supported";
                 return Err(io::Error::other(Error::new(ErrorKind::Unsupported, message)));
             }
-            _ => input.member(&header, records.take().unwrap_or_else(|| global.clone()), sender)?,
+            _ => {
+                let member = input.member(&header, records.take().unwrap_or_else(|| global.clone()), start)?;
+                let stored_bytes = member.stored_bytes;
+                consume(&mut input, member)?;
+                input.skip(padding(stored_bytes))?;
+            }
         }
         next = input.next_header(0)?;
     }
@@ -66,6 +128,11 @@ impl TarInput<'_> {
             TarInput::Shared(cursor, _) => cursor,
             TarInput::Streamed(reader) => reader,
         }
+    }
+
+    /// Zero for a stream.
+    fn position(&self) -> u64 {
+        if let TarInput::Shared(cursor, _) = self { cursor.position() } else { 0 }
     }
 
     fn first_header(&mut self) -> io::Result<Option<Header>> {
@@ -113,8 +180,8 @@ impl TarInput<'_> {
         Ok(data)
     }
 
-    /// Reads the member whose header was read last.
-    fn member(&mut self, header: &Header, mut records: TarRecords, sender: &mut GroupSender) -> io::Result<()> {
+    /// Reads the member whose header was read last, up to its data.
+    fn member(&mut self, header: &Header, mut records: TarRecords, start: u64) -> io::Result<FoundMember> {
         let ends_with_slash = records.path.as_ref().map_or_else(|| header.path_bytes(), Into::into).ends_with(b"/");
         let stored_bytes = match header.entry_type().as_byte() {
             // Links, devices, directories and pipes have no data, whatever their size says.
@@ -130,16 +197,11 @@ impl TarInput<'_> {
             data_bytes = data_bytes.saturating_sub(records.read_map_in_data(self.reader())?);
         }
         let (size, ranges) = records.data_ranges(data_bytes)?;
-        let described = describe(header, records, size);
-        let is_file = matches!(described.kind, MemberKind::File { .. });
-        match sender.admit(described)? {
-            Some(member) if is_file => self.add_file(member, ranges, sender)?,
-            other => {
-                other.into_iter().for_each(|member| sender.add(member));
-                self.skip(data_bytes)?;
-            }
-        }
-        self.skip(padding(stored_bytes))
+        let is_sparse = header.entry_type().is_gnu_sparse()
+            || records.sparse_size.or(records.sparse_map.first().copied()).is_some();
+        let header = describe(header, records, size);
+        let is_file = matches!(header.kind, MemberKind::File { .. });
+        Ok(FoundMember { header, start, is_file, is_sparse, ranges, data_bytes, stored_bytes })
     }
 
     fn add_file(&mut self, member: Member, ranges: Vec<Range<u64>>, sender: &mut GroupSender) -> io::Result<()> {

@@ -6,10 +6,12 @@
 mod cache_groups;
 mod cluster;
 mod copied;
+mod crowd;
 mod damaged;
 mod deletion;
 mod elections;
 mod full;
+mod indexes;
 mod lock_expiry;
 mod members;
 mod network;
@@ -17,6 +19,7 @@ mod restore;
 #[path = "../search/mod.rs"]
 mod search;
 mod security;
+mod slow_steps;
 mod training;
 mod uncommitted;
 mod wiped;

@@ -1,6 +1,7 @@
 //! Connections in memory. Each message takes simulated time, so a node can stop while requests are in flight.
 
 use async_trait::async_trait;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader, DuplexStream, ReadBuf, duplex};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, Sleep, advance, sleep, sleep_until};
 use torchfs_protocol::rpc::{Dialer, Listener, Socket};
 
 const LATENCY: Duration = Duration::from_millis(1);
@@ -22,6 +23,12 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// Connections that a listener has not accepted yet.
 const BACKLOG: usize = 128;
+
+/// A new connection costs as much as this many messages: it stands for the handshake of TLS.
+const CONNECTION_MESSAGES: u32 = 10;
+
+/// This many bytes cost as much as a message.
+const MESSAGE_BYTES: usize = 4096;
 
 /// The listeners of all tests in this process.
 static LISTENERS: Mutex<BTreeMap<SocketAddr, mpsc::Sender<MemorySocket>>> = Mutex::new(BTreeMap::new());
@@ -34,11 +41,23 @@ static PORTS: Mutex<BTreeMap<SocketAddr, MemoryPort>> = Mutex::new(BTreeMap::new
 struct MemoryPort {
     sent_bytes: Arc<AtomicU64>,
     cut_off_until: Arc<Mutex<Option<Instant>>>,
+    messages: Arc<AtomicU64>,
+    message_cost: Arc<Mutex<Duration>>,
 }
 
 impl MemoryPort {
     fn at(addr: SocketAddr) -> MemoryPort {
         PORTS.lock().entry(addr).or_default().clone()
+    }
+
+    /// Lets time pass within the running task, as work on a processor does. All other tasks wait meanwhile.
+    fn work(&self, messages: u32) {
+        self.messages.fetch_add(messages.into(), Ordering::Relaxed);
+        let cost = *self.message_cost.lock() * messages;
+        if !cost.is_zero() {
+            // The first poll advances the clock.
+            advance(cost).now_or_never();
+        }
     }
 
     /// When a message arrives that is sent now.
@@ -57,6 +76,16 @@ pub fn cut_off(addr: SocketAddr, duration: Duration) {
 /// The bytes that the listener at an address has sent on all its connections.
 pub fn sent_bytes(addr: SocketAddr) -> u64 {
     MemoryPort::at(addr).sent_bytes.load(Ordering::Relaxed)
+}
+
+/// The work of the listener at an address, in messages that it has received and sent.
+pub fn handled_messages(addr: SocketAddr) -> u64 {
+    MemoryPort::at(addr).messages.load(Ordering::Relaxed)
+}
+
+/// Sets the processor time that the listener at an address takes for each message. All nodes share one processor.
+pub fn set_message_cost(addr: SocketAddr, cost: Duration) {
+    *MemoryPort::at(addr).message_cost.lock() = cost;
 }
 
 /// Whether an address has a listener.
@@ -81,7 +110,7 @@ impl Dialer for MemoryDialer {
         sleep_until(port.arrival()).await;
         let (near, far) = duplex(BUFFER_BYTES);
         let far = MemorySocket::new(far, (Ipv4Addr::LOCALHOST, 0).into(), port.clone());
-        let uncounted = MemoryPort { sent_bytes: Arc::default(), ..port };
+        let uncounted = MemoryPort { cut_off_until: port.cut_off_until, ..MemoryPort::default() };
         match LISTENERS.lock().get(&addr).map(|listener| listener.try_send(far).is_ok()) {
             Some(true) => Ok(Box::new(MemorySocket::new(near, addr, uncounted))),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
@@ -125,6 +154,7 @@ struct MemorySocket {
     stream: BufReader<DuplexStream>,
     /// Ends when the bytes in the buffer of `stream` have arrived.
     arrival: Pin<Box<Sleep>>,
+    is_new: bool,
     peer: SocketAddr,
     port: MemoryPort,
 }
@@ -132,7 +162,7 @@ struct MemorySocket {
 impl MemorySocket {
     fn new(stream: DuplexStream, peer: SocketAddr, port: MemoryPort) -> MemorySocket {
         let stream = BufReader::with_capacity(BUFFER_BYTES, stream);
-        MemorySocket { stream, arrival: Box::pin(sleep(LATENCY)), peer, port }
+        MemorySocket { stream, arrival: Box::pin(sleep(LATENCY)), is_new: true, peer, port }
     }
 }
 
@@ -160,6 +190,10 @@ impl AsyncRead for MemorySocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let len = ready!(self.poll_peek(cx, buffer))?;
         Pin::new(&mut self.stream).consume(len);
+        if len > 0 && self.stream.buffer().is_empty() {
+            let messages = if std::mem::take(&mut self.is_new) { CONNECTION_MESSAGES } else { 1 };
+            self.port.work(messages);
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -168,6 +202,7 @@ impl AsyncWrite for MemorySocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
         self.port.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
+        self.port.work(written.div_ceil(MESSAGE_BYTES) as u32);
         Poll::Ready(Ok(written))
     }
 

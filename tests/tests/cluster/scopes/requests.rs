@@ -296,6 +296,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
         ],
         ExtendedQuery::Holders => [([EMPTY; 4], ExtendedQuery::Holders)],
         ExtendedQuery::UnhashedStripes => [(ANYWHERE, ExtendedQuery::UnhashedStripes)],
+        ExtendedQuery::Changes { .. } => [(ANYWHERE, ExtendedQuery::Changes { client: context.sender, seen: None })],
         ExtendedQuery::Machines => [(ANYWHERE, ExtendedQuery::Machines)],
         ExtendedQuery::IsDelegated(_) => [(ANYWHERE, ExtendedQuery::IsDelegated(DELEGATION))],
         ExtendedQuery::Names { .. } => [
@@ -325,6 +326,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
             (FILTERED, Snapshots(SnapshotQuery::OfDirectory(at.snapshot_root))),
         ],
         Snapshots(SnapshotQuery::Details(_)) => [(FILTERED, Snapshots(SnapshotQuery::Details(vec![at.snapshot])))],
+        Snapshots(SnapshotQuery::Index(_)) => [(READ, Snapshots(SnapshotQuery::Index(at.snapshot_root)))],
         Snapshots(SnapshotQuery::Totals) => [(ANYWHERE, Snapshots(SnapshotQuery::Totals))],
         Snapshots(SnapshotQuery::Hashes(_)) => [(FILTERED, Snapshots(SnapshotQuery::Hashes(vec![at.frozen.ino])))],
     })
@@ -466,6 +468,10 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         // Hashes and digests are written once, so a reader could spoil them for everybody.
         Snapshot(SnapshotOp::SetHashes(_)) => [(WRITE, Snapshot(SnapshotOp::SetHashes(vec![(at.frozen.ino, HASH)])))],
         Snapshot(SnapshotOp::SetDigest { .. }) => [(WRITE, Snapshot(SnapshotOp::SetDigest { root, digest: HASH }))],
+        Snapshot(SnapshotOp::AddIndex { .. }) => [
+            ([INVALID, NO, NO, NO], Snapshot(SnapshotOp::AddIndex { root, content: ContentChange::nothing() })),
+        ],
+        Snapshot(SnapshotOp::RemoveIndex { .. }) => [(WRITE, Snapshot(SnapshotOp::RemoveIndex { root }))],
         Snapshot(SnapshotOp::Cancel(_)) => [([INVALID, NO, NO, NO], Snapshot(SnapshotOp::Cancel(at.snapshot)))],
         // The directory is no snapshot. A protected one could not be removed by the next row.
         Snapshot(SnapshotOp::SetProtection { .. }) => [

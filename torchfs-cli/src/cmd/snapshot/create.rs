@@ -1,6 +1,6 @@
-//! `torchfs snapshot create`: makes a snapshot. A signal cancels its build.
+//! `torchfs snapshot create`: makes a snapshot, and the index of a large one. A signal cancels its build.
 
-use super::state_word;
+use super::{index, state_word};
 use crate::args::{GlobalArgs, RemotePath, SnapshotCreateArgs};
 use crate::cmd::paths::find_path;
 use crate::cmd::program;
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use torchfs_core::meta::SnapshotInfo;
 use torchfs_core::{Client, ErrorKind, SnapshotOptions};
 use torchfs_transfer::snapshot_paths::split_label;
-use torchfs_transfer::{Progress, links_out_of};
+use torchfs_transfer::{IndexReport, Progress, index_large_snapshot, index_snapshot, links_out_of};
 
 /// How long the command tries to cancel its build after a signal. Another signal ends that.
 const CANCEL_DEADLINE: Duration = Duration::from_secs(5);
@@ -54,7 +54,45 @@ pub async fn run(
         drop(bar);
         return Err(cancel(global, &client, async { Some(number) }, stop).await);
     };
-    stop.or_interrupted(report(&client, &snapshot.map_err(failed)?, (bar, summary), is_json)).await
+    let snapshot = snapshot.map_err(failed)?;
+    drop(bar);
+    let later = format!("`{} snapshot index {}` builds its index", program(), printable(&snapshot.path));
+    let finish = async {
+        if !is_json {
+            report(&client, &snapshot, (&summary, None), is_json).await?;
+        }
+        let indexed = if args.no_index { Ok(None) } else { build_index(global, &client, &snapshot, args.index).await };
+        if is_json {
+            report(&client, &snapshot, (&summary, indexed.as_ref().ok().and_then(Option::as_ref)), is_json).await?;
+        }
+        match indexed.map_err(|error| error.context("the snapshot is made, but its index is not")) {
+            Ok(built) => built.iter().for_each(|built| index::show(global, built, is_json)),
+            Err(error) if args.index => return Err(CommandError::from(error).hint(later.clone())),
+            // A cluster that is not upgraded yet has no indexes.
+            Err(error) if error.kind() == ErrorKind::Unsupported => {}
+            Err(error) => note!("warning: {error}\n  hint: {later}"),
+        }
+        Ok(())
+    };
+    let finished = stop.before(Box::pin(finish)).await;
+    finished.unwrap_or_else(|| {
+        remark!(global, "interrupted, but the snapshot is made\n  hint: {later}");
+        Err(CommandError::silent(Exit::Interrupted))
+    })
+}
+
+/// `None` if the snapshot is too small to need one.
+async fn build_index(
+    global: &GlobalArgs,
+    client: &Client,
+    snapshot: &SnapshotInfo,
+    is_demanded: bool,
+) -> torchfs_core::Result<Option<IndexReport>> {
+    let (progress, _bar) = index::start_bar(global, Some(snapshot));
+    match is_demanded {
+        true => index_snapshot(client, &snapshot.path, progress).await.map(Some),
+        false => index_large_snapshot(client, snapshot, progress).await,
+    }
 }
 
 /// Cancels a build, and says what became of it. `number` gives none if the request has failed.
@@ -103,14 +141,13 @@ async fn locate(
 async fn report(
     client: &Client,
     snapshot: &SnapshotInfo,
-    (bar, summary): (ProgressDisplay, Summary),
+    (summary, index): (&Summary, Option<&IndexReport>),
     is_json: bool,
 ) -> CommandResult {
     let links = links_out_of(client, &snapshot.path).await.map_err(|error| {
         let error = error.context("the snapshot is made, but its symbolic links could not be listed");
         CommandError::from(error).context(printable(&snapshot.path))
     })?;
-    drop(bar);
     if is_json {
         return Ok(json::print(&json::object! {
             #[serde(flatten)]
@@ -118,6 +155,8 @@ async fn report(
             /// Symbolic links that are absolute, or pass above the root of the snapshot.
             outside_links: links.count,
             first_outside_link: links.example.as_ref().map(|(path, _)| String::from_utf8_lossy(path.bytes())),
+            /// The size of its index, or null if none was built.
+            index_bytes: index.and_then(|index| index.index_bytes),
         })?);
     }
     summary.show(format_args!("{}; id {}", summary.text(snapshot.files, snapshot.bytes), snapshot.id()));

@@ -86,7 +86,7 @@ impl BatchFile {
     /// The extents of this version.
     async fn content(&self, reader: &RangeReader) -> Result<&Arc<FileContent>> {
         let open = async || {
-            let content = Box::pin(reader.open(self.file.key.ino)).await?;
+            let content = reader.open_listed(self.file.key.ino).await?;
             if data_file(&content.attr) != self.file {
                 return Err(Error::new(ErrorKind::Stale, "the file was replaced while it was read"));
             }

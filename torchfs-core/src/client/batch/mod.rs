@@ -105,10 +105,9 @@ impl Client {
                 })
             };
             let numbers: Vec<usize> = entries.iter().map(|entry| number_of(entry.path)).collect();
-            let files = self.find_sources(&paths).await;
-            if let Some(cache) = &self.inner.cache {
-                cache.note_traffic(self.traffic());
-            }
+            let mut expected = vec![None; paths.len()];
+            entries.iter().zip(&numbers).for_each(|(entry, &number)| expected[number] = entry.expected);
+            let files = self.find_sources(&paths, &expected).await;
             let locate = |(entry, number): (&BatchEntry<'_>, usize)| {
                 let file = files[number].clone()?;
                 if entry.expected.is_some_and(|expected| expected != file.file) {
@@ -118,22 +117,50 @@ impl Client {
                 let range = within(file.file.bytes, entry.offset, entry.len);
                 Ok(LocatedEntry { file, range, source: EntrySource::Range })
             };
-            let mut located: Vec<Result<LocatedEntry>> = entries.iter().zip(numbers).map(locate).collect();
-            let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
-            for (entry, expected) in located.iter_mut().flatten().zip(self.inner.orders.records.take(&reads)) {
-                entry.source = match expected {
-                    ExpectedRead::Prefetched(record) => EntrySource::Record(record),
-                    ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
-                    ExpectedRead::Unexpected | ExpectedRead::Unfetched => EntrySource::Range,
-                };
-            }
-            BatchReader::new(self.clone(), located)
+            self.open_located(entries.iter().zip(numbers).map(locate).collect())
         })
     }
 
-    /// Resolves paths from the listings of datasets, and the others from metadata.
-    async fn find_sources(&self, paths: &[&[u8]]) -> Vec<Result<Arc<BatchFile>>> {
-        let listed = match self.inner.orders.listings.resolve(self.namespace(), paths).await {
+    /// A batch of whole files that are resolved already.
+    pub(super) fn open_whole(&self, files: impl Iterator<Item = Result<BatchFile>>) -> BatchReader {
+        note_read();
+        let whole = |file: BatchFile| LocatedEntry {
+            range: 0..file.file.bytes,
+            file: Arc::new(file),
+            source: EntrySource::Range,
+        };
+        self.open_located(files.map(|file| file.map(whole)).collect())
+    }
+
+    /// Reads ranges from the cache if it has them, and otherwise from storage. They count for no order.
+    pub(super) fn open_ranges(&self, file: &Arc<BatchFile>, ranges: impl Iterator<Item = Range<u64>>) -> BatchReader {
+        let locate = |range| Ok(LocatedEntry { file: file.clone(), range, source: EntrySource::Range });
+        BatchReader::new(self.clone(), ranges.map(locate).collect())
+    }
+
+    fn open_located(&self, mut located: Vec<Result<LocatedEntry>>) -> BatchReader {
+        if let Some(cache) = &self.inner.cache {
+            cache.note_traffic(self.traffic());
+        }
+        let reads: Vec<_> = located.iter().flatten().map(|entry| (entry.file.file, entry.range.clone())).collect();
+        for (entry, expected) in located.iter_mut().flatten().zip(self.inner.orders.records.take(&reads)) {
+            entry.source = match expected {
+                ExpectedRead::Prefetched(record) => EntrySource::Record(record),
+                ExpectedRead::Unexpected if entry.range == (0..entry.file.file.bytes) => EntrySource::WholeFile,
+                ExpectedRead::Unexpected | ExpectedRead::Unfetched => EntrySource::Range,
+            };
+        }
+        BatchReader::new(self.clone(), located)
+    }
+
+    /// Resolves paths from the listings of datasets, and the others from metadata. A path may have an expected version.
+    async fn find_sources(&self, paths: &[&[u8]], expected: &[Option<DataFile>]) -> Vec<Result<Arc<BatchFile>>> {
+        let orders = &self.inner.orders;
+        let listing = async {
+            let mut found = orders.listings.resolve(self.namespace(), paths).await?;
+            orders.frozen.resolve(self, (paths, expected), &mut found).await.map(|()| found)
+        };
+        let listed = match listing.await {
             Ok(listed) => listed,
             Err(error) => return paths.iter().map(|path| Err(error.clone()).context(|| shown(path))).collect(),
         };

@@ -1,162 +1,49 @@
-//! [`Catalog`]: a listing of files in some directories, indexed by path and position, with the location of small files.
+//! [`Catalog`]: a [`FileTable`] as the dataset of the cache's orders, with the files that one user may read.
 //!
-//! It is designed for millions of files. Names are stored as hashes, and locations only for files in a single stripe. A
-//! location stays valid until that version of the file is deleted or compacted. Opening a file always asks metadata.
+//! It needs no lease. A location stays valid until that version of the file is deleted or compacted, and opening a file
+//! always asks metadata.
 
-mod listing;
+mod source;
 
+pub(in crate::client) use source::Scope;
+
+use super::file_table::FileTable;
+use crate::blocking::blocking;
 use crate::content::{FileRange, Location};
 use crate::credentials::UserCredentials;
-use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{FileKey, InodeId};
-use crate::layout::Stripe;
-use crate::meta::{Attr, FileKind, Timestamp};
+use crate::error::Result;
+use crate::ids::FileKey;
 use crate::namespace::Namespace;
 use crate::policy::{Dataset, ENTRIES_MAX};
 use crate::security::TokenId;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt, stream};
-use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeSet, VecDeque};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use parking_lot::Mutex;
+use source::{CatalogSource, check_files};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Catalogs that are kept: for the training and validation data of several jobs.
+/// Catalogs of scopes that are kept: for the training and validation data of several jobs.
 const CATALOGS_MAX: usize = 16;
 
-/// Concurrent metadata requests per catalog.
-const QUESTIONS_AT_A_TIME: usize = 16;
+/// In place of the index of a file that the reader may not read.
+const UNREADABLE: u32 = u32::MAX;
 
-/// Files that are checked to detect changes of the whole listing. The files may have been empty when they were listed.
-const SAMPLE_FILES: usize = 16;
-
-/// Marks a name that is not a regular file, or a file that the reader may not read.
-const NOT_A_FILE: u32 = u32::MAX;
-
-/// The directories that a catalog lists. Paths start at the root, without `/` at the beginning and the end. The path of
-/// the root is empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::client) enum Scope {
-    /// All files below a directory, at any depth, without the snapshots below it.
-    Tree(Vec<u8>),
-    /// The files directly in these directories.
-    Folders(BTreeSet<Vec<u8>>),
-}
-
-impl Scope {
-    fn covers(&self, other: &Scope) -> bool {
-        match (self, other) {
-            (Scope::Tree(one), Scope::Tree(other)) => one == other,
-            (Scope::Folders(all), Scope::Folders(some)) => all.is_superset(some),
-            _ => false,
-        }
-    }
-
-    fn paths(&self) -> Vec<&Vec<u8>> {
-        match self {
-            Scope::Tree(path) => vec![path],
-            Scope::Folders(paths) => paths.iter().collect(),
-        }
-    }
-}
-
-/// A listing of files.
+/// A table of files, and its dataset.
 #[derive(Debug)]
 pub(in crate::client) struct Catalog {
-    scope: Scope,
-    /// The user who may read the files in the dataset.
-    reader: UserCredentials,
+    table: Arc<FileTable>,
+    /// `None` for the table of a [`DatasetListing`](super::file_listing::DatasetListing), which knows its own changes.
+    source: Option<CatalogSource>,
     /// Another token may see other files in the same directories.
     token: Option<TokenId>,
     dataset: Arc<Dataset>,
     /// By this a cache group knows the dataset.
     dataset_id: AtomicU64,
-    /// Maps listed files to their index in the dataset. `None` if both are equal: no file has several names or is
-    /// unreadable.
-    files: Option<Vec<u32>>,
-    /// Dataset indices of the files by path. Only for [`Scope::Folders`].
-    names: PathIndex,
-    /// The listed directories. Those of the scope come first, in their order.
-    directories: Vec<Folder>,
-    places: Places,
+    /// The index in the dataset for each file of the table. `None` if both are equal, and share their memory: no file
+    /// has several names or is unreadable.
+    indices: Option<Vec<u32>>,
     is_outdated: AtomicBool,
-}
-
-/// The state of a directory at the time of its listing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Folder {
-    ino: InodeId,
-    mtime: Timestamp,
-    ctime: Timestamp,
-}
-
-impl From<&Attr> for Folder {
-    fn from(attr: &Attr) -> Self {
-        Folder { ino: attr.ino, mtime: attr.mtime, ctime: attr.ctime }
-    }
-}
-
-/// Maps hashes of paths to indices. Hashes are evenly distributed, so a table by their first bits leads to a few
-/// candidates. A binary search would be slower: an order contains millions of files at random, and each step would wait
-/// for memory.
-#[derive(Debug)]
-struct PathIndex {
-    hashes: Vec<(u64, u32)>,
-    /// The number of hashes with smaller first bits.
-    starts: Vec<u32>,
-}
-
-impl PathIndex {
-    fn new(mut hashes: Vec<(u64, u32)>) -> PathIndex {
-        hashes.sort_unstable();
-        let buckets = (hashes.len() / 4).next_power_of_two();
-        let mut starts = vec![0; buckets + 1];
-        for (hash, _) in &hashes {
-            starts[bucket(*hash, buckets) + 1] += 1;
-        }
-        for at in 1..starts.len() {
-            starts[at] += starts[at - 1];
-        }
-        PathIndex { hashes, starts }
-    }
-
-    fn find(&self, hash: u64) -> Option<u32> {
-        let at = bucket(hash, self.starts.len() - 1);
-        let some = &self.hashes[self.starts[at] as usize..self.starts[at + 1] as usize];
-        some.iter().find(|(other, _)| *other == hash).map(|(_, number)| *number)
-    }
-}
-
-/// The bucket of a hash. `buckets` is a power of two.
-fn bucket(hash: u64, buckets: usize) -> usize {
-    ((u128::from(hash) * buckets as u128) >> 64) as usize
-}
-
-/// The locations of files in single stripes, by dataset index.
-#[derive(Debug, Default)]
-struct Places {
-    stripes: Vec<Arc<Stripe>>,
-    files: Vec<Place>,
-}
-
-/// The index of a file's only stripe, and the file's offset in it.
-#[derive(Clone, Copy, Debug)]
-struct Place {
-    stripe: u32,
-    at: u32,
-}
-
-impl Place {
-    /// The file has several stripes, holes or bytes at an origin, so metadata must be asked.
-    const UNKNOWN: Place = Place { stripe: u32::MAX, at: 0 };
-
-    /// The file is listed but may not be read.
-    const UNREADABLE: Place = Place { stripe: u32::MAX, at: 1 };
-
-    fn is_readable(self) -> bool {
-        (self.stripe, self.at) != (Place::UNREADABLE.stripe, Place::UNREADABLE.at)
-    }
 }
 
 /// The result of looking up an entry of an order.
@@ -164,95 +51,104 @@ impl Place {
 pub(in crate::client) enum Named {
     /// The file with this index in the dataset.
     File(u32),
+    /// Not a regular file, or one that the reader may not read.
     NotAFile,
     Unknown,
 }
 
-impl Named {
-    fn of(number: u32) -> Named {
-        if number == NOT_A_FILE { Named::NotAFile } else { Named::File(number) }
-    }
-}
-
 impl Catalog {
+    fn new(table: Arc<FileTable>, source: Option<CatalogSource>, token: Option<TokenId>) -> Result<Arc<Catalog>> {
+        let (list, numbers) = (table.list(), 0..table.sorted().len() as u32);
+        check_files(numbers.len())?;
+        let (dataset, indices) = if list.repeated_key().is_none() && numbers.clone().all(|it| table.is_readable(it)) {
+            (Dataset::sharing(list.clone())?, None)
+        } else {
+            let (mut files, mut indices) = (Vec::new(), Vec::with_capacity(numbers.len()));
+            for number in numbers {
+                let file = table.file(number);
+                indices.push(match list.index_of(file.key) {
+                    Some(first) if first < number => indices[first as usize],
+                    _ if table.is_readable(number) => {
+                        files.push(file);
+                        files.len() as u32 - 1
+                    }
+                    _ => UNREADABLE,
+                });
+            }
+            (Dataset::new(files)?, Some(indices))
+        };
+        let dataset_id = if source.is_some() { dataset.id() } else { table.dataset_id() }.into();
+        Ok(Arc::new(Catalog { table, source, token, dataset, dataset_id, indices, is_outdated: false.into() }))
+    }
+
     pub fn dataset(&self) -> &Arc<Dataset> {
         &self.dataset
     }
 
     /// Gives the dataset the id of an order. A whole tree keeps its own, on which all ranks and epochs agree.
     pub fn adopt_dataset_id(&self, id: u64) {
-        if matches!(self.scope, Scope::Folders(_)) {
+        if self.source.as_ref().is_some_and(|source| matches!(source.scope, Scope::Folders(_))) {
             self.dataset_id.store(id, Ordering::Relaxed);
         }
     }
 
     /// Number of listed files. A file with several names is counted once per name.
     pub fn len(&self) -> usize {
-        self.files.as_ref().map_or(self.dataset.files().len(), Vec::len)
+        self.table.sorted().len()
     }
 
-    /// The file at a position of the listing.
-    pub fn at(&self, place: u32) -> Named {
-        let file = match &self.files {
-            Some(files) => files.get(place as usize).copied(),
-            None => Some(place).filter(|&place| (place as usize) < self.dataset.files().len()),
-        };
-        file.map_or(Named::Unknown, Named::of)
+    /// The file at a position in the order of paths.
+    pub fn at(&self, position: u32) -> Named {
+        self.table.sorted().get(position as usize).map_or(Named::Unknown, |&number| self.numbered(number))
     }
 
-    /// The file with this name in a directory of the scope.
-    pub fn named(&self, directory: &[u8], name: &[u8]) -> Named {
-        self.names.find(hash(directory, name)).map_or(Named::Unknown, Named::of)
+    /// The indices of the dataset in the order of paths.
+    pub fn in_path_order(&self) -> Vec<u32> {
+        self.table.sorted().iter().filter_map(|&number| self.index(number)).collect()
+    }
+
+    /// The file at a [`plain`](crate::namespace::plain) path, in [`Scope::Folders`].
+    pub fn named(&self, path: &[u8]) -> Named {
+        match self.table.find_path(path) {
+            Some(number) => self.numbered(number),
+            None if self.source.as_ref().is_some_and(|source| source.other_entries.contains(path)) => Named::NotAFile,
+            None => Named::Unknown,
+        }
+    }
+
+    fn numbered(&self, number: u32) -> Named {
+        self.index(number).map_or(Named::NotAFile, Named::File)
+    }
+
+    fn index(&self, number: u32) -> Option<u32> {
+        Some(self.indices.as_ref().map_or(number, |indices| indices[number as usize])).filter(|&at| at != UNREADABLE)
     }
 
     /// The location of this version of a small file.
     fn read(&self, key: FileKey) -> Option<FileRange> {
-        let number = self.dataset.index_of(key)?;
-        let Place { stripe, at } = *self.places.files.get(number as usize)?;
-        let stripe = self.places.stripes.get(stripe as usize)?.clone();
-        Some(FileRange::at(key, 0..self.dataset.files()[number as usize].bytes, Location::Stripe { stripe, at }))
+        let number = self.table.list().index_of(key)?;
+        let (stripe, at) = self.table.place(number)?;
+        Some(FileRange::at(key, 0..self.table.file(number).bytes, Location::Stripe { stripe: stripe.clone(), at }))
     }
 
     /// Whether the directories and a sample of the files are unchanged. Changes of other files are noticed when they
     /// are opened.
     pub fn is_current<'a>(&'a self, namespace: &'a Namespace) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            if self.is_outdated.load(Ordering::Relaxed) || self.token != namespace.token() {
-                return false;
-            }
-            let paths = self.scope.paths();
-            let (named, below) = self.directories.split_at(paths.len());
-            let mut asked: Vec<BoxFuture<'static, bool>> = Vec::new();
-            for (path, &directory) in paths.into_iter().zip(named) {
-                let (namespace, path, reader) = (namespace.clone(), path.to_owned(), self.reader.clone());
-                let is_same = async move {
-                    namespace.find(&reader, &path).await.is_ok_and(|attr| Folder::from(&attr) == directory)
-                };
-                asked.push(is_same.boxed());
-            }
-            for &directory in below {
-                let namespace = namespace.clone();
-                let is_same = async move {
-                    namespace.attr(directory.ino).await.is_ok_and(|attr| Folder::from(&attr) == directory)
-                };
-                asked.push(is_same.boxed());
-            }
-            let files = self.dataset.files();
-            for &file in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
-                let namespace = namespace.clone();
-                let is_same = async move {
-                    namespace.attr(file.key.ino).await.is_ok_and(|attr| attr.version == file.key.version)
-                };
-                asked.push(is_same.boxed());
-            }
-            let mut same = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
-            while let Some(same) = same.next().await {
-                if !same {
-                    return false;
-                }
-            }
-            true
+            let Some(source) = &self.source else { return false };
+            !self.is_outdated.load(Ordering::Relaxed)
+                && self.token == namespace.token()
+                && source.is_unchanged(namespace, self.dataset.files()).await
         })
+    }
+
+    fn covers(&self, scope: &Scope, reader: &UserCredentials) -> bool {
+        self.source.as_ref().is_some_and(|source| source.covers(scope, reader))
+    }
+
+    /// Whether only [`Catalogs`] holds it, its table and its dataset.
+    fn is_unused(self: &Arc<Self>) -> bool {
+        [Arc::strong_count(self), Arc::strong_count(&self.table), Arc::strong_count(&self.dataset)] == [1; 3]
     }
 }
 
@@ -263,18 +159,13 @@ pub(in crate::client) struct Catalogs {
 }
 
 impl Catalogs {
-    fn known(&self) -> MutexGuard<'_, VecDeque<Arc<Catalog>>> {
-        self.known.lock()
-    }
-
     /// Returns a catalog of all files in the scope that `reader` may read. Reuses an existing catalog if nothing has
     /// changed.
     ///
     /// # Errors
     /// Errors of metadata, and `TooLarge` for too many files. For [`Scope::Tree`] also if the directory does not exist.
     pub async fn get(&self, namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
-        let covers = |catalog: &&Arc<Catalog>| catalog.reader == *reader && catalog.scope.covers(&scope);
-        let before = self.known().iter().rev().find(covers).cloned();
+        let before = self.known.lock().iter().rfind(|catalog| catalog.covers(&scope, reader)).cloned();
         if let Some(before) = before
             && before.is_current(namespace).await
         {
@@ -295,66 +186,73 @@ impl Catalogs {
         reader: &'a UserCredentials,
     ) -> BoxFuture<'a, Result<Arc<Catalog>>> {
         Box::pin(async move {
-            let catalog = Arc::new(listing::list(namespace, scope, reader).await?);
-            let mut known = self.known();
-            known.retain(|before| before.reader != *reader || !catalog.scope.covers(&before.scope));
-            known.push_back(catalog.clone());
-            let too_many =
-                |known: &VecDeque<Arc<Catalog>>| known.iter().map(|catalog| catalog.len()).sum::<usize>() > ENTRIES_MAX;
-            while known.len() > 1 && (known.len() > CATALOGS_MAX || too_many(&known)) {
-                known.pop_front();
-            }
-            Ok(catalog)
+            let token = namespace.token();
+            let (source, table) = CatalogSource::list(namespace, scope, reader).await?;
+            Ok(self.add(blocking(move || Catalog::new(Arc::new(table), Some(source), token)).await?))
         })
+    }
+
+    /// The catalog of a table that is already there. Sends no request. It stays while an order or a listing needs it.
+    ///
+    /// # Errors
+    /// `TooLarge` for too many files.
+    pub async fn of_table(&self, namespace: &Namespace, table: Arc<FileTable>) -> Result<Arc<Catalog>> {
+        let token = namespace.token();
+        let before = self.known.lock().iter().rfind(|catalog| Arc::ptr_eq(&catalog.table, &table)).cloned();
+        match before.filter(|before| before.token == token) {
+            Some(before) => Ok(before),
+            None => Ok(self.add(blocking(move || Catalog::new(table, None, token)).await?)),
+        }
+    }
+
+    /// Adds a catalog, and drops those that it covers, the unused ones of tables, and the oldest ones of scopes.
+    fn add(&self, catalog: Arc<Catalog>) -> Arc<Catalog> {
+        let mut known = self.known.lock();
+        let (mut count, mut files) = if catalog.source.is_some() { (1, catalog.len()) } else { (0, 0) };
+        for before in std::mem::take(&mut *known).into_iter().rev() {
+            let stays = match &before.source {
+                None => !before.is_unused() && !Arc::ptr_eq(&before.table, &catalog.table),
+                Some(source) if catalog.covers(&source.scope, &source.reader) => false,
+                Some(_) => {
+                    (count, files) = (count + 1, files + before.len());
+                    count <= CATALOGS_MAX && files <= ENTRIES_MAX
+                }
+            };
+            if stays {
+                known.push_front(before);
+            }
+        }
+        known.push_back(catalog.clone());
+        catalog
     }
 
     /// The location of this version of a small file, if a catalog of the present token contains it.
     pub fn read(&self, namespace: &Namespace, key: FileKey) -> Option<FileRange> {
         let token = namespace.token();
-        self.known().iter().rev().filter(|catalog| catalog.token == token).find_map(|catalog| catalog.read(key))
+        self.known.lock().iter().rev().filter(|catalog| catalog.token == token).find_map(|catalog| catalog.read(key))
     }
 
     /// The id of the latest dataset with this version of a file.
     pub fn dataset_id(&self, key: FileKey) -> Option<u64> {
-        let known = self.known();
-        let latest = known.iter().rev().find(|catalog| catalog.dataset.index_of(key).is_some())?;
+        let known = self.known.lock();
+        let latest = known.iter().rfind(|catalog| catalog.dataset.index_of(key).is_some())?;
         Some(latest.dataset_id.load(Ordering::Relaxed))
     }
 
     /// Marks catalogs as outdated that contain another version of the file. Called when a file is opened or found
     /// changed.
     pub fn note_version(&self, key: FileKey) {
-        let known = self.known();
-        let others = known.iter().filter(|catalog| catalog.dataset.as_listed(key).is_some_and(|file| file.key != key));
-        others.for_each(|catalog| catalog.is_outdated.store(true, Ordering::Relaxed));
+        self.outdate(|dataset| dataset.as_listed(key).is_some_and(|file| file.key != key));
     }
 
     /// Marks catalogs as outdated that contain this version. Called when it is deleted or has moved.
     pub fn note_moved(&self, key: FileKey) {
-        let known = self.known();
-        let listing = known.iter().filter(|catalog| catalog.dataset.index_of(key).is_some());
-        listing.for_each(|catalog| catalog.is_outdated.store(true, Ordering::Relaxed));
+        self.outdate(|dataset| dataset.index_of(key).is_some());
     }
-}
 
-/// Like [`Namespace::find`], for a directory whose files are listed: all files below it, or individual names.
-pub(super) async fn find_directory(
-    reader: &UserCredentials,
-    namespace: &Namespace,
-    path: &[u8],
-    scope: &Scope,
-) -> Result<Attr> {
-    let attr = namespace.find(reader, path).await?;
-    if attr.kind != FileKind::Directory {
-        return Err(Error::new(ErrorKind::NotDirectory, "this is not a folder"));
+    fn outdate(&self, is_outdated: impl Fn(&Dataset) -> bool) {
+        let known = self.known.lock();
+        let outdated = known.iter().filter(|catalog| catalog.source.is_some() && is_outdated(&catalog.dataset));
+        outdated.for_each(|catalog| catalog.is_outdated.store(true, Ordering::Relaxed));
     }
-    let is_open = reader.may_search(&attr) && (matches!(scope, Scope::Folders(_)) || reader.may_read(&attr));
-    let denied = || Error::new(ErrorKind::PermissionDenied, "the directory may not be read");
-    is_open.then_some(attr).ok_or_else(denied)
-}
-
-fn hash(directory: &[u8], name: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    (directory, name).hash(&mut hasher);
-    hasher.finish()
 }

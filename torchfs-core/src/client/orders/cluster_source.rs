@@ -108,7 +108,7 @@ impl ClusterSource {
     /// The requested version of the file.
     async fn base(&self, coming: &PendingFetch) -> Result<FileContent> {
         // Readers of the file wait for this answer, although they may already know the location.
-        let asked = timeout(LEADER_SILENCE_MAX, self.reader.open(coming.key().ino)).await;
+        let asked = timeout(LEADER_SILENCE_MAX, self.reader.open_listed(coming.key().ino)).await;
         let late = |_| Error::new(ErrorKind::Timeout, "metadata does not answer");
         let file = asked.map_err(late)??;
         if file.key() != coming.key() || file.attr.size != coming.size() {

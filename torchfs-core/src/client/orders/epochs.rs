@@ -3,6 +3,7 @@
 //! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
 
 use super::catalog::{Catalog, Named, Scope};
+use super::file_table::FileTable;
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::Client;
@@ -15,6 +16,7 @@ use crate::waits::note_announced;
 use futures::future::BoxFuture;
 use rustc_hash::FxHashSet;
 use std::borrow::Cow;
+use std::sync::Arc;
 
 /// The order in which the files of an epoch will be read.
 ///
@@ -250,7 +252,7 @@ impl EpochOrder {
             OrderEntries::Paths(paths) => {
                 // A hash set is fast here, because most directories are already in it.
                 let mut directories = FxHashSet::default();
-                for (directory, _) in self.share().filter_map(|at| split(paths.get(at)?)) {
+                for directory in self.share().filter_map(|at| directory_of(paths.get(at)?)) {
                     if !directories.contains(&*directory) {
                         directories.insert(directory.into_owned());
                     }
@@ -263,10 +265,7 @@ impl EpochOrder {
     fn named(&self, catalog: &Catalog, at: usize) -> Named {
         match &self.entries {
             OrderEntries::Indices { indices, .. } => catalog.at(indices[at]),
-            OrderEntries::Paths(paths) => {
-                let named = paths.get(at).and_then(split);
-                named.map_or(Named::Unknown, |(directory, name)| catalog.named(&directory, name))
-            }
+            OrderEntries::Paths(paths) => catalog.named(&plain(paths.get(at).unwrap_or_default())),
         }
     }
 
@@ -356,25 +355,32 @@ impl Client {
     /// - `TooLarge` for more than [`ENTRIES_MAX`] entries or files
     /// - other errors of metadata
     pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
-        self.announce_boxed(order).await
+        self.announce_in(order, None).await
     }
 
-    fn announce_boxed(&self, order: EpochOrder) -> BoxFuture<'_, Result<AnnouncedOrder>> {
+    /// With a table, the indices of the order are positions in it, and metadata gets no request.
+    pub(super) fn announce_in(
+        &self,
+        order: EpochOrder,
+        table: Option<Arc<FileTable>>,
+    ) -> BoxFuture<'_, Result<AnnouncedOrder>> {
         Box::pin(async move {
             let without =
                 || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
             let cache = self.inner.cache.clone().ok_or_else(without)?;
             note_announced();
             order.check()?;
-            if self.inner.orders.caches_metadata {
-                self.namespace().cache_metadata().await;
-            }
-            let (order, scope) = blocking(move || {
-                let scope = order.scope();
-                Ok((order, scope))
-            })
-            .await?;
-            let catalog = self.inner.orders.catalogs.get(self.namespace(), scope, &order.reader).await?;
+            let (catalogs, namespace) = (&self.inner.orders.catalogs, self.namespace());
+            let (order, catalog) = if let Some(table) = table {
+                (order, catalogs.of_table(namespace, table).await?)
+            } else {
+                if self.inner.orders.caches_metadata {
+                    namespace.cache_metadata().await;
+                }
+                let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
+                let catalog = catalogs.get(namespace, scope, &order.reader).await?;
+                (order, catalog)
+            };
             let client = self.clone();
             blocking(move || {
                 let (announced, schedule) = order.resolve(&catalog)?;
@@ -439,11 +445,11 @@ impl Client {
     }
 }
 
-/// Splits a path into directory and file name. `None` if it has no name.
-fn split(path: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+/// The directory of a path. `None` if it has no name.
+fn directory_of(path: &[u8]) -> Option<Cow<'_, [u8]>> {
     let end = path.iter().rposition(|&byte| byte != b'/')? + 1;
     let start = path[..end].iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
-    Some((plain(&path[..start]), &path[start..end]))
+    Some(plain(&path[..start]))
 }
 
 #[cfg(test)]

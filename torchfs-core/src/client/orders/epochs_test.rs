@@ -4,10 +4,9 @@ use super::*;
 use crate::cache::Cache;
 use crate::client::test::{ClientRig, open_or_create, pattern, write_packed};
 use crate::ids::FileKey;
-use crate::meta::{ContentChange, MetaOp};
+use crate::meta::{AttrChange, ContentChange, MetaOp};
 use crate::policy::Dataset;
 use crate::shard::ShardStore;
-use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -64,10 +63,10 @@ fn paths_have_one_form() {
     for (path, directory, name) in
         [("a", "", "a"), ("/a/b", "a", "b"), ("//a/./c//b/", "a/c", "b"), ("./x", "", "x"), ("a/../b", "a/..", "b")]
     {
-        let (found, last) = split(path.as_bytes()).expect("a name");
-        assert_eq!((&*found, last), (directory.as_bytes(), name.as_bytes()), "{path}");
+        assert_eq!(directory_of(path.as_bytes()).as_deref(), Some(directory.as_bytes()), "{path}");
+        assert_eq!(&*plain(path.as_bytes()), format!("{directory}/{name}").trim_start_matches('/').as_bytes());
     }
-    assert_eq!((split(b"/"), split(b"")), (None, None));
+    assert_eq!((directory_of(b"/"), directory_of(b"")), (None, None));
     assert_eq!(&*plain(b"/"), b"");
 }
 
@@ -160,6 +159,40 @@ async fn indices_count_the_files_in_the_order_of_their_paths() {
         assert_eq!(catalog.dataset().files()[file as usize].key.ino, attr.ino, "{place} is {path}");
     }
     assert_eq!(catalog.at(paths.len() as u32), Named::Unknown);
+}
+
+#[tokio::test]
+async fn an_order_has_only_the_files_that_its_user_may_read() {
+    let cached = Cached::new(64 << 20).await;
+    cached.put(&["a", "closed/c", "secret", "unlisted/u", "z"].map(str::to_owned)).await;
+    let client = &cached.client;
+    let chmod = async |path: &str, mode| {
+        cached.rig.advance_time();
+        let change = AttrChange { mode: Some(mode), ..AttrChange::default() };
+        client.set_attr(format!("/data/{path}"), change).await.expect("changes");
+    };
+    for (path, mode) in [("closed", 0o700), ("secret", 0o600), ("unlisted", 0o711)] {
+        chmod(path, mode).await;
+    }
+    client.symlink("secret", "/data/to-secret").await.expect("links");
+    client.symlink("a", "/data/to-a").await.expect("links");
+    let user = UserCredentials { uid: 4321, gid: 4321, ..UserCredentials::ROOT };
+    let counts = async |order: EpochOrder| {
+        let announced = client.announce(order.readable_by(user.clone())).await.expect("announces");
+        (announced.entries, announced.repeated, announced.not_files, announced.unknown)
+    };
+    let indices = || EpochOrder::indices(0, "/data", (0..5).collect());
+    assert_eq!(counts(indices()).await, (2, 0, 1, 2), "the secret file keeps its index");
+    let paths = ["a", "to-a", "unlisted/u", "secret", "to-secret", "closed", "closed/c"];
+    let paths: PathList = paths.iter().map(|path| format!("/data/{path}")).collect();
+    assert_eq!(counts(EpochOrder::paths(0, paths)).await, (3, 1, 3, 1));
+    let secret = client.stat("/data/secret").await.expect("is there");
+    let key = FileKey { ino: secret.ino, version: secret.version };
+    assert!(client.inner.orders.catalogs.read(client.namespace(), key).is_none());
+
+    chmod("closed", 0o755).await;
+    assert_eq!(counts(indices()).await, (3, 0, 1, 1));
+    assert_eq!(client.announce(indices()).await.expect("announces").entries, 5);
 }
 
 #[tokio::test]

@@ -1,14 +1,15 @@
 //! [`DatasetListing`]: the files of a dataset, listed once for all readers of a client.
 //!
-//! It also resolves the paths of batches, under the same lease as the cache of metadata. A file that has changed, and all
-//! files below a directory that has, are left to metadata until the next listing.
+//! It also resolves the paths of batches, with the changes that the cache of metadata learns. A file that has changed, and
+//! all files below a directory that has, are left to metadata until the next listing. If the changes are unknown, the next
+//! batch lists again.
 
 use super::file_table::{FileTable, FileTableBuilder};
 use crate::blocking::blocking;
 use crate::client::batch::file::BatchFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, ChangeObserver, ChangedObject, FileKind};
+use crate::meta::{ChangeObserver, ChangedObject, FileKind};
 use crate::namespace::{Namespace, TreePages, plain, shown};
 use crate::policy::ENTRIES_MAX;
 use crate::remote_path::RemotePath;
@@ -26,8 +27,11 @@ const LISTINGS_MAX: usize = 16;
 /// With more changed inodes, everything counts as changed.
 const CHANGED_INODES_MAX: usize = 1 << 18;
 
-/// Time between two looks at a lease that is being renewed.
-const LEASE_INTERVAL: Duration = Duration::from_millis(10);
+/// Time between two looks at a write-back queue that is being committed.
+const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// After a batch has listed again, no other does for this many times as long as that took.
+const RELISTING_PAUSE_FACTOR: u32 = 4;
 
 /// The regular files below a directory, without snapshots below it, sorted by the bytes of their paths. Cheap to clone.
 #[doc(hidden)]
@@ -63,7 +67,9 @@ impl ChangeObserver for ListingChanges {
 }
 
 impl DatasetListing {
-    async fn list(namespace: &Namespace, root: &[u8]) -> Result<DatasetListing> {
+    pub(super) async fn list(namespace: &Namespace, root: &[u8]) -> Result<DatasetListing> {
+        // Earlier changes must not count as changes of this listing.
+        namespace.resolve_observed(root).await?;
         let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
         namespace.observe(Arc::<ListingChanges>::downgrade(&changes));
         let (path, began) = (RemotePath::new(root), Instant::now());
@@ -74,10 +80,7 @@ impl DatasetListing {
         };
         let mut builder = FileTableBuilder::new(top.ino, root.to_vec());
         let mut pages = TreePages::with_extents(namespace, top.ino, path.clone()).unremembered();
-        let is_listed = |attr: &Attr| top.is_frozen() || !attr.is_frozen();
-        while let Some(page) = pages.next_page_entering(&|_, attr| is_listed(attr)).await {
-            let mut page = page.map_err(|(directory, error)| error.context(directory))?;
-            page.listing.entries.retain(|entry| is_listed(&entry.attr));
+        while let Some(page) = builder.next_page(&mut pages, &top).await? {
             builder.add(page).context(|| &path)?;
         }
         let finish = move || {
@@ -87,6 +90,12 @@ impl DatasetListing {
             Ok(DatasetListing { table, changes, began })
         };
         blocking(finish).await
+    }
+
+    /// For files of a snapshot.
+    pub(super) fn of_frozen(table: FileTable) -> DatasetListing {
+        let changes = Arc::new(ListingChanges { table: OnceLock::new(), inodes: Mutex::new(Some(Default::default())) });
+        DatasetListing { table: Arc::new(table), changes, began: Instant::now() }
     }
 
     /// The number of files.
@@ -124,31 +133,23 @@ impl DatasetListing {
         self.changes.inodes.lock().as_ref().is_some_and(FxHashSet::is_empty)
     }
 
-    /// Whether its path still leads to its directory. During an outage, this returns when answers from memory are allowed.
+    /// Whether its path still leads to its directory, and it knows of all acknowledged changes.
     async fn is_in_place(&self, namespace: &Namespace) -> Result<bool> {
-        match namespace.resolve(self.table.root()).await {
-            Err(error) if error.kind().is_transient() => Err(error),
-            resolved => Ok(resolved.ok().and_then(|it| it.attr).is_some_and(|it| it.ino == self.table.root_inode())),
-        }
+        Ok(namespace.resolve_observed(self.table.root()).await? == Some(self.table.root_inode()))
     }
 
     async fn is_current(&self, namespace: &Namespace) -> Result<bool> {
-        if !self.is_unchanged() || !self.is_in_place(namespace).await? {
-            return Ok(false);
-        }
-        // The lease of an idle client has ended. Its renewal takes less time than a large listing.
+        // A commit takes less time than a large listing.
         let until = Instant::now() + LEASE;
-        while !namespace.may_recall() {
-            if Instant::now() >= until {
-                return Ok(false);
-            }
-            sleep(LEASE_INTERVAL).await;
+        while self.is_unchanged() && namespace.has_queued_changes() && Instant::now() < until {
+            sleep(QUEUE_INTERVAL).await;
         }
-        Ok(self.is_unchanged())
+        Ok(self.is_unchanged() && self.is_in_place(namespace).await? && self.is_unchanged())
     }
 
-    /// Fills in the files of this listing that have not changed.
-    async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]], found: &mut [Option<BatchFile>]) -> Result<()> {
+    /// Fills in the files of this listing that have not changed. Returns `false` if it has some of them, and does not
+    /// know what has changed.
+    async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]], found: &mut [Option<BatchFile>]) -> Result<bool> {
         let find = |(at, path): (usize, &&[u8])| {
             let from_root = &path[path.iter().take_while(|&&byte| byte == b'/').count()..];
             let file = self.table.find_path(from_root.strip_prefix(self.table.root())?)?;
@@ -157,18 +158,18 @@ impl DatasetListing {
         };
         let mut listed: Vec<_> =
             paths.iter().enumerate().filter(|(at, _)| found[*at].is_none()).filter_map(find).collect();
-        if listed.is_empty() || !self.is_in_place(namespace).await? || !namespace.may_recall() {
-            return Ok(());
+        if listed.is_empty() || !self.is_in_place(namespace).await? {
+            return Ok(true);
         }
         match &*self.changes.inodes.lock() {
-            None => return Ok(()),
+            None => return Ok(false),
             Some(changed) if changed.is_empty() => {}
             Some(changed) => {
                 listed.retain(|&(_, file)| !self.table.inodes_on_path(file).any(|it| changed.contains(&it)))
             }
         }
         listed.into_iter().for_each(|(at, file)| found[at] = Some(self.table.batch_file(file)));
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -183,12 +184,35 @@ struct ListingSlot {
     root: Vec<u8>,
     /// Held while the directory is listed, so that all ranks share one listing.
     turn: tokio::sync::Mutex<()>,
+    /// No batch lists again before this time.
+    relisting_due: Mutex<Option<Instant>>,
     latest: Mutex<Option<DatasetListing>>,
 }
 
 impl ListingSlot {
     fn latest(&self) -> Option<DatasetListing> {
         self.latest.lock().clone()
+    }
+
+    /// Replaces a listing that does not know what has changed. Returns its successor, if there is one.
+    async fn relist(&self, namespace: &Namespace, old: &DatasetListing) -> Result<Option<DatasetListing>> {
+        let _turn = self.turn.lock().await;
+        let latest = self.latest();
+        if !latest.as_ref().is_some_and(|latest| Arc::ptr_eq(&latest.table, &old.table)) {
+            return Ok(latest);
+        }
+        let began = Instant::now();
+        if self.relisting_due.lock().is_some_and(|due| began < due) {
+            return Ok(None);
+        }
+        let listing = DatasetListing::list(namespace, &self.root).await;
+        *self.relisting_due.lock() = Some(Instant::now() + began.elapsed() * RELISTING_PAUSE_FACTOR);
+        match listing {
+            Err(error) if error.kind().is_transient() => return Err(error),
+            // After any other error, metadata answers for each path.
+            listing => *self.latest.lock() = listing.ok(),
+        }
+        Ok(self.latest())
     }
 }
 
@@ -228,9 +252,14 @@ impl DatasetListings {
     /// If metadata does not answer.
     pub async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]]) -> Result<Vec<Option<BatchFile>>> {
         let mut found: Vec<Option<BatchFile>> = paths.iter().map(|_| None).collect();
-        let listings: Vec<DatasetListing> = self.slots.lock().iter().rev().filter_map(|slot| slot.latest()).collect();
-        for listing in listings {
-            listing.resolve(namespace, paths, &mut found).await?;
+        let slots: Vec<Arc<ListingSlot>> = self.slots.lock().iter().rev().cloned().collect();
+        for slot in slots {
+            if let Some(listing) = slot.latest()
+                && !listing.resolve(namespace, paths, &mut found).await?
+                && let Some(successor) = Box::pin(slot.relist(namespace, &listing)).await?
+            {
+                successor.resolve(namespace, paths, &mut found).await?;
+            }
         }
         Ok(found)
     }

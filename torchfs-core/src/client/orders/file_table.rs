@@ -1,32 +1,41 @@
 //! [`FileTable`]: the regular files below a directory in flat arrays, by path, by inode and in sorted order.
 //!
-//! A file takes about 55 bytes and its name. Files are numbered in the order in which their pages arrive, so nothing is
-//! copied when the listing ends.
+//! All orders, warming and pins list their files into it. A file takes about 55 bytes and its name, or 40 bytes in a
+//! table without paths. Files are numbered in the order in which their pages arrive, so nothing is copied when
+//! the listing ends.
+
+mod indexed;
 
 use crate::client::batch::file::BatchFile;
 use crate::content::{ListedStripes, Location};
+use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
 use crate::layout::Stripe;
-use crate::meta::FileKind;
-use crate::namespace::TreePage;
-use crate::policy::DataFile;
+use crate::meta::{Attr, FileKind, Listing};
+use crate::namespace::{TreePage, TreePages};
+use crate::policy::{DataFile, FileList};
 use hashbrown::HashTable;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, DefaultHasher, Hasher, RandomState};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 /// The `stripe` of a file that is not one piece of one stripe. Metadata must be asked for its location.
 const NO_STRIPE: u32 = u32::MAX;
+
+/// The `stripe` of a file that the user of the table may not read.
+const FORBIDDEN_STRIPE: u32 = u32::MAX - 1;
 
 /// A listing. Paths are relative to its root.
 #[derive(Debug, Default)]
 pub(in crate::client) struct FileTable {
     /// The path of the root as a prefix: empty, or with a `/` at its end only.
     root: Vec<u8>,
-    files: Vec<TableFile>,
+    list: Arc<FileList>,
+    places: Vec<TablePlace>,
+    paths: Vec<TablePath>,
     names: Vec<u8>,
     /// The root is the first.
     directories: Vec<TableDirectory>,
@@ -34,19 +43,23 @@ pub(in crate::client) struct FileTable {
     stripes: Vec<Arc<Stripe>>,
     /// The numbers of the files in the order of their paths.
     sorted: Vec<u32>,
-    by_inode: Vec<u32>,
     by_path: HashTable<u32>,
     hasher: RandomState,
     digest: u64,
     links: u64,
     special_files: u64,
+    /// If it has only some files of a dataset: the range of the inodes of all.
+    whole: Option<RangeInclusive<u64>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct TableFile {
-    file: DataFile,
+struct TablePlace {
     stripe: u32,
     at: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TablePath {
     directory: u32,
     name_end: u32,
 }
@@ -63,6 +76,8 @@ struct TableDirectory {
 #[derive(Debug)]
 pub(super) struct FileTableBuilder {
     table: FileTable,
+    files: Vec<DataFile>,
+    reader: UserCredentials,
     stripe_numbers: FxHashMap<StripeId, u32>,
     /// The files of each page.
     pages: Vec<Range<u32>>,
@@ -71,65 +86,121 @@ pub(super) struct FileTableBuilder {
 impl FileTableBuilder {
     /// For the directory `ino`, whose path as a prefix is `root`.
     pub fn new(ino: InodeId, root: Vec<u8>) -> Self {
-        let directories = vec![TableDirectory { ino, parent: None, prefix: Box::default() }];
-        let directory_numbers = FxHashMap::from_iter([(ino, 0)]);
-        let table = FileTable { root, directories, directory_numbers, ..FileTable::default() };
-        FileTableBuilder { table, stripe_numbers: FxHashMap::default(), pages: Vec::new() }
+        let table = FileTable { root, ..FileTable::default() };
+        let (files, stripe_numbers, pages) = Default::default();
+        let mut builder = FileTableBuilder { table, files, reader: UserCredentials::ROOT, stripe_numbers, pages };
+        builder.add_directory(ino, None, Vec::new());
+        builder
+    }
+
+    /// Files that this user may not read keep their positions, but get no place.
+    pub fn readable_by(self, reader: UserCredentials) -> Self {
+        FileTableBuilder { reader, ..self }
+    }
+
+    /// The number of files so far.
+    pub fn count(&self) -> usize {
+        self.files.len()
+    }
+
+    /// The next page of the tree below `top`, without the snapshots below it. Enters the directories that the user may
+    /// list.
+    ///
+    /// # Errors
+    /// Errors of metadata, with the path of the directory.
+    pub async fn next_page(&self, pages: &mut TreePages, top: &Attr) -> Result<Option<TreePage>> {
+        let is_listed = |attr: &Attr| top.is_frozen() || !attr.is_frozen();
+        let enters = |attr: &Attr| is_listed(attr) && self.reader.may_read(attr) && self.reader.may_search(attr);
+        let page = pages.next_page_entering(&|_, attr| enters(attr)).await.transpose();
+        let mut page = page.map_err(|(directory, error)| error.context(directory))?;
+        page.iter_mut().for_each(|page| page.listing.entries.retain(|entry| is_listed(&entry.attr)));
+        Ok(page)
     }
 
     /// # Errors
     /// `TooLarge` for more than 4 GiB of names.
     pub fn add(&mut self, TreePage { ino, listing, .. }: TreePage) -> Result<()> {
-        let (table, stripes) = (&mut self.table, ListedStripes::new(listing.stripes));
-        let (directory, first) = (table.directory_numbers[&ino], table.files.len() as u32);
+        let directory = self.table.directory_numbers[&ino];
         for entry in &listing.entries {
-            let (name, attr) = (entry.name.as_bytes(), &entry.attr);
-            table.links += u64::from(attr.kind == FileKind::Symlink);
-            table.special_files +=
-                u64::from(!matches!(attr.kind, FileKind::File | FileKind::Directory | FileKind::Symlink));
-            if attr.kind == FileKind::Directory {
-                let prefix = [&table.directories[directory as usize].prefix, name, b"/"].concat().into();
-                table.directory_numbers.insert(attr.ino, table.directories.len() as u32);
-                table.directories.push(TableDirectory { ino: attr.ino, parent: Some(directory), prefix });
-            }
-            if attr.kind != FileKind::File {
-                continue;
-            }
-            let (stripe, at) = match stripes.only_location(entry) {
-                Some(Location::Stripe { stripe, at }) => {
-                    let number = self.stripe_numbers.entry(stripe.id).or_insert_with(|| {
-                        table.stripes.push(stripe);
-                        table.stripes.len() as u32 - 1
-                    });
-                    (*number, at)
+            match entry.attr.kind {
+                FileKind::File => {}
+                FileKind::Directory => {
+                    let prefix = &self.table.directories[directory as usize].prefix;
+                    self.add_directory(entry.attr.ino, Some(directory), [prefix, entry.name.as_bytes(), b"/"].concat());
                 }
-                Some(Location::Hole | Location::Origin(_)) | None => (NO_STRIPE, 0),
-            };
-            table.names.extend_from_slice(name);
-            let too_many = |_| Error::new(ErrorKind::TooLarge, "the names of its files have more than 4 GiB");
-            let name_end = u32::try_from(table.names.len()).map_err(too_many)?;
-            let file = DataFile { key: FileKey { ino: attr.ino, version: attr.version }, bytes: attr.size };
-            table.files.push(TableFile { file, stripe, at, directory, name_end });
+                FileKind::Symlink => self.table.links += 1,
+                _ => self.table.special_files += 1,
+            }
         }
-        self.pages.extend(Some(first..table.files.len() as u32).filter(|page| !page.is_empty()));
+        self.add_files(directory, listing)
+    }
+
+    /// Returns the number of the directory. `prefix` is its path from the root of the table, with a `/` at the end.
+    pub fn add_directory(&mut self, ino: InodeId, parent: Option<u32>, prefix: Vec<u8>) -> u32 {
+        let number = self.table.directories.len() as u32;
+        self.table.directory_numbers.insert(ino, number);
+        self.table.directories.push(TableDirectory { ino, parent, prefix: prefix.into() });
+        number
+    }
+
+    /// As [`FileTableBuilder::add`], for the regular files of a page only.
+    pub fn add_files(&mut self, directory: u32, listing: Listing) -> Result<()> {
+        let (stripes, first) = (ListedStripes::new(listing.stripes), self.files.len() as u32);
+        for entry in listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::File) {
+            let attr = &entry.attr;
+            let place = match stripes.only_location(entry) {
+                _ if !self.reader.may_read(attr) => TablePlace { stripe: FORBIDDEN_STRIPE, at: 0 },
+                Some(Location::Stripe { stripe, at }) => self.place_in(stripe, at),
+                Some(Location::Hole | Location::Origin(_)) | None => TablePlace { stripe: NO_STRIPE, at: 0 },
+            };
+            let file = DataFile { key: FileKey { ino: attr.ino, version: attr.version }, bytes: attr.size };
+            self.push(directory, entry.name.as_bytes(), file, place)?;
+        }
+        self.pages.extend(Some(first..self.files.len() as u32).filter(|page| !page.is_empty()));
+        Ok(())
+    }
+
+    fn place_in(&mut self, stripe: Arc<Stripe>, at: u32) -> TablePlace {
+        let number = self.stripe_numbers.entry(stripe.id).or_insert_with(|| {
+            self.table.stripes.push(stripe);
+            self.table.stripes.len() as u32 - 1
+        });
+        TablePlace { stripe: *number, at }
+    }
+
+    /// Appends a file. The caller adds its number to `pages`.
+    fn push(&mut self, directory: u32, name: &[u8], file: DataFile, place: TablePlace) -> Result<()> {
+        self.table.names.extend_from_slice(name);
+        let too_many = |_| Error::new(ErrorKind::TooLarge, "the names of its files have more than 4 GiB");
+        let name_end = u32::try_from(self.table.names.len()).map_err(too_many)?;
+        self.table.paths.push(TablePath { directory, name_end });
+        self.table.places.push(place);
+        self.files.push(file);
         Ok(())
     }
 
     /// Builds the indexes. Takes some tenths of a second for a million files.
     pub fn finish(self) -> FileTable {
-        let FileTableBuilder { mut table, pages, .. } = self;
-        table.sorted = table.sort(pages);
-        let mut by_inode: Vec<u32> = (0..table.files.len() as u32).collect();
-        // Long runs are sorted already, of which only the stable sort makes use.
-        by_inode.sort_by_key(|&number| table.file(number).key.ino);
-        let (mut by_path, mut digest) = (HashTable::with_capacity(table.files.len()), DefaultHasher::new());
+        let table = self.finish_numbers();
+        let (mut by_path, mut digest) = (HashTable::with_capacity(table.sorted.len()), DefaultHasher::new());
         for &number in &table.sorted {
             let hash = |number: &u32| table.hasher.hash_one(table.path(*number));
             by_path.insert_unique(hash(&number), number, hash);
             let [prefix, name] = table.path(number);
             [prefix, name, b"\0"].iter().for_each(|part| digest.write(part));
         }
-        FileTable { by_inode, by_path, digest: digest.finish(), ..table }
+        FileTable { by_path, digest: digest.finish(), ..table }
+    }
+
+    /// A table for a user that names files only by position and inode. No method about paths may be called.
+    pub fn finish_without_paths(self) -> FileTable {
+        let FileTable { list, places, stripes, sorted, .. } = self.finish_numbers();
+        FileTable { list, places, stripes, sorted, ..FileTable::default() }
+    }
+
+    fn finish_numbers(self) -> FileTable {
+        let FileTableBuilder { table, files, pages, .. } = self;
+        FileTable { sorted: table.sort(pages), list: Arc::new(FileList::new(files)), ..table }
     }
 }
 
@@ -150,7 +221,7 @@ impl FileTable {
             pieces.push(rest);
         }
         pieces.sort_by_cached_key(|piece| whole_path(piece.start));
-        let mut sorted = Vec::with_capacity(self.files.len());
+        let mut sorted = Vec::with_capacity(self.paths.len());
         sorted.extend(pieces.into_iter().flatten());
         sorted
     }
@@ -176,7 +247,7 @@ impl FileTable {
 
     /// The lowest inode of a file, like the id of a [`Dataset`](crate::policy::Dataset).
     pub fn dataset_id(&self) -> u64 {
-        self.by_inode.first().map_or(0, |&number| self.file(number).key.ino.0)
+        self.whole.as_ref().map_or_else(|| self.list.id(), |inodes| *inodes.start())
     }
 
     /// The number of symbolic links, which are not listed.
@@ -188,20 +259,30 @@ impl FileTable {
         self.special_files
     }
 
+    /// All files by their numbers.
+    pub fn list(&self) -> &Arc<FileList> {
+        &self.list
+    }
+
     pub fn file(&self, number: u32) -> DataFile {
-        self.files[number as usize].file
+        self.list.files[number as usize]
+    }
+
+    /// Whether the user for whom the table was listed may read a file.
+    pub fn is_readable(&self, number: u32) -> bool {
+        self.places[number as usize].stripe != FORBIDDEN_STRIPE
     }
 
     /// The prefix of a file's directory, and its name.
     pub fn path(&self, number: u32) -> [&[u8]; 2] {
-        let TableFile { directory, name_end, .. } = self.files[number as usize];
-        let name_start = number.checked_sub(1).map_or(0, |before| self.files[before as usize].name_end);
+        let TablePath { directory, name_end } = self.paths[number as usize];
+        let name_start = number.checked_sub(1).map_or(0, |before| self.paths[before as usize].name_end);
         [&self.directories[directory as usize].prefix, &self.names[name_start as usize..name_end as usize]]
     }
 
     /// The only stripe of a file, and its offset there.
     pub fn place(&self, number: u32) -> Option<(&Arc<Stripe>, u32)> {
-        let TableFile { stripe, at, .. } = self.files[number as usize];
+        let TablePlace { stripe, at } = self.places[number as usize];
         Some((self.stripes.get(stripe as usize)?, at))
     }
 
@@ -219,8 +300,7 @@ impl FileTable {
 
     /// One of the names of a file.
     pub fn find_inode(&self, ino: InodeId) -> Option<u32> {
-        let at = self.by_inode.binary_search_by_key(&ino, |&number| self.file(number).key.ino).ok()?;
-        Some(self.by_inode[at])
+        self.list.index_of_inode(ino)
     }
 
     /// Whether a file or a directory has this inode.
@@ -230,7 +310,7 @@ impl FileTable {
 
     /// The inode of a file, and those of its directories up to the root.
     pub fn inodes_on_path(&self, number: u32) -> impl Iterator<Item = InodeId> {
-        let TableFile { file, directory, .. } = self.files[number as usize];
+        let (file, directory) = (self.file(number), self.paths[number as usize].directory);
         let directories = std::iter::successors(Some(directory), |&at| self.directories[at as usize].parent);
         std::iter::once(file.key.ino).chain(directories.map(|at| self.directories[at as usize].ino))
     }

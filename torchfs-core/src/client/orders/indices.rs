@@ -73,6 +73,9 @@ impl Client {
     /// Lists the regular files below a directory, or returns their last listing if nothing has changed. It then resolves the
     /// paths of batches.
     pub async fn list_files(&self, path: &[u8]) -> Result<DatasetListing> {
+        if let Some(frozen) = self.open_frozen(path, None).await? {
+            return frozen.listing(self).await;
+        }
         if self.inner.orders.caches_metadata {
             self.namespace().cache_metadata().await;
         }
@@ -86,13 +89,15 @@ impl Client {
         let IndexOrder { name, epoch, listing, indices, workers, batch_size, continues } = order;
         // The epochs of a name stay together.
         let is_in_memory = self.inner.orders.records.has(&name)
+            || listing.table.is_part()
             || self.inner.cache.as_ref().is_none_or(|cache| {
                 let is_planned = cache.named_progress().iter().any(|(other, _)| *other == name);
                 !is_planned && unsuited <= announced.entries / UNSUITED_PART
             });
         if !is_in_memory {
             let order = EpochOrder::indices(epoch, listing.table.root(), indices).with_name(name);
-            return self.announce(order.with_workers(workers, batch_size).continuing(continues)).await;
+            let order = order.with_workers(workers, batch_size).continuing(continues);
+            return self.announce_in(order, Some(listing.table)).await;
         }
         let turn_records = (workers.max(1) as u64).saturating_mul(batch_size.max(1) as u64);
         let part = OrderPart { epoch, continues, turn_records, entries: PartEntries::Files(Arc::new(listed)) };

@@ -1,14 +1,17 @@
 //! What a client fetches before it is read: announced `epochs` of files and of `records`, `warm`ed files, and `pins`.
 //!
-//! A `catalog` lists the files that an order names. The policies in [`crate::policy`] decide what to fetch and evict, and
-//! the cache's prefetcher gets the bytes from `cluster_source`. Readers of batches take a shorter way: a `file_listing`
-//! resolves their paths, and their orders of `indices` wait in memory, like records.
+//! Each lists its files into a `file_table`. A `catalog` makes that the dataset of the cache: the policies in
+//! [`crate::policy`] decide what to fetch and evict, and the cache's prefetcher gets the bytes from `cluster_source`. Readers
+//! of batches take a shorter way: a `file_listing` resolves their paths, and their orders of `indices` wait in memory, like
+//! records.
+//! A dataset in a snapshot is `frozen`, and may have an index in place of a listing.
 
 pub(super) mod catalog;
 mod cluster_source;
 pub(super) mod epochs;
 pub(super) mod file_listing;
 mod file_table;
+pub(super) mod frozen;
 pub(super) mod indices;
 pub(super) mod pins;
 pub(super) mod records;
@@ -20,6 +23,7 @@ use crate::memory::{MemoryBudget, MemoryUse};
 use catalog::Catalogs;
 use cluster_source::ClusterSource;
 use file_listing::DatasetListings;
+use frozen::FrozenDirectories;
 use pins::PinManager;
 use records::RecordOrders;
 use std::sync::Arc;
@@ -29,6 +33,7 @@ use std::sync::Arc;
 pub(super) struct Orders {
     pub catalogs: Arc<Catalogs>,
     pub listings: DatasetListings,
+    pub frozen: FrozenDirectories,
     pub records: RecordOrders,
     _prefetcher: Option<Prefetcher>,
     /// Keeps pinned files in the cache.
@@ -52,6 +57,7 @@ impl Orders {
         Orders {
             catalogs,
             listings: DatasetListings::default(),
+            frozen: FrozenDirectories::default(),
             records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
             _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
             pin_manager,

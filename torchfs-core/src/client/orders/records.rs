@@ -29,6 +29,7 @@ use futures::{FutureExt, StreamExt, stream};
 use part::RecordKey;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 use window::RecordWindow;
@@ -102,12 +103,16 @@ impl Client {
         if order.paths.len() > FILES_MAX {
             return Err(too_many(FILES_MAX as u64, "files"));
         }
-        if self.inner.orders.caches_metadata {
+        let mut files = Vec::with_capacity(order.paths.len());
+        let paths: Vec<&[u8]> = (0..order.paths.len()).filter_map(|at| order.paths.get(at)).collect();
+        let archives = self.inner.orders.frozen.archives(self, &paths).await;
+        if self.inner.orders.caches_metadata && archives.iter().any(Option::is_none) {
             self.namespace().cache_metadata().await;
         }
-        let mut files = Vec::with_capacity(order.paths.len());
-        let paths = (0..order.paths.len()).filter_map(|at| order.paths.get(at));
-        let finding = stream::iter(paths).map(|path| BatchFile::find(self.namespace(), path).boxed());
+        let finding = stream::iter(archives.into_iter().enumerate()).map(|(at, archive)| match archive {
+            Some(archive) => ready(Ok(archive)).boxed(),
+            None => BatchFile::find(self.namespace(), paths[at]).boxed(),
+        });
         let mut finding = finding.buffered(LOOKUPS_AT_A_TIME).boxed();
         while let Some(found) = finding.next().await {
             match found {
@@ -331,11 +336,7 @@ impl RecordOrders {
 }
 
 impl RecordWindows {
-    fn take(
-        &mut self,
-        file: FileKey,
-        range: &Range<u64>,
-    ) -> Option<(OrderName, EpochProgress, Option<PrefetchedRecord>)> {
+    fn take(&mut self, file: FileKey, range: &Range<u64>) -> Option<(OrderName, (u64, u64), Option<PrefetchedRecord>)> {
         let key = RecordKey { offset: range.start, len: (range.end - range.start).try_into().ok()?, file };
         let expecting = self.windows.iter_mut().filter_map(|(name, window)| Some((window.find(key)?, name, window)));
         let ((place, _), name, window) = expecting.min_by_key(|((_, distance), ..)| *distance)?;

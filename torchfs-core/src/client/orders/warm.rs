@@ -101,8 +101,9 @@ struct WarmSelection {
 }
 
 impl WarmSelection {
-    fn all(files: Arc<Dataset>) -> WarmSelection {
-        WarmSelection { files, order: None, unknown: 0, first_unknown: None }
+    /// In the order of paths.
+    fn all(FileListing { files, catalog }: FileListing) -> WarmSelection {
+        WarmSelection { files, order: catalog.map(|catalog| catalog.in_path_order()), unknown: 0, first_unknown: None }
     }
 
     fn add_to(&self, warmth: CacheCoverage) -> CacheCoverage {
@@ -167,15 +168,12 @@ impl Client {
         let is_root = plain(&path).is_empty();
         let below = || list(self.namespace(), &self.inner.orders.catalogs, &path, &reader);
         let Some(order) = order else {
-            return Ok(WarmSelection::all(below().await?.files));
+            let listing = below().await?;
+            return blocking(move || Ok(WarmSelection::all(listing))).await;
         };
         order.check()?;
         let below = if is_root { None } else { Some(below().await?.files) };
-        let (order, scope) = blocking(move || {
-            let scope = order.scope();
-            Ok((order, scope))
-        })
-        .await?;
+        let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
         let catalog = self.inner.orders.catalogs.anew(self.namespace(), scope, &reader).await?;
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;

@@ -122,6 +122,14 @@ async fn files_without_room_are_skipped_from_the_end_of_the_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_is_warmed_in_the_order_of_paths_and_not_of_levels() {
+    let fixture = WarmFixture::new(40 * FILE_BYTES as u64).await;
+    fixture.client.write_file("/data/last", content(0)).await.expect("written");
+    fixture.warm(all()).await;
+    assert_eq!(fixture.warmth(WarmOrder::below("/data/class0")).await.cached_files, 40);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_evicted_for_the_rest_do_not_count_as_cached() {
     let fixture = WarmFixture::new(50 * FILE_BYTES as u64 + 10).await;
     let first: crate::PathList = (0..50).map(path).collect();

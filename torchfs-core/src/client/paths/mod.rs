@@ -5,6 +5,7 @@
 mod quotas;
 pub(super) mod removal;
 pub(super) mod snapshot_digest;
+pub(super) mod snapshot_indexing;
 pub(super) mod snapshots;
 mod sorted_walk;
 pub(super) mod tree;

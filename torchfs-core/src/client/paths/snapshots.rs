@@ -236,7 +236,10 @@ impl Client {
             self.root_of_snapshot(&resolved).await?;
         }
         let (parent, name) = parent_and_name(resolved)?;
-        match self.namespace().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Remove { parent, name }).into()).await {
+        let removal =
+            self.namespace().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Remove { parent, name }).into()).await;
+        self.inner.orders.frozen.check_again();
+        match removal {
             Err(error) if is_unfinished && error.kind() == ErrorKind::NotFound => Err(no_such_file()),
             outcome => outcome,
         }
@@ -301,7 +304,7 @@ impl Client {
     }
 
     /// Checks that a path is a whole snapshot.
-    async fn root_of_snapshot(&self, resolved: &Resolved) -> Result<InodeId> {
+    pub(super) async fn root_of_snapshot(&self, resolved: &Resolved) -> Result<InodeId> {
         let Some(snapshot) = self.snapshot_around(resolved).await? else {
             let error = Error::new(ErrorKind::InvalidInput, "this is not a snapshot");
             return Err(hinted(error, "`torchfs snapshot ls` lists the snapshots"));
@@ -309,8 +312,9 @@ impl Client {
         let attr = resolved.attr.as_ref().ok_or_else(no_such_file)?;
         if attr.kind != FileKind::Directory || self.snapshot_of_root(attr.ino).await?.is_none() {
             let whole = printable(&snapshot.path);
-            let message =
-                format!("this is a part of the snapshot {whole}, which can only be removed or protected as a whole");
+            let message = format!(
+                "this is a part of the snapshot {whole}, which can only be removed, protected or indexed as a whole"
+            );
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         Ok(attr.ino)

@@ -229,6 +229,49 @@ async fn an_epoch_comes_in_parts_with_and_without_repeated_files() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_order_for_the_cache_uses_the_table_of_its_listing_and_asks_metadata_nothing() {
+    let listed = ListedRig::new(200).await;
+    // Another listing would have other indices.
+    listed.rig.client().await.rename("/data/class0", "/moved").await.unwrap();
+    let repeated: Vec<u32> = (300..FILES).cycle().take(400).collect();
+    listed.rig.take_meta_requests();
+    for epoch in 0..20 {
+        assert_eq!(listed.announce(epoch, &repeated, false).await.unwrap(), 400);
+    }
+    assert!(!listed.client.inner.orders.records.has(&name()));
+    let fetched = async {
+        while listed.fetched_files() < 20 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), fetched).await.unwrap();
+    // Tasks in the background may send a few queries of their own.
+    let (_, queries) = listed.rig.take_meta_requests();
+    assert!(queries < 10, "{queries}");
+    listed.read(&repeated).await;
+}
+
+#[tokio::test]
+async fn the_table_of_each_part_locates_its_files_until_the_part_is_withdrawn() {
+    let ListedRig { client, .. } = &ListedRig::new(200).await;
+    let (mut keys, catalogs) = (Vec::new(), &client.inner.orders.catalogs);
+    write_all(client, (0..41).map(|part| (format!("/parts/{part}/file"), content_of(part)))).await;
+    for part in 0..41 {
+        if part == 40 {
+            assert!(keys.iter().all(|&key| catalogs.read(client.namespace(), key).is_some()));
+            client.forget_named(&name());
+        }
+        let listing = client.list_files(format!("/parts/{part}").as_bytes()).await.unwrap();
+        let (indices, continues) = (vec![0, 0], part % 40 > 0);
+        let order = IndexOrder { name: name(), epoch: 0, listing, indices, workers: 1, batch_size: 1, continues };
+        client.announce_indices(order).await.unwrap();
+        let attr = client.stat(format!("/parts/{part}/file")).await.unwrap();
+        keys.push(crate::FileKey { ino: attr.ino, version: attr.version });
+    }
+    assert!(catalogs.read(client.namespace(), keys[0]).is_none());
+}
+
 #[tokio::test]
 async fn indices_beyond_the_listing_are_skipped_and_an_order_of_none_is_refused() {
     let listed = ListedRig::new(100).await;

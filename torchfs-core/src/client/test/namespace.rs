@@ -3,7 +3,7 @@
 use super::{ClientRig, open_or_create, pattern, write_packed};
 use crate::cache::Cache;
 use crate::meta::{ChangedObject, LeaseRequest, LockMode};
-use crate::settings::{LEASE, WATCH_WAIT};
+use crate::settings::{LEASE, LEASE_IDLE, WATCH_WAIT};
 use crate::{Client, EpochOrder, InodeId};
 use futures::TryStreamExt;
 use std::time::Duration;
@@ -40,6 +40,31 @@ async fn a_client_watches_only_when_it_must_and_takes_no_lease_for_locks() {
     rig.take_watches();
     sleep(10 * LEASE).await;
     assert_eq!(rig.take_watches(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_client_watches_only_for_its_locks_and_starts_again_with_frequent_queries() {
+    let rig = ClientRig::new().await;
+    let (writer, client) = (rig.client().await, leased_client(&rig).await);
+    writer.write_file("/f", "old").await.expect("writes");
+    assert_eq!(client.read_file("/f").await.expect("reads"), "old");
+    let idle_watches = async || {
+        sleep(2 * LEASE_IDLE).await;
+        rig.take_watches();
+        client.stat("/f").await.expect("exists");
+        sleep(LEASE).await;
+        rig.take_watches()
+    };
+    assert_eq!(idle_watches().await, []);
+    writer.write_file("/f", "new").await.expect("writes");
+    for _ in 0..20 {
+        assert_eq!(client.read_file("/f").await.expect("reads"), "new");
+        sleep(LEASE / 10).await;
+    }
+    assert_eq!(rig.take_watches().last(), Some(&LeaseRequest::Lease));
+    let file = client.open("/f").await.expect("opens");
+    file.lock(LockMode::Shared).await.expect("locks");
+    assert_eq!(idle_watches().await.last(), Some(&LeaseRequest::Nothing));
 }
 
 #[tokio::test(start_paused = true)]

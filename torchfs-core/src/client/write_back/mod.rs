@@ -276,6 +276,10 @@ impl SessionLayer for ChangeQueue {
         self.send_in_order(request).await
     }
 
+    fn has_delegation(&self) -> bool {
+        self.state.lock().grant.is_some()
+    }
+
     fn watched(&self, changes: &WatchAnswer) {
         let mut state = self.state.lock();
         let others = changes.changed.iter().flatten().filter(|changed| changed.by.client != self.session.client());

@@ -3,6 +3,8 @@
 use super::schedule::{DataFile, Dataset, Schedule};
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
+use crate::policy::follower::{EntryIndex, PlacedPart};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Marks of files that have no unread entry: in no order, or read.
@@ -14,18 +16,12 @@ const READ: u32 = u32::MAX - 1;
 #[derive(Debug)]
 pub struct PreparedSchedule {
     pub(super) schedule: Schedule,
-    /// The place of its first entry.
-    pub(super) first: u64,
-    /// Entries in earlier parts of its epoch.
-    pub(super) earlier_entries: u64,
     /// The first unread entry of each file in the dataset, or a mark.
     unread: Vec<u32>,
     /// For each entry, the next one of the same file, or [`READ`]. Empty if no file occurs twice.
     again: Vec<u32>,
     /// Whether the order contains all files of the dataset.
     pub(super) names_all: bool,
-    /// Entries that are read.
-    pub(super) read: u64,
 }
 
 impl From<Schedule> for PreparedSchedule {
@@ -46,62 +42,70 @@ impl From<Schedule> for PreparedSchedule {
             *unread = entry as u32;
         }
         let names_all = named == unread.len();
-        PreparedSchedule { schedule, first: 0, earlier_entries: 0, unread, again, names_all, read: 0 }
+        PreparedSchedule { schedule, unread, again, names_all }
     }
 }
 
-impl PreparedSchedule {
-    pub(super) fn entries(&self) -> u64 {
-        self.schedule.order().len() as u64
-    }
+/// An epoch of a timeline, or a part of one.
+pub(super) type PlacedSchedule = PlacedPart<PreparedSchedule>;
 
-    /// Whether announcing this leaves another epoch, or an earlier part of its own, in place.
-    pub(super) fn follows(&self, other: &PreparedSchedule) -> bool {
-        self.schedule.continues || other.schedule.epoch() < self.schedule.epoch()
-    }
-
-    pub(super) fn end(&self) -> u64 {
-        self.first + self.entries()
-    }
-
-    pub(super) fn file(&self, entry: u32) -> DataFile {
-        self.schedule.dataset().files()[self.schedule.order()[entry as usize] as usize]
+impl PlacedSchedule {
+    pub(super) fn schedule(&self) -> &Schedule {
+        &self.entries.schedule
     }
 
     /// When this epoch reads a file next.
     pub(super) fn next_use<'a>(&'a self, lookup: &mut FileLookup<'a>) -> NextUse {
-        match lookup.index_in(self.schedule.dataset()).map_or(NEVER, |file| self.unread[file as usize]) {
+        match lookup.index_in(self.schedule().dataset()).map_or(NEVER, |file| self.entries.unread[file as usize]) {
             NEVER => NextUse::Unknown,
             READ => NextUse::Read,
             at => NextUse::At(self.first + u64::from(at)),
         }
     }
 
-    pub(super) fn next(&self, key: FileKey) -> Option<u64> {
-        match self.next_use(&mut FileLookup::new(key)) {
+    pub(super) fn unread_of(&self, places: Range<u64>) -> impl Iterator<Item = (u64, DataFile)> + '_ {
+        let places = places.start.max(self.first)..places.end.min(self.end());
+        let file = |place| self.schedule().dataset().files()[self.file_index(place)];
+        places.filter(|&place| self.is_unread(place)).map(move |place| (place, file(place)))
+    }
+
+    fn is_unread(&self, place: u64) -> bool {
+        // The marks are greater than any entry.
+        u64::from(self.entries.unread[self.file_index(place)]) <= place - self.first
+    }
+
+    fn file_index(&self, place: u64) -> usize {
+        self.schedule().order()[(place - self.first) as usize] as usize
+    }
+}
+
+/// Finds any entry of a timeline, by the tables of its prepared schedules.
+#[derive(Debug, Default)]
+pub(super) struct ScheduleIndex {
+    /// The files whose entries were passed, until the timeline takes them.
+    pub passed: Vec<FileKey>,
+}
+
+impl EntryIndex for ScheduleIndex {
+    type Key = FileKey;
+    type Entries = PreparedSchedule;
+
+    fn find(&self, parts: &VecDeque<PlacedSchedule>, key: FileKey, from: u64) -> Option<u64> {
+        let mut lookup = FileLookup::new(key);
+        parts.iter().filter(|part| part.first >= from).find_map(|part| match part.next_use(&mut lookup) {
             NextUse::At(place) => Some(place),
             NextUse::Read | NextUse::Unknown => None,
-        }
+        })
     }
 
-    pub(super) fn is_unread(&self, entry: u32) -> bool {
-        // The marks are greater than any entry.
-        self.unread[self.schedule.order()[entry as usize] as usize] <= entry
+    fn is_unread(&self, part: &PlacedSchedule, place: u64) -> bool {
+        part.is_unread(place)
     }
 
-    /// Marks the first unread entry of its file as read.
-    pub(super) fn pass(&mut self, place: u64) {
-        self.read += 1;
-        let entry = (place - self.first) as usize;
-        let file = self.schedule.order()[entry] as usize;
-        self.unread[file] = self.again.get(entry).copied().unwrap_or(READ);
-    }
-
-    pub(super) fn unread_of(&self, places: Range<u64>) -> impl Iterator<Item = (u64, DataFile)> + '_ {
-        let (start, end) = (places.start.max(self.first), places.end.min(self.end()));
-        let entries = start.saturating_sub(self.first) as u32..end.saturating_sub(self.first) as u32;
-        let unread = entries.filter(|&entry| self.is_unread(entry));
-        unread.map(|entry| (self.first + u64::from(entry), self.file(entry)))
+    fn pass(&mut self, part: &mut PlacedSchedule, place: u64) {
+        let file = part.file_index(place);
+        part.entries.unread[file] = part.entries.again.get((place - part.first) as usize).copied().unwrap_or(READ);
+        self.passed.push(part.schedule().dataset().files()[file].key);
     }
 }
 

@@ -3,7 +3,7 @@
 //! Both support millions of entries: an order takes four bytes per entry, and all epochs share one dataset.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::FileKey;
+use crate::ids::{FileKey, InodeId};
 use std::sync::Arc;
 
 /// Most entries of all announced orders together, and most files of a dataset: 16 Mi.
@@ -22,12 +22,53 @@ pub struct DataFile {
     pub bytes: u64,
 }
 
+/// Files that are found by index and by key. A key may occur repeatedly. Takes 28 bytes per file.
+#[derive(Debug, Default)]
+pub(crate) struct FileList {
+    pub files: Vec<DataFile>,
+    /// Their indices, sorted by key and then by index.
+    by_key: Vec<u32>,
+}
+
+impl FileList {
+    pub fn new(files: Vec<DataFile>) -> FileList {
+        let mut by_key: Vec<u32> = (0..files.len() as u32).collect();
+        // Long runs are sorted already, of which only the stable sort makes use.
+        by_key.sort_by_key(|&at| files[at as usize].key);
+        FileList { files, by_key }
+    }
+
+    /// The first index of a key.
+    pub fn index_of(&self, key: FileKey) -> Option<u32> {
+        let first = self.by_key.partition_point(|&at| self.key(at) < key);
+        self.by_key.get(first).copied().filter(|&at| self.key(at) == key)
+    }
+
+    /// An index of an inode, with any version.
+    pub fn index_of_inode(&self, ino: InodeId) -> Option<u32> {
+        let first = self.by_key.partition_point(|&at| self.key(at).ino < ino);
+        self.by_key.get(first).copied().filter(|&at| self.key(at).ino == ino)
+    }
+
+    /// A number on which all clients with these files agree: the lowest inode.
+    pub fn id(&self) -> u64 {
+        self.by_key.first().map_or(0, |&at| self.key(at).ino.0)
+    }
+
+    /// A key that occurs twice.
+    pub fn repeated_key(&self) -> Option<FileKey> {
+        self.by_key.windows(2).find(|pair| self.key(pair[0]) == self.key(pair[1])).map(|pair| self.key(pair[0]))
+    }
+
+    fn key(&self, at: u32) -> FileKey {
+        self.files[at as usize].key
+    }
+}
+
 /// Files in the order of their listing, identified by index. Takes 28 bytes per file.
 #[derive(Debug)]
 pub struct Dataset {
-    files: Vec<DataFile>,
-    /// Their indices, sorted by key.
-    by_key: Vec<u32>,
+    list: Arc<FileList>,
 }
 
 impl Dataset {
@@ -36,51 +77,46 @@ impl Dataset {
     /// # Errors
     /// `InvalidInput` if a file occurs twice, or if there are more than [`ENTRIES_MAX`].
     pub fn new(files: Vec<DataFile>) -> Result<Arc<Dataset>> {
-        check_entries("a dataset", files.len(), 0)?;
-        let mut by_key: Vec<u32> = (0..files.len() as u32).collect();
-        by_key.sort_unstable_by_key(|&at| files[at as usize].key);
-        let is_twice = |pair: &&[u32]| files[pair[0] as usize].key == files[pair[1] as usize].key;
-        if let Some(twice) = by_key.windows(2).find(is_twice) {
-            let ino = files[twice[0] as usize].key.ino;
-            let message = format!("the dataset contains inode {ino} twice");
-            return Err(Error::new(ErrorKind::InvalidInput, message));
+        Dataset::sharing(Arc::new(FileList::new(files)))
+    }
+
+    /// As [`Dataset::new`], without memory of its own.
+    pub(crate) fn sharing(list: Arc<FileList>) -> Result<Arc<Dataset>> {
+        check_entries("a dataset", list.files.len(), 0)?;
+        if let Some(FileKey { ino, .. }) = list.repeated_key() {
+            return Err(Error::new(ErrorKind::InvalidInput, format!("the dataset contains inode {ino} twice")));
         }
-        Ok(Arc::new(Dataset { files, by_key }))
+        Ok(Arc::new(Dataset { list }))
     }
 
     /// Its files, as listed.
     #[must_use]
     pub fn files(&self) -> &[DataFile] {
-        &self.files
+        &self.list.files
     }
 
     /// The index of a file.
     #[must_use]
     pub fn index_of(&self, key: FileKey) -> Option<u32> {
-        let at = self.by_key.binary_search_by_key(&key, |&at| self.files[at as usize].key).ok()?;
-        Some(self.by_key[at])
+        self.list.index_of(key)
     }
 
     /// The file as it was listed: with that key or, if it has changed since, with another version.
     #[must_use]
     pub fn as_listed(&self, key: FileKey) -> Option<DataFile> {
-        if let Some(at) = self.index_of(key) {
-            return Some(self.files[at as usize]);
-        }
-        let first = self.by_key.partition_point(|&at| self.files[at as usize].key.ino < key.ino);
-        let listed = self.files[*self.by_key.get(first)? as usize];
-        (listed.key.ino == key.ino).then_some(listed)
+        let at = self.index_of(key).or_else(|| self.list.index_of_inode(key.ino))?;
+        Some(self.files()[at as usize])
     }
 
-    /// A number on which all clients with these files agree: the lowest inode.
+    /// As [`FileList::id`].
     pub(crate) fn id(&self) -> u64 {
-        self.by_key.first().map_or(0, |&at| self.files[at as usize].key.ino.0)
+        self.list.id()
     }
 
     /// The total length of all files, at most `u64::MAX`. Sparse files can exceed that.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
+        self.files().iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 }
 
@@ -186,15 +222,6 @@ pub fn interleave(order: &[u32], workers: usize, batch: usize) -> Vec<u32> {
         (0..batch.min(round.len())).for_each(|entry| opened.extend(at(entry)));
     }
     opened
-}
-
-/// Refuses a further part of an epoch unless that epoch was announced `last`.
-pub(crate) fn check_continued(epoch: u64, last: Option<u64>) -> Result<()> {
-    if last == Some(epoch) {
-        return Ok(());
-    }
-    let message = format!("epoch {epoch} cannot be continued: it is not the last one announced under this name");
-    Err(Error::new(ErrorKind::InvalidInput, message))
 }
 
 /// Refuses more entries than may be in memory.

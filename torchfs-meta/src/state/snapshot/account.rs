@@ -6,6 +6,7 @@
 use super::jobs::SnapshotJobs;
 use crate::kv::KvRead;
 use crate::state::frozen::{self, SnapshotPhase};
+use crate::state::key::Key;
 use crate::state::keys::{self, TreeTable};
 use crate::state::record::InodeRecord;
 use crate::state::scope_cache::Right;
@@ -108,12 +109,12 @@ impl AccountId {
         tx.get(&self.key())?.map_or_else(|| broken(format!("{self:?} is named and not there")), Ok)
     }
 
-    fn key(self) -> Vec<u8> {
-        [&TreeTable::Accounts.key(self.source.0)[..], &self.number.to_be_bytes()].concat()
+    fn key(self) -> Key {
+        Key::of(&[&TreeTable::Accounts.key(self.source.0), &self.number.to_be_bytes()])
     }
 
-    fn names_key(self, ino: InodeId) -> Vec<u8> {
-        [&TreeTable::AccountNames.key(ino.0)[..], &self.number.to_be_bytes()].concat()
+    fn names_key(self, ino: InodeId) -> Key {
+        Key::of(&[&TreeTable::AccountNames.key(ino.0), &self.number.to_be_bytes()])
     }
 }
 
@@ -190,7 +191,10 @@ impl LimitCheck {
 
     /// Fails if the steps so far have exceeded a limit.
     pub(super) fn run(&mut self, state: &dyn KvRead) -> Result<()> {
-        let tx = &Tx::new(state);
+        Ok(self.run_in(&Tx::new(state))?)
+    }
+
+    pub(super) fn run_in(&mut self, tx: &Tx<'_>) -> TxResult<()> {
         let Some(id) = AccountId::of_snapshot(tx, self.number)? else { return Ok(()) };
         let account = id.read(tx)?;
         if self.fitting_bytes.is_some_and(|fitting| account.bytes <= fitting) {
@@ -210,7 +214,8 @@ impl LimitCheck {
                 return Err(quota_exceeded(&format!(
                     "the snapshots of {path} may have {limit} bytes, and would have at least {total}: remove older \
                      ones with 'torchfs snapshot rm', or raise --snapshot-bytes"
-                )));
+                ))
+                .into());
             }
             room = room.min(limit - total);
         }
@@ -219,20 +224,27 @@ impl LimitCheck {
     }
 }
 
-/// The violated rules of accounts, for [`fsck`](crate::state::fsck()). `inodes` are all inodes by their numbers.
-pub(super) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>) -> TxResult<Vec<String>> {
+/// The violated rules of accounts, for [`fsck`](crate::state::fsck()). `inodes` are all inodes by their numbers,
+/// and `index_bytes` the sizes of the indexes of each snapshot.
+pub(super) fn faults(
+    tx: &Tx<'_>,
+    inodes: &BTreeMap<u64, InodeRecord>,
+    index_bytes: &BTreeMap<u64, u128>,
+) -> TxResult<Vec<String>> {
     let ids: BTreeMap<u64, AccountId> = records(tx, &TreeTable::AccountIds.start())?.into_iter().collect();
     let (mut names, mut accounts) = (BTreeMap::<Vec<u8>, u64>::new(), BTreeMap::<Vec<u8>, (u64, u128)>::new());
     let mut with_tree = BTreeSet::new();
     for (&ino, _) in inodes.iter().filter(|(_, inode)| inode.is_frozen() && inode.is_directory()) {
         let Some(number) = frozen::find(tx, InodeId(ino))?.map(|record| record.snapshot) else { continue };
         let Some(id) = ids.get(&number) else { continue };
-        let (snapshots, bytes) = accounts.entry(id.key()).or_default();
-        *snapshots += u64::from(with_tree.insert(number));
+        let (snapshots, bytes) = accounts.entry(id.key().to_vec()).or_default();
+        if with_tree.insert(number) {
+            (*snapshots, *bytes) = (*snapshots + 1, *bytes + index_bytes.get(&number).unwrap_or(&0));
+        }
         for (_, entry) in list::entries(tx, InodeId(ino), None, usize::MAX)? {
             let allocated = inodes.get(&entry.ino.0).map_or(0, |inode| inode.allocated);
             if entry.kind == FileKind::File && allocated > 0 {
-                let count = names.entry(id.names_key(entry.ino)).or_default();
+                let count = names.entry(id.names_key(entry.ino).to_vec()).or_default();
                 *bytes += if *count == 0 { allocated.into() } else { 0 };
                 *count += 1;
             }

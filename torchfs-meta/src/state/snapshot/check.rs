@@ -2,9 +2,10 @@
 
 use super::copy::weight;
 use super::details::DetailsRecord;
-use super::hold;
 use super::jobs::SnapshotJobs;
+use super::{hold, index};
 use crate::state::frozen::{self, FrozenRecord, SnapshotPhase, SnapshotRecord};
+use crate::state::key::Key;
 use crate::state::keys::{self, TreeTable};
 use crate::state::record::{EntryRecord, InodeRecord, StripeHold};
 use crate::state::tx::{Tx, TxResult, decode};
@@ -19,9 +20,10 @@ pub(in crate::state) fn faults(tx: &Tx<'_>, inodes: &BTreeMap<u64, InodeRecord>)
     let mut check =
         SnapshotChecker { tx, inodes, names: BTreeMap::new(), reached: BTreeSet::new(), faults: Vec::new() };
     check.snapshots()?;
-    check.frozen_inodes()?;
+    let (indexes, index_bytes) = check.indexes()?;
+    check.frozen_inodes(&indexes)?;
     check.stripes()?;
-    check.faults.extend(super::account::faults(tx, inodes)?);
+    check.faults.extend(super::account::faults(tx, inodes, &index_bytes)?);
     Ok(check.faults)
 }
 
@@ -86,7 +88,7 @@ impl SnapshotChecker<'_> {
             let (key, bytes) = entry?;
             let ino = decode::<EntryRecord>(&key, &bytes)?.ino;
             if self.is_frozen(ino) && !self.is_frozen(keys::numbered(&key)?) {
-                entered.insert((key, ino));
+                entered.insert((Key::of(&[&key]), ino));
             }
         }
         self.expect(entered == named_roots, || {
@@ -143,9 +145,25 @@ impl SnapshotChecker<'_> {
         Ok(totals)
     }
 
-    fn frozen_inodes(&mut self) -> TxResult<()> {
+    /// Returns the inodes of all indexes, and their bytes for each snapshot.
+    fn indexes(&mut self) -> TxResult<(BTreeSet<u64>, BTreeMap<u64, u128>)> {
+        let (mut inodes, mut bytes) = (BTreeSet::new(), BTreeMap::<u64, u128>::new());
+        for (number, indexes) in index::all(self.tx)? {
+            let is_ready = frozen::snapshot(self.tx, number)?.is_some_and(|it| it.phase == SnapshotPhase::Ready);
+            for ino in indexes.iter().map(|index| index.ino.0) {
+                let file = self.inodes.get(&ino).filter(|file| file.is_frozen() && file.nlink == 1);
+                *bytes.entry(number).or_default() += file.map_or(0, |file| u128::from(file.allocated));
+                let is_sound = is_ready && file.is_some() && inodes.insert(ino);
+                self.expect(is_sound, || format!("inode {ino} cannot be an index of snapshot {number}"));
+            }
+        }
+        Ok((inodes, bytes))
+    }
+
+    fn frozen_inodes(&mut self, indexes: &BTreeSet<u64>) -> TxResult<()> {
         let records = self.table::<FrozenRecord>(TreeTable::Frozen)?;
         let named = self.inodes.iter().filter(|(_, inode)| inode.is_frozen() && inode.nlink > 0).map(|(ino, _)| ino);
+        let named = named.filter(|ino| !indexes.contains(ino));
         let are_reached = named.eq(records.keys()) && self.reached.iter().map(|ino| &ino.0).eq(records.keys());
         self.expect(are_reached, || "the frozen inodes with a name are not those of the snapshots".to_owned());
         let (names, mut counts) = (std::mem::take(&mut self.names), BTreeMap::<u64, u64>::new());

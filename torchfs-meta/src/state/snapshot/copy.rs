@@ -32,6 +32,7 @@ pub(super) fn add_parts(
 ) -> TxResult<()> {
     tx.delete(keys::unwatched());
     let (account, directories) = (AccountId::of_snapshot(tx, number)?, BTreeMap::new());
+    read_ahead(tx, number, parts)?;
     let mut running = hold::running(tx)?;
     let build = running.get_mut(&number);
     let mut step = CopyStep { number, record, build, account, account_bytes: 0, directories, live: LiveChange::new() };
@@ -51,6 +52,26 @@ pub(super) fn add_parts(
         stripe::adjust(tx, times.cluster, id, bytes, bytes)?;
     }
     hold::put_running(tx, &running)
+}
+
+/// Reads what the parts will look up.
+fn read_ahead(tx: &mut Tx<'_>, number: u64, parts: &[FrozenPart]) -> TxResult<()> {
+    let named = |part: &FrozenPart| if let FrozenPart::Name { source, .. } = part { Some(*source) } else { None };
+    let sources: Vec<InodeId> = parts.iter().filter_map(named).collect();
+    tx.read_ahead(&TreeTable::BuildCopies.key(number), &sources)?;
+    let mut copies = read_latest_copies(tx, &sources)?;
+    let first_new = inode::counters(tx)?.next_inode;
+    copies.extend((first_new..).take(parts.len() - sources.len()).map(InodeId));
+    tx.read_ahead(&TreeTable::AccountNames.start(), &copies)
+}
+
+/// Reads the records of the latest copies of inodes in advance, and returns these copies.
+pub(super) fn read_latest_copies(tx: &mut Tx<'_>, sources: &[InodeId]) -> TxResult<Vec<InodeId>> {
+    tx.read_ahead(&TreeTable::LatestCopies.start(), sources)?;
+    let copies = sources.iter().filter_map(|source| frozen::latest_copy(tx, *source).transpose());
+    let copies = copies.collect::<TxResult<Vec<_>>>()?;
+    tx.read_ahead(&[keys::INODES], &copies)?;
+    tx.read_ahead(&TreeTable::Frozen.start(), &copies).map(|()| copies)
 }
 
 /// One step of a build. Directories and stripes are written once, at its end.

@@ -4,6 +4,7 @@
 use super::jobs::SnapshotJobs;
 use super::{BUILDS_MAX, SNAPSHOTS_MAX};
 use crate::state::frozen::{self, SnapshotRecord};
+use crate::state::key::Key;
 use crate::state::keys::{self, TreeTable};
 use crate::state::scope;
 use crate::state::scope_cache::Right;
@@ -85,7 +86,7 @@ pub(super) fn builds_of(tx: &Tx<'_>, jobs: &SnapshotJobs, token: Option<TokenId>
     Ok(own)
 }
 
-pub(super) fn count_key(token: TokenId) -> Vec<u8> {
+pub(super) fn count_key(token: TokenId) -> Key {
     TreeTable::SnapshotCounts.key(token.0.into())
 }
 

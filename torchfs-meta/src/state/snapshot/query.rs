@@ -1,7 +1,7 @@
 //! Answers queries about snapshots.
 
-use super::details;
 use super::jobs::SnapshotJobs;
+use super::{details, index};
 use crate::state::frozen::{self, SnapshotPhase, SnapshotRecord};
 use crate::state::keys::{self, TreeTable};
 use crate::state::quota::{DirectoryPaths, PAGE_PATH_BYTES};
@@ -31,6 +31,10 @@ pub(in crate::state) fn answer(tx: &Tx<'_>, query: &SnapshotQuery) -> TxResult<S
             let found = frozen::snapshot_of(tx, *ino)?.filter(|(_, record)| is_wanted(record));
             let found = found.map(|(number, record)| describe(tx, number, &record, names)).transpose()?;
             SnapshotAnswer::Snapshots(found.into_iter().collect())
+        }
+        SnapshotQuery::Index(directory) => {
+            let id_of = |number, record: &SnapshotRecord| Ok(describe(tx, number, record, names)?.id());
+            SnapshotAnswer::Index(Box::new(index::find(tx, *directory, id_of)?))
         }
         SnapshotQuery::Totals => {
             // The files of a removed snapshot count until they are collected.
@@ -86,7 +90,7 @@ pub(super) fn check_count(files: usize) -> TxResult<()> {
 
 fn list(tx: &Tx<'_>, after: Option<u64>, names: &mut DirectoryPaths) -> TxResult<Vec<SnapshotInfo>> {
     let table = TreeTable::Snapshots;
-    let from = after.map_or_else(|| table.start(), |after| successor(&table.key(after)));
+    let from = after.map_or_else(|| table.start().to_vec(), |after| successor(&table.key(after)));
     let (mut found, mut bytes) = (Vec::new(), 0);
     for entry in tx.entries(&from, &table.end(), PAGE_SNAPSHOTS) {
         let (key, value) = entry?;

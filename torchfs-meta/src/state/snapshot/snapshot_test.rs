@@ -1,5 +1,6 @@
 //! Snapshots beside other changes, with `fsck` after each step.
 
+mod cost_test;
 mod teams_test;
 
 use super::{SnapshotHost, run_snapshot_work};

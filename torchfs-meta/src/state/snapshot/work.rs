@@ -11,6 +11,7 @@ use crate::state::scope_cache::Right;
 use crate::state::tx::{BlockingDelegation, Tx};
 use crate::state::{inode, scope, security};
 use async_trait::async_trait;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
@@ -36,6 +37,11 @@ pub(crate) trait SnapshotHost: Sync {
 
     /// Asks a holder to return its delegation, and does not wait for that.
     async fn ask_to_return(&self, blocking: BlockingDelegation) -> Result<()>;
+
+    /// Where builds keep their temporary files.
+    fn spool_directory(&self) -> PathBuf {
+        std::env::temp_dir()
+    }
 
     /// Whether the disks of metadata have no room for further records.
     fn is_metadata_full(&self) -> bool {
@@ -104,7 +110,8 @@ impl BuildJob {
             BuildStage::Recalling(_) => {
                 // This view is the point in time of the snapshot.
                 self.check_scope(&*view, Some(self.record.source))?;
-                let reader = SourceReader::new(view.into(), self.number, self.record.source)?;
+                let (number, source, directory) = (self.number, self.record.source, host.spool_directory());
+                let reader = blocking(move || SourceReader::new(view, number, source, &directory)).await?;
                 self.stage = BuildStage::Copying(Box::new(reader));
                 Ok(StepOutcome::Advanced)
             }

@@ -418,7 +418,7 @@ async fn walk(seed: u64, steps: Vec<(usize, ClientStep)>) -> u64 {
             ClientStep::Op(op) => drop(clients[who].apply(op).await),
             ClientStep::Ask(query) => {
                 let expected = far.memory.query_now(&query);
-                let answer = clients[who].cache().query(query.clone()).await;
+                let answer = clients[who].cache().query(query.clone(), Freshness::Now).await;
                 let kinds = (answer.as_ref().err().map(Error::kind), expected.as_ref().err().map(Error::kind));
                 assert_eq!(kinds.0, kinds.1, "client {who}: {query:?}");
                 assert_eq!(answer.ok(), expected.ok(), "client {who}: {query:?}");

@@ -3,12 +3,16 @@
 //! An answer from the cache is what the store would answer now, or was correct at the time of the last acknowledged
 //! change. `docs/decisions/0011-leases.md` explains why.
 //!
+//! Without a lease, it answers only callers that have just asked for the changes.
+//!
 //! While no leader answers, the cache answers without a lease. Such an answer may be outdated.
 //!
 //! Answers belong to the token that has got them. With another token, everything has changed.
 
 mod answer_part;
 mod answers;
+mod catch_up;
+mod demand;
 mod directory_names;
 mod directory_readahead;
 mod listed;
@@ -28,12 +32,14 @@ use crate::settings::{LEADER_SILENCE_MAX, LEASE, LEASE_IDLE, LEASE_MARGIN};
 use crate::waits::{WaitCause, waiting_for};
 use answer_part::Moment;
 use answers::AnswerCache;
+use demand::CacheDemand;
 use directory_readahead::DirectoryReadahead;
 use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -64,6 +70,15 @@ impl Default for CacheLimit {
     }
 }
 
+/// Which acknowledged changes an answer must reflect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Freshness {
+    /// All before the query.
+    Now,
+    /// All before the last [catch-up](MetaCache::catch_up).
+    LastCatchUp,
+}
+
 #[derive(Debug, Default)]
 struct CacheState {
     answers: AnswerCache,
@@ -73,6 +88,11 @@ struct CacheState {
     /// The cache contains all changes up to this number. `None` means that the client does not watch, so nothing is
     /// cached.
     seen: Option<u64>,
+    /// How often the cache has forgotten everything because the changes were unknown.
+    restarts: u64,
+    /// When metadata last answered that it does not know the query for changes.
+    changes_refused: Option<Instant>,
+    demand: CacheDemand,
     lease: Option<Lease>,
     /// When the unanswered watch began; `None` while a leader answers.
     silent_since: Option<Instant>,
@@ -108,9 +128,37 @@ impl CacheState {
         self.silent_since.is_some() || self.has_lease()
     }
 
+    fn note_use(&mut self) {
+        let now = Instant::now();
+        self.asked = Some(now);
+        self.demand.note_use(now);
+    }
+
+    /// Forgets what has changed according to the answer to a request for the changes after `from`.
+    fn learn_changes(&mut self, client: ClientId, from: Option<u64>, changes: &WatchAnswer) {
+        let continues = self.seen.is_some_and(|seen| from.is_some_and(|from| from <= seen));
+        match &changes.changed {
+            // A watch and a catch-up have asked for the same changes.
+            Some(_) if continues && Some(changes.upto) <= self.seen => return,
+            Some(changed) if continues => {
+                let lost = self.lost;
+                // The answers to its own requests have already updated the cache.
+                let is_news =
+                    |changed: &&RequestChanges| changed.by.client != client || Some(changed.by.sequence) <= lost;
+                self.answers.forget(changed.iter().filter(is_news).flat_map(|changed| &changed.what));
+            }
+            _ => {
+                self.answers.forget_all();
+                self.restarts += 1;
+            }
+        }
+        self.seen = Some(changes.upto);
+    }
+
     /// Returns the cached answer if the cache may answer.
-    fn recall(&mut self, query: &MetaQuery) -> Option<Result<QueryReply>> {
-        let answer = if self.may_recall() { self.answers.answer(query)? } else { return None };
+    fn recall(&mut self, query: &MetaQuery, freshness: Freshness) -> Option<Result<QueryReply>> {
+        let may_recall = freshness == Freshness::LastCatchUp || self.may_recall();
+        let answer = if may_recall { self.answers.answer(query)? } else { return None };
         if let (MetaQuery::Lookup { parent, .. }, Ok(_)) = (query, &answer) {
             self.readahead.used(*parent);
         }
@@ -232,15 +280,35 @@ impl MetaCache {
     /// Whether the lease holds. Asking keeps it from becoming idle.
     pub fn has_lease(&self) -> bool {
         let mut state = self.state();
-        state.asked = Some(Instant::now());
+        state.note_use();
         state.has_lease()
     }
 
     /// Whether the cache may answer now. Asking keeps the lease from becoming idle.
     pub fn may_recall(&self) -> bool {
         let mut state = self.state();
-        state.asked = Some(Instant::now());
+        state.note_use();
         state.seen.is_some() && state.may_recall()
+    }
+
+    /// Keeps the client from being idle.
+    pub fn note_use(&self) {
+        self.state().note_use();
+    }
+
+    /// For how long the client has been idle.
+    pub fn idle_time(&self) -> Duration {
+        self.state().demand.idle_time(Instant::now())
+    }
+
+    /// Notified when the client stops being idle.
+    pub fn resumed(&self) -> Arc<Notify> {
+        self.state().demand.resumed.clone()
+    }
+
+    /// The cache contains all changes up to this number.
+    pub fn seen(&self) -> Option<u64> {
+        self.state().seen
     }
 
     /// Tells an observer all that the cache forgets from now on.
@@ -289,11 +357,12 @@ impl MetaCache {
     }
 
     /// [`MetaStore::query`].
-    pub async fn query(self: &Arc<Self>, query: MetaQuery) -> Result<QueryReply> {
+    pub async fn query(self: &Arc<Self>, query: MetaQuery, freshness: Freshness) -> Result<QueryReply> {
         let asked = {
-            let mut state = self.state();
-            state.asked = Some(Instant::now());
-            if let Some(answer) = state.recall(&query) {
+            let (mut state, now) = (self.state(), Instant::now());
+            state.asked = Some(now);
+            state.demand.note_query(now);
+            if let Some(answer) = state.recall(&query, freshness) {
                 self.hits.add(1);
                 return answer;
             }
@@ -333,8 +402,10 @@ impl MetaCache {
         loop {
             sleep(LEADER_SILENCE_MAX / SILENCE_STEPS).await;
             let mut state = self.state();
+            // Only a client that watches notices an outage.
+            state.note_use();
             if state.silent_since.is_some()
-                && let Some(answer) = state.recall(query)
+                && let Some(answer) = state.recall(query, Freshness::Now)
             {
                 self.hits.add(1);
                 return answer;
@@ -374,7 +445,7 @@ impl MetaCache {
     /// [`MetaStore::watch`]. Its answers keep the cache correct. After an outage and with a new token, the answer does
     /// not contain the changes, because callers may hold outdated answers from the cache.
     pub async fn watch(&self, Watch { client, seen: from, wish }: Watch) -> Result<WatchAnswer> {
-        let (sent, slept) = (Instant::now(), slept());
+        let (sent, slept, restarts) = (Instant::now(), slept(), self.state().restarts);
         let wish = if wish == LeaseRequest::Lease { self.state().wish() } else { wish };
         let mut changes = tokio::select! {
             biased;
@@ -388,21 +459,16 @@ impl MetaCache {
             tracing::warn!("metadata answers again, after {} s", since.elapsed().as_secs());
         }
         // The feed of a token leaves out what is not in its scope, and this answer may be of either token.
-        if std::mem::take(&mut state.has_new_token) {
+        let has_new_token = std::mem::take(&mut state.has_new_token);
+        if has_new_token {
             changes.changed = None;
         }
-        let continues = state.seen.is_some_and(|seen| from.is_some_and(|from| from <= seen));
-        match &changes.changed {
-            Some(changed) if continues => {
-                let lost = state.lost;
-                // The answers to its own requests have already updated the cache.
-                let is_news =
-                    |changed: &&RequestChanges| changed.by.client != client || Some(changed.by.sequence) <= lost;
-                state.answers.forget(changed.iter().filter(is_news).flat_map(|changed| &changed.what));
-            }
-            _ => state.answers.forget_all(),
+        if changes.changed.is_none() && !has_new_token && state.restarts != restarts {
+            // A catch-up has forgotten everything meanwhile. The next watch continues from there.
+            (state.lease, changes.lease) = (None, Duration::ZERO);
+            return Ok(changes);
         }
-        state.seen = state.seen.max(Some(changes.upto));
+        state.learn_changes(client, from, &changes);
         let until = sent + changes.lease.saturating_sub(LEASE_MARGIN);
         if !state.has_left && state.lease.is_none_or(|lease| lease.until < until) {
             state.lease = Some(Lease { until, slept });

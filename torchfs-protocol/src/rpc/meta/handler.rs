@@ -156,13 +156,14 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
         ExtendedQuery::Quotas { .. }
         | ExtendedQuery::ScopeDirectories
         | ExtendedQuery::Machines
-        | ExtendedQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_))
+        | ExtendedQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_) | SnapshotQuery::Index(_))
         | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
         ExtendedQuery::Origin(_)
         | ExtendedQuery::OriginObjects(_)
         | ExtendedQuery::OriginTotals
         | ExtendedQuery::UnhashedStripes
         | ExtendedQuery::WriteBack(_)
+        | ExtendedQuery::Changes { .. }
         | ExtendedQuery::Holders
         | ExtendedQuery::IsDelegated(_)
         | ExtendedQuery::QuotaRoom(_)

@@ -1,6 +1,7 @@
 //! Learns the addresses of metadata nodes that are added while a process runs, and saves them for its next start.
 //!
-//! The process finds the cluster as long as it knows one member. So it asks more often than members can be replaced.
+//! The process finds the cluster as long as it knows one member. It asks once a minute, and after a failure. One that
+//! sends watches or heartbeats anyway asks more often than a script can replace members.
 
 use super::{MetaClient, NodeConnection, PROBE_DEADLINE};
 use crate::blocking::blocking;
@@ -12,23 +13,58 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Time between two requests of a process that follows the members.
+/// Minimum time between two requests of a process that follows the members.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the start of a process waits for the members.
 const FIRST_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Maximum time between two requests of a storage node, and between two attempts to save unchanged members.
+/// Maximum time between two requests, and between two attempts to save unchanged members.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// A request is due after this many watches or heartbeats.
+const PERIODIC_REQUESTS_MAX: u32 = 2;
 
 /// What a client knows about its requests for the members.
 #[derive(Debug, Default)]
 pub(super) struct MemberQuery {
     last: Mutex<Option<Instant>>,
+    /// Watches and heartbeats since the last request.
+    periodic_requests: AtomicU32,
+    has_failed: AtomicBool,
+}
+
+impl MemberQuery {
+    pub(super) fn note_periodic_request(&self) {
+        self.periodic_requests.fetch_add(1, Relaxed);
+    }
+
+    /// A node has not answered, or leads no longer.
+    pub(super) fn note_failure(&self) {
+        self.has_failed.store(true, Relaxed);
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.last.lock().is_none_or(|at| at.elapsed() >= INTERVAL_MAX)
+    }
+
+    fn is_due(&self) -> bool {
+        self.is_outdated()
+            || self.has_failed.load(Relaxed)
+            || self.periodic_requests.load(Relaxed) >= PERIODIC_REQUESTS_MAX
+    }
+
+    fn note_sent(&self) {
+        *self.last.lock() = Some(Instant::now());
+        self.periodic_requests.store(0, Relaxed);
+        self.has_failed.store(false, Relaxed);
+    }
 }
 
 /// Saves the members when they change.
@@ -43,18 +79,26 @@ struct MemberFollower {
 }
 
 impl MetaClient {
-    /// Learns the metadata nodes and saves their addresses: now, and every second until the result is dropped.
+    /// Learns the metadata nodes and saves their addresses: now, and from time to time until the result is dropped.
     pub async fn follow_members(self: &Arc<Self>, saved: SavedAddrs) -> AbortOnDropHandle<()> {
         let mut follower = MemberFollower { client: self.clone(), saved, members: Vec::new(), retry: None };
         if let Ok(Some(members)) = timeout(FIRST_DEADLINE, self.learn_members()).await {
             follower.note(members).await;
+        } else {
+            self.member_query.note_failure();
         }
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 sleep(FOLLOW_INTERVAL).await;
+                if !follower.client.member_query.is_due() {
+                    continue;
+                }
                 match follower.client.learn_members().await {
                     Some(members) => follower.note(members).await,
-                    None => follower.use_saved().await,
+                    None => {
+                        follower.client.member_query.note_failure();
+                        follower.use_saved().await;
+                    }
                 }
             }
         }))
@@ -70,8 +114,7 @@ impl MetaClient {
 
     /// Asks for the metadata nodes once a minute, unless [`MetaClient::follow_members`] does.
     pub(super) async fn update_addrs(&self) {
-        let is_due = self.member_query.last.lock().is_none_or(|at| at.elapsed() >= INTERVAL_MAX);
-        if is_due {
+        if self.member_query.is_outdated() {
             timeout(PROBE_DEADLINE, self.learn_members()).await.ok();
         }
     }
@@ -79,7 +122,7 @@ impl MetaClient {
     /// Asks the leader for the metadata nodes. Known addresses stay, because they may be other names of the same nodes.
     fn learn_members(&self) -> BoxFuture<'_, Option<Vec<MetaMember>>> {
         Box::pin(async move {
-            *self.member_query.last.lock() = Some(Instant::now());
+            self.member_query.note_sent();
             if !self.supports_members().await {
                 return None;
             }

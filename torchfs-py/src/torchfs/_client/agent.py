@@ -88,10 +88,11 @@ class Agent:
         lengths: Sequence[int] | None = None,
         *,
         directory: str | None = None,
+        bound: int | None = None,
     ) -> list[Content]:
         """The bytes or the error of each file, or of each range. A length of -1 reads to the end.
 
-        With `directory`, the paths are relative to it.
+        With `directory`, the paths are relative to it. `bound` is its inode, if it is in a snapshot.
         """
         results: list[Content] = []
         for start in range(0, len(paths), _READS_MAX):
@@ -101,6 +102,8 @@ class Agent:
             header = {"op": "read", "count": len(some), "ranges": bool(columns)}
             if directory is not None:
                 header["directory"] = directory
+            if bound is not None:
+                header["bound"] = bound
             results += self.read_entries(header, [*columns, path_column(some)], some)
         return results
 
@@ -168,9 +171,9 @@ class Agent:
         found = self.entries(path)
         return [each for each in found if each.type != "link"], [followed(each) for each in found if each.type == "link"]
 
-    def list_files(self, path: str) -> Listing:
+    def list_files(self, path: str, *, bound: int | None = None) -> Listing:
         """The regular files below a directory, in the order of the bytes of their paths. Links are not followed."""
-        request = {"op": "list_files", "path": path}
+        request = {"op": "list_files", "path": path, **({} if bound is None else {"bound": bound})}
         (listing, answer), _ = self._exchange(request, (), _receive_listing, path, repeatable=True)
         if answer.get("error", {}).get("errno") == errno.EOPNOTSUPP:
             # An agent of an earlier release.
@@ -293,6 +296,12 @@ class Agent:
 
         found, _ = self._exchange(header, (), receive, path, repeatable=repeatable)
         _check(found[-1], path)
+        return found
+
+    def request_payload(self, header: Header, payload: Sequence[Any], path: str) -> bytes:
+        """The payload of the answer to a request that changes nothing."""
+        (found, answer), _ = self._exchange(header, payload, Connection.receive_payload, path, repeatable=True)
+        _check(answer, path)
         return found
 
     def request_handle(self, header: Header, path: str) -> tuple[Header, Connection]:

@@ -6,7 +6,7 @@ import ast
 import errno
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
@@ -66,22 +66,26 @@ class SnapshotRoot(NamedTuple):
             raise StaleFileError(errno.ESTALE, message, self.path)
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Checks after the block, also after an error: another snapshot may lack a file, or have one that cannot be decoded."""
+    def reading(self, is_bound: Callable[[], bool] = bool) -> Iterator[None]:
+        """Checks after the block, also after an error: another snapshot may lack a file, or have one that cannot be decoded.
+
+        is_bound: whether all requests of the block were bound to the directory. Then only an error needs the check.
+        """
         try:
             yield
         except Exception:
             self.check()
             raise
-        self.check()
+        if not is_bound():
+            self.check()
 
 
 @contextmanager
-def reading(roots: Iterable[SnapshotRoot]) -> Iterator[None]:
+def reading(roots: Iterable[SnapshotRoot], is_bound: Callable[[], bool] = bool) -> Iterator[None]:
     """`SnapshotRoot.reading` for each of several."""
     with ExitStack() as checks:
         for root in roots:
-            checks.enter_context(root.reading())
+            checks.enter_context(root.reading(is_bound))
         yield
 
 

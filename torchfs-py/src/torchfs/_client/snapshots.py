@@ -18,7 +18,7 @@ from torchfs.notices import warn
 
 # The end of the error with which an agent of an earlier release answers.
 _UNKNOWN_REQUEST = "does not know this `op`"
-_UNKNOWN_FIELDS = ("unknown field `message`", "unknown field `protect`")
+_UNKNOWN_FIELDS = ("unknown field `message`", "unknown field `protect`", "unknown field `index`")
 _TOO_OLD = (
     "the running agent is too old for {}: install the same release of the program and the package, and run `torchfs agent stop`"
 )
@@ -124,6 +124,11 @@ class Snapshot:
         """Removes it for good. Programs that read it get errors. Raises PermissionError if it is protected."""
         self._request({"op": "remove_snapshot"}, repeatable=False)
 
+    def build_index(self) -> None:
+        """Builds its index unless it has one. Datasets by URL then start at once, however large they are."""
+        if reason := self._request({"op": "index_snapshot"})[-1]["index_warning"]:
+            warn(reason)
+
     def protect(self) -> None:
         """Protects it: nobody can remove it until an administrator lifts that."""
         self._set_protection("protect_snapshot", protected=True)
@@ -159,6 +164,7 @@ def snapshot(
     meta: str | None = None,
     message: str | None = None,
     protect: bool = False,
+    index: bool | None = None,
 ) -> Snapshot:
     """The snapshot that `url` is in. With `label`, makes a snapshot of the directory `url`, and returns when it can be read.
 
@@ -168,10 +174,12 @@ def snapshot(
     meta: the metadata nodes of the cluster, as for `--meta`.
     message: a text of up to 1,024 bytes in UTF-8. An existing snapshot keeps its own.
     protect: nobody can remove it until an administrator lifts that. An existing snapshot is protected too.
+    index: whether to build its index. By default, a new one gets it from 10,000 files on, or 1 GiB of tar files.
 
     With `label`, warns of symbolic links that lead out of the snapshot. Without, raises ValueError if `url` is in no snapshot.
     """
     details: Header = {name: value for name, value in (("message", message), ("protect", bool(protect))) if value}
+    details.update({} if index is None else {"index": bool(index)})
     if label is None and (exist_ok or details):
         raise ValueError(f"{next(iter(details), 'exist_ok')}= has no effect without a label")
     if message is not None and not isinstance(message, str):
@@ -188,6 +196,8 @@ def snapshot(
             links = "a symbolic link leads" if count == 1 else f"{count:,} symbolic links lead"
             first = url_of(answer["first_outside_link"])
             warn(f"{links} out of the snapshot, to files that can still change. The first is {first}")
+        if reason := answer.get("index_warning"):
+            warn(reason)
         return Snapshot(agent, answer["snapshot"])
     (found,) = snapshots_of(agent, [path])
     if isinstance(found, OSError):
@@ -239,4 +249,6 @@ def _answers(agent: Agent, header: Header, path: str | None, *, repeatable: bool
             raise
         is_basic = is_unknown and header["op"] not in ("protect_snapshot", "unprotect_snapshot")
         what = "snapshots" if is_basic else "the messages and protection of snapshots"
+        if header["op"] == "index_snapshot" or "unknown field `index`" in text:
+            what = "the indexes of snapshots"
         raise OSError(errno.EOPNOTSUPP, _TOO_OLD.format(what), error.filename) from None

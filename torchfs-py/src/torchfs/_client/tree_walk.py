@@ -10,6 +10,7 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import cached_property
 from itertools import islice
 from pathlib import PurePosixPath
@@ -17,6 +18,7 @@ from typing import NamedTuple
 
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
 from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, marked_directories, warn_of_live_links
+from torchfs._client.indexes import FrozenDirectory, IndexedListing, RowGroup, is_too_old
 from torchfs._client.listing import Listing
 from torchfs._client.snapshots import Snapshot, snapshots_of
 from torchfs._client.urls import PREFIX, is_url, path_of
@@ -27,6 +29,14 @@ _DIRECTORIES_AT_ONCE = 128
 
 # `upload` has the new directory under such a name until the exchange, and the old one after it.
 UPLOAD_PREFIX = ".torchfs-upload-"
+
+# A dataset with fewer files gets their names at once. Its cache then knows whole epochs.
+_INDEXED_FILES_MIN = 100_000
+# So does one of larger files, up to a number: they are prefetched to the disk, which needs a whole listing.
+_INDEXED_MEAN_BYTES_MAX, _LISTED_FILES_MAX = 1 << 20, 1 << 22
+
+# From so many names for all machines together on, a listing is a burden for the metadata leader.
+_JOB_NAMES_MAX = 10**9
 
 _USABLE = ("file", "directory")
 
@@ -50,12 +60,15 @@ class TreeWalk:
     """The tree below a URL or a local directory. It notes what it leaves out, for `report`.
 
     follows_links: if false, links and special files are no entries, and nothing is noted about them.
+    binds: the listing of a URL in a snapshot is bound to that, and comes from its index if it has one.
     """
 
-    def __init__(self, agent: Agent, root: str, *, follows_links: bool = True) -> None:
+    def __init__(self, agent: Agent, root: str, *, follows_links: bool = True, binds: bool = False) -> None:
         self.root, self._agent, self._follows_links = root, agent, follows_links
+        self._frozen: FrozenDirectory | None = None
         # Taken before anything is listed, so that it also shows a replacement during the walk.
-        self.snapshot = SnapshotRoot.find(agent, root)
+        self.snapshot = self._bind() if binds and is_url(root) else SnapshotRoot.find(agent, root)
+        self._has_used_paths = self._frozen is None
         self.top = TreeEntry("", is_frozen=self.snapshot is not None)
         # Paths relative to the root.
         self.left_out: list[str] = []
@@ -63,6 +76,26 @@ class TreeWalk:
         self.live_links: list[str] = []
         # The links in live directories that may lead into a snapshot.
         self._links: list[str] = []
+
+    def _bind(self) -> SnapshotRoot | None:
+        try:
+            self._frozen = FrozenDirectory.open(self._agent, path_of(self.root))
+        except OSError as error:
+            if not is_too_old(error):
+                raise
+            return SnapshotRoot.find(self._agent, self.root)
+        return SnapshotRoot(self._agent, self.root, self._frozen.inode) if self._frozen else None
+
+    def is_bound(self) -> bool:
+        """Whether all that it has found so far is of one snapshot, whatever its path has led to since."""
+        return not self._has_used_paths
+
+    def indexed(self, of: str, suffixes: tuple[str, ...]) -> tuple[IndexedListing, list[RowGroup]] | None:
+        """The files with these suffixes, if there are so many that they should stay in the index."""
+        found = self._frozen.select(of, suffixes) if self._frozen else None
+        count, size = (len(found[0]), found[0].total_bytes) if found else (0, 0)
+        is_large = count >= _INDEXED_FILES_MIN and (size <= count * _INDEXED_MEAN_BYTES_MAX or count > _LISTED_FILES_MAX)
+        return found if is_large else None
 
     def listing(self) -> Listing:
         """All files, in the order of the bytes of their paths."""
@@ -74,7 +107,14 @@ class TreeWalk:
 
     def plain_listing(self) -> Listing | None:
         """The agent's own listing of a URL, which takes no object for a file. None if it differs from `files`."""
-        found = self._agent.list_files(path_of(self.root))
+        if frozen := self._frozen:
+            found = self._agent.list_files(frozen.path, bound=frozen.inode)
+            found = replace(found, bound=frozen.inode, snapshot_id=frozen.snapshot_id)
+        else:
+            found = self._agent.list_files(path_of(self.root))
+        if not (frozen and frozen.has_index) and len(found) * _machines() > _JOB_NAMES_MAX:
+            remedy = "`torchfs snapshot index`" if self.snapshot else "a snapshot with an index: `torchfs snapshot`"
+            warn(f"each of {_machines():,} machines lists the {len(found):,} files of {self.root}. Spare them that with {remedy}")
         # An agent that counts no special files is of an earlier release, and also lists snapshots.
         has_snapshots = found.special_files is None and self.snapshot is None and b"@" in found.text
         differs = self._follows_links and (found.links or found.special_files or UPLOAD_PREFIX.encode() in found.text)
@@ -105,12 +145,15 @@ class TreeWalk:
 
     def top_directories(self) -> list[TreeEntry]:
         """The directories in the root."""
+        if self._frozen and (indexed := self._frozen.select("classes", None)):
+            tops = (TreeEntry(f"{each.name}/", (0, each.inode), True) for each in indexed[1])
+            return sorted(tops, key=lambda entry: os.fsencode(entry.path))
         (found,) = self.children([self.top])
         return [entry for entry in self._without_loops(found, set(self._identities_above)) if entry.identity]
 
     def directory(self, path: str) -> TreeEntry | None:
         """A directory that the user has named, also if it is a snapshot. None if there is none."""
-        whole = self.path(path)
+        whole, self._has_used_paths = self.path(path), True
         if (identity := self._identity(whole)) is None:
             return None
         return TreeEntry(os.path.join(path, ""), identity, SnapshotRoot.find(self._agent, whole) is not None)
@@ -119,6 +162,7 @@ class TreeWalk:
         self, directories: Iterable[TreeEntry], *, with_snapshots: bool = False, selects: Callable[[str], bool] | None = None
     ) -> Iterator[list[TreeEntry]]:
         """The sorted entries of each directory. `selects` chooses among their names."""
+        self._has_used_paths = True
         scan = self._scan_remote if is_url(self.root) else self._scan_local
         for parent, listed in scan(iter(directories)):
             found = []
@@ -226,6 +270,14 @@ class TreeWalk:
             with os.scandir(self.path(parent.path)) as listed:
                 found = [_scanned_locally(parent, its) for its in listed]
             yield parent, found
+
+
+def _machines() -> int:
+    """Those of this job, as torchrun and Slurm tell them."""
+    try:
+        return int(os.environ.get("GROUP_WORLD_SIZE") or os.environ.get("SLURM_JOB_NUM_NODES") or 1)
+    except ValueError:
+        return 1
 
 
 def why_none_ends_with(suffixes: tuple[str, ...], names: Iterable[str]) -> str:

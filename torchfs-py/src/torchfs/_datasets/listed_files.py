@@ -12,7 +12,9 @@ from operator import gt
 from typing import Any
 
 from torchfs._client.agent import Agent, contents
+from torchfs._client.connection import Header
 from torchfs._client.frozen import SnapshotRoot, reading
+from torchfs._client.indexes import IndexedListing
 from torchfs._client.listing import Listing, spans
 from torchfs._client.urls import PREFIX
 from torchfs._datasets.batches import ReadsBatches
@@ -26,7 +28,7 @@ class ListedFiles(Sequence[str]):
     """Sample `n` has the path `prefix` + the name `numbers[n]` of `listing`. The prefix ends with a slash."""
 
     prefix: str
-    listing: Listing
+    listing: Listing | IndexedListing
     numbers: Sequence[int]
 
     @staticmethod
@@ -50,9 +52,41 @@ class ListedFiles(Sequence[str]):
         """The paths of samples, without the prefix."""
         return self.listing.names(map(self.numbers.__getitem__, indices))
 
-    def read(self, agent: Agent, names: list[str]) -> list[bytes]:
-        """The content of files with URLs. Raises the first error."""
-        return contents(agent.read(names, directory=self.directory))
+    def read(self, agent: Agent, indices: Sequence[int], *, with_paths: bool) -> tuple[list[bytes], Iterable[str]]:
+        """The content of samples with URLs, and their paths if they are wanted. Raises the first error."""
+        if isinstance(self.listing, IndexedListing):
+            found = contents(self.listing.read(map(self.numbers.__getitem__, indices)))
+            names = self.names(indices) if with_paths else []
+        else:
+            names = self.names(indices)
+            found = contents(agent.read(names, directory=self.directory, bound=self.listing.bound))
+        return found, map(self.prefix.__add__, names)
+
+    def sizes_of(self, indices: Iterable[int]) -> Sequence[int] | None:
+        """The bytes of samples when they were listed, if they are known."""
+        numbers = map(self.numbers.__getitem__, indices)
+        if isinstance(self.listing, IndexedListing):
+            return self.listing.rows(numbers).sizes
+        return None if (sizes := self.listing.sizes) is None else [sizes[each] for each in numbers]
+
+    def all_paths(self) -> list[str]:
+        """For a program that will read by these paths. The agent then has a listing in which it finds them."""
+        if isinstance(self.listing, IndexedListing):
+            directory = self.listing.directory
+            directory.agent.list_files(directory.path, bound=directory.inode)
+        return list(self)
+
+    @property
+    def binding(self) -> Header:
+        """The fields that bind a request to its snapshot, if it can be."""
+        if isinstance(self.listing, IndexedListing):
+            return self.listing.fields
+        return {} if self.listing.bound is None else {"bound": self.listing.bound}
+
+    @property
+    def snapshot_id(self) -> str | None:
+        """Known if it is bound."""
+        return (self.listing.directory if isinstance(self.listing, IndexedListing) else self.listing).snapshot_id
 
     @property
     def directory(self) -> str:
@@ -60,6 +94,8 @@ class ListedFiles(Sequence[str]):
         return self.prefix[len(PREFIX) : -1] or "/"
 
     def subset(self, indices: Iterable[int]) -> ListedFiles:
+        if isinstance(indices, range) and 0 <= indices.start <= indices.stop <= len(self) and indices.step > 0:
+            return ListedFiles(self.prefix, self.listing, self.numbers[indices.start : indices.stop : indices.step])
         # Iterating over a tensor is slow.
         plain = indices.tolist() if hasattr(indices, "ndim") and hasattr(indices, "tolist") else indices
         return ListedFiles(self.prefix, self.listing, array("I", map(self.numbers.__getitem__, plain)))
@@ -96,6 +132,10 @@ class ListsFiles(ReadsBatches):
     def _reading(self) -> AbstractContextManager[None]:
         """A block that reads samples. It ends with ESTALE if they may be of another snapshot."""
         return reading(self._snapshot_roots) if self._snapshot_roots else _LIVE
+
+    def _reading_listed(self, files: ListedFiles) -> AbstractContextManager[None]:
+        """As `_reading`, for `files.read`. If they are bound to their snapshot, it takes no request."""
+        return reading(self._snapshot_roots, lambda: bool(files.binding)) if self._snapshot_roots else _LIVE
 
     def _one_by_one(self, indices: Sequence[int]) -> list[Any]:
         # The `__getitem__` of a subclass may read the files itself.

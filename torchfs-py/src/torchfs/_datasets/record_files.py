@@ -31,7 +31,7 @@ from torchfs.records import absolute
 
 Files = Union[PathLike, Iterable[PathLike]]
 
-_WILDCARD = re.compile(r"[*?[]")
+WILDCARD = re.compile(r"[*?[]")
 
 # Reading over a gap of this size costs as much as another request.
 _GAP_BYTES_MAX = 32 << 10
@@ -43,7 +43,7 @@ def indexed_files(agent: Agent, files: Files, suffixes: tuple[str, ...]) -> list
     found: list[tuple[str, IndexedFile]] = []
     named: list[tuple[str, IndexedFile]] = []
     for given in map(absolute, [files] if isinstance(files, (str, bytes, os.PathLike)) else files):
-        if _WILDCARD.search(given) and not _exists(agent, given):
+        if WILDCARD.search(given) and not _exists(agent, given):
             found += _matches(agent, given)
         elif (version := current_version(agent, given)) is None:
             found += _below(agent, given, suffixes)
@@ -116,12 +116,12 @@ def _below(agent: Agent, directory: str, suffixes: tuple[str, ...]) -> list[tupl
 def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
     """The files that match, as in a shell. Only a name with `@` matches a snapshot."""
     names = pattern.split("/")
-    first = next(at for at, name in enumerate(names) if _WILDCARD.search(name))
+    first = next(at for at, name in enumerate(names) if WILDCARD.search(name))
     walk = TreeWalk(agent, absolute("/".join(names[:first]) + "/"))
     found = [walk.top] if walk.directory("") else []
     for name in names[first:]:
         directories = [entry for entry in found if entry.identity or entry is walk.top]
-        listed = walk.children(directories, with_snapshots="@" in name, selects=partial(_is_match, name))
+        listed = walk.children(directories, with_snapshots="@" in name, selects=partial(is_match, name))
         found = list(chain.from_iterable(listed))
     if chosen := [entry for entry in found if entry.identity is None]:
         return _with_versions(agent, walk, chosen)
@@ -130,7 +130,7 @@ def _matches(agent: Agent, pattern: str) -> list[tuple[str, IndexedFile]]:
     raise FileNotFoundError(errno.ENOENT, f"no file matches{reason}", pattern)
 
 
-def _is_match(pattern: str, name: str) -> bool:
+def is_match(pattern: str, name: str) -> bool:
     return fnmatchcase(name, pattern) and (name[0] != "." or pattern[0] == ".")
 
 

@@ -14,7 +14,7 @@ from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.indexed_files import CANDIDATES_MAX
 from torchfs._datasets.listed_files import ListedFiles
 from torchfs._datasets.record_orders import _records_of
-from torchfs.files import _is_concatenated, _is_subset, agent_of, paths_of
+from torchfs.files import _is_concatenated, _is_subset, _listed_files, agent_of, paths_of
 from torchfs.notices import warn
 
 
@@ -22,13 +22,14 @@ def snapshot_ids(dataset: Any) -> str:
     """The ids, sorted and separated by commas. Empty for live data. Warns if they cannot be found."""
     mounts = MountTable()
     asked: dict[Agent, set[str]] = {}
-    for agent, directory in _directories(dataset):
+    known: set[str] = set()
+    for agent, directory in _directories(dataset, known):
         if is_url(directory):
             asked.setdefault(agent or agent_for(), set()).add(path_of(directory))
         # The name of a snapshot has `@`, and this path has no links. So other data on a mount starts no agent.
         elif (found := mounts.locate(directory)) and "@" in found[1]:
             asked.setdefault(agent_for(found[0]), set()).add(found[1])
-    return ",".join(sorted({each for agent, paths in asked.items() for each in _ids(agent, sorted(paths))}))
+    return ",".join(sorted(known.union(each for agent, paths in asked.items() for each in _ids(agent, sorted(paths)))))
 
 
 def _ids(agent: Agent, paths: list[str]) -> list[str]:
@@ -45,15 +46,19 @@ def _ids(agent: Agent, paths: list[str]) -> list[str]:
     return [each.id for each in results if isinstance(each, Snapshot)]
 
 
-def _directories(dataset: Any) -> Iterator[tuple[Agent | None, str]]:
-    """Each snapshot that the dataset reads has one of these."""
-    if (records := _records_of(dataset)) is not None:
+def _directories(dataset: Any, known: set[str] | None = None) -> Iterator[tuple[Agent | None, str]]:
+    """Each snapshot that the dataset reads has one of these, or is added to `known`: that takes no request."""
+    records, files = _records_of(dataset), _listed_files(dataset)
+    bound_to = files.snapshot_id if files is not None else getattr(records, "_snapshot_id", None)
+    if bound_to and known is not None:
+        known.add(bound_to)
+    elif records is not None:
         yield from ((records._agent, each) for each in _directories_of(records.files))
     elif _is_subset(dataset):
-        yield from _directories(dataset.dataset)
+        yield from _directories(dataset.dataset, known)
     elif _is_concatenated(dataset):
         for part in dataset.datasets:
-            yield from _directories(part)
+            yield from _directories(part, known)
     else:
         try:
             paths = paths_of(dataset)

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from itertools import groupby, islice
 from typing import Any
 
-from torchfs._client.agent import agent_for
+from torchfs._client.agent import FROZEN_VERSION, agent_for
+from torchfs._client.listing import spans
 from torchfs._client.tree_walk import why_none_ends_with
+from torchfs._client.urls import url_of
 from torchfs._datasets.file_formats import is_of_macos
+from torchfs._datasets.indexed_archives import IndexedArchives
 from torchfs._datasets.indexed_files import IndexedFile
 from torchfs._datasets.record_files import Files, HeaderReader, indexed_files
 from torchfs._datasets.tar_members import TarFormatError, TarMember, padded, tar_members
 from torchfs.files import Suffixes, lower_suffixes
+from torchfs.mount import PathLike
 from torchfs.notices import warn
-from torchfs.records import RecordIndex
+from torchfs.records import Range, Record, RecordIndex
 
 
 class TarIndex(RecordIndex):
@@ -53,16 +59,54 @@ class _SampleIndex(TarIndex):
         return ascii(self._decode(number, content)).encode()
 
 
+class _TarOnIndex(TarIndex):
+    """Its records stay in the index of their snapshot."""
+
+    _is_indexed = True
+
+    def __init__(self, archives: IndexedArchives) -> None:
+        directory = archives.listing.directory
+        self._archives, self._agent, self._snapshot_id = archives, directory.agent, directory.snapshot_id
+        self.files = [url_of(os.path.join(directory.path, each.name)) for each in archives.archives]
+        self._versions = dict(enumerate(IndexedFile(it.inode, it.size, 0, version=FROZEN_VERSION) for it in archives.archives))
+
+    @cached_property
+    def names(self) -> list[str]:  # type: ignore[override]
+        return self._archives.listing.names(self._archives.locate(range(len(self)))[1])
+
+    def __len__(self) -> int:
+        return self._archives.ends[-1]
+
+    def __iter__(self) -> Iterator[Record]:
+        found = (each for span in spans(len(self)) for each in self._ranges(range(len(self))[span]))
+        return (Record(self.files[number], offset, length) for number, offset, length in found)
+
+    def _ranges(self, positions: Iterable[int]) -> list[Range]:
+        return self._archives.ranges(positions)
+
+
+class _SamplesOnIndex(_TarOnIndex, _SampleIndex):
+    pass
+
+
+def _as_list(files: Files) -> list[PathLike]:
+    return [files] if isinstance(files, (str, bytes, os.PathLike)) else list(files)
+
+
 def tar_records(files: Files, *, suffixes: Suffixes | None = None, meta: str | None = None) -> TarIndex:
     """The regular files and hard links in uncompressed tar files. A sample is the content of one; `names` has its name.
 
     As in `torchfs unpack`, the last of equal names in an archive counts, and what macOS has added does not.
+    URLs in a snapshot with an index need no scan, and no memory for each member.
 
     files: a file, a directory of `.tar` files, a pattern such as `train-*.tar`, or a list of these.
     suffixes: selects members by the end of their names, in upper or lower case.
     meta: the metadata nodes of the cluster, as for `--meta`.
     """
     wanted = lower_suffixes("" if suffixes is None else suffixes)
+    files = _as_list(files)
+    if indexed := IndexedArchives.find(agent_for(meta), files, "members", wanted):
+        return _TarOnIndex(indexed)
     archives = indexed_files(agent_for(meta), files, (".tar",))
 
     def is_wanted(name: str) -> bool:
@@ -99,6 +143,9 @@ def webdataset_records(files: Files, *, meta: str | None = None) -> TarIndex:
 
     The arguments are those of `tar_records`. `names` has the keys.
     """
+    files = _as_list(files)
+    if indexed := IndexedArchives.find(agent_for(meta), files, "samples", None):
+        return _SamplesOnIndex(indexed)
     archives = indexed_files(agent_for(meta), files, (".tar",))
 
     def named() -> Iterator[tuple[str, str, int, int]]:

@@ -15,7 +15,7 @@ from typing import Any, Callable, Optional
 from torchfs._orders.named_plan import NamedPlan
 from torchfs._orders.samples import SampleFiles
 from torchfs._samplers.ranks import read_here, side_by_side
-from torchfs._samplers.rehearsal import SAMPLES_MAX, Draw, Rehearsal, advanced, draw, epoch_in, items_of, peek_parts
+from torchfs._samplers.rehearsal import SAMPLES_MAX, Draw, FirstPart, Rehearsal, advanced, draw, epoch_in, items_of, peek_parts
 from torchfs._samplers.standin import StandIn
 from torchfs.agent_mount import AgentMount
 from torchfs.notices import name_of, quietly, warn
@@ -57,6 +57,8 @@ class Reading:
     # Starts the next pass as the loader will.
     restart: Callable[[Any], Iterator[Any]] = iter
     by_loader: bool = False
+    # The items that a loader draws for its workers at the start.
+    prefetched: int = 0
 
 
 class Announcer:
@@ -77,6 +79,7 @@ class Announcer:
         # Whether the program calls set_epoch, and what `epoch` adds to its values.
         self._counts_epochs = False
         self._offset = 0
+        self._sender: _Sender | None = None
 
     def iterate(self, sampler: Any, reading: Reading) -> Iterator[Any]:
         """`iter(sampler)`, which announces its order just before it yields the first item."""
@@ -88,6 +91,14 @@ class Announcer:
     def part_samples(self, reading: Reading) -> int | None:
         """How many samples are announced at a time, or None if the order cannot have parts."""
         return reading.files.part_samples if reading.files.named and not self.gather else None
+
+    def first_part(self, reading: Reading, position: int) -> FirstPart | None:
+        """The short part from which an order on an index grows. Other orders have equal parts."""
+        if not reading.files.is_indexed or self.part_samples(reading) is None:
+            return None
+        # Two turns of all workers, and more than a loader draws until it returns its first batch.
+        batches = max(2 * (reading.workers or 1), reading.prefetched + 2)
+        return FirstPart(max(reading.files.first_part_samples, batches * (reading.batch_size or 1)), batches, position)
 
     def predictor(self, sampler: Any, reading: Reading, epoch: int | None) -> Callable[[], Order | None] | None:
         """Notes the `epoch` of the sampler. Returns the function that computes the next order at the end of a rehearsal."""
@@ -102,6 +113,7 @@ class Announcer:
 
     def begin(self, sampler: Any, reading: Reading, now: Draw) -> bool:
         """Announces the order that is read now, or its first part. Returns whether there was one."""
+        quietly(self.await_part)
         order = self._order(sampler, reading, now, reading.skipped)
         if order is None:
             return False
@@ -123,6 +135,18 @@ class Announcer:
             plan.renew(self._order(sampler, reading, part, position) or order)
         return True
 
+    def start_extending(self, sampler: Any, reading: Reading, part: Draw, position: int) -> bool:
+        """`extend` in a thread, because the agent takes seconds for a part on an index. `await_part` must follow."""
+        self._sender = _Sender(partial(self.extend, sampler, reading, part, position))
+        return True
+
+    def await_part(self) -> bool:
+        """Waits until the last part is announced. Raises its error, or returns True."""
+        sender, self._sender = self._sender, None
+        if sender:
+            sender.finish()
+        return True
+
     def expect(self, reading: Reading, order: Order) -> None:
         """Announces the next order, unless the prediction that was just compared was one too many."""
         if self._wrong_predictions >= _WRONG_MAX:
@@ -136,12 +160,14 @@ class Announcer:
 
     def renew(self, sampler: Any, reading: Reading, now: Draw, position: int) -> None:
         """Announces the items from `position` on again if the agent has ended. With `gather`, the next epoch does that."""
-        if self._named and not self.gather and self._named.is_lost():
+        is_sending = self._sender is not None and self._sender.is_running()
+        if self._named and not self.gather and not is_sending and self._named.is_lost():
             rest = self._order(sampler, reading, now, max(position, reading.skipped))
             if rest is not None:
                 self._named.renew(rest)
 
     def withdraw(self) -> None:
+        quietly(self.await_part)
         if self._named:
             self._named.withdraw()
 
@@ -174,7 +200,8 @@ class Announcer:
             ahead = advanced(sampler, epoch)
             if ahead is None:
                 return None
-            first = draw(ahead, reading.restart(ahead), reading.items_ahead, self.part_samples(reading) or SAMPLES_MAX)
+            samples = self.part_samples(reading) or SAMPLES_MAX
+            first = draw(ahead, reading.restart(ahead), reading.items_ahead, samples, self.first_part(reading, 0))
             return self._order(ahead, reading, first, 0)
         except Exception:
             # The sampler may have no such epoch. If it has, the error comes again then.
@@ -198,6 +225,30 @@ class Announcer:
         return Order(lines, indices, hints)
 
 
+class _Sender:
+    """A thread that announces one part. Its requests have deadlines."""
+
+    def __init__(self, announce: Callable[[], object]) -> None:
+        self._errors: list[Exception] = []
+        self._thread = threading.Thread(target=self._run, args=(announce,), name="torchfs order", daemon=True)
+        self._thread.start()
+
+    def is_running(self) -> bool:
+        return self._thread.is_alive()
+
+    def finish(self) -> None:
+        self._thread.join()
+        if self._errors:
+            raise self._errors.pop()
+
+    def _run(self, announce: Callable[[], object]) -> None:
+        try:
+            announce()
+        except Exception as error:
+            # Without its traceback, which would keep the sampler alive.
+            self._errors.append(error.with_traceback(None))
+
+
 class _Pass:
     """One iterator of a sampler, and its rehearsal."""
 
@@ -211,6 +262,7 @@ class _Pass:
         self._listed: Iterator[Draw] | None = None
         # The latest part that is announced.
         self._part = Draw(())
+        self._first_part = announcer.first_part(reading, reading.skipped)
         with self._alone():
             if announcer.rehearses:
                 self._rehearsal = self._attempt(Rehearsal, sampler)
@@ -229,7 +281,10 @@ class _Pass:
         if is_announced and self._part:
             if isinstance(reading.files.mount, AgentMount):
                 real = self._renewing(real)
-            yield from self._following(real, has_parts=announcer.part_samples(reading) is not None)
+            if self._first_part:
+                yield from self._following_growing(real)
+            else:
+                yield from self._following(real, has_parts=announcer.part_samples(reading) is not None)
         self._rehearsal = self._listed = None
         yield from real
 
@@ -238,11 +293,11 @@ class _Pass:
         announcer, reading = self._announcer, self._reading
         predictor = announcer.predictor(self._sampler, reading, epoch_in(self._sampler))
         part_samples = announcer.part_samples(reading)
-        samples = part_samples or SAMPLES_MAX
+        sizes = part_samples or SAMPLES_MAX, self._first_part
         with self._alone():
             rehearsal = self._rehearsal
-            now, _ = (rehearsal and self._attempt(rehearsal.run, reading.items, predictor, samples)) or (None, None)
-            self._listed = peek_parts(self.iterator, reading.items, samples)
+            now, _ = (rehearsal and self._attempt(rehearsal.run, reading.items, predictor, *sizes)) or (None, None)
+            self._listed = peek_parts(self.iterator, reading.items, *sizes)
             listed = self._listed and self._attempt(next, self._listed)
             first = list(islice(real, 1))
         if now is not None and rehearsal and not now.has_at(0, first):
@@ -270,18 +325,44 @@ class _Pass:
             due = max(position, start + int((part.end - start) * (_NEXT_PART_AFTER if has_next else _AHEAD_AFTER)))
             yield from islice(real, due - position)
             probe, position = list(islice(real, 1)), due + 1
-            is_right = due >= part.end or part.has_at(due, probe)
-            if not is_right:
-                warn(f"{self._name} chooses its samples during the epoch, so the announced order is wrong")
-            elif has_next:
-                is_right = self._extend(due)
-            if is_right and not self._part.is_cut and self._rehearsal and self._rehearsal.ahead:
-                quietly(announcer.expect, reading, self._rehearsal.ahead)
+            is_right = self._is_announced(due, probe) and (not has_next or self._extend(announcer.extend, due))
+            if is_right:
+                self._expect_after_last_part()
             yield from probe
             if not (is_right and has_next and probe and self._part.is_cut):
                 return
 
-    def _extend(self, position: int) -> bool:
+    def _following_growing(self, real: Iterator[Any]) -> Iterator[Any]:
+        """Like `_following`, for an order on an index. A part is sent while the loader draws the one before."""
+        announcer, reading, part, position = self._announcer, self._reading, self._part, 1
+        # A loader draws one more item for its workers just before it returns its first batch.
+        due = min(part.first + reading.prefetched + 1, part.end)
+        while True:
+            yield from islice(real, due - position)
+            probe, position = list(islice(real, 1)), due + 1
+            goes_on = quietly(announcer.await_part) and self._is_announced(due, probe)
+            if goes_on:
+                self._expect_after_last_part()
+            goes_on = goes_on and bool(probe) and self._part.is_cut and self._extend(announcer.start_extending, due)
+            yield from probe
+            if not goes_on:
+                return
+            # The loader gets no item of a part before the agent has it. The next epoch is known before this one ends.
+            part = self._part
+            due = part.first if part.is_cut else max(min(part.first, (position + part.end) // 2), position)
+
+    def _is_announced(self, position: int, probe: list[Any]) -> bool:
+        """Whether the real item at `position` is that of the order. Returns False after a warning."""
+        if position >= self._part.end or self._part.has_at(position, probe):
+            return True
+        warn(f"{self._name} chooses its samples during the epoch, so the announced order is wrong")
+        return False
+
+    def _expect_after_last_part(self) -> None:
+        if not self._part.is_cut and self._rehearsal and self._rehearsal.ahead:
+            quietly(self._announcer.expect, self._reading, self._rehearsal.ahead)
+
+    def _extend(self, announce: Callable[[Any, Reading, Draw, int], bool], position: int) -> bool:
         """Announces the next part. Returns False after a warning."""
         part = self._next_part()
         if part is None:
@@ -290,7 +371,7 @@ class _Pass:
         # The last part may begin with a short batch.
         part.earlier, part.batch_size = self._part, self._part.batch_size
         self._part.earlier, self._part = None, part
-        return bool(quietly(self._announcer.extend, self._sampler, self._reading, part, position))
+        return bool(quietly(announce, self._sampler, self._reading, part, position))
 
     def _next_part(self) -> Draw | None:
         """The rehearsal goes on beside a list, because it predicts the next epoch."""

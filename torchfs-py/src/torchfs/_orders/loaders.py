@@ -211,9 +211,10 @@ def _reading(loader: Any, files: SampleFiles, role: Role | None) -> Reading:
     first_epoch = getattr(prepared and prepared(), "iteration", 0)
     skipped = _skipped(loader)
     reading = Reading(files, loader.num_workers, first_epoch=first_epoch, skipped=skipped, restart=restart, by_loader=True)
+    reading = replace(reading, prefetched=loader.num_workers * (loader.prefetch_factor or 0))
     if role is None or role.batches is None:
         return replace(reading, epoch=role.epoch if role else None)
-    drawn = role.batches + loader.num_workers * (loader.prefetch_factor or 0)
+    drawn = role.batches + reading.prefetched
     if isinstance(_owner(loader), ResumableSampler):
         # It knows its epoch and yields only what remains. The trainer may have counted for another number of ranks.
         return replace(reading, items=drawn, items_ahead=drawn)

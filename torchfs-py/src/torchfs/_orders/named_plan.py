@@ -97,12 +97,13 @@ class NamedPlan:
             return
         if isinstance(lines, FileLines) and lines.digest:
             numbers = map(lines.files.numbers.__getitem__, order.indices)
+            fields = {**place, **order.hints, **lines.files.binding}
             try:
-                self._order.announce_indices(epoch, lines.files.directory, lines.digest, numbers, **place, **order.hints)
+                self._order.announce_indices(epoch, lines.files.directory, lines.digest, numbers, **fields)
                 return
             except OSError as error:
                 # The directory has other files by now, or an agent of an earlier release has taken over.
-                if error.errno not in (errno.ESTALE, errno.EOPNOTSUPP):
+                if error.errno not in (errno.ESTALE, errno.EOPNOTSUPP) or "select" in fields:
                     raise
                 lines.digest = None
         # A part of indices, or the order of `gather`, can exceed a text.

@@ -97,7 +97,7 @@ class NamedOrder:
             self.mount.announce_records({"name": claim.name, "epoch": epoch, "until": "exit", **optional}, files, ranges)
             claim.announced = True
 
-    def announce_indices(self, epoch: int, path: str, digest: str, numbers: Iterable[int], **optional: int) -> None:
+    def announce_indices(self, epoch: int, path: str, digest: str, numbers: Iterable[int], **optional: Any) -> None:
         """Like `announce`, for numbers in the listing of a directory. The error is ESTALE if it has another digest by now."""
         assert isinstance(self.mount, AgentMount)
         with _lock:

@@ -13,6 +13,7 @@ from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.file_orders import FileLines, file_lines
 from torchfs._datasets.record_orders import RecordLines, record_indexes
 from torchfs._orders.orders import follows_names
+from torchfs._samplers.indexed import is_indexed
 from torchfs.agent_mount import AgentMount
 from torchfs.files import agent_of, first_path, name_files
 from torchfs.mount import Mount, PathLike, find_mount
@@ -21,6 +22,8 @@ from torchfs.plan import EpochPlan, plan_of
 
 # The samples in a part of an order. A cache evicts best if it knows whole epochs. Records are not cached.
 _PART_INDICES, _PART_LINES, _PART_RECORDS = 1 << 22, 1 << 20, 1 << 16
+# The agent looks up each sample of a dataset on an index, in about 50 microseconds. The first batch waits for the first part.
+_FIRST_PART_INDEXED, _PART_INDEXED = 1 << 11, 1 << 16
 # Two parts fit into one text.
 _PART_TEXT_BYTES = 96 << 20
 
@@ -33,6 +36,8 @@ class SampleFiles:
 
     # For `bind_loaders`.
     snapshot_roots: Sequence[SnapshotRoot] = ()
+    # Whether some samples are read by the index of a snapshot.
+    is_indexed = False
 
     def __init__(self, dataset: Any, paths: Iterable[PathLike] | None = None, mount: PathLike | None = None) -> None:
         if isinstance(paths, (str, bytes)):
@@ -42,6 +47,7 @@ class SampleFiles:
         samples = dataset if paths is None else list(paths)
         self.lines: Any = []
         self.snapshot_roots = snapshot_roots(samples)
+        self.is_indexed = is_indexed(samples)
         if record_indexes(samples):
             self._find_records(samples)
             return
@@ -70,8 +76,15 @@ class SampleFiles:
         return os.path.dirname(os.path.commonprefix(plain)) or "loader"
 
     @property
+    def first_part_samples(self) -> int:
+        """How many samples a named order announces before its first batch. Later parts grow to `part_samples`."""
+        return _FIRST_PART_INDEXED if self.is_indexed else self.part_samples
+
+    @property
     def part_samples(self) -> int:
         """How many samples a named order announces at a time."""
+        if self.is_indexed:
+            return _PART_INDEXED
         if isinstance(self.lines, RecordLines):
             return _PART_RECORDS
         return _PART_INDICES if isinstance(self.lines, FileLines) and self.lines.digest else part_lines(self.lines)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, suppress
 from itertools import islice, repeat
 from operator import index
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -24,7 +24,7 @@ from torchfs.notices import LIBRARIES, package_of
 # For an order that cannot have parts. Samplers that never end may claim any length, and a mount accepts about this many paths.
 SAMPLES_MAX = 20_000_000
 
-# Saving the state of a program's own sampler can take long, so it runs this far at a time.
+# Saving the state of a program's own sampler can take long, so it runs up to this far at a time.
 _OWN_SAMPLES_AT_ONCE = 1 << 22
 
 # Shorter tensors become lists, also in a rehearsal.
@@ -32,15 +32,28 @@ _LISTED_MAX = 4096
 
 _SEQUENCE_ITERATORS = {type(iter([0])), type(iter((0,))), type(iter(range(0)))}
 
+# A part has at most so many times the samples of the one before.
+_GROWTH = 4
+
+
+class FirstPart(NamedTuple):
+    """A short first part, from which the parts of an order grow. It has at least `samples` samples and `items` items."""
+
+    samples: int
+    items: int = 0
+    # The position at which it begins. Earlier items are not read, and have parts of their own.
+    position: int = 0
+
 
 class Draw:
     """The items of an iterator of samples or batches, as one array of indices. It may be a part of them.
 
     samples: it ends with the item that reaches this number.
     first: the position of its first item among all. Positions count items.
+    items_min: it goes on beyond `samples` until it has so many items.
     """
 
-    def __init__(self, items: Iterable[Any], samples: int = SAMPLES_MAX, first: int = 0) -> None:
+    def __init__(self, items: Iterable[Any], samples: int = SAMPLES_MAX, first: int = 0, items_min: int = 0) -> None:
         self.indices = indices = array("q")
         # Where each item begins in `indices`, and where the last one ends.
         self.starts = starts = array("q", [0])
@@ -60,7 +73,7 @@ class Draw:
             except TypeError:
                 raise TypeError(f"the sampler yields {reprlib.repr(item)}, which is no index or batch of indices") from None
             starts.append(len(indices))
-            if len(indices) >= samples:
+            if len(indices) >= samples and len(starts) > items_min:
                 self.is_cut = True
                 break
 
@@ -81,6 +94,8 @@ class Draw:
         """Whether `items`, which is one item or empty at the end, is at `position`."""
         if position >= self.end:
             return not items
+        if self.earlier and position < self.first:
+            return self.earlier.has_at(position, items)
         start, end = self.starts[position - self.first : position - self.first + 2]
         return Draw(items).indices == self.indices[start:end]
 
@@ -110,16 +125,17 @@ class Rehearsal:
         with Rollback(self._sampler), self._compact():
             self._iterator.load_state_dict(copy.deepcopy(state))
 
-    def run(self, count: int | None, then: Callable[[], Any] | None, samples: int = SAMPLES_MAX) -> tuple[Draw, Any]:
-        """The first part of the first `count` items, and `ahead`. A part has about `samples` samples.
+    def run(
+        self, count: int | None, then: Callable[[], Any] | None, samples: int = SAMPLES_MAX, first: FirstPart | None = None
+    ) -> tuple[Draw, Any]:
+        """The first part of the first `count` items, and `ahead`. A part has about `samples` samples, or grows from `first`.
 
         `then` sees the sampler as it will be after the last item. Its result is dropped if it depends on a global generator,
         because the model draws from that too.
         """
-        self._then = then
-        self._parts_at_once = 1 if self._is_of_libraries else max(_OWN_SAMPLES_AT_ONCE // samples, 1)
+        self._then, self._part_samples = then, samples
         with Rollback(self._sampler) as rollback:
-            self._running.append(_parts(_limited(self._sampler, self._iterator, count), samples))
+            self._running.append(_parts(_limited(self._sampler, self._iterator, count), samples, first))
             self._iterator = None
             self._draw(rollback, rollback)
         if self._running:
@@ -138,9 +154,11 @@ class Rehearsal:
 
     def _draw(self, rollback: Rollback, start: Rollback) -> None:
         """Runs inside of `rollback`. `start` is that of the first part."""
+        # The first batch waits for one part only. Later, the parts take no more memory than the saved state does.
+        ahead_samples = 0 if rollback is start else min(rollback.saved_items, _OWN_SAMPLES_AT_ONCE)
         try:
             with self._compact():
-                self._drawn.extend(islice(self._running[0], self._parts_at_once))
+                self._drawn.extend(islice(self._running[0], max(ahead_samples // self._part_samples, 1)))
                 if rollback is start:
                     self.may_differ |= rollback.may_differ()
                 if rollback.drew_globally():
@@ -183,8 +201,10 @@ def _abandon(sampler: Any, running: list[Iterator[Draw]], start: Rollback) -> No
             running.clear()
 
 
-def draw(sampler: Any, iterator: Iterator[Any], count: int | None, samples: int = SAMPLES_MAX) -> Draw:
-    return Draw(_limited(sampler, iterator, count), samples)
+def draw(
+    sampler: Any, iterator: Iterator[Any], count: int | None, samples: int = SAMPLES_MAX, first: FirstPart | None = None
+) -> Draw:
+    return next(_parts(_limited(sampler, iterator, count), samples, first))
 
 
 def _limited(sampler: Any, iterator: Iterator[Any], count: int | None) -> Iterator[Any]:
@@ -192,11 +212,19 @@ def _limited(sampler: Any, iterator: Iterator[Any], count: int | None) -> Iterat
     return islice(items_of(iterator), min(2 * len(sampler) + 16, sys.maxsize) if count is None else count)
 
 
-def _parts(items: Iterator[Any], samples: int) -> Iterator[Draw]:
-    part = Draw(items, samples)
+def _parts(items: Iterator[Any], samples: int, first: FirstPart | None) -> Iterator[Draw]:
+    first, position = first or FirstPart(samples), 0
+    while position < first.position:
+        part = Draw(islice(items, first.position - position), samples, position)
+        position = part.end
+        part.is_cut |= position == first.position
+        yield part
+        if not part.is_cut:
+            return
+    part = Draw(items, first.samples, position, first.items)
     yield part
     while part.is_cut:
-        part = Draw(items, samples, part.end)
+        part = Draw(items, min(_GROWTH * len(part.indices), samples), part.end)
         yield part
 
 
@@ -211,9 +239,9 @@ def peek(iterator: Iterator[Any], count: int | None) -> Draw | None:
     return None if parts is None else next(parts)
 
 
-def peek_parts(iterator: Iterator[Any], count: int | None, samples: int) -> Iterator[Draw] | None:
+def peek_parts(iterator: Iterator[Any], count: int | None, samples: int, first: FirstPart | None = None) -> Iterator[Draw] | None:
     """The first `count` items of `iterator` if it merely walks through a list."""
-    return _parts(islice(copy.copy(iterator), count), samples) if type(iterator) in _SEQUENCE_ITERATORS else None
+    return _parts(islice(copy.copy(iterator), count), samples, first) if type(iterator) in _SEQUENCE_ITERATORS else None
 
 
 def layers_of(sampler: Any) -> list[Any]:

@@ -65,6 +65,8 @@ class Rollback:
         # The containers among them whose items are not saved.
         self._shallow: set[int] = set()
         self._names: set[str] = set()
+        # The items of all saved containers, arrays and tables. Saving takes time in proportion.
+        self.saved_items = 0
         self._name = name_of(sampler)
         self._globals = _global_generators() if with_globals else []
         # The classes of datasets and other helpers, and modules. Only their functions that are named can run.
@@ -209,6 +211,7 @@ class Rollback:
 
     def _save_container(self, container: Any, *, nested: bool) -> None:
         items = _items(container)
+        self.saved_items += len(items)
         if not isinstance(container, tuple):
             self._undo.append(partial(_refill, container, items))
         if nested and not _CONSTANTS.issuperset(map(type, items)):
@@ -219,13 +222,16 @@ class Rollback:
         if torch.is_tensor(values):
             if values.numel() * values.element_size() <= _ARRAY_BYTES_MAX and not (values.requires_grad or values.is_sparse):
                 tensor = values.clone()
+                self.saved_items += values.numel()
                 self._undo.append(lambda: torch.equal(values, tensor) or values.copy_(tensor))
         elif values.nbytes <= _ARRAY_BYTES_MAX and values.flags.writeable and type(values).__name__ != "memmap":
             self._undo.append(partial(values.__setitem__, ..., values.copy()))
+            self.saved_items += values.size
 
     def _save_table(self, table: Any) -> None:
         if table.size * 8 <= _ARRAY_BYTES_MAX:
             saved = table.copy()
+            self.saved_items += table.size
             self._undo.append(lambda: table.equals(saved) or table.__init__(saved))
 
 

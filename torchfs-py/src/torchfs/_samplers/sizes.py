@@ -13,7 +13,7 @@ from typing import Any
 from torchfs._client.agent import agent_for
 from torchfs._client.urls import is_url, path_of
 from torchfs._datasets.record_orders import _records_of
-from torchfs.files import _is_concatenated, _is_subset, agent_of, paths_of
+from torchfs.files import _is_concatenated, _is_subset, _listed_files, agent_of, paths_of
 
 # The units of the program's flags.
 _SIZE = re.compile(r"\s*(\d+\.?\d*|\.\d+)\s*(?:([kmgtp])(i|ib|b)?|b)?\s*", re.ASCII)
@@ -60,7 +60,8 @@ def has_near_copies(dataset: Any, spacing: int = 1) -> bool:
         return 2 * near > len(positions)
     if _is_subset(dataset) and len(dataset) > 1:
         kept = dataset.indices
-        distance = index(kept.max() - kept.min() if hasattr(kept, "ndim") else max(kept) - min(kept))
+        ends = (kept[0], kept[-1]) if isinstance(kept, range) else kept
+        distance = index(kept.max() - kept.min() if hasattr(kept, "ndim") else max(ends) - min(ends))
         return has_near_copies(dataset.dataset, max(spacing * distance // (len(kept) - 1), 1))
     return _is_concatenated(dataset) and any(has_near_copies(each, spacing) for each in dataset.datasets)
 
@@ -79,6 +80,8 @@ def _sizes(dataset: Any, positions: list[int]) -> Iterator[int]:
             shares.setdefault(owner, []).append(position - starts[owner])
         for owner, share in shares.items():
             yield from _sizes(dataset.datasets[owner], share)
+    elif (files := _listed_files(dataset)) and len(files) == len(dataset) and (known := files.sizes_of(positions)):
+        yield from known
     elif (listed := getattr(dataset, "_sizes", None)) is not None and agent_of(dataset) and len(listed) == len(dataset):
         yield from (listed[each] for each in positions)
     else:
@@ -87,6 +90,8 @@ def _sizes(dataset: Any, positions: list[int]) -> Iterator[int]:
 
 
 def _paths_at(dataset: Any, positions: list[int]) -> list[str]:
+    if (files := _listed_files(dataset)) is not None and len(files) == len(dataset):
+        return files.subset(positions)[:]
     wanted = set(positions)
     try:
         paths = {position: path for position, path in enumerate(paths_of(dataset)) if position in wanted}

@@ -14,6 +14,9 @@ from typing import Any
 _LOADER = "torch.distributed.checkpoint.state_dict_loader"
 _FIRST_KEYS = ("seed", "epoch", "consumed")
 
+# `shuffle` in the state of a full shuffle: the order of DistributedSampler, and that of `KeyedPermutation`.
+SHUFFLE_STORED, SHUFFLE_COMPUTED = 1, 4
+
 
 class StateTemplate(dict[str, Any]):
     """Hides the later keys from a load whose checkpoint has none. They keep their values, so they match the sampler."""
@@ -25,6 +28,9 @@ class StateTemplate(dict[str, Any]):
                 continue
             samplers = [key.removesuffix("consumed") for key in stored if key.endswith("consumed")]
             if "window" not in self and not any(f"{sampler}fingerprint" in stored for sampler in samplers):
+                if self.get("shuffle") == SHUFFLE_COMPUTED:
+                    # A release without these keys computed no order.
+                    self["shuffle"] = SHUFFLE_STORED
                 return {key: self[key] for key in _FIRST_KEYS}.items()
             if not any(f"{sampler}snapshot" in stored for sampler in samplers):
                 return {key: value for key, value in super().items() if key != "snapshot"}.items()

@@ -33,7 +33,7 @@ class WindowOrder:
         window_samples = self._samples // self._windows
         self._run_samples = max(min(_RUN_BYTES_MAX // sample_bytes, window_samples // RUNS_MIN), 1)
         self._sections = window_samples // self._run_samples
-        positions = _positions(dataset)
+        positions = None if _is_ascending(dataset) else _positions(dataset)
         self._by_position = None if positions is None else positions.argsort(stable=True)
 
     def window_at(self, place: int) -> int:
@@ -94,6 +94,14 @@ def _shuffled_by_rank(samples: torch.Tensor, ranks: int, places: torch.Tensor) -
     order = torch.empty_like(samples)
     order[places[(places % ranks).argsort(stable=True)]] = samples
     return order
+
+
+def _is_ascending(dataset: Any) -> bool:
+    """Whether it is known without a look at each index that all Subsets keep the order of their samples."""
+    if _is_subset(dataset):
+        kept = dataset.indices
+        return isinstance(kept, range) and kept.start >= 0 and kept.step > 0 and _is_ascending(dataset.dataset)
+    return not _is_concatenated(dataset) or all(map(_is_ascending, dataset.datasets))
 
 
 def _positions(dataset: Any) -> torch.Tensor | None:

@@ -134,6 +134,7 @@ impl ListedOrder {
             match number {
                 Some(number) if order.wants(number) => return FileWorth::Needed,
                 Some(_) => worth = FileWorth::Idle,
+                None if table.may_lack(key) => worth = FileWorth::Idle,
                 None => {}
             }
         }

@@ -1,14 +1,15 @@
-//! [`RecordWindow`]: follows the reader of one name through its epochs. Bookkeeping only: no I/O, no clock.
+//! [`RecordWindow`]: chooses the records of one name that wait in memory. Bookkeeping only: no I/O, no clock.
 //!
-//! Only the places near the reader are indexed, so the cost does not depend on the length of an order. A record that is
-//! far behind the latest read counts as skipped.
+//! An [`OrderFollower`] knows where the reader is. Only the places near the reader are indexed for it, so the cost does
+//! not depend on the length of an order.
 //!
 //! Records are fetched in their order, up to the *lead* ahead of the reader. Each takes along its *run*: the records that
 //! are stored next to it and are needed within the *reach*. So a reader that shuffles within a window gets whole shards.
 
 use super::part::{OrderPart, RecordKey, RecordSite};
 use crate::error::Result;
-use crate::policy::{EpochProgress, check_continued};
+use crate::policy::EpochProgress;
+use crate::policy::follower::{EntryIndex, FollowerRules, OrderFollower, PartHeader, PlacedPart};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -39,119 +40,74 @@ const DRIFT_TURNS: u64 = 8;
 /// Limits of that distance in records.
 const DRIFT_RECORDS: (u64, u64) = (64, 1 << 16);
 
-/// The reader has jumped beyond that distance after this many reads in a row that are near each other.
-const JUMP_READS: u32 = 16;
+/// The drift is small beside an order, so a read within it is no accident and moves the reader at once.
+const RULES: FollowerRules = FollowerRules { cursor_run: 1, is_lasting: true };
 
 /// The epochs of one name. `T` is the content of a fetched record.
 #[derive(Debug)]
 pub struct RecordWindow<T> {
-    parts: VecDeque<PlacedPart>,
+    follower: OrderFollower<RecordSlots<T>>,
+    /// All places before this one were offered.
+    offered_end: u64,
+    /// Its part of the memory.
+    share_bytes: u64,
+}
+
+/// The indexed places.
+#[derive(Debug)]
+struct RecordSlots<T> {
     /// The places from `front` on.
     slots: VecDeque<RecordSlot<T>>,
     front: u64,
     /// The bytes of all places before the end of the slots.
     planned_bytes: u64,
-    /// The unread records of the slots, with their places.
+    /// The unread records, with their places.
     unread: BTreeSet<(RecordKey, u64)>,
     /// Those of them that were not offered for fetching.
     unoffered: BTreeSet<(RecordSite, u64)>,
-    /// The place after the latest that was read.
-    read_end: u64,
-    /// All places before this one were offered.
-    offered_end: u64,
     /// Bytes of the slots with content.
     ahead_bytes: u64,
-    /// Its part of the memory.
-    share_bytes: u64,
-    turn_records: u64,
-    /// The epoch that the reader has last declared to begin.
-    begun: Option<u64>,
-    /// The latest read if it was far ahead, and how many in a row were near it.
-    far_reads: Option<(u64, u32)>,
-}
-
-#[derive(Debug)]
-struct PlacedPart {
-    /// The first place of its epoch, and its own.
-    epoch_start: u64,
-    start: u64,
-    part: OrderPart,
 }
 
 #[derive(Debug)]
 struct RecordSlot<T> {
     /// The bytes of all places before it.
     start_bytes: u64,
-    /// `None` if it was read.
+    is_read: bool,
+    /// `None` if it was read, or is too large to be a record.
     record: Option<(RecordKey, RecordSite)>,
     content: Option<T>,
 }
 
-impl PlacedPart {
-    fn end(&self) -> u64 {
-        self.start + self.part.count()
-    }
-}
-
 impl<T> Default for RecordWindow<T> {
     fn default() -> Self {
-        RecordWindow {
-            parts: VecDeque::new(),
-            slots: VecDeque::new(),
-            front: 0,
-            planned_bytes: 0,
-            unread: BTreeSet::new(),
-            unoffered: BTreeSet::new(),
-            read_end: 0,
-            offered_end: 0,
-            ahead_bytes: 0,
-            share_bytes: 0,
-            turn_records: 1,
-            begun: None,
-            far_reads: None,
-        }
+        let (unread, unoffered) = Default::default();
+        let slots =
+            RecordSlots { slots: VecDeque::new(), front: 0, planned_bytes: 0, unread, unoffered, ahead_bytes: 0 };
+        RecordWindow { follower: OrderFollower::new(slots, RULES), offered_end: 0, share_bytes: 0 }
     }
 }
 
-impl<T> RecordWindow<T> {
-    /// Adds an epoch, which replaces those with the same or a higher number, or a further part of the last one.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a part of another epoch.
+impl<T: Clone> RecordWindow<T> {
+    /// As [`OrderFollower::announce`].
     pub fn announce(&mut self, part: OrderPart) -> Result<()> {
-        if part.continues {
-            check_continued(part.epoch, self.parts.back().map(|last| last.part.epoch))?;
-        } else {
-            self.forget_from(part.epoch);
-        }
-        let start = self.end().max(self.front);
-        let epoch_start = self.parts.back().filter(|_| part.continues).map_or(start, |last| last.epoch_start);
-        self.turn_records = part.turn_records;
-        self.parts.push_back(PlacedPart { epoch_start, start, part });
-        self.advance();
+        let drift = part.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1);
+        let header = PartHeader { epoch: part.epoch, continues: part.continues, count: part.count(), drift };
+        self.follower.announce(header, part)?;
+        self.cut(self.follower.end() - header.count);
         Ok(())
     }
 
     /// Removes the epochs with this number or a higher one.
     pub fn forget_from(&mut self, epoch: u64) {
-        self.parts.retain(|other| other.part.epoch < epoch);
-        let end = self.end().max(self.front);
-        while self.planned_end() > end {
-            self.clear(self.planned_end() - 1);
-            self.planned_bytes = self.slots.pop_back().map_or(0, |slot| slot.start_bytes);
-        }
-        (self.read_end, self.offered_end) = (self.read_end.min(end), self.offered_end.min(end));
+        self.follower.forget_from(epoch);
+        self.cut(self.follower.end());
     }
 
     /// Skips what is left of the epochs before this one.
     pub fn begin(&mut self, epoch: u64) {
-        let start = self.parts.iter().find(|other| other.part.epoch >= epoch).map_or(self.end(), |first| first.start);
-        while self.front < start && !self.slots.is_empty() {
-            self.pop_front();
-        }
-        (self.front, self.read_end) = (self.front.max(start), self.read_end.max(start));
-        self.parts.retain(|other| other.part.epoch >= epoch);
-        self.begun = Some(epoch);
+        self.follower.begin(epoch);
+        self.follower.skip_to(epoch);
         self.advance();
     }
 
@@ -161,50 +117,40 @@ impl<T> RecordWindow<T> {
         self.advance();
     }
 
-    /// The first unread place of a record, and how far it is ahead of the reader.
+    /// The first unread place of a record, and how far it is from the reader.
     pub fn find(&self, key: RecordKey) -> Option<(u64, u64)> {
-        let &(_, place) = self.unread.range((key, 0)..).next().filter(|(found, _)| *found == key)?;
-        // A rank that waits for the others at the end of an epoch must not take their last reads.
-        let placed = self.parts.iter().rfind(|placed| placed.start <= place)?;
-        let is_waiting = self.read_end <= placed.epoch_start && self.begun.is_some_and(|it| it < placed.part.epoch);
-        Some((place, place.saturating_sub(self.read_end) + if is_waiting { REACH_RECORDS } else { 0 }))
+        self.follower.find(key).map(|place| (place, self.follower.distance(place)))
     }
 
-    /// Marks a place from [`RecordWindow::find`] as read. Returns its epoch, and its content if it was fetched.
-    pub fn take(&mut self, place: u64) -> Option<(EpochProgress, Option<T>)> {
-        let content = self.clear(place);
-        // A program may look at any sample in between. That must not skip all before it.
-        let near = self.far_reads.filter(|(last, _)| last.abs_diff(place) <= self.drift());
-        let reads = near.map_or(1, |(_, reads)| reads + 1);
-        self.far_reads = (place > self.read_end + self.drift() && reads < JUMP_READS).then_some((place, reads));
-        if self.far_reads.is_none() {
-            self.read_end = self.read_end.max(place + 1);
-        }
-        let number = self.part_at(place).map(|(part, _)| part.epoch);
-        let epoch = self.progress().find(|epoch| Some(epoch.epoch) == number);
+    /// Records the read of a place from [`RecordWindow::find`]. Returns the number and the length of its epoch, and its
+    /// content if it was fetched. After a stray or repeated read, the content still waits for its turn.
+    pub fn take(&mut self, place: u64) -> Option<((u64, u64), Option<T>)> {
+        let (slot, epoch) = (self.follower.index.slot(place), self.follower.part_at(place)?.header.epoch);
+        let ((key, _), content, entries) = (slot.record?, slot.content.clone(), self.follower.epoch_entries(epoch));
+        self.follower.read(key, Some(place));
         self.advance();
-        Some((epoch?, content))
+        Some(((epoch, entries), content))
     }
 
     /// The most bytes of the next group, if one is due and its share has room.
     pub fn due_bytes(&self) -> Option<u64> {
-        let (lead_records, lead_bytes) = self.lead();
-        let (group_bytes, next) = (self.group_bytes(), self.offered_end.max(self.front));
-        let has_places =
-            next + GROUP_RECORDS <= self.read_end + lead_records || self.end() <= self.read_end + lead_records;
+        let ((lead_end, lead_bytes), index) = (self.lead(), &self.follower.index);
+        let (group_bytes, next) = (self.group_bytes(), self.offered_end);
+        let has_places = self.follower.end().min(next + GROUP_RECORDS) <= lead_end;
         let has_bytes = self.distance_bytes(next) + group_bytes <= lead_bytes;
-        let is_due = next < self.planned_end().min(self.read_end + lead_records) && has_places && has_bytes;
-        (is_due && self.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
+        let is_due = next < index.end().min(lead_end) && has_places && has_bytes;
+        (is_due && index.ahead_bytes + group_bytes <= self.share_bytes).then_some(group_bytes)
     }
 
     /// Offers the next records for fetching, with their runs. The first may exceed [`RecordWindow::due_bytes`]. Their
     /// reader fetches those that get no [content](RecordWindow::fetching).
     pub fn next_group(&mut self) -> Vec<(u64, RecordKey)> {
-        let ((lead_records, lead_bytes), mut room) = (self.lead(), self.group_bytes());
-        let (mut group, first) = (Vec::new(), self.offered_end.max(self.front));
-        let end = self.planned_end().min(self.read_end + lead_records).min(first + GROUP_RECORDS);
+        let ((lead_end, lead_bytes), mut room) = (self.lead(), self.group_bytes());
+        let (mut group, first) = (Vec::new(), self.offered_end);
+        let end = self.follower.index.end().min(lead_end).min(first + GROUP_RECORDS);
         for place in first..end {
-            let unoffered = self.slot(place).record.filter(|&(_, site)| self.unoffered.contains(&(site, place)));
+            let index = &self.follower.index;
+            let unoffered = index.slot(place).record.filter(|&(_, site)| index.unoffered.contains(&(site, place)));
             let len = unoffered.map_or(0, |(key, _)| key.len.into());
             let is_full = group.len() as u64 == GROUP_RECORDS || (!group.is_empty() && len > room);
             if place > first && (is_full || self.distance_bytes(place) >= lead_bytes) {
@@ -212,7 +158,7 @@ impl<T> RecordWindow<T> {
             }
             self.offered_end = place + 1;
             let Some((key, site)) = unoffered else { continue };
-            self.unoffered.remove(&(site, place));
+            self.follower.index.unoffered.remove(&(site, place));
             group.push((place, key));
             room = room.saturating_sub(len);
             if self.reach_bytes() > 0 {
@@ -227,18 +173,19 @@ impl<T> RecordWindow<T> {
         let (area, mut run) = (first.0.area, first.0.at..first.0.at + len);
         for is_forward in [true, false] {
             while (group.len() as u64) < GROUP_RECORDS {
+                let index = &self.follower.index;
                 let next = match is_forward {
-                    true => self.unoffered.range((Bound::Excluded(first), Bound::Unbounded)).next(),
-                    false => self.unoffered.range(..first).next_back(),
+                    true => index.unoffered.range((Bound::Excluded(first), Bound::Unbounded)).next(),
+                    false => index.unoffered.range(..first).next_back(),
                 };
                 let Some(&(site, place)) = next.filter(|(site, _)| site.area == area) else { break };
-                let Some((key, _)) = self.slot(place).record else { break };
+                let Some((key, _)) = index.slot(place).record else { break };
                 let (len, end) = (u64::from(key.len), site.at + u64::from(key.len));
                 let is_near = site.at <= run.end + GAP_BYTES_MAX && run.start <= end + GAP_BYTES_MAX;
                 if !is_near || len > *room || self.distance_bytes(place) >= self.reach_bytes() {
                     break;
                 }
-                self.unoffered.remove(&(site, place));
+                self.follower.index.unoffered.remove(&(site, place));
                 group.push((place, key));
                 (run, *room) = (run.start.min(site.at)..run.end.max(end), *room - len);
             }
@@ -247,41 +194,32 @@ impl<T> RecordWindow<T> {
 
     /// Notes the fetch of a record from [`RecordWindow::next_group`].
     pub fn fetching(&mut self, place: u64, content: T) {
-        let slot = &mut self.slots[(place - self.front) as usize];
-        self.ahead_bytes += slot.record.map_or(0, |(key, _)| key.len.into());
+        let index = &mut self.follower.index;
+        let slot = &mut index.slots[(place - index.front) as usize];
+        index.ahead_bytes += slot.record.map_or(0, |(key, _)| key.len.into());
         slot.content = Some(content);
     }
 
     pub fn progress(&self) -> impl Iterator<Item = EpochProgress> {
-        let is_last =
-            |at: usize| self.parts.get(at + 1).is_none_or(|next| next.part.epoch != self.parts[at].part.epoch);
-        self.parts.iter().enumerate().filter(move |(at, _)| is_last(*at)).map(|(_, last)| {
-            let entries = last.end() - last.epoch_start;
-            let read = self.read_end.saturating_sub(last.epoch_start).min(entries);
-            EpochProgress { epoch: last.part.epoch, entries, read }
-        })
+        self.follower.progress()
     }
 
     /// The parts that are not read completely, and the last one.
     pub fn parts(&self) -> impl Iterator<Item = &OrderPart> {
-        self.parts.iter().map(|placed| &placed.part)
+        self.follower.parts().iter().map(|placed| &placed.entries)
     }
 
     /// The part with a place, and the index of the place in it.
     pub fn part_at(&self, place: u64) -> Option<(&OrderPart, usize)> {
-        let placed = self.parts.iter().rfind(|placed| placed.start <= place)?;
-        Some((&placed.part, (place - placed.start) as usize))
+        self.follower.part_at(place).map(|placed| (&placed.entries, (place - placed.first) as usize))
     }
 
-    /// The lead in places and in bytes.
+    /// The place at which the lead ends, and its bytes.
     fn lead(&self) -> (u64, u64) {
-        let turns = self.turn_records.saturating_mul(LEAD_TURNS).min(REACH_RECORDS);
-        let lead_bytes = self.distance_bytes(self.read_end + turns).max(LEAD_BYTES);
-        (turns.max(LEAD_RECORDS), lead_bytes.min(self.share_bytes))
-    }
-
-    fn drift(&self) -> u64 {
-        self.turn_records.saturating_mul(DRIFT_TURNS).clamp(DRIFT_RECORDS.0, DRIFT_RECORDS.1)
+        let turn_records = self.follower.parts().back().map_or(1, |last| last.entries.turn_records);
+        let (turns, reader) = (turn_records.saturating_mul(LEAD_TURNS).min(REACH_RECORDS), self.follower.position());
+        let lead_bytes = self.distance_bytes(reader + turns).max(LEAD_BYTES);
+        (reader + turns.max(LEAD_RECORDS), lead_bytes.min(self.share_bytes))
     }
 
     fn group_bytes(&self) -> u64 {
@@ -295,67 +233,95 @@ impl<T> RecordWindow<T> {
 
     /// The bytes of the indexed places between the reader and a place.
     fn distance_bytes(&self, place: u64) -> u64 {
+        let RecordSlots { slots, front, planned_bytes, .. } = &self.follower.index;
         let bytes_before = |place: u64| {
-            let slot = self.slots.get(place.saturating_sub(self.front) as usize);
-            slot.map_or(self.planned_bytes, |slot| slot.start_bytes)
+            slots.get(place.saturating_sub(*front) as usize).map_or(*planned_bytes, |slot| slot.start_bytes)
         };
-        bytes_before(place).saturating_sub(bytes_before(self.read_end))
+        bytes_before(place).saturating_sub(bytes_before(self.follower.position()))
     }
 
+    /// Drops the slots of withdrawn entries, from a place on.
+    fn cut(&mut self, end: u64) {
+        let index = &mut self.follower.index;
+        while index.end() > end {
+            index.clear(index.end() - 1);
+            index.planned_bytes = index.slots.pop_back().map_or(0, |slot| slot.start_bytes);
+        }
+        self.offered_end = self.offered_end.min(end);
+        self.advance();
+    }
+
+    /// Drops the places and parts behind the reader, and indexes the next places.
+    fn advance(&mut self) {
+        while self.follower.pop_finished().is_some() {}
+        let (low, reader) = (self.follower.low(), self.follower.position());
+        self.follower.index.drop_before(low);
+        self.offered_end = self.offered_end.max(low);
+        let near_end = reader + self.follower.drift().max(LEAD_RECORDS);
+        for place in self.follower.index.end()..self.follower.end().min(reader + REACH_RECORDS) {
+            if place >= near_end && self.distance_bytes(place) >= self.reach_bytes() {
+                break;
+            }
+            let record = self.part_at(place).and_then(|(part, at)| part.entry(at));
+            self.follower.index.push(record);
+        }
+    }
+}
+
+impl<T> RecordSlots<T> {
     fn slot(&self, place: u64) -> &RecordSlot<T> {
         &self.slots[(place - self.front) as usize]
     }
 
     fn end(&self) -> u64 {
-        self.parts.back().map_or(0, PlacedPart::end)
-    }
-
-    fn planned_end(&self) -> u64 {
         self.front + self.slots.len() as u64
     }
 
-    /// Drops the places and parts behind the reader, and indexes the next places.
-    fn advance(&mut self) {
-        let drift = self.drift();
-        let is_passed = |front: u64, slot: &RecordSlot<T>, read_end: u64| {
-            front < read_end && (slot.record.is_none() || front + drift < read_end)
-        };
-        while self.slots.front().is_some_and(|slot| is_passed(self.front, slot, self.read_end)) {
-            self.pop_front();
-        }
-        // A finished epoch stays until the next one is read.
-        while self.parts.get(1).is_some_and(|next| next.start <= self.front && next.epoch_start < self.read_end) {
-            self.parts.pop_front();
-        }
-        for place in self.planned_end()..self.end().min(self.read_end + REACH_RECORDS) {
-            if place >= self.read_end + drift.max(LEAD_RECORDS) && self.distance_bytes(place) >= self.reach_bytes() {
-                break;
-            }
-            let record = self.part_at(place).and_then(|(part, at)| part.entry(at));
-            self.slots.push_back(RecordSlot { start_bytes: self.planned_bytes, record, content: None });
-            if let Some((key, site)) = record {
-                self.planned_bytes += u64::from(key.len);
-                self.unread.insert((key, place));
-                self.unoffered.insert((site, place));
-            }
+    fn push(&mut self, record: Option<(RecordKey, RecordSite)>) {
+        let place = self.end();
+        self.slots.push_back(RecordSlot { start_bytes: self.planned_bytes, is_read: false, record, content: None });
+        if let Some((key, site)) = record {
+            self.planned_bytes += u64::from(key.len);
+            self.unread.insert((key, place));
+            self.unoffered.insert((site, place));
         }
     }
 
-    fn pop_front(&mut self) {
-        self.clear(self.front);
-        self.slots.pop_front();
-        self.front += 1;
+    fn drop_before(&mut self, place: u64) {
+        while self.front < place && !self.slots.is_empty() {
+            self.clear(self.front);
+            self.slots.pop_front();
+            self.front += 1;
+        }
+        self.front = place;
     }
 
-    fn clear(&mut self, place: u64) -> Option<T> {
+    fn clear(&mut self, place: u64) {
         let slot = &mut self.slots[(place - self.front) as usize];
-        let ((key, site), content) = (slot.record.take()?, slot.content.take());
+        slot.is_read = true;
+        let Some((key, site)) = slot.record.take() else { return };
         self.unread.remove(&(key, place));
-        match content {
+        match slot.content.take() {
             Some(_) => self.ahead_bytes -= u64::from(key.len),
             None => _ = self.unoffered.remove(&(site, place)),
         }
-        content
+    }
+}
+
+impl<T> EntryIndex for RecordSlots<T> {
+    type Key = RecordKey;
+    type Entries = OrderPart;
+
+    fn find(&self, _: &VecDeque<PlacedPart<OrderPart>>, key: RecordKey, from: u64) -> Option<u64> {
+        self.unread.range((key, from)..).next().filter(|(found, _)| *found == key).map(|&(_, place)| place)
+    }
+
+    fn is_unread(&self, _: &PlacedPart<OrderPart>, place: u64) -> bool {
+        place >= self.end() || !self.slot(place).is_read
+    }
+
+    fn pass(&mut self, _: &mut PlacedPart<OrderPart>, place: u64) {
+        self.clear(place);
     }
 }
 

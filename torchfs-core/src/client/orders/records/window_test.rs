@@ -5,6 +5,7 @@ use crate::client::orders::records::order::RecordRange;
 use crate::client::orders::records::part::PartEntries;
 use crate::error::ErrorKind;
 use crate::ids::FileKey;
+use crate::policy::follower::UNBEGUN_PLACES;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -43,9 +44,9 @@ fn fetch(window: &mut RecordWindow<u64>) -> Vec<Vec<u64>> {
 /// Returns the epoch that the read counts for, and whether the record was prefetched.
 fn read(window: &mut RecordWindow<u64>, offset: u64) -> Option<(u64, bool)> {
     fetch(window);
-    let (epoch, content) = window.take(window.find(RecordKey { offset, len: 10, file: FILE })?.0)?;
+    let ((epoch, _), content) = window.take(window.find(RecordKey { offset, len: 10, file: FILE })?.0)?;
     assert!(content.is_none_or(|content| content == offset));
-    Some((epoch.epoch, content.is_some()))
+    Some((epoch, content.is_some()))
 }
 
 #[test]
@@ -56,9 +57,12 @@ fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
         for offset in [3, 1, 0, 2].into_iter().flat_map(|worker| (0..10).map(move |at| turn + 10 * worker + at)) {
             assert_eq!(read(&mut window, offset), Some((0, true)));
         }
-        assert!(window.slots.len() as u64 <= LEAD_RECORDS);
+        assert!(window.follower.index.slots.len() as u64 <= LEAD_RECORDS);
     }
-    assert_eq!((window.ahead_bytes, window.unread.len(), window.unoffered.len()), (0, 0, 0));
+    assert_eq!(
+        (window.follower.index.ahead_bytes, window.follower.index.unread.len(), window.follower.index.unoffered.len()),
+        (0, 0, 0)
+    );
 }
 
 #[test]
@@ -76,6 +80,64 @@ fn stray_reads_far_ahead_skip_nothing() {
     window.announce(epoch(0, 0..5000)).unwrap();
     (1..40).for_each(|stray| assert_eq!(read(&mut window, 200 + stray * 100), Some((0, false))));
     (0..200).for_each(|offset| assert_eq!(read(&mut window, offset), Some((0, true))));
+}
+
+#[test]
+fn a_stray_read_leaves_its_record_for_its_turn() {
+    let mut window = with_share(1 << 20);
+    window.announce(epoch(0, 0..5000)).unwrap();
+    assert_eq!(read(&mut window, 3000), Some((0, true)));
+    (0..5000).for_each(|offset| assert_eq!(read(&mut window, offset), Some((0, true))));
+}
+
+#[test]
+fn a_record_that_is_read_twice_stays_in_the_next_epoch() {
+    let mut window = with_share(1 << 20);
+    (0..2).for_each(|number| window.announce(epoch(number, 0..1000)).unwrap());
+    (0..900).flat_map(|offset| [offset; 2]).for_each(|offset| assert!(read(&mut window, offset).is_some()));
+    assert_eq!(window.progress().map(|epoch| epoch.read).collect::<Vec<_>>(), [900, 0]);
+}
+
+#[test]
+fn a_reader_that_takes_every_tenth_record_is_followed() {
+    let mut window = with_share(10_000);
+    window.announce(epoch(0, 0..20_000)).unwrap();
+    (0..20_000).step_by(10).for_each(|offset| assert_eq!(read(&mut window, offset), Some((0, true))));
+}
+
+#[test]
+fn a_reader_that_leaves_its_epoch_for_the_next_is_found_there() {
+    let mut next: Vec<u64> = (0..2000).collect();
+    next.shuffle(&mut StdRng::seed_from_u64(1));
+    let mut window = with_share(1 << 20);
+    window.announce(epoch(0, 0..2000)).unwrap();
+    window.announce(epoch(1, next.clone())).unwrap();
+    next[..200].iter().for_each(|&offset| assert!(read(&mut window, offset).is_some()));
+    assert_eq!(window.progress().map(|epoch| epoch.epoch).collect::<Vec<_>>(), [1]);
+    next[200..].iter().for_each(|&offset| assert_eq!(read(&mut window, offset), Some((1, true))));
+}
+
+#[test]
+fn an_order_in_parts_is_fetched_in_the_groups_of_a_whole_one() {
+    const PART: usize = 4096;
+    let mut offsets: Vec<u64> = (0..10 * PART as u64).map(|number| number * 10).collect();
+    offsets.chunks_mut(3 * PART).for_each(|window| window.shuffle(&mut StdRng::seed_from_u64(1)));
+    let groups_with = |part_records: usize| {
+        let (mut window, mut groups) = (with_share(512 << 20), Vec::new());
+        for (number, part) in offsets.chunks(part_records).enumerate() {
+            window.announce(OrderPart { continues: number > 0, turn_records: 300, ..epoch(0, part.to_vec()) }).unwrap();
+        }
+        // Three workers deliver their batches in reverse, also across the ends of parts.
+        for &offset in offsets.chunks(300).flat_map(|turn| turn.chunks(100).rev().flatten()) {
+            groups.extend(fetch(&mut window));
+            assert_eq!(read(&mut window, offset), Some((0, true)));
+        }
+        let entries = offsets.len() as u64;
+        assert_eq!(window.progress().collect::<Vec<_>>(), [EpochProgress { epoch: 0, entries, read: entries }]);
+        assert_eq!(window.parts().count(), 1);
+        groups
+    };
+    assert!(groups_with(PART) == groups_with(offsets.len()));
 }
 
 #[test]
@@ -98,7 +160,7 @@ fn a_reader_that_has_finished_its_epoch_keeps_it_and_is_far_from_the_next_until_
     window.announce(epoch(1, 2..4)).unwrap();
     assert_eq!(window.progress().map(|epoch| epoch.read).collect::<Vec<_>>(), [2, 0]);
     let first = RecordKey { offset: 2, len: 10, file: FILE };
-    assert_eq!(window.find(first), Some((2, REACH_RECORDS)));
+    assert_eq!(window.find(first), Some((2, UNBEGUN_PLACES)));
     window.begin(1);
     assert_eq!(window.find(first), Some((2, 0)));
 }
@@ -135,7 +197,7 @@ fn records_per_range(share_bytes: u64) -> f64 {
             group.sort_unstable();
             ranges += group.chunk_by(|one, next| one + u64::from(LEN) == *next).count();
         }
-        assert!(window.ahead_bytes <= share_bytes);
+        assert!(window.follower.index.ahead_bytes <= share_bytes);
         let (place, _) = window.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
         assert_eq!(window.take(place).unwrap().1, Some(offset));
     }
@@ -175,12 +237,12 @@ proptest! {
                 3 => window.forget_from(number),
                 _ => drop(read(&mut window, value)),
             }
-            let slots = window.slots.iter().filter(|slot| slot.record.is_some());
+            let slots = window.follower.index.slots.iter().filter(|slot| slot.record.is_some());
             let fetched = slots.clone().filter(|slot| slot.content.is_some()).count();
-            prop_assert_eq!(window.unread.len(), slots.count());
-            prop_assert_eq!(window.unoffered.len(), window.unread.len() - fetched);
-            prop_assert_eq!(window.ahead_bytes, 10 * fetched as u64);
-            for &(key, place) in &window.unread {
+            prop_assert_eq!(window.follower.index.unread.len(), slots.count());
+            prop_assert_eq!(window.follower.index.unoffered.len(), window.follower.index.unread.len() - fetched);
+            prop_assert_eq!(window.follower.index.ahead_bytes, 10 * fetched as u64);
+            for &(key, place) in &window.follower.index.unread {
                 let (part, at) = window.part_at(place).unwrap();
                 prop_assert_eq!(part.entry(at).map(|entry| entry.0), Some(key));
             }

@@ -7,6 +7,7 @@ use crate::state::snapshot::{BUILDS_MAX, SNAPSHOTS_MAX};
 use crate::state::tx::Tx;
 use crate::state::{frozen, restore};
 use std::time::Duration;
+use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::meta::{
     DelegationId, FORMAT_LEVEL, FORMAT_LEVEL_SNAPSHOTS, RenameMode, RestoredBackup, SnapshotDetails,
 };
@@ -443,4 +444,60 @@ fn below_level_10_one_job_runs_at_a_time_and_an_upgrade_repeats_the_running_buil
     cluster.finish();
     assert_eq!(cluster.tree("/data@1"), cluster.machine().tree(data));
     assert_eq!((cluster.state(second), cluster.machine().stripes_in_use()), (SnapshotState::Ready, 601));
+}
+
+impl SteppedLeader {
+    fn add_index(&mut self, scope: Option<TokenId>, path: &str, stripe: u64) -> Result<ExtendedResponse> {
+        let (root, mut content) = (self.machine().find(path).ino, one_stripe(stripe, 0, 1000));
+        let stripe = &mut content.stripes[0];
+        let shape = stripe.shape;
+        shape.stored_shards().for_each(|shard| stripe.set_hash(shard, ShardHash::of(b"shard")));
+        let answer = self.send(scope, SnapshotOp::AddIndex { root, content });
+        self.machine().sound();
+        answer
+    }
+
+    /// The stripe of the index that a token gets.
+    fn index_for(&mut self, scope: Option<TokenId>, path: &str) -> Option<u64> {
+        let directory = self.machine().find(path).ino;
+        let SnapshotAnswer::Index(index) = self.ask(scope, SnapshotQuery::Index(directory)) else {
+            panic!("another answer")
+        };
+        index.file.map(|(_, content)| content.stripes[0].id.0)
+    }
+}
+
+#[test]
+fn an_index_is_written_once_for_those_who_can_trust_it_and_ends_with_its_snapshot() {
+    let mut cluster = SteppedLeader::of(Leader::new());
+    let small = cluster.machine().find("/small").ino;
+    cluster.machine().directory(small, "part");
+    let (own, other) = (cluster.token(&["/small"]), cluster.token(&["/small"]));
+    cluster.begin(own, "/small@1");
+    cluster.finish();
+    let (inner, stripes) = (cluster.token(&["/small@1/part"]), cluster.machine().stripes_in_use());
+    let indexes = |cluster: &mut SteppedLeader| {
+        [None, Some(own), Some(other), Some(inner)].map(|scope| cluster.index_for(scope, "/small@1/part"))
+    };
+    assert_eq!(cluster.add_index(None, "/small@1/part", 901).expect_err("is a part").kind(), ErrorKind::InvalidInput);
+    cluster.add_index(Some(own), "/small@1", 901).expect("adds");
+    assert_eq!(cluster.add_index(Some(own), "/small@1", 902).expect_err("has one").kind(), ErrorKind::Exists);
+    assert_eq!(indexes(&mut cluster), [None, Some(901), None, None]);
+
+    let limit = |bytes| ExtendedOp::SetSnapshotQuota { ino: small, bytes, path: "/small".to_owned() }.into();
+    cluster.machine().run(limit(Some(100 + 1999))).expect("limits");
+    assert!(cluster.add_index(Some(other), "/small@1", 902).expect_err("is over the limit").is_over_quota());
+    cluster.machine().run(limit(None)).expect("lifts");
+    cluster.add_index(None, "/small@1", 902).expect("adds");
+    assert_eq!(indexes(&mut cluster), [Some(902), Some(902), Some(902), None]);
+
+    let root = cluster.machine().find("/small@1").ino;
+    cluster.send(Some(own), SnapshotOp::RemoveIndex { root }).expect("removes its own");
+    let refused = cluster.send(Some(own), SnapshotOp::RemoveIndex { root }).expect_err("has only the common one");
+    assert_eq!(refused.kind(), ErrorKind::NotPermitted);
+    cluster.finish();
+    assert_eq!((cluster.index_for(None, "/small@1"), cluster.machine().stripes_in_use()), (Some(902), stripes + 1));
+    cluster.send(None, removal("small@1")).expect("removes");
+    cluster.finish();
+    assert_eq!(cluster.machine().stripes_in_use(), stripes);
 }

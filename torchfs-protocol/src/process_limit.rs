@@ -8,7 +8,8 @@ const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_by
 
 /// The smallest limit of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ProcessLimit {
+pub struct ProcessLimit {
+    /// The limit.
     pub bytes: u64,
     /// `cgroup` or `machine`.
     pub source: &'static str,
@@ -16,6 +17,7 @@ pub(super) struct ProcessLimit {
 
 impl ProcessLimit {
     /// Reads it from `proc` and the mounted cgroups below `root`. A file that is missing sets no limit.
+    #[must_use]
     pub fn read(root: &Path) -> Option<ProcessLimit> {
         let machine = field(&root.join("proc/meminfo"), "MemTotal:").map(|kilobytes| kilobytes * 1024);
         let cgroup = cgroup_directories(root).iter().filter_map(|directory| limit_of(directory)).min();

@@ -2,13 +2,13 @@
 //! it.
 
 /// An open at most this far from a cursor is of the same reader. Most batches are longer.
-pub(super) const CURSOR_PLACES: u64 = 4;
+pub const CURSOR_PLACES: u64 = 4;
 
 /// Most cursors at the same time.
 const CURSORS_MAX: usize = 16;
 
 /// A cursor is removed after this many opens of other readers.
-pub(super) const CURSOR_OPENS: u64 = 64;
+pub const CURSOR_OPENS: u64 = 64;
 
 /// One reader of the order, such as a worker.
 #[derive(Clone, Copy, Debug)]

@@ -1,0 +1,195 @@
+//! [`CatalogSource`]: the directories that a catalog has listed for one user, and whether they have changed since.
+
+use crate::blocking::blocking;
+use crate::client::orders::file_table::{FileTable, FileTableBuilder};
+use crate::credentials::UserCredentials;
+use crate::error::{Context, Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{Attr, DirEntry, FileKind, Timestamp};
+use crate::namespace::{Namespace, TreePages, shown};
+use crate::policy::{DataFile, ENTRIES_MAX};
+use crate::remote_path::RemotePath;
+use crate::settings::LIST_ENTRIES_MAX;
+use futures::future::{BoxFuture, join_all};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashSet};
+
+/// Concurrent metadata requests per catalog.
+const QUESTIONS_AT_A_TIME: usize = 16;
+
+/// Files that are checked to detect changes of the whole listing. The files may have been empty when they were listed.
+const SAMPLE_FILES: usize = 16;
+
+/// The directories that a catalog lists. Paths start at the root, without `/` at the beginning and the end. The path of
+/// the root is empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::client) enum Scope {
+    /// All files below a directory, at any depth, without the snapshots below it.
+    Tree(Vec<u8>),
+    /// The files directly in these directories.
+    Folders(BTreeSet<Vec<u8>>),
+}
+
+#[derive(Debug)]
+pub(super) struct CatalogSource {
+    pub scope: Scope,
+    pub reader: UserCredentials,
+    /// The directories of the scope, by path. `None` for one that was missing.
+    named: Vec<(Vec<u8>, Option<DirectoryStamp>)>,
+    below: Vec<DirectoryStamp>,
+    /// For [`Scope::Folders`]: the paths of the entries that are no regular files.
+    pub other_entries: HashSet<Vec<u8>>,
+}
+
+/// The state of a directory at the time of its listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct DirectoryStamp {
+    ino: InodeId,
+    mtime: Timestamp,
+    ctime: Timestamp,
+}
+
+impl From<&Attr> for DirectoryStamp {
+    fn from(attr: &Attr) -> Self {
+        DirectoryStamp { ino: attr.ino, mtime: attr.mtime, ctime: attr.ctime }
+    }
+}
+
+impl CatalogSource {
+    /// Lists a scope. Missing directories count as empty, except the root of a tree. The pages also fill the cache of
+    /// metadata, for the opens of a mount.
+    pub async fn list(namespace: &Namespace, scope: Scope, reader: &UserCredentials) -> Result<(Self, FileTable)> {
+        let (named, below, other_entries) = Default::default();
+        let mut source = CatalogSource { scope: scope.clone(), reader: reader.clone(), named, below, other_entries };
+        let table = match scope {
+            Scope::Tree(path) => source.list_tree(namespace, path).await?,
+            Scope::Folders(paths) => source.list_folders(namespace, paths).await?,
+        };
+        Ok((source, table))
+    }
+
+    async fn list_tree(&mut self, namespace: &Namespace, path: Vec<u8>) -> Result<FileTable> {
+        let top = self.find_directory(namespace, &path).await.context(|| shown(&path))?;
+        let pages = TreePages::with_extents(namespace, top.ino, RemotePath::new(&path));
+        let mut pages = pages.with_page_entries(LIST_ENTRIES_MAX as u32);
+        let mut builder = FileTableBuilder::new(top.ino, prefix_of(&path)).readable_by(self.reader.clone());
+        self.named.push((path, Some((&top).into())));
+        while let Some(page) = builder.next_page(&mut pages, &top).await? {
+            let directories = page.listing.entries.iter().filter(|entry| entry.attr.kind == FileKind::Directory);
+            self.below.extend(directories.map(|entry| DirectoryStamp::from(&entry.attr)));
+            builder.add(page)?;
+            check_files(builder.count())?;
+        }
+        blocking(move || Ok(builder.finish_without_paths())).await
+    }
+
+    async fn list_folders(&mut self, namespace: &Namespace, paths: BTreeSet<Vec<u8>>) -> Result<FileTable> {
+        let builder = FileTableBuilder::new(InodeId::ROOT, Vec::new()).readable_by(self.reader.clone());
+        let (found, this) = (Mutex::new((builder, HashSet::new())), &*self);
+        let list = |path: Vec<u8>| this.list_folder(namespace, path, &found).boxed();
+        let named = stream::iter(paths).map(list).buffer_unordered(QUESTIONS_AT_A_TIME).try_collect().boxed().await?;
+        let (builder, other_entries) = found.into_inner();
+        (self.named, self.other_entries) = (named, other_entries);
+        blocking(move || Ok(builder.finish())).await
+    }
+
+    /// Adds the files of a directory to a table, and the paths of its other entries to a set.
+    async fn list_folder(
+        &self,
+        namespace: &Namespace,
+        path: Vec<u8>,
+        found: &Mutex<(FileTableBuilder, HashSet<Vec<u8>>)>,
+    ) -> Result<(Vec<u8>, Option<DirectoryStamp>)> {
+        use ErrorKind::{InvalidInput, NameTooLong, NotDirectory, NotFound, PermissionDenied, Stale};
+        let attr = match self.find_directory(namespace, &path).await.map_err(|error| (error.kind(), error)) {
+            Err((NotFound | NotDirectory | PermissionDenied | InvalidInput | NameTooLong, _)) => {
+                return Ok((path, None));
+            }
+            attr => attr.map_err(|(_, error)| error)?,
+        };
+        let (prefix, mut pages) = (prefix_of(&path), namespace.list(attr.ino).with_extents());
+        let directory = found.lock().0.add_directory(attr.ino, None, prefix.clone());
+        loop {
+            let page = match pages.next_page().await {
+                // The directory was removed after it was found.
+                Err(error) if matches!(error.kind(), NotFound | Stale) => return Ok((path, None)),
+                page => page?,
+            };
+            let Some(mut page) = page else { return Ok((path, Some((&attr).into()))) };
+            self.follow_links(namespace, &prefix, &mut page.entries).await;
+            let (builder, other_entries) = &mut *found.lock();
+            let others = page.entries.iter().filter(|entry| entry.attr.kind != FileKind::File);
+            other_entries.extend(others.map(|entry| [&prefix, entry.name.as_bytes()].concat()));
+            builder.add_files(directory, page)?;
+            check_files(builder.count())?;
+        }
+    }
+
+    /// Gives links the attributes of their targets, because datasets follow them. One that leads nowhere stays a link.
+    async fn follow_links(&self, namespace: &Namespace, prefix: &[u8], entries: &mut [DirEntry]) {
+        let mut links: Vec<_> = entries.iter_mut().filter(|entry| entry.attr.kind == FileKind::Symlink).collect();
+        for some in links.chunks_mut(QUESTIONS_AT_A_TIME) {
+            let paths: Vec<_> = some.iter().map(|link| [prefix, link.name.as_bytes()].concat()).collect();
+            let targets = join_all(paths.iter().map(|path| namespace.find(&self.reader, path))).await;
+            for (link, target) in some.iter_mut().zip(targets) {
+                if let Ok(target) = target {
+                    link.attr = target;
+                }
+            }
+        }
+    }
+
+    /// A directory of the scope. The reader needs no permission to list one whose files it names itself.
+    async fn find_directory(&self, namespace: &Namespace, path: &[u8]) -> Result<Attr> {
+        let (reader, attr) = (&self.reader, namespace.find(&self.reader, path).await?);
+        if attr.kind != FileKind::Directory {
+            return Err(Error::new(ErrorKind::NotDirectory, "this is not a folder"));
+        }
+        let is_open = reader.may_search(&attr) && (matches!(self.scope, Scope::Folders(_)) || reader.may_read(&attr));
+        let denied = || Error::new(ErrorKind::PermissionDenied, "the directory may not be read");
+        is_open.then_some(attr).ok_or_else(denied)
+    }
+
+    pub fn covers(&self, scope: &Scope, reader: &UserCredentials) -> bool {
+        self.reader == *reader
+            && match (&self.scope, scope) {
+                (Scope::Folders(all), Scope::Folders(some)) => all.is_superset(some),
+                (own, other) => own == other,
+            }
+    }
+
+    /// Whether the directories and a sample of their files are unchanged.
+    pub async fn is_unchanged(&self, namespace: &Namespace, files: &[DataFile]) -> bool {
+        let mut asked: Vec<BoxFuture<'_, Result<bool>>> = Vec::new();
+        for (path, stamp) in &self.named {
+            let Some(stamp) = *stamp else { return false };
+            asked.push(async move { Ok(stamp == (&namespace.find(&self.reader, path).await?).into()) }.boxed());
+        }
+        for &stamp in &self.below {
+            asked.push(async move { Ok(stamp == (&namespace.attr(stamp.ino).await?).into()) }.boxed());
+        }
+        for &DataFile { key, .. } in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
+            asked.push(async move { Ok(key.version == namespace.attr(key.ino).await?.version) }.boxed());
+        }
+        let mut answers = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
+        while let Some(is_same) = answers.next().await {
+            if !is_same.unwrap_or(false) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+pub(super) fn check_files(files: usize) -> Result<()> {
+    if files <= ENTRIES_MAX {
+        return Ok(());
+    }
+    let message = format!("more than {ENTRIES_MAX} files: announce the order of a part of them");
+    Err(Error::new(ErrorKind::TooLarge, message))
+}
+
+fn prefix_of(directory: &[u8]) -> Vec<u8> {
+    if directory.is_empty() { Vec::new() } else { [directory, b"/"].concat() }
+}

@@ -1,0 +1,115 @@
+//! [`OpenIndex`]: the index of a snapshot, with its head in memory. Its blocks come from the disk cache, or from storage.
+
+use crate::blocking::blocking;
+use crate::cache::ByteSource;
+use crate::cache_group::ReadIntent;
+use crate::client::Client;
+use crate::client::batch::file::BatchFile;
+use crate::content::{FileContent, StoredVersion};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{Attr, Content};
+use crate::snapshot_index::{IndexHead, TRAILER_BYTES, damaged, head_range};
+use crate::waits::ReadPriority;
+use bytes::Bytes;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Neighbouring blocks are read together, up to this many bytes.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// Reading over a gap of this size costs less than another request.
+const GAP_BYTES_MAX: u64 = 4096;
+
+/// An index is copied to the disk cache if it takes at most this part of it.
+const CACHE_PART: u64 = 4;
+
+#[derive(Debug)]
+pub(super) struct OpenIndex {
+    pub content: Arc<FileContent>,
+    pub head: Arc<IndexHead>,
+    file: Arc<BatchFile>,
+    /// Set after an error that another index may not have.
+    is_broken: AtomicBool,
+    /// Copies it to the disk cache, and keeps it there.
+    copy: OnceLock<Option<AbortOnDropHandle<()>>>,
+}
+
+async fn read_one(client: &Client, file: &Arc<BatchFile>, range: Range<u64>) -> Result<Bytes> {
+    client.open_ranges(file, std::iter::once(range)).read_to_end().await.remove(0)
+}
+
+impl OpenIndex {
+    /// `directory` names it in errors.
+    pub async fn open(client: &Client, directory: &[u8], attr: Attr, content: Content) -> Result<Arc<OpenIndex>> {
+        let (size, content) = (attr.size, Arc::new(FileContent::new(attr, content)));
+        let file = Arc::new(BatchFile::with_content([directory, b"(index)"].concat().into(), content.clone()));
+        let trailer = read_one(client, &file, size.saturating_sub(TRAILER_BYTES)..size).await?;
+        let (range, checksum) = head_range(&trailer, size)?;
+        let bytes = read_one(client, &file, range.clone()).await?;
+        let head = Arc::new(blocking(move || IndexHead::decode(&bytes, range.start, checksum)).await?);
+        Ok(Arc::new(OpenIndex { content, head, file, is_broken: false.into(), copy: OnceLock::new() }))
+    }
+
+    pub fn with_directory(self: Arc<Self>, ino: InodeId) -> Result<Arc<Self>> {
+        if self.head.has_directory(ino) { Ok(self) } else { Err(damaged("it lacks this directory")) }
+    }
+
+    pub fn ino(&self) -> InodeId {
+        self.file.file.key.ino
+    }
+
+    pub fn is_broken(&self) -> bool {
+        self.is_broken.load(Relaxed)
+    }
+
+    /// Notes an error of reading or decoding it.
+    pub fn failed(&self, error: Error) -> Error {
+        if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Stale | ErrorKind::DataLoss) {
+            self.is_broken.store(true, Relaxed);
+        }
+        error
+    }
+
+    pub async fn read(&self, client: &Client, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+        let (mut reads, mut numbers) = (Vec::<Range<u64>>::new(), Vec::with_capacity(ranges.len()));
+        for range in ranges {
+            let follows = |last: &&mut Range<u64>| {
+                (last.end..=last.end + GAP_BYTES_MAX).contains(&range.start) && range.end - last.start <= READ_BYTES_MAX
+            };
+            match reads.last_mut().filter(follows) {
+                Some(last) => last.end = range.end,
+                None => reads.push(range.clone()),
+            }
+            numbers.push(reads.len() - 1);
+        }
+        let read = client.open_ranges(&self.file, reads.iter().cloned()).read_to_end().await;
+        let slice = |(range, number): (&Range<u64>, usize)| {
+            let start = (range.start - reads[number].start) as usize;
+            Ok(read[number].as_ref().map_err(Error::clone)?.slice(start..start + (range.end - range.start) as usize))
+        };
+        ranges.iter().zip(numbers).map(slice).collect()
+    }
+
+    /// Begins to copy it to the disk cache, once. Each sample of a full shuffle would otherwise cost storage a second read.
+    pub fn copy_to_cache(&self, client: &Client) {
+        self.copy.get_or_init(|| {
+            let (file, cache) = (self.file.file, client.inner.cache.as_ref()?);
+            let fits = file.bytes <= cache.stats().limit_bytes / CACHE_PART;
+            let cached = fits.then(|| cache.open_file(file.key, file.bytes))??;
+            let reader = client.content().with_intent(ReadIntent::Order(file.key.ino.0));
+            let source: Arc<dyn ByteSource> = Arc::new(StoredVersion { file: self.content.clone(), reader });
+            let copy = async move {
+                for start in (0..file.bytes).step_by(READ_BYTES_MAX as usize) {
+                    if let Err(error) = cached.read(&source, start..file.bytes.min(start + READ_BYTES_MAX)).await {
+                        return tracing::warn!("the index of a snapshot is read from storage for each sample: {error}");
+                    }
+                }
+                std::future::pending().await
+            };
+            Some(AbortOnDropHandle::new(tokio::spawn(ReadPriority::prefetch().scope(copy))))
+        });
+    }
+}

@@ -1,0 +1,245 @@
+//! [`DatasetView`]: a dataset that is read by the positions of its samples in an index. Its memory does not grow with them.
+//!
+//! Each part of an order becomes a small listing, in which the batches of that part find their files again.
+
+use super::index::OpenIndex;
+use crate::blocking::blocking;
+use crate::client::batch::file::BatchFile;
+use crate::client::orders::file_listing::DatasetListing;
+use crate::client::orders::file_table::{FileTable, FileTableBuilder};
+use crate::client::{BatchReader, Client};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::snapshot_index::{IndexRow, IndexView, RowGroup, RowPlace, SelectionKind};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
+
+/// Blocks that are in memory at a time for one request.
+const BLOCKS_AT_A_TIME: usize = 2048;
+
+/// More blocks are decoded on a blocking thread.
+const INLINE_BLOCKS_MAX: usize = 64;
+
+/// Rows that are in memory at a time for a whole listing.
+const LISTED_AT_A_TIME: u32 = 1 << 16;
+
+/// Most entries of one part of an order.
+const PART_ENTRIES_MAX: usize = 1 << 22;
+
+/// Some rows below a directory of an indexed snapshot.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct DatasetView {
+    /// The inode of the directory, and its path as a prefix.
+    directory: (InodeId, Vec<u8>),
+    index: Arc<OpenIndex>,
+    pub(super) view: IndexView,
+    /// The parts that orders still have, the latest last.
+    parts: Mutex<Vec<ViewPart>>,
+}
+
+#[derive(Debug)]
+struct ViewPart {
+    /// The position in the view of each file of the table. They rise.
+    positions: Arc<[u32]>,
+    table: Weak<FileTable>,
+}
+
+/// A file, or a range of an archive.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ViewRow {
+    /// The path below the directory, or the name in the archive.
+    pub name: Vec<u8>,
+    pub offset: u64,
+    pub size: u64,
+}
+
+fn distinct(mut positions: Vec<u32>) -> Vec<u32> {
+    positions.sort_unstable();
+    positions.dedup();
+    positions
+}
+
+/// The index of a position among the [`distinct`] ones.
+fn number_of(distinct: &[u32], position: u32) -> usize {
+    distinct.partition_point(|&other| other < position)
+}
+
+impl DatasetView {
+    pub(super) fn new(directory: (InodeId, Vec<u8>), index: Arc<OpenIndex>, view: IndexView) -> Self {
+        DatasetView { directory, index, view, parts: Mutex::default() }
+    }
+
+    /// The number of rows, and their bytes.
+    #[must_use]
+    pub fn totals(&self) -> (u32, u64) {
+        (self.view.count, self.view.bytes)
+    }
+
+    #[must_use]
+    pub fn groups(&self) -> &[RowGroup] {
+        &self.view.groups
+    }
+
+    pub(super) fn has_archives(&self) -> bool {
+        matches!(self.view.selection.of, SelectionKind::Members | SelectionKind::Samples)
+    }
+
+    pub(super) fn archive(&self, client: &Client, path: &[u8]) -> Option<BatchFile> {
+        let row = self.view.archive(path)?;
+        self.note_extents(client, &row);
+        Some(self.batch_file(&row))
+    }
+
+    fn note_extents(&self, client: &Client, row: &IndexRow) {
+        if let RowPlace::Extents(range) = &row.place {
+            client.content().note_indexed(row.ino, &self.index.content, range.clone());
+        }
+    }
+
+    fn batch_file(&self, row: &IndexRow) -> BatchFile {
+        let place = if let RowPlace::Stripe(stripe, at) = &row.place { Some((stripe.clone(), *at)) } else { None };
+        BatchFile::listed([&self.directory.1[..], &row.path].concat().into(), row.file(), place)
+    }
+
+    fn builder(&self) -> FileTableBuilder {
+        FileTableBuilder::new(self.directory.0, self.directory.1.clone())
+    }
+
+    fn require_files(&self) -> Result<()> {
+        let message = "members of archives are read and announced as records";
+        if self.has_archives() { Err(Error::new(ErrorKind::InvalidInput, message)) } else { Ok(()) }
+    }
+
+    /// Reads the rows at [`distinct`] positions.
+    async fn read_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
+        let locate = |(number, &position)| self.view.locate(position).map(|(block, offset)| (block, offset, number));
+        let mut wanted: Vec<(u32, u32, usize)> = positions.iter().enumerate().map(locate).collect::<Result<_>>()?;
+        wanted.sort_unstable();
+        let of_block = |rows: &[(u32, u32, usize)]| (rows[0].0, rows.iter().map(|row| row.1).collect::<Vec<u32>>());
+        let mut blocks = wanted.chunk_by(|one, next| one.0 == next.0).map(of_block).collect::<Vec<_>>().into_iter();
+        let mut rows = Vec::with_capacity(positions.len());
+        while blocks.len() > 0 {
+            let some: Vec<(u32, Vec<u32>)> = blocks.by_ref().take(BLOCKS_AT_A_TIME).collect();
+            let ranges: Vec<_> = some.iter().map(|(block, _)| self.view.block_range(*block)).collect();
+            let (read, this) = (self.index.read(client, &ranges).await, self.clone());
+            let decode = move || {
+                let decoded =
+                    some.iter().zip(read?).map(|((block, offsets), bytes)| this.view.decode(*block, &bytes, offsets));
+                decoded.collect::<Result<Vec<_>>>()
+            };
+            let decoded = if ranges.len() > INLINE_BLOCKS_MAX { blocking(decode).await } else { decode() };
+            rows.extend(decoded.map_err(|error| self.index.failed(error))?.into_iter().flatten());
+        }
+        rows.iter().for_each(|row| self.note_extents(client, row));
+        let mut numbered: Vec<(usize, IndexRow)> = wanted.iter().map(|row| row.2).zip(rows).collect();
+        numbered.sort_by_key(|(number, _)| *number);
+        Ok(numbered.into_iter().map(|(_, row)| row).collect())
+    }
+
+    /// Converts the row at each position: from an announced part if one has it, and otherwise from the index.
+    async fn map_rows<T>(
+        self: &Arc<Self>,
+        client: &Client,
+        positions: &[u32],
+        of_part: impl Fn(&FileTable, u32) -> T,
+        of_row: impl Fn(&IndexRow) -> T,
+    ) -> Result<Vec<T>> {
+        let alive = |part: &ViewPart| Some((part.positions.clone(), part.table.upgrade()?));
+        let mut parts: Vec<(Arc<[u32]>, Arc<FileTable>)> = self.parts.lock().iter().filter_map(alive).collect();
+        let mut find = |position: &u32| {
+            let mut candidates = parts.iter().enumerate();
+            let (at, number) = candidates.find_map(|(at, part)| Some((at, part.0.binary_search(position).ok()?)))?;
+            // The next position is most likely in the same part.
+            parts.swap(0, at);
+            Some(of_part(&parts[0].1, number as u32))
+        };
+        let found: Vec<Option<T>> = positions.iter().map(&mut find).collect();
+        let missing =
+            distinct(positions.iter().zip(&found).filter(|(_, it)| it.is_none()).map(|(at, _)| *at).collect());
+        let rows = self.read_rows(client, &missing).await?;
+        let complete = |(found, &position): (Option<T>, &u32)| {
+            found.unwrap_or_else(|| of_row(&rows[number_of(&missing, position)]))
+        };
+        Ok(found.into_iter().zip(positions).map(complete).collect())
+    }
+
+    /// The rows at these positions.
+    pub fn rows<'a>(
+        self: &'a Arc<Self>,
+        client: &'a Client,
+        positions: &'a [u32],
+    ) -> BoxFuture<'a, Result<Vec<ViewRow>>> {
+        let of_part = |table: &FileTable, number| ViewRow {
+            name: table.path(number).concat(),
+            offset: 0,
+            size: table.file(number).bytes,
+        };
+        let of_row = |row: &IndexRow| {
+            let offset = if let RowPlace::Archive(_, offset) = row.place { offset } else { 0 };
+            ViewRow { name: row.path.clone(), offset, size: row.size }
+        };
+        Box::pin(async move {
+            let rows = self.map_rows(client, positions, of_part, of_row).await?;
+            if self.has_archives() {
+                self.index.copy_to_cache(client);
+            }
+            Ok(rows)
+        })
+    }
+
+    /// Opens the whole files at these positions.
+    pub fn open_batch<'a>(
+        self: &'a Arc<Self>,
+        client: &'a Client,
+        positions: &'a [u32],
+    ) -> BoxFuture<'a, Result<BatchReader>> {
+        Box::pin(async move {
+            self.require_files()?;
+            let files = self.map_rows(client, positions, FileTable::batch_file, |row| self.batch_file(row)).await?;
+            self.index.copy_to_cache(client);
+            Ok(client.open_whole(files.into_iter().map(Ok)))
+        })
+    }
+
+    /// A listing of the files at these positions, and the position of each in that, for [`Client::announce_indices`].
+    pub fn part<'a>(
+        self: &'a Arc<Self>,
+        client: &'a Client,
+        order: Vec<u32>,
+    ) -> BoxFuture<'a, Result<(DatasetListing, Vec<u32>)>> {
+        Box::pin(async move {
+            self.require_files()?;
+            if order.len() > PART_ENTRIES_MAX {
+                let message =
+                    format!("an order on an index has {PART_ENTRIES_MAX} entries at most: announce a part at a time");
+                return Err(Error::new(ErrorKind::TooLarge, message));
+            }
+            let (positions, order) = blocking(move || Ok((Arc::<[u32]>::from(distinct(order.clone())), order))).await?;
+            let (rows, this) = (self.read_rows(client, &positions).await?, self.clone());
+            blocking(move || {
+                let listing = DatasetListing::of_frozen(this.builder().finish_part(&rows, this.view.inodes())?);
+                let indices = order.into_iter().map(|position| number_of(&positions, position) as u32).collect();
+                let mut parts = this.parts.lock();
+                parts.retain(|part| part.table.strong_count() > 0);
+                parts.push(ViewPart { positions, table: Arc::downgrade(&listing.table) });
+                Ok((listing, indices))
+            })
+            .await
+        })
+    }
+
+    /// All rows of a view of files.
+    pub(super) async fn listing(self: &Arc<Self>, client: &Client) -> Result<DatasetListing> {
+        let (mut builder, count) = (self.builder(), self.view.count);
+        for start in (0..count).step_by(LISTED_AT_A_TIME as usize) {
+            let positions: Vec<u32> = (start..count.min(start.saturating_add(LISTED_AT_A_TIME))).collect();
+            let rows = self.read_rows(client, &positions).await?;
+            builder = blocking(move || builder.add_rows(rows).map(|()| builder)).await?;
+        }
+        let summary = self.index.head.summary(self.directory.0);
+        blocking(move || Ok(DatasetListing::of_frozen(builder.finish_rows(summary)))).await
+    }
+}

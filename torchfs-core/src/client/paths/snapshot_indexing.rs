@@ -1,0 +1,133 @@
+//! [`IndexBuild`]: writes the index of a snapshot from one walk. Nothing of it counts before its one commit.
+
+use super::sorted_walk::SortedWalk;
+use crate::blocking::blocking;
+use crate::client::bulk::StripeSender;
+use crate::client::{Client, StripeRetention};
+use crate::content::FileContent;
+use crate::error::{ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::{ContentChange, ExtendedOp, FileKind, SnapshotOp};
+use crate::remote_path::RemotePath;
+use crate::snapshot_index::{ArchiveRows, IndexWriter};
+use crate::stripe::content_bytes_per_stripe;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+/// The path, inode and size of a `.tar` file.
+type FoundArchive = (Vec<u8>, InodeId, u64);
+
+/// An index on its way to storage nodes. Dropping it leaves nothing.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct IndexBuild {
+    client: Client,
+    root: InodeId,
+    writer: IndexWriter,
+    sender: StripeSender,
+    stripe_bytes: usize,
+    /// Reading the archives may take longer than uncommitted stripes are kept.
+    _retention: StripeRetention,
+}
+
+#[doc(hidden)]
+impl Client {
+    /// Begins the index of a whole snapshot. `None` if this client has one already.
+    pub fn begin_index<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<Option<IndexBuild>>> {
+        Box::pin(async move {
+            let resolved = self.namespace().resolve(path.bytes()).await?;
+            let root = self.root_of_snapshot(&resolved).await?;
+            // An empty index is refused last, so this meets all other refusals before the work.
+            let probe = SnapshotOp::AddIndex { root, content: ContentChange::nothing() };
+            match self.meta().apply_for_done(ExtendedOp::Snapshot(probe).into()).await {
+                Err(error) if error.kind() == ErrorKind::Exists => return Ok(None),
+                Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error),
+                _ => {}
+            }
+            let (profile, _) = self.namespace().profile(root).await?;
+            let (client, stripe_bytes) = (self.for_upload(), content_bytes_per_stripe(profile) as usize);
+            let (sender, _retention) = (StripeSender::new(&client, profile), client.retain_uncommitted());
+            Ok(Some(IndexBuild { client, root, writer: IndexWriter::new(root), sender, stripe_bytes, _retention }))
+        })
+    }
+
+    /// Removes the indexes of a whole snapshot. A client with a scope removes only its own.
+    pub fn remove_index<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let root = self.root_of_snapshot(&self.namespace().resolve(path.bytes()).await?).await?;
+            self.meta().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::RemoveIndex { root }).into()).await
+        })
+    }
+}
+
+impl IndexBuild {
+    /// Adds all entries, and calls `on_file` for each that is no directory. Returns the archives.
+    pub fn add_tree<'a>(&'a mut self, on_file: &'a (dyn Fn() + Sync)) -> BoxFuture<'a, Result<Vec<FoundArchive>>> {
+        Box::pin(async move {
+            let (mut walk, mut archives) = (SortedWalk::new(self.client.namespace(), self.root), Vec::new());
+            while let Some(entry) = walk.next_entry().await? {
+                let content: &FileContent = &entry.content;
+                if self.writer.add(&entry.path, content.attr().ino, content)? {
+                    archives.push((entry.path, content.attr().ino, content.attr().size));
+                }
+                if content.attr().kind != FileKind::Directory {
+                    on_file();
+                }
+                self.send_full_stripes().await?;
+            }
+            Ok(archives)
+        })
+    }
+
+    /// Adds an entry that the snapshot lacks, with the content of a small file or a directory that it has. This lets
+    /// measurements have more files than a machine can hold.
+    pub async fn add_unlisted(&mut self, path: &[u8], ino: InodeId, content: &FileContent) -> Result<()> {
+        self.writer.add(path, ino, content)?;
+        self.send_full_stripes().await
+    }
+
+    /// Adds the rows of the archives, in their order.
+    pub fn add_archive(&mut self, number: u32, rows: ArchiveRows) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut writer = std::mem::take(&mut self.writer);
+            self.writer = blocking(move || writer.add_archive(number, rows).map(|()| writer)).await?;
+            self.send_full_stripes().await
+        })
+    }
+
+    async fn send_full_stripes(&mut self) -> Result<()> {
+        while let Some(bytes) = self.writer.take(self.stripe_bytes) {
+            Box::pin(send(&mut self.sender, bytes.into())).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the snapshot the index, and returns its size. `None` if another client was faster.
+    pub fn commit(self) -> BoxFuture<'static, Result<Option<u64>>> {
+        Box::pin(async move {
+            let IndexBuild { client, root, writer, mut sender, stripe_bytes, _retention } = self;
+            let mut rest = Bytes::from(blocking(move || writer.finish()).await?);
+            while !rest.is_empty() {
+                send(&mut sender, rest.split_to(stripe_bytes.min(rest.len()))).await?;
+            }
+            sender.wait(0).await?;
+            let size = sender.sent_bytes();
+            let content = std::mem::take(&mut sender.written).into_file(size, None);
+            match client
+                .meta()
+                .apply_for_done(ExtendedOp::Snapshot(SnapshotOp::AddIndex { root, content }).into())
+                .await
+            {
+                Err(error) if error.kind() == ErrorKind::Exists => Ok(None),
+                added => added.map(|()| Some(size)),
+            }
+        })
+    }
+}
+
+/// One stripe is in flight while the next one is made.
+async fn send(sender: &mut StripeSender, bytes: Bytes) -> Result<()> {
+    sender.wait(0).await?;
+    sender.send(vec![bytes], ());
+    Ok(())
+}

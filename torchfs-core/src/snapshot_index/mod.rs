@@ -1,0 +1,36 @@
+//! The index of a snapshot: its files and the members of its tar archives, in one file of blocks and a head. No I/O.
+//!
+//! It is a cache of the frozen tree, and a client has written it. So each decoder checks its input, and bounds its output.
+//! docs/index-format.md has the format.
+
+mod block;
+mod head;
+mod kinds;
+#[cfg(test)]
+mod test;
+mod view;
+mod writer;
+
+pub(crate) use block::{IndexRow, RowPlace};
+pub(crate) use head::{IndexHead, TRAILER_BYTES, head_range};
+pub use kinds::is_of_macos;
+pub(crate) use view::IndexView;
+pub use view::{RowGroup, Selection, SelectionKind, TreeSummary};
+pub(crate) use writer::IndexWriter;
+pub use writer::{ArchiveMember, ArchiveRows};
+
+use crate::error::{Error, ErrorKind};
+
+/// Rows in each block but the last of a table. A sample of a full shuffle costs the decoding of one block.
+const BLOCK_ROWS: u32 = 256;
+
+/// The longest path in an index.
+const PATH_BYTES_MAX: usize = 1 << 16;
+
+pub(crate) fn damaged(what: &str) -> Error {
+    let hint = "`torchfs snapshot index --remove` and `torchfs snapshot index` replace it";
+    crate::messages::hinted(
+        Error::new(ErrorKind::Corrupt, format!("the index of the snapshot is damaged: {what}")),
+        hint,
+    )
+}

@@ -1,0 +1,215 @@
+//! [`IndexWriter`]: encodes the entries of a snapshot as they arrive. It keeps only the head and one block of each table.
+
+use super::block::{BlockEncoder, IndexRow, RowPlace, append};
+use super::head::{IndexHead, IndexedArchive, IndexedDirectory, KindTally, RowSegment, RowTable};
+use super::kinds::{OTHER, is_of_macos};
+use super::{BLOCK_ROWS, damaged};
+use crate::content::FileContent;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::InodeId;
+use crate::meta::FileKind;
+use rustc_hash::FxHashMap;
+use std::ops::Range;
+
+/// `torchfs.upload` has a new directory under such a name until it is complete.
+const UPLOAD_PREFIX: &[u8] = b".torchfs-upload-";
+
+/// A byte range of an archive.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArchiveMember {
+    pub name: Vec<u8>,
+    pub offset: u64,
+    pub size: u32,
+}
+
+/// What an index has of one archive. `None` leaves that to its readers.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct ArchiveRows {
+    pub members: Option<Vec<ArchiveMember>>,
+    pub samples: Option<Vec<ArchiveMember>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct IndexWriter {
+    output: IndexOutput,
+    /// In the order of their arrival.
+    directories: Vec<IndexedDirectory>,
+    directory_numbers: FxHashMap<Vec<u8>, u32>,
+    archives: Vec<IndexedArchive>,
+    files: TableWriter,
+    members: TableWriter,
+    samples: TableWriter,
+}
+
+/// The bytes that were not taken yet.
+#[derive(Debug, Default)]
+struct IndexOutput {
+    taken_bytes: u64,
+    bytes: Vec<u8>,
+}
+
+#[derive(Debug, Default)]
+struct TableWriter {
+    table: RowTable,
+    rows: u32,
+    block: BlockEncoder,
+    /// Where the kinds of `block` begin.
+    first_kind: usize,
+}
+
+impl IndexOutput {
+    fn add(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Result<()>) -> Result<Range<u64>> {
+        let start = self.end();
+        write(&mut self.bytes).map(|()| start..self.end())
+    }
+
+    fn end(&self) -> u64 {
+        self.taken_bytes + self.bytes.len() as u64
+    }
+}
+
+impl IndexWriter {
+    pub fn new(root: InodeId) -> Self {
+        let mut writer = IndexWriter::default();
+        writer.add_directory(Vec::new(), root);
+        writer
+    }
+
+    /// `prefix` has a `/` at its end.
+    pub fn add_directory(&mut self, prefix: Vec<u8>, ino: InodeId) {
+        self.directory_numbers.insert(prefix.clone(), self.directories.len() as u32);
+        self.directories.push(IndexedDirectory { prefix, ino: ino.0, ..IndexedDirectory::default() });
+    }
+
+    /// Notes a name in its directory, and returns the number of that.
+    fn add_name(&mut self, path: &[u8]) -> Result<u32> {
+        let (prefix, name) = path.split_at(path.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1));
+        let number = *self.directory_numbers.get(prefix).ok_or_else(|| damaged("a name comes before its directory"))?;
+        let directory = &mut self.directories[number as usize];
+        directory.has_raw_names |= std::str::from_utf8(name).is_err();
+        directory.has_uploads |= name.starts_with(UPLOAD_PREFIX);
+        Ok(number)
+    }
+
+    /// Adds the entries in the order of the bytes of their paths. Returns whether this one is an archive.
+    pub fn add(&mut self, path: &[u8], ino: InodeId, content: &FileContent) -> Result<bool> {
+        let attr = content.attr();
+        if attr.kind != FileKind::File {
+            let number = self.add_name(path)? as usize;
+            match attr.kind {
+                FileKind::Directory => self.add_directory([path, b"/"].concat(), ino),
+                FileKind::Symlink => self.directories[number].links += 1,
+                _ => self.directories[number].special_files += 1,
+            }
+            return Ok(false);
+        }
+        let is_archive =
+            path.last_chunk::<4>().is_some_and(|end| end.eq_ignore_ascii_case(b".tar")) && !is_of_macos(path);
+        let place = match &content.stripe_extents()?[..] {
+            [] if attr.size == 0 && !is_archive => RowPlace::Nowhere,
+            [(only, stripe)] if u64::from(only.len) == attr.size && !is_archive => {
+                RowPlace::Stripe(stripe.clone(), only.stripe_offset)
+            }
+            _ => {
+                let extents = self.output.add(|out| append(&(attr, content.to_content()), out))?;
+                let (path, ino, size, is_in) = (path.to_vec(), ino.0, attr.size, (false, false));
+                self.archives.extend(is_archive.then(|| IndexedArchive {
+                    path,
+                    ino,
+                    size,
+                    extents: extents.clone(),
+                    is_in,
+                }));
+                RowPlace::Extents(extents)
+            }
+        };
+        self.add_file(&IndexRow { path: path.to_vec(), ino, size: attr.size, place }).map(|()| is_archive)
+    }
+
+    pub fn add_file(&mut self, row: &IndexRow) -> Result<()> {
+        let (number, ino) = (self.add_name(&row.path)?, row.ino.0);
+        let inodes = self.directories[number as usize].inodes.get_or_insert((ino, ino));
+        *inodes = (inodes.0.min(ino), inodes.1.max(ino));
+        let kind = self.files.table.kinds.add(&row.path);
+        self.files.push(&mut self.output, number, kind, row)
+    }
+
+    /// Adds the rows of the archives in the order in which they were [added](IndexWriter::add).
+    pub fn add_archive(&mut self, number: u32, ArchiveRows { members, samples }: ArchiveRows) -> Result<()> {
+        self.archives[number as usize].is_in = (members.is_some(), samples.is_some());
+        let row = |ArchiveMember { name, offset, size }| IndexRow {
+            path: name,
+            ino: InodeId(0),
+            size: size.into(),
+            place: RowPlace::Archive(number, offset),
+        };
+        for row in members.into_iter().flatten().map(row) {
+            let kind = self.members.table.kinds.add(&row.path);
+            self.members.push(&mut self.output, number, kind, &row)?;
+        }
+        samples
+            .into_iter()
+            .flatten()
+            .try_for_each(|sample| self.samples.push(&mut self.output, number, OTHER, &row(sample)))
+    }
+
+    /// The next bytes of the index, if there are as many.
+    pub fn take(&mut self, bytes: usize) -> Option<Vec<u8>> {
+        let rest = (self.output.bytes.len() >= bytes).then(|| self.output.bytes.split_off(bytes))?;
+        self.output.taken_bytes += bytes as u64;
+        Some(std::mem::replace(&mut self.output.bytes, rest))
+    }
+
+    /// The remaining bytes.
+    pub fn finish(self) -> Result<Vec<u8>> {
+        let IndexWriter { mut output, directories, archives, files, members, samples, .. } = self;
+        let (mut files, members, samples) =
+            (files.finish(&mut output)?, members.finish(&mut output)?, samples.finish(&mut output)?);
+        let mut sorted: Vec<(usize, IndexedDirectory)> = directories.into_iter().enumerate().collect();
+        sorted.sort_by(|(_, one), (_, other)| one.prefix.cmp(&other.prefix));
+        let mut numbers = vec![0; sorted.len()];
+        (0..).zip(&sorted).for_each(|(number, (arrival, _))| numbers[*arrival] = number);
+        files.segments.iter_mut().for_each(|segment| segment.owner = numbers[segment.owner as usize]);
+        let directories = sorted.into_iter().map(|(_, directory)| directory).collect();
+        IndexHead { directories, archives, files, members, samples }.encode(output.end(), &mut output.bytes)?;
+        Ok(output.bytes)
+    }
+}
+
+impl TableWriter {
+    fn push(&mut self, output: &mut IndexOutput, owner: u32, kind: u8, row: &IndexRow) -> Result<()> {
+        let too_many = || Error::new(ErrorKind::TooLarge, format!("an index takes {} files or members", u32::MAX));
+        self.rows = self.rows.checked_add(1).ok_or_else(too_many)?;
+        self.block.push(row)?;
+        let RowTable { block_kinds, segments, .. } = &mut self.table;
+        match block_kinds[self.first_kind..].iter_mut().find(|(known, _)| *known == kind) {
+            Some((_, rows)) => *rows += 1,
+            None => block_kinds.push((kind, 1)),
+        }
+        if segments.last().is_none_or(|last| last.owner != owner) {
+            segments.push(RowSegment { owner, tallies: Vec::with_capacity(1) });
+        }
+        let tallies = &mut segments.last_mut().expect("there is one").tallies;
+        match tallies.iter_mut().find(|tally| tally.kind == kind) {
+            Some(tally) => (tally.rows, tally.bytes) = (tally.rows + 1, tally.bytes.saturating_add(row.size)),
+            None => tallies.push(KindTally { kind, rows: 1, bytes: row.size }),
+        }
+        if self.rows.is_multiple_of(BLOCK_ROWS) { self.end_block(output) } else { Ok(()) }
+    }
+
+    fn end_block(&mut self, output: &mut IndexOutput) -> Result<()> {
+        let range = output.add(|out| self.block.finish(out))?;
+        self.table.blocks.push((range.start, (range.end - range.start) as u32));
+        self.first_kind = self.table.block_kinds.len();
+        Ok(())
+    }
+
+    fn finish(mut self, output: &mut IndexOutput) -> Result<RowTable> {
+        if !self.rows.is_multiple_of(BLOCK_ROWS) {
+            self.end_block(output)?;
+        }
+        Ok(self.table)
+    }
+}
