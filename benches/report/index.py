@@ -76,7 +76,7 @@ def main() -> None:
     torchfs, sizes = partial(cluster.torchfs, deadline=DEADLINE_SECONDS), sorted(flags.files or FILES)
     for stored, files in zip([0, *sizes], sizes):
         add_files(cluster, range(stored, files))
-        path = torchfs("snapshot", "--no-index", "/files", files).strip()
+        torchfs("snapshot", "--no-index", path := f"/files@{files}")
         rows.append(measure(flags, cluster, f"{files:,} files, listed", path, files, FILE_BYTES))
         began = time.monotonic()
         index_bytes = json.loads(torchfs("snapshot", "index", "--json", path))["index_bytes"]
@@ -87,7 +87,7 @@ def main() -> None:
     for number in range(SEED_FILES):
         (MEMORY / f"seed/{number:05}").write_bytes(os.urandom(SEED_BYTES))
     torchfs("put", "-r", MEMORY / "seed", "/")
-    path = torchfs("snapshot", "--no-index", "/seed", "v1").strip()
+    torchfs("snapshot", "--no-index", path := "/seed@v1")
     index_bytes = int(run(os.environ["INDEX_GENERATOR"], path, ROWS, deadline=DEADLINE_SECONDS, env=cluster.environment))
     notes.append(f"- The generated index has {index_bytes / ROWS:.1f} bytes a row.")
     # Fewer rows would be listed by their paths.
