@@ -25,6 +25,10 @@ const GROUP_BITS: u32 = 12;
 /// The file with the time of the last scrub.
 const SCRUB_FILE: &str = "last-scrub";
 
+/// The directory of the page tables, and the end of their names.
+const PAGE_TABLES: &str = "pages";
+const PAGE_TABLE_SUFFIX: &str = ".pages";
+
 /// Files that an interrupted start may leave in a directory that is not a data directory yet.
 const HARMLESS: [&str; 2] = [LOCK_FILE, IDENTITY_TEMP];
 
@@ -46,6 +50,10 @@ impl StripeGroup {
     fn parse(name: &str) -> Option<Self> {
         let group = StripeGroup(u64::from_str_radix(name, 16).ok()?);
         (group.name() == name).then_some(group)
+    }
+
+    fn parse_shard(self, name: &str) -> Option<ShardId> {
+        name.parse().ok().filter(|shard: &ShardId| StripeGroup::of(shard.stripe) == self)
     }
 }
 
@@ -150,6 +158,36 @@ impl DataDir {
         self.root.join(format!("data/{}/{shard}", StripeGroup::of(shard.stripe).name()))
     }
 
+    /// The directory of the page tables of a group.
+    #[must_use]
+    pub fn page_table_group(&self, group: StripeGroup) -> PathBuf {
+        self.root.join(PAGE_TABLES).join(group.name())
+    }
+
+    /// The page table of a shard.
+    #[must_use]
+    pub fn page_table(&self, shard: ShardId) -> PathBuf {
+        self.page_table_group(StripeGroup::of(shard.stripe)).join(format!("{shard}{PAGE_TABLE_SUFFIX}"))
+    }
+
+    /// Lists the groups that have a directory of page tables.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn page_table_groups(&self) -> Result<Vec<StripeGroup>> {
+        let listed = list(&self.root.join(PAGE_TABLES), StripeGroup::parse).if_found()?;
+        Ok(listed.map_or_else(Vec::new, |listed| listed.entries))
+    }
+
+    /// Lists the shards of a group that have a page table.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn page_tables(&self, group: StripeGroup) -> Result<Vec<ShardId>> {
+        let parse = |name: &str| group.parse_shard(name.strip_suffix(PAGE_TABLE_SUFFIX)?);
+        Ok(list(&self.page_table_group(group), parse)?.entries)
+    }
+
     /// Lists the groups in order.
     ///
     /// # Errors
@@ -163,11 +201,7 @@ impl DataDir {
     /// # Errors
     /// I/O errors.
     pub fn shards(&self, group: StripeGroup) -> Result<DirListing<ShardId>> {
-        let parse = |name: &str| {
-            let shard: ShardId = name.parse().ok()?;
-            (StripeGroup::of(shard.stripe) == group).then_some(shard)
-        };
-        let listed = list(&self.group(group), parse).if_found()?;
+        let listed = list(&self.group(group), |name| group.parse_shard(name)).if_found()?;
         Ok(listed.unwrap_or(DirListing { entries: Vec::new(), foreign: Vec::new() }))
     }
 

@@ -1,24 +1,29 @@
-//! One shard file: written once, read in whole blocks, verified on every read.
+//! One shard file: written once, read in whole blocks or pages, verified on every read.
 //!
-//! All functions block, except [`read_cached`], which never waits for the disk. No descriptor outlives a call.
+//! All functions block, unless their mode is [`ReadMode::NoWait`].
 
-use super::direct::DirectWriter;
-use super::format::{HEADER_BYTES, ShardHeader};
-use rustix::buffer::spare_capacity;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
-use rustix::io::{Errno, ReadWriteFlags};
-use std::cell::OnceCell;
+use super::buffer::AlignedBuffer;
+use super::direct;
+use super::format::{HEADER_BYTES, ShardHeader, array_at};
+use super::page_table::{PageEntries, table_bytes};
+use super::page_table_file::PageTableFile;
+use super::pread::{self, ReadMode};
+use super::tree::{PAGE_BYTES, PartialTree};
+use rustix::io::Errno;
 use std::fs::File;
-use std::io::{IoSlice, IoSliceMut};
+use std::io::IoSlice;
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use torchfs_core::checksum::{block_checksums, verify_blocks};
-use torchfs_core::integrity::{ReadKey, ShardHash, block_hashes};
-use torchfs_core::layout::widen_to_blocks;
-use torchfs_core::settings::BLOCK_BYTES;
+use torchfs_core::integrity::{HASH_BYTES, ReadKey, ShardHash, block_hashes};
+use torchfs_core::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use torchfs_core::shard::ShardBlocks;
 use torchfs_core::{ClusterId, Context, Error, ErrorKind, IoContext, Result, ShardId};
+
+/// The most that precedes the data: the header and the block hashes.
+const HEAD_BYTES_MAX: usize = HEADER_BYTES + SHARD_BYTES_MAX / BLOCK_BYTES * HASH_BYTES;
 
 /// The identity that a shard file must have in its header.
 #[derive(Clone, Copy, Debug)]
@@ -29,20 +34,13 @@ pub struct ShardIdentity {
     pub shard: ShardId,
 }
 
-/// Whether a read waits for bytes that are not in the page cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wait {
-    ForDisk,
-    Never,
-}
-
 /// Writes a new file without making it durable.
 ///
 /// # Errors
 /// I/O errors. The file may then exist in part.
-pub fn write(path: &Path, head: &[u8], data: &[u8], direct: &DirectWriter) -> Result<File> {
+pub fn write(path: &Path, head: &[u8], data: &[u8]) -> Result<File> {
     let file = File::create_new(path).io(|| format!("make {}", path.display()))?;
-    let mut written = direct.write(&file, [head, data]).io(|| format!("write {}", path.display()))?;
+    let mut written = direct::write(&file, [head, data]).io(|| format!("write {}", path.display()))?;
     while written < head.len() + data.len() {
         let slices =
             [IoSlice::new(&head[written.min(head.len())..]), IoSlice::new(&data[written.saturating_sub(head.len())..])];
@@ -63,10 +61,7 @@ pub fn write(path: &Path, head: &[u8], data: &[u8], direct: &DirectWriter) -> Re
 /// # Errors
 /// `NotFound`, `Corrupt`, `Protocol`, or I/O errors.
 pub fn read_header(path: &Path, expected: ShardIdentity) -> Result<ShardHeader> {
-    match ShardFile::open(path, expected, Wait::ForDisk) {
-        Ok(file) => Ok(file.header),
-        Err(failure) => Err(failure.into_error(path)),
-    }
+    Ok(ShardFile::open(path.to_owned(), expected)?.header)
 }
 
 /// The part of a shard that a read returns.
@@ -89,188 +84,248 @@ pub struct ShardPartRead {
     pub key: Option<ReadKey>,
 }
 
-/// Reads parts of a shard with one open.
-///
-/// # Errors
-/// `NotFound`, also for the block hashes of a shard of one block. `InvalidInput` for a range outside the shard,
-/// `PermissionDenied` for a wrong key, `Corrupt`, `Protocol`, or I/O errors.
-pub fn read(path: &Path, expected: ShardIdentity, parts: &[ShardPartRead]) -> Vec<Result<ShardBlocks>> {
-    match ShardFile::open(path, expected, Wait::ForDisk).map_err(|failure| failure.into_error(path)) {
-        Ok(file) => parts.iter().map(|part| file.part(part).map_err(|failure| failure.into_error(path))).collect(),
-        Err(error) => vec![Err(error); parts.len()],
-    }
-}
-
-/// Like [`read`], for the first parts whose bytes are all in the page cache. It ends at a read that would wait for the
-/// disk, or fails.
-pub fn read_cached(path: &Path, expected: ShardIdentity, parts: &[ShardPartRead]) -> Vec<Result<ShardBlocks>> {
-    let certain = |failure| match failure {
-        // EAGAIN: the read would wait. EINVAL, EOPNOTSUPP, ENOSYS and EPERM: the kernel, the file system or a seccomp
-        // profile lacks such reads. `read` needs none of them, and reports all other errors.
-        ReadError::Os(errno) if errno != Errno::NOENT => None,
-        failure => Some(Err(failure.into_error(path))),
-    };
-    match ShardFile::open(path, expected, Wait::Never) {
-        Ok(file) => parts.iter().map_while(|part| file.part(part).map_or_else(certain, |it| Some(Ok(it)))).collect(),
-        Err(failure) => certain(failure).map_or_else(Vec::new, |error| vec![error; parts.len()]),
-    }
-}
-
 /// Reads the whole shard. Verifies its stored block hashes too.
 ///
 /// # Errors
-/// See [`read`].
+/// See [`read_header`].
 pub fn read_all(path: &Path, expected: ShardIdentity) -> Result<ShardBlocks> {
-    let read = || {
-        let file = ShardFile::open(path, expected, Wait::ForDisk)?;
-        file.stored_hashes()?;
-        file.blocks(&(0..u32::MAX))
-    };
-    read().map_err(|failure: ReadError| failure.into_error(path))
-}
-
-/// An error that keeps its errno.
-enum ReadError {
-    Os(Errno),
-    Other(Error),
-}
-
-impl From<Errno> for ReadError {
-    fn from(errno: Errno) -> Self {
-        ReadError::Os(errno)
-    }
-}
-
-impl From<Error> for ReadError {
-    fn from(error: Error) -> Self {
-        ReadError::Other(error)
-    }
-}
-
-impl ReadError {
-    fn into_error(self, path: &Path) -> Error {
-        match self {
-            ReadError::Other(error) => error.context(path.display()),
-            ReadError::Os(errno) => Error::io(format!("read {}", path.display()), errno.into()),
-        }
-    }
+    let file = ShardFile::open(path.to_owned(), expected)?;
+    let read = file.check_stored_hashes().and_then(|()| file.blocks(&file.whole(), ReadMode::Buffered));
+    read.context(|| path.display())
 }
 
 /// An open file with a verified header.
-struct ShardFile {
-    file: OwnedFd,
+#[derive(Debug)]
+pub struct ShardFile {
+    file: File,
+    path: PathBuf,
+    status: FileStatus,
     header: ShardHeader,
-    wait: Wait,
-    hashes: OnceCell<Vec<u8>>,
-    hash: OnceCell<ShardHash>,
+    /// The block hashes in the file, not verified: damage in them leaves the blocks readable.
+    stored_hashes: Vec<u8>,
+    /// The block hashes of a file of format 1.
+    computed_hashes: OnceLock<Vec<u8>>,
+    hash: OnceLock<ShardHash>,
+    page_table: Option<PageTableFile>,
+}
+
+/// What a write, a deletion or a replacement changes in an open file.
+#[derive(Debug, PartialEq, Eq)]
+struct FileStatus {
+    bytes: u64,
+    links: u64,
+    changed: (i64, i64),
+}
+
+impl FileStatus {
+    fn of(file: &File) -> Result<Self> {
+        let found = file.metadata().io(|| "stat")?;
+        Ok(FileStatus { bytes: found.len(), links: found.nlink(), changed: (found.ctime(), found.ctime_nsec()) })
+    }
 }
 
 impl ShardFile {
-    fn open(path: &Path, expected: ShardIdentity, wait: Wait) -> Result<Self, ReadError> {
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        let file = match wait {
-            Wait::ForDisk => rustix::fs::openat(CWD, path, flags, Mode::empty())?,
-            Wait::Never => rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED)?,
+    /// Opens a shard for reads of whole blocks.
+    ///
+    /// # Errors
+    /// See [`read_header`].
+    pub fn open(path: PathBuf, expected: ShardIdentity) -> Result<Self> {
+        let open = || {
+            let file = pread::open(&path, ReadMode::Buffered)?;
+            Self::read_head(FileStatus::of(&file)?, file, &path, expected, ReadMode::Buffered)
         };
-        let file_bytes = rustix::fs::fstat(&file)?.st_size as u64;
-        if file_bytes < HEADER_BYTES as u64 {
-            return Err(corrupt(format!("it has {file_bytes} bytes, less than a header")).into());
-        }
-        let head = read_at(&file, 0, HEADER_BYTES, wait)?;
-        let mut fixed = [0; HEADER_BYTES];
-        fixed.copy_from_slice(&head);
-        let header = ShardHeader::decode(&fixed)?;
-        check_header(&header, expected, file_bytes)?;
-        Ok(ShardFile { file, header, wait, hashes: OnceCell::new(), hash: OnceCell::new() })
+        open().context(|| path.display())
     }
 
-    fn part(&self, read: &ShardPartRead) -> Result<ShardBlocks, ReadError> {
-        if let Some(key) = &read.key {
-            key.check(self.header.shard, &self.hash()?)?;
+    /// Opens a shard for small reads: with the page table at `table`, and without the kernel's readahead.
+    ///
+    /// # Errors
+    /// See [`read_header`].
+    pub fn open_for_small_reads(path: &Path, table: PathBuf, expected: ShardIdentity, mode: ReadMode) -> Result<Self> {
+        let open = || -> Result<Self> {
+            let file = pread::open(path, mode)?;
+            let status = FileStatus::of(&file)?;
+            // Every read of a shard of one block needs all of it.
+            if status.bytes > (HEADER_BYTES + BLOCK_BYTES) as u64 {
+                pread::disable_readahead(&file);
+            }
+            let mut shard = Self::read_head(status, file, path, expected, mode)?;
+            if table_bytes(shard.whole().len()) > 0 {
+                shard.page_table = PageTableFile::open(table, mode)?;
+            }
+            Ok(shard)
+        };
+        open().context(|| path.display())
+    }
+
+    fn read_head(status: FileStatus, file: File, path: &Path, expected: ShardIdentity, mode: ReadMode) -> Result<Self> {
+        if status.bytes < HEADER_BYTES as u64 {
+            return Err(corrupt(format!("it has {} bytes, less than a header", status.bytes)));
         }
-        match &read.part {
-            ShardPart::Data(range) => self.blocks(range),
-            ShardPart::ProvenChunks(range) => self.proven_chunks(range),
-            ShardPart::BlockHashes => self.block_hashes(),
+        let head = pread::read_vec(&file, 0, status.bytes.min(HEAD_BYTES_MAX as u64) as usize, mode)?;
+        let header = ShardHeader::decode(&array_at(&head, 0))?;
+        check_header(&header, expected, status.bytes)?;
+        Ok(ShardFile {
+            file,
+            path: path.to_owned(),
+            status,
+            stored_hashes: head[HEADER_BYTES..header.data_offset()].to_vec(),
+            header,
+            computed_hashes: OnceLock::new(),
+            hash: OnceLock::new(),
+            page_table: None,
+        })
+    }
+
+    /// Returns whether the file has its name and its content from the time of the open.
+    pub fn is_unchanged(&self) -> bool {
+        FileStatus::of(&self.file).is_ok_and(|now| now == self.status && now.links > 0)
+    }
+
+    /// Returns the bytes of the shard that a part asks for.
+    pub fn range_of(&self, part: &ShardPart) -> Range<usize> {
+        match part {
+            ShardPart::Data(range) | ShardPart::ProvenChunks(range) => {
+                range.start as usize..range.end.min(self.header.bytes) as usize
+            }
+            ShardPart::BlockHashes => 0..0,
         }
     }
 
-    /// Reads and verifies the blocks that cover `range`.
-    fn blocks(&self, range: &Range<u32>) -> Result<ShardBlocks, ReadError> {
-        let header = &self.header;
-        if range.start >= header.bytes || range.is_empty() {
-            let message = format!("range {range:?} of shard {} of {} bytes", header.shard, header.bytes);
-            return Err(Error::new(ErrorKind::InvalidInput, message).into());
-        }
-        let blocks = widen_to_blocks(range, header.bytes);
-        let offset = header.data_offset() as u64 + u64::from(blocks.start);
-        let data = read_at(&self.file, offset, blocks.len(), self.wait)?;
-        let first = blocks.start as usize / BLOCK_BYTES;
-        let checksums = header.checksums[first..first + data.len().div_ceil(BLOCK_BYTES)].to_vec();
-        verify_blocks(&data, &checksums).context(|| format!("from byte {}", blocks.start))?;
-        Ok(ShardBlocks { offset: blocks.start, data: data.into(), checksums })
+    /// Reads a part of the shard.
+    ///
+    /// # Errors
+    /// `NotFound` for the block hashes of a shard of one block, `InvalidInput` for a range outside the shard,
+    /// `PermissionDenied` for a wrong key, `Corrupt`, or I/O errors.
+    pub fn read(&self, read: &ShardPartRead, mode: ReadMode) -> Result<ShardBlocks> {
+        let checked = || {
+            if let Some(key) = &read.key {
+                key.check(self.header.shard, &self.hash(mode)?)?;
+            }
+            let range = self.range_of(&read.part);
+            match &read.part {
+                ShardPart::Data(asked) | ShardPart::ProvenChunks(asked) if range.is_empty() => {
+                    let ShardHeader { shard, bytes, .. } = self.header;
+                    Err(Error::new(
+                        ErrorKind::InvalidInput,
+                        format!("range {asked:?} of shard {shard} of {bytes} bytes"),
+                    ))
+                }
+                ShardPart::Data(_) => self.blocks(&range, mode),
+                ShardPart::ProvenChunks(_) => self.proven_chunks(&range, mode),
+                ShardPart::BlockHashes => self.block_hashes(mode),
+            }
+        };
+        checked().context(|| self.path.display())
     }
 
-    /// Reads and verifies the block hashes. `None` in a file of format 1.
-    fn stored_hashes(&self) -> Result<Option<Vec<u8>>, ReadError> {
-        let Some(checksum) = self.header.hashes_checksum else { return Ok(None) };
-        let hashes = read_at(&self.file, HEADER_BYTES as u64, self.header.data_offset() - HEADER_BYTES, self.wait)?;
-        verify_blocks(&hashes, &[checksum]).context(|| "block hashes")?;
-        Ok(Some(hashes))
+    fn whole(&self) -> Range<usize> {
+        0..self.header.bytes as usize
+    }
+
+    /// Widens a range to multiples of `unit`, but not past the end of the shard.
+    fn widen(&self, range: &Range<usize>, unit: usize) -> Range<usize> {
+        range.start / unit * unit..range.end.next_multiple_of(unit).min(self.whole().end)
+    }
+
+    fn checksums(&self, blocks: &Range<usize>) -> &[u32] {
+        &self.header.checksums[block_numbers(blocks)]
+    }
+
+    /// Reads and verifies whole blocks.
+    fn read_blocks(&self, blocks: &Range<usize>, mode: ReadMode) -> Result<AlignedBuffer> {
+        let data = pread::read_data(&self.file, self.header.data_offset() + blocks.start, blocks.len(), mode)?;
+        verify_blocks(&data, self.checksums(blocks)).context(|| format!("from byte {}", blocks.start))?;
+        Ok(data)
+    }
+
+    /// Reads and verifies whole pages. `None` without a valid page table.
+    fn read_pages(&self, pages: &Range<usize>, mode: ReadMode) -> Result<Option<(AlignedBuffer, PageEntries)>> {
+        let Some(table) = self.page_table.as_ref().filter(|table| !table.is_damaged()) else { return Ok(None) };
+        let (blocks, (hashes, _)) = (block_numbers(pages), self.hashes(mode)?.as_chunks());
+        // The data comes first: a read that must not wait is more likely to fail there.
+        let data = pread::read_data(&self.file, self.header.data_offset() + pages.start, pages.len(), mode)?;
+        let Some(entries) = table.read(blocks.start, &hashes[blocks], mode)? else { return Ok(None) };
+        entries.verify(pages.start, &data)?;
+        Ok(Some((data, entries)))
+    }
+
+    /// Returns the blocks that cover `range`.
+    fn blocks(&self, range: &Range<usize>, mode: ReadMode) -> Result<ShardBlocks> {
+        let blocks = self.widen(range, BLOCK_BYTES);
+        let data = self.read_blocks(&blocks, mode)?.into_bytes().into();
+        Ok(ShardBlocks { offset: blocks.start as u32, data, checksums: self.checksums(&blocks).to_vec() })
+    }
+
+    /// Returns the chunks that cover `range`, followed by their proof.
+    fn proven_chunks(&self, range: &Range<usize>, mode: ReadMode) -> Result<ShardBlocks> {
+        let (block_hashes, _) = self.hashes(mode)?.as_chunks();
+        let [chunks, pages, blocks] = [HASH_CHUNK_BYTES, PAGE_BYTES, BLOCK_BYTES].map(|unit| self.widen(range, unit));
+        let paged = if chunks == blocks { None } else { self.read_pages(&pages, mode)? };
+        let (offset, mut data, page_hashes) = match paged {
+            Some((data, entries)) => (pages.start, data, entries.hashes),
+            None => (blocks.start, self.read_blocks(&blocks, mode)?, Vec::new()),
+        };
+        let shard_bytes = self.whole().len();
+        let proof =
+            PartialTree { shard_bytes, block_hashes, page_hashes: &page_hashes, offset, data: &data }.prove(&chunks);
+        data.narrow(chunks.start - offset..chunks.end - offset);
+        data.append(&proof);
+        Ok(ShardBlocks { offset: chunks.start as u32, data: data.into_bytes().into(), checksums: Vec::new() })
+    }
+
+    fn check_stored_hashes(&self) -> Result<()> {
+        verify_blocks(&self.stored_hashes, self.header.hashes_checksum.as_slice()).context(|| "block hashes")
     }
 
     /// Returns the block hashes: none for a shard of one block. For a file of format 1, they are computed from the data.
-    fn hashes(&self) -> Result<Vec<u8>, ReadError> {
-        match self.stored_hashes()? {
-            Some(hashes) => Ok(hashes),
-            None if self.header.checksums.len() == 1 => Ok(Vec::new()),
-            // This takes too long for a thread that must not wait.
-            None if self.wait == Wait::Never => Err(Errno::AGAIN.into()),
-            None => Ok(block_hashes(&self.blocks(&(0..u32::MAX))?.data)),
+    fn hashes(&self, mode: ReadMode) -> Result<&[u8]> {
+        if self.header.hashes_checksum.is_some() || self.header.checksums.len() == 1 {
+            return self.check_stored_hashes().map(|()| &self.stored_hashes[..]);
         }
-    }
-
-    /// [`ShardFile::hashes`], read once.
-    fn known_hashes(&self) -> Result<&[u8], ReadError> {
-        let hashes = match self.hashes.get() {
-            Some(hashes) => hashes,
-            None => self.hashes().map(|hashes| self.hashes.get_or_init(|| hashes))?,
-        };
-        Ok(hashes.as_slice())
+        if let Some(hashes) = self.computed_hashes.get() {
+            return Ok(hashes);
+        }
+        if mode == ReadMode::NoWait {
+            // This takes too long for a thread that must not wait.
+            return Err(Error::io("compute the block hashes", Errno::AGAIN.into()));
+        }
+        let hashes = block_hashes(&self.read_blocks(&self.whole(), ReadMode::Buffered)?);
+        Ok(self.computed_hashes.get_or_init(|| hashes))
     }
 
     /// Returns the hash of the shard, from its block hashes or from its only block.
-    fn hash(&self) -> Result<ShardHash, ReadError> {
+    fn hash(&self, mode: ReadMode) -> Result<ShardHash> {
         if let Some(hash) = self.hash.get() {
             return Ok(*hash);
         }
-        let computed = self.known_hashes().and_then(|hashes| match ShardHash::of_block_hashes(hashes) {
+        let computed = self.hashes(mode).and_then(|hashes| match ShardHash::of_block_hashes(hashes) {
             Some(hash) => Ok(hash),
-            None => self.blocks(&(0..u32::MAX)).map(|whole| ShardHash::of(&whole.data)),
+            None => self.read_blocks(&self.whole(), mode).map(|whole| ShardHash::of(&whole)),
         });
         match computed {
             Ok(hash) => Ok(*self.hash.get_or_init(|| hash)),
             // The message would show checksums of the content to a client that may have no key.
-            Err(ReadError::Other(error)) if error.kind() == ErrorKind::Corrupt => {
-                Err(corrupt("the bytes from which its hash follows are damaged".to_owned()).into())
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                Err(corrupt("the bytes from which its hash follows are damaged".to_owned()))
             }
-            Err(failure) => Err(failure),
+            Err(error) => Err(error),
         }
     }
 
-    fn proven_chunks(&self, range: &Range<u32>) -> Result<ShardBlocks, ReadError> {
-        let hashes = self.known_hashes()?;
-        Ok(self.blocks(range)?.into_proven_chunks(range, hashes)?)
-    }
-
-    fn block_hashes(&self) -> Result<ShardBlocks, ReadError> {
-        let hashes = self.hashes()?;
+    fn block_hashes(&self, mode: ReadMode) -> Result<ShardBlocks> {
+        let hashes = self.hashes(mode)?;
         if hashes.is_empty() {
             let message = format!("shard {} has one block and no block hashes", self.header.shard);
-            return Err(Error::new(ErrorKind::NotFound, message).into());
+            return Err(Error::new(ErrorKind::NotFound, message));
         }
-        Ok(ShardBlocks { offset: 0, checksums: block_checksums(&hashes), data: hashes.into() })
+        Ok(ShardBlocks { offset: 0, checksums: block_checksums(hashes), data: hashes.to_vec().into() })
     }
+}
+
+/// Returns the numbers of the blocks that cover a range.
+fn block_numbers(range: &Range<usize>) -> Range<usize> {
+    range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)
 }
 
 fn check_header(header: &ShardHeader, expected: ShardIdentity, file_bytes: u64) -> Result<()> {
@@ -285,35 +340,6 @@ fn check_header(header: &ShardHeader, expected: ShardIdentity, file_bytes: u64) 
         return Err(corrupt(format!("it has {file_bytes} bytes, expected {expected_bytes}")));
     }
     Ok(())
-}
-
-/// Reads exactly `len` bytes.
-fn read_at(file: impl AsFd, offset: u64, len: usize, wait: Wait) -> Result<Vec<u8>, ReadError> {
-    let mut bytes = Vec::with_capacity(len);
-    while bytes.len() < len {
-        let at = offset + bytes.len() as u64;
-        let count = match wait {
-            Wait::ForDisk => rustix::io::pread(&file, spare_capacity(&mut bytes), at),
-            Wait::Never => read_nowait(&file, &mut bytes, len, at),
-        };
-        match count {
-            // Linux 5.9 and 5.10 may answer so instead of EAGAIN (preadv2(2), BUGS).
-            Ok(0) if wait == Wait::Never => return Err(Errno::AGAIN.into()),
-            Ok(0) => return Err(corrupt(format!("it ends at byte {at}")).into()),
-            Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-        }
-        bytes.truncate(len);
-    }
-    Ok(bytes)
-}
-
-fn read_nowait(file: impl AsFd, bytes: &mut Vec<u8>, len: usize, at: u64) -> Result<usize, Errno> {
-    let have = bytes.len();
-    bytes.resize(len, 0);
-    let result = rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut bytes[have..])], at, ReadWriteFlags::NOWAIT);
-    bytes.truncate(have + result.unwrap_or(0));
-    result
 }
 
 fn corrupt(message: String) -> Error {

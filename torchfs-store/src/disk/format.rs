@@ -3,7 +3,7 @@
 //! All numbers are little-endian. The header holds the checksums of all blocks and its own checksum, and is verified
 //! before any data is used. `docs/on-disk-format.md` has the table.
 
-use torchfs_core::integrity::block_hashes_len;
+use torchfs_core::integrity::{HASH_BYTES, block_hashes_len};
 use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 use torchfs_core::{ClusterId, Error, ErrorKind, Result, ShardId, StripeId};
 
@@ -108,6 +108,16 @@ impl ShardHeader {
 #[must_use]
 pub fn is_shard_length(bytes: usize) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&bytes)
+}
+
+/// Returns the number of data bytes in a file of this size, as if it had block hashes. `None` if no shard file has this
+/// size.
+#[must_use]
+pub fn data_bytes(file_bytes: u64) -> Option<u32> {
+    let bytes = usize::try_from(file_bytes.checked_sub(HEADER_BYTES as u64)?).ok()?;
+    let blocks = bytes.div_ceil(BLOCK_BYTES + HASH_BYTES);
+    let bytes = bytes - block_hashes_len(blocks * BLOCK_BYTES);
+    is_shard_length(bytes).then_some(bytes as u32)
 }
 
 fn blocks(bytes: u32) -> usize {

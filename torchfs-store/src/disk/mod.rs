@@ -5,8 +5,9 @@
 //! in the [journal] is durable, and its file is synced later.
 //!
 //! After a power cut a shard is whole or absent, and every acknowledged shard is there. Files are never changed in
-//! place, and no file stays open between requests.
+//! place.
 
+mod buffer;
 mod damage;
 mod data_dir;
 mod direct;
@@ -15,12 +16,21 @@ mod file;
 mod format;
 mod identity;
 mod journal;
+mod lru;
 mod meter;
+mod open_shards;
+mod page_table;
+mod page_table_file;
+mod pread;
+mod read_history;
 mod reads;
+#[cfg(test)]
+mod reads_test;
 mod scan;
 mod space;
 #[cfg(test)]
 mod store_test;
+mod tree;
 mod write;
 
 pub use crate::engine::{Registration, StoreIdentity};
@@ -32,6 +42,8 @@ use crate::disk::durable::FsyncCoordinator;
 use crate::disk::file::ShardIdentity;
 use crate::disk::journal::{Journal, JournalSettings};
 use crate::disk::meter::LoadMeter;
+use crate::disk::open_shards::OpenShards;
+use crate::disk::read_history::ReadHistory;
 use crate::disk::space::DiskSpace;
 use crate::disk::write::DamagedFile;
 use crate::engine::StorageEngine;
@@ -79,7 +91,8 @@ struct Inner {
     space: Arc<DiskSpace>,
     durable: FsyncCoordinator,
     journal: Arc<Journal>,
-    direct: direct::DirectWriter,
+    open_shards: OpenShards,
+    read_history: ReadHistory,
     disk: Arc<DiskMonitor>,
     damage: DamagedShards,
     meter: LoadMeter,
@@ -108,6 +121,7 @@ impl DiskStore {
         let space = Arc::new(DiskSpace::new(data_dir.root(), capacity)?);
         let damage = DamagedShards::default();
         let groups = scan::count(&data_dir, &space, &damage)?;
+        page_table_file::delete_orphans(&data_dir, &groups)?;
         let inner = Inner {
             disk: Arc::new(DiskMonitor::new(data_dir.root(), PROBE_DEADLINE)),
             data_dir,
@@ -115,7 +129,8 @@ impl DiskStore {
             space,
             durable: FsyncCoordinator::default(),
             journal: Arc::new(Journal::new(settings, segments)),
-            direct: direct::DirectWriter::default(),
+            open_shards: OpenShards::new(torchfs_core::descriptors::limit()),
+            read_history: ReadHistory::default(),
             damage,
             meter: LoadMeter::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),
@@ -230,6 +245,7 @@ impl Inner {
     fn record_damage<T>(&self, shard: ShardId, result: Result<T>) -> Result<T> {
         match result {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
+                self.open_shards.close(shard);
                 self.damage.add(shard, &error);
                 Err(error.context(format!("shard {shard}")))
             }
@@ -342,17 +358,11 @@ impl StorageEngine for DiskStore {
 
     async fn read_hash(&self, shard: ShardId) -> Result<Option<ShardHash>> {
         let expected = self.0.expected(shard)?;
-        self.reading(move |inner| {
-            match inner.read_shard(shard, || file::read_all(&inner.data_dir.shard(shard), expected)) {
-                Ok(whole) => {
-                    inner.damage.remove(shard);
-                    Ok(Some(ShardHash::of(&whole.data)))
-                }
-                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => Ok(None),
-                Err(error) => Err(error),
-            }
-        })
-        .await
+        match self.reading(move |inner| scan::check_content(inner, expected)).await {
+            Ok(hash) => Ok(Some(hash)),
+            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     fn last_scrub(&self) -> Result<Option<u64>> {
@@ -373,6 +383,7 @@ impl StorageEngine for DiskStore {
             let _writes = self.0.writes.acquire_many(WRITES_MAX as u32).await;
             self.0.reads.close();
             self.0.writes.close();
+            self.0.open_shards.close_all();
             self.close_journal().await;
             self.0.data_dir.unlock();
         };

@@ -1,9 +1,14 @@
-//! The reads of one request. Those of a shard share one open, one header and, if they wait for the disk, one thread.
+//! The reads of one request. Those of a shard and a size share one open file and, if they wait for the disk, one thread.
+//!
+//! Small reads use a file that stays open, and first try the page cache on the calling thread. Large reads open the file
+//! for themselves, because they may bypass the page cache.
 
-use super::file::{self, ShardIdentity, ShardPart, ShardPartRead};
+use super::direct::DIRECT_BYTES_MIN;
+use super::file::{ShardFile, ShardIdentity, ShardPart, ShardPartRead};
+use super::pread::ReadMode;
 use super::{DiskStore, Inner, closed};
 use futures::{StreamExt, stream};
-use std::path::Path;
+use std::sync::Arc;
 use torchfs_core::integrity::ReadKey;
 use torchfs_core::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, SHARD_BYTES_MAX};
 use torchfs_core::shard::{ShardBlocks, ShardRead, error_of_proven_read};
@@ -15,15 +20,20 @@ const SHARDS_AT_ONCE: usize = 16;
 /// Maximum number of bytes in the answer to one request. It must fit in a frame together with the header.
 pub(super) const ANSWER_BYTES_MAX: usize = FRAME_BYTES_MAX - (16 << 20);
 
-/// Reads up to this size first try the page cache on the calling thread. Copying and checking them costs less than a
-/// switch to another thread and back.
-const CACHED_READ_BYTES_MAX: usize = 256 * 1024;
+/// The two ways to read a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ReadSize {
+    /// Copying and checking the bytes costs less than a switch to another thread and back.
+    Small,
+    /// At least [`DIRECT_BYTES_MIN`].
+    Large,
+}
 
 /// A read, and its index in the request.
 struct NumberedRead {
     shard: ShardId,
     start: u32,
-    len: usize,
+    size: ReadSize,
     wanted: ShardPartRead,
     number: usize,
 }
@@ -38,17 +48,18 @@ impl DiskStore {
             if bytes > ANSWER_BYTES_MAX {
                 break;
             }
-            let (start, len) = (range.start, range.len());
+            let (start, size) =
+                (range.start, if range.len() < DIRECT_BYTES_MIN { ReadSize::Small } else { ReadSize::Large });
             let (shard, part) = match (shard.proven_shard(), shard.hashed_shard()) {
                 (Some(shard), _) => (shard, ShardPart::ProvenChunks(range)),
                 (None, Some(shard)) => (shard, ShardPart::BlockHashes),
                 (None, None) => (shard, ShardPart::Data(range)),
             };
-            wanted.push(NumberedRead { shard, start, len, wanted: ShardPartRead { part, key }, number });
+            wanted.push(NumberedRead { shard, start, size, wanted: ShardPartRead { part, key }, number });
         }
-        wanted.sort_unstable_by_key(|read| (read.shard, read.start));
+        wanted.sort_unstable_by_key(|read| (read.shard, read.size, read.start));
         let mut reading = Vec::new();
-        for reads in wanted.chunk_by(|one, other| one.shard == other.shard) {
+        for reads in wanted.chunk_by(|one, other| (one.shard, one.size) == (other.shard, other.size)) {
             reading.push(self.read_shard_parts(reads));
         }
         let mut answers: Vec<_> = stream::iter(reading).buffer_unordered(SHARDS_AT_ONCE).concat().await;
@@ -71,17 +82,17 @@ impl DiskStore {
         if self.0.reads.is_closed() {
             return Err(closed());
         }
-        let shard = reads[0].shard;
-        let (expected, path) = (self.0.expected(shard)?, self.0.data_dir.shard(shard));
-        let mut parts: Vec<ShardPartRead> = reads.iter().map(|read| read.wanted.clone()).collect();
-        let mut answers = Vec::with_capacity(parts.len());
-        if reads.iter().all(|read| read.len <= CACHED_READ_BYTES_MAX) {
-            let cached = file::read_cached(&path, expected, &parts);
-            answers.extend(cached.into_iter().map(|answer| self.0.record_damage(shard, answer)));
-            parts.drain(..answers.len());
+        let (expected, size) = (self.0.expected(reads[0].shard)?, reads[0].size);
+        let mut answers = Vec::with_capacity(reads.len());
+        if size == ReadSize::Small
+            && let Ok(file) = self.0.open_shard(expected, ReadMode::NoWait)
+        {
+            // The read that waits reports all errors.
+            answers.extend(reads.iter().map_while(|read| file.read(&read.wanted, ReadMode::NoWait).ok()).map(Ok));
         }
+        let parts: Vec<ShardPartRead> = reads[answers.len()..].iter().map(|read| read.wanted.clone()).collect();
         if !parts.is_empty() {
-            let read = self.reading(move |inner| Ok(inner.read_from_disk(&path, expected, &parts))).await?;
+            let read = self.reading(move |inner| Ok(inner.read_from_disk(expected, size, &parts))).await?;
             read.iter().filter_map(|answer| answer.as_ref().err()).for_each(|error| self.note_failure(error));
             answers.extend(read);
         }
@@ -91,17 +102,32 @@ impl DiskStore {
 
 impl Inner {
     /// Reads parts together, and each failed one again by itself, to tell damage from a failed disk. Blocking.
-    fn read_from_disk(
+    pub(super) fn read_from_disk(
         &self,
-        path: &Path,
         expected: ShardIdentity,
+        size: ReadSize,
         parts: &[ShardPartRead],
     ) -> Vec<Result<ShardBlocks>> {
-        let checked = |(answer, part): (Result<ShardBlocks>, &ShardPartRead)| {
-            let again = || file::read(path, expected, std::slice::from_ref(part)).remove(0);
-            self.check_read(expected.shard, answer, again)
+        let shard = expected.shard;
+        let open = || ShardFile::open(self.data_dir.shard(shard), expected);
+        let file = match size {
+            ReadSize::Small => self.open_shard(expected, ReadMode::Buffered),
+            ReadSize::Large => open().map(Arc::new),
         };
-        file::read(path, expected, parts).into_iter().zip(parts).map(checked).collect()
+        let read = |part: &ShardPartRead| {
+            let answer = file.as_ref().map_err(Error::clone).and_then(|file| match size {
+                ReadSize::Small => file.read(part, ReadMode::Buffered),
+                ReadSize::Large => file.read(part, self.read_history.record(shard, &file.range_of(&part.part))),
+            });
+            self.check_read(shard, answer, || open()?.read(part, ReadMode::Buffered))
+        };
+        parts.iter().map(read).collect()
+    }
+
+    fn open_shard(&self, expected: ShardIdentity, mode: ReadMode) -> Result<Arc<ShardFile>> {
+        let (shard, dir) = (expected.shard, &self.data_dir);
+        let open = || ShardFile::open_for_small_reads(&dir.shard(shard), dir.page_table(shard), expected, mode);
+        self.open_shards.get_or_open(shard, open)
     }
 }
 

@@ -1,17 +1,19 @@
-//! Scans of the stored shards: counting at start, header checks, listing, removal of empty groups. Blocking.
+//! Scans of the stored shards: counting at start, checks of headers and content, listing, removal of empty groups. Blocking.
 
 use super::Inner;
 use super::damage::DamagedShards;
 use super::data_dir::{DataDir, StripeGroup};
 use super::file::{self, ShardIdentity};
-use super::format::{HEADER_BYTES, is_shard_length};
+use super::format::data_bytes;
+use super::page_table::ShardDigests;
+use super::page_table_file;
 use super::space::DiskSpace;
+use super::write;
 use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
-use torchfs_core::integrity::{HASH_BYTES, block_hashes_len};
-use torchfs_core::settings::BLOCK_BYTES;
+use torchfs_core::integrity::ShardHash;
 use torchfs_core::shard::ShardStat;
 use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId, private_dir};
 use tracing::{info, warn};
@@ -61,6 +63,22 @@ pub fn check_headers(inner: &Inner, shards: &[ShardId]) -> Result<()> {
         let _ = inner.read_shard(shard, || file::read_header(&inner.data_dir.shard(shard), expected));
     }
     Ok(())
+}
+
+/// Reads a whole shard, and returns its hash. Writes its page table if that is missing or damaged, unless the disk
+/// is full.
+pub fn check_content(inner: &Inner, expected: ShardIdentity) -> Result<ShardHash> {
+    let shard = expected.shard;
+    let whole = inner.read_shard(shard, || file::read_all(&inner.data_dir.shard(shard), expected))?;
+    inner.damage.remove(shard);
+    let ShardDigests { block_hashes, page_table } = ShardDigests::of(&whole.data);
+    if !page_table.is_empty()
+        && !page_table_file::is_stored(&inner.data_dir.page_table(shard), &page_table)
+        && inner.space.available()? >= page_table.len() as u64
+    {
+        write::put_page_table(inner, shard, &page_table);
+    }
+    Ok(ShardHash::of_block_hashes(&block_hashes).unwrap_or_else(|| ShardHash::of(&whole.data)))
 }
 
 /// Returns the shards that have no file.
@@ -117,18 +135,11 @@ pub fn remove_empty_groups(inner: &Inner) -> Result<()> {
         let mut groups = inner.groups.lock();
         if fs::remove_dir(inner.data_dir.group(group)).is_ok() {
             groups.remove(&group);
+            // A group of small shards has none.
+            let _ = fs::remove_dir(inner.data_dir.page_table_group(group));
         }
     }
     Ok(())
-}
-
-/// Returns the number of data bytes in a file of this size, as if it had block hashes. `None` if no shard file has this
-/// size.
-fn data_bytes(file_bytes: u64) -> Option<u32> {
-    let bytes = usize::try_from(file_bytes.checked_sub(HEADER_BYTES as u64)?).ok()?;
-    let blocks = bytes.div_ceil(BLOCK_BYTES + HASH_BYTES);
-    let bytes = bytes - block_hashes_len(blocks * BLOCK_BYTES);
-    is_shard_length(bytes).then_some(bytes as u32)
 }
 
 fn age_seconds(metadata: &fs::Metadata) -> u64 {

@@ -3,6 +3,8 @@
 //! Two limits apply: the configured capacity and the free space of the file system. Other nodes and programs may use
 //! the same file system, so its free space is queried every time and never computed.
 
+use super::format::data_bytes;
+use super::page_table::table_bytes;
 use parking_lot::Mutex;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -83,13 +85,17 @@ impl DiskSpace {
         })
     }
 
-    /// Disk space that a file of this size takes.
+    /// Disk space that a shard file of this size takes with its page table. A missing table counts: the scrub writes it.
     fn allocated(&self, file_bytes: u64) -> u64 {
-        file_bytes.next_multiple_of(self.block_bytes)
+        let table = data_bytes(file_bytes).map_or(0, |bytes| table_bytes(bytes as usize) as u64);
+        file_bytes.next_multiple_of(self.block_bytes) + table.next_multiple_of(self.block_bytes)
     }
 
     /// Bytes available to ordinary users, beyond the margin.
-    fn available(&self) -> Result<u64> {
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn available(&self) -> Result<u64> {
         let stat = rustix::fs::statvfs(&self.root).io(|| format!("statvfs {}", self.root.display()))?;
         Ok((stat.f_bavail * stat.f_frsize).saturating_sub(self.margin_bytes))
     }

@@ -14,25 +14,25 @@ use torchfs_core::{ClusterId, NodeId, StripeId};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 
-fn open_with(path: &Path, capacity: Option<u64>) -> DiskStore {
+pub(super) fn open_with(path: &Path, capacity: Option<u64>) -> DiskStore {
     let store = DiskStore::open(path, capacity).expect("opens");
     store.register(Registration { cluster: CLUSTER, node: NodeId(1) }).expect("registers");
     store
 }
 
-fn new_store() -> (TempDir, DiskStore) {
+pub(super) fn new_store() -> (TempDir, DiskStore) {
     let root = tempfile::tempdir().expect("temp directory");
     let store = open_with(root.path(), None);
     (root, store)
 }
 
-async fn reopen(root: &TempDir, store: DiskStore) -> DiskStore {
+pub(super) async fn reopen(root: &TempDir, store: DiskStore) -> DiskStore {
     store.close().await;
     drop(store);
     open_with(root.path(), None)
 }
 
-fn shard(stripe: u64, index: u8) -> ShardId {
+pub(super) fn shard(stripe: u64, index: u8) -> ShardId {
     ShardId { stripe: StripeId(stripe), index }
 }
 
@@ -40,7 +40,7 @@ fn content(len: usize, seed: u8) -> Bytes {
     (0..len).map(|at| (at as u8).wrapping_mul(31).wrapping_add((at >> 8) as u8) ^ seed).collect::<Vec<_>>().into()
 }
 
-async fn put(store: &DiskStore, shard: ShardId, data: &Bytes) -> Result<()> {
+pub(super) async fn put(store: &DiskStore, shard: ShardId, data: &Bytes) -> Result<()> {
     store.put(shard, data.clone().into(), block_checksums(data)).await
 }
 
@@ -59,7 +59,7 @@ async fn get_with_key(store: &DiskStore, shard: ShardId, data: &[u8]) -> Result<
     Ok(store.get_with_keys(vec![read]).await?.remove(0)?.data.0)
 }
 
-fn file_of(store: &DiskStore, shard: ShardId) -> PathBuf {
+pub(super) fn file_of(store: &DiskStore, shard: ShardId) -> PathBuf {
     store.0.data_dir.shard(shard)
 }
 
@@ -139,6 +139,8 @@ async fn a_wrong_key_is_no_damage_and_damage_is_no_wrong_key() {
         // The only block, or the first block hash.
         bytes[format::HEADER_BYTES] ^= 1;
         fs::write(&path, &bytes).expect("writes");
+        // The clock of the file system may be too coarse to show the change.
+        store.0.open_shards.close(id);
         let error = get_with_key(&store, id, &data).await.expect_err("damaged");
         assert!(error.kind() == ErrorKind::Corrupt && !error.to_string().contains("checksum"), "{error}");
         assert!(store.damaged(10).contains(&id), "the node reports it");

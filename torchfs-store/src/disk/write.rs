@@ -5,14 +5,16 @@ use super::data_dir::StripeGroup;
 use super::file::{self, ShardIdentity};
 use super::format::{ShardHeader, is_shard_length};
 use super::journal::{JOURNALED_SHARD_BYTES_MAX, JournalRecord, UnappliedRecord};
+use super::page_table::ShardDigests;
+use super::page_table_file;
 use super::space::Reservation;
 use std::fs;
 use std::path::{Path, PathBuf};
 use torchfs_core::checksum::verify_blocks;
-use torchfs_core::integrity::block_hashes;
 use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::shard::damaged_shard_exists;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, ShardId};
+use tracing::warn;
 
 /// What a put does with a damaged file that has the name of its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,13 +45,34 @@ pub fn put(inner: &Inner, shard: ShardId, data: &[u8], checksums: Vec<u32>, dama
     if let ExistingShard::Same = new.existing()? {
         return new.sync_name();
     }
-    let hashes = block_hashes(data);
+    let ShardDigests { block_hashes: hashes, page_table } = ShardDigests::of(data);
     let hashes_checksum = (!hashes.is_empty()).then(|| crc32c::crc32c(&hashes));
     let (cluster, bytes) = (expected.cluster, data.len() as u32);
     let header = ShardHeader { cluster, shard, bytes, checksums, hashes_checksum }.encode();
     let head = [&header[..], &hashes].concat();
     let reservation = inner.space.reserve((head.len() + data.len()) as u64)?;
-    new.write(&head, reservation).map_err(|failure| inner.space.explain_full_disk(failure))
+    new.write(&head, reservation).map_err(|failure| inner.space.explain_full_disk(failure))?;
+    put_page_table(inner, shard, &page_table);
+    Ok(())
+}
+
+/// Stores the page table of a shard, unless it is empty. The shard is whole without it, so a failure is only logged.
+pub fn put_page_table(inner: &Inner, shard: ShardId, table: &[u8]) {
+    if table.is_empty() {
+        return;
+    }
+    let _name = inner.lock_name(shard);
+    // The shard may have been deleted meanwhile.
+    if !inner.data_dir.shard(shard).exists() {
+        return;
+    }
+    let temp = TempFile(inner.temp_path(shard));
+    match page_table_file::write(&temp.0, &inner.data_dir.page_table(shard), table) {
+        Ok(()) => inner.open_shards.close(shard),
+        Err(error) => {
+            warn!(%shard, %error, "a page table is not stored; small reads of its shard are slower until a scrub")
+        }
+    }
 }
 
 /// Deletes a shard if it exists.
@@ -60,10 +83,12 @@ pub fn delete(inner: &Inner, shard: ShardId) -> Result<()> {
     let path = inner.data_dir.shard(shard);
     let _name = inner.lock_name(shard);
     let _recorded = journal_delete(inner, shard)?;
+    page_table_file::delete(&inner.data_dir.page_table(shard))?;
     let removed = fs::symlink_metadata(&path).and_then(|metadata| {
         fs::remove_file(&path)?;
         Ok(metadata.len())
     });
+    inner.open_shards.close(shard);
     inner.damage.remove(shard);
     match removed.io(|| format!("delete {}", path.display())) {
         Ok(file_bytes) => {
@@ -138,7 +163,7 @@ impl ShardPut<'_> {
     /// Stores the shard durably, in the reserved space.
     fn write(&self, head: &[u8], reservation: Reservation) -> Result<()> {
         let temp = TempFile(self.inner.temp_path(self.shard()));
-        let written = file::write(&temp.0, head, self.data, &self.inner.direct)?;
+        let written = file::write(&temp.0, head, self.data)?;
         let reservation = match self.data.len() <= JOURNALED_SHARD_BYTES_MAX {
             true => self.put_journaled(&temp.0, head, reservation)?,
             false => Some(reservation),
@@ -187,6 +212,7 @@ impl ShardPut<'_> {
         reservation.keep();
         if let ExistingShard::Damaged(file_bytes) = existing {
             self.inner.space.remove(*file_bytes);
+            self.inner.open_shards.close(self.shard());
             self.inner.damage.remove(self.shard());
         }
     }

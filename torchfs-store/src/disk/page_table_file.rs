@@ -1,0 +1,125 @@
+//! The files of page tables, in `pages/`. Blocking.
+//!
+//! A table is derived from its shard, so it is not synced, and its loss is no damage of the shard. Without a valid table,
+//! reads take whole blocks until the scrub writes it again. Releases before 0.4 ignore these files.
+
+use super::data_dir::{DataDir, StripeGroup};
+use super::page_table::{PageEntries, RECORD_BYTES};
+use super::pread::{self, ReadMode};
+use blake3::hazmat::ChainingValue;
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use torchfs_core::{Error, IfFound, IoContext, Result, ShardId};
+use tracing::warn;
+
+/// An open page table.
+#[derive(Debug)]
+pub struct PageTableFile {
+    file: File,
+    path: PathBuf,
+    /// Set by the first failed read, so that the log names the damage once.
+    is_damaged: AtomicBool,
+}
+
+impl PageTableFile {
+    /// Opens a table. `None` if it is missing or unusable.
+    ///
+    /// # Errors
+    /// Those that say nothing about the file: of [`ReadMode::NoWait`], and a lack of descriptors.
+    pub fn open(path: PathBuf, mode: ReadMode) -> Result<Option<Self>> {
+        match pread::open(&path, mode).if_found() {
+            Ok(file) => {
+                let file = file.inspect(pread::disable_readahead);
+                Ok(file.map(|file| PageTableFile { file, path, is_damaged: AtomicBool::new(false) }))
+            }
+            Err(error) if mode == ReadMode::NoWait || error.is_out_of_descriptors() => Err(error),
+            Err(error) => {
+                log_damage(&path, &error);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Whether a read has failed.
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    /// Reads the entries of the blocks with these hashes, from block `first` on. `None` if the table is damaged.
+    ///
+    /// # Errors
+    /// Those of [`ReadMode::NoWait`].
+    pub fn read(&self, first: usize, block_hashes: &[ChainingValue], mode: ReadMode) -> Result<Option<PageEntries>> {
+        let records = pread::read_vec(&self.file, first * RECORD_BYTES, block_hashes.len() * RECORD_BYTES, mode);
+        match records.and_then(|records| PageEntries::decode(&records, block_hashes)) {
+            Ok(entries) => Ok(Some(entries)),
+            Err(error) if mode == ReadMode::NoWait => Err(error),
+            Err(error) => {
+                self.is_damaged.store(true, Ordering::Relaxed);
+                log_damage(&self.path, &error);
+                Ok(None)
+            }
+        }
+    }
+}
+
+fn log_damage(path: &Path, error: &Error) {
+    warn!(path = %path.display(), %error, "a page table is damaged; small reads of its shard are slower until a scrub");
+}
+
+/// Returns whether the file holds exactly this table. Logs a file that holds something else.
+pub fn is_stored(path: &Path, table: &[u8]) -> bool {
+    let holds_table = |file: File| -> Result<bool> {
+        let has_length = file.metadata().io(|| "stat")?.len() == table.len() as u64;
+        Ok(has_length && pread::read_vec(&file, 0, table.len(), ReadMode::Buffered)? == table)
+    };
+    match pread::open(path, ReadMode::Buffered).and_then(holds_table).if_found() {
+        Ok(Some(true)) => return true,
+        Ok(None) => {}
+        Ok(Some(false)) => warn!(path = %path.display(), "a page table is damaged"),
+        Err(error) => warn!(path = %path.display(), %error, "a page table cannot be read"),
+    }
+    false
+}
+
+/// Writes a table to `temp`, and renames it to `path`.
+///
+/// # Errors
+/// I/O errors. `temp` may then exist.
+pub fn write(temp: &Path, path: &Path, table: &[u8]) -> Result<()> {
+    fs::write(temp, table).io(|| format!("write {}", temp.display()))?;
+    let renamed = match (fs::rename(temp, path), path.parent()) {
+        (Err(error), Some(group)) if error.kind() == std::io::ErrorKind::NotFound => {
+            fs::create_dir_all(group).and_then(|()| fs::rename(temp, path))
+        }
+        (renamed, _) => renamed,
+    };
+    renamed.io(|| format!("rename {} to {}", temp.display(), path.display()))
+}
+
+/// Deletes a table if it exists.
+///
+/// # Errors
+/// I/O errors.
+pub fn delete(path: &Path) -> Result<()> {
+    fs::remove_file(path).io(|| format!("delete {}", path.display())).if_found().map(drop)
+}
+
+/// Deletes the tables whose shards are gone, after a power cut or because an earlier release deleted them. No put may run.
+///
+/// # Errors
+/// I/O errors.
+pub fn delete_orphans(data_dir: &DataDir, groups: &HashSet<StripeGroup>) -> Result<()> {
+    for group in data_dir.page_table_groups()? {
+        let shards = if groups.contains(&group) { data_dir.shards(group)?.entries } else { Vec::new() };
+        let is_orphan = |shard: &ShardId| shards.binary_search(shard).is_err();
+        for shard in data_dir.page_tables(group)?.into_iter().filter(is_orphan) {
+            delete(&data_dir.page_table(shard))?;
+        }
+        // The operating system refuses to remove a directory with tables.
+        let _ = fs::remove_dir(data_dir.page_table_group(group));
+    }
+    Ok(())
+}

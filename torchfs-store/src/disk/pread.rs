@@ -1,0 +1,82 @@
+//! Opens files and reads exact ranges of them: only from the page cache, through it, or past it.
+
+use super::buffer::{ALIGN_BYTES, AlignedBuffer};
+use super::direct;
+use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags};
+use rustix::io::{Errno, ReadWriteFlags};
+use std::fs::File;
+use std::io::IoSliceMut;
+use std::path::Path;
+use torchfs_core::{Error, ErrorKind, IoContext, Result};
+
+/// How a read uses the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadMode {
+    /// Fails instead of waiting for the disk. It also fails if the kernel, the file system or a seccomp profile lacks such
+    /// reads. So its errors mean nothing, and the caller repeats the read in another mode.
+    NoWait,
+    /// Waits for the disk, and fills the page cache.
+    Buffered,
+    /// Reads data past the page cache, if the file system supports that.
+    Direct,
+}
+
+/// Opens a file for reading.
+pub fn open(path: &Path, mode: ReadMode) -> Result<File> {
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+    let opened = match mode {
+        ReadMode::NoWait => rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED),
+        ReadMode::Buffered | ReadMode::Direct => rustix::fs::openat(CWD, path, flags, Mode::empty()),
+    };
+    opened.map(File::from).io(|| "open")
+}
+
+/// Makes the kernel read only the requested pages of this open file.
+pub fn disable_readahead(file: &File) {
+    // Advice changes no result, and a file system may refuse it.
+    let _ = rustix::fs::fadvise(file, 0, None, Advice::Random);
+}
+
+/// Reads `len` bytes of a header or table.
+pub fn read_vec(file: &File, offset: usize, len: usize, mode: ReadMode) -> Result<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    read_at_least(file, offset, &mut bytes, len, mode)?;
+    Ok(bytes)
+}
+
+/// Reads `len` bytes of data. With [`ReadMode::Direct`], no other thread may use the file.
+pub fn read_data(file: &File, offset: usize, len: usize, mode: ReadMode) -> Result<AlignedBuffer> {
+    if mode == ReadMode::Direct {
+        let skipped = offset % ALIGN_BYTES;
+        let read = direct::past_page_cache(file, |_| -> Result<AlignedBuffer> {
+            let mut buffer = AlignedBuffer::take((skipped + len).next_multiple_of(ALIGN_BYTES));
+            read_at_least(file, offset - skipped, &mut buffer, skipped + len, mode)?;
+            buffer.narrow(skipped..skipped + len);
+            Ok(buffer)
+        });
+        if let Some(read) = read.io(|| "set O_DIRECT")? {
+            return read;
+        }
+    }
+    let mut buffer = AlignedBuffer::take(len);
+    read_at_least(file, offset, &mut buffer, len, mode)?;
+    Ok(buffer)
+}
+
+fn read_at_least(file: &File, offset: usize, buffer: &mut [u8], len: usize, mode: ReadMode) -> Result<()> {
+    let mut filled = 0;
+    while filled < len {
+        let (at, rest) = ((offset + filled) as u64, &mut buffer[filled..]);
+        let count = match mode {
+            ReadMode::NoWait => rustix::io::preadv2(file, &mut [IoSliceMut::new(rest)], at, ReadWriteFlags::NOWAIT),
+            ReadMode::Buffered | ReadMode::Direct => rustix::io::pread(file, rest, at),
+        };
+        match count {
+            Ok(0) => return Err(Error::new(ErrorKind::Corrupt, format!("it ends at byte {at}"))),
+            Ok(count) => filled += count,
+            Err(Errno::INTR) => {}
+            Err(errno) => return Err(Error::io("read", errno.into())),
+        }
+    }
+    Ok(())
+}
