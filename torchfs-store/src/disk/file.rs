@@ -1,13 +1,13 @@
 //! One shard file: written once, read in whole blocks or pages, verified on every read.
 //!
-//! All functions block, unless their mode is [`ReadMode::NoWait`].
+//! All functions block, unless their mode is [`DiskAccess::NoWait`].
 
 use super::buffer::AlignedBuffer;
 use super::direct;
 use super::format::{HEADER_BYTES, ShardHeader, array_at};
 use super::page_table::{PageEntries, table_bytes};
 use super::page_table_file::PageTableFile;
-use super::pread::{self, ReadMode};
+use super::pread::{self, DiskAccess};
 use super::tree::{PAGE_BYTES, PartialTree};
 use rustix::io::Errno;
 use std::fs::File;
@@ -90,7 +90,7 @@ pub struct ShardPartRead {
 /// See [`read_header`].
 pub fn read_all(path: &Path, expected: ShardIdentity) -> Result<ShardBlocks> {
     let file = ShardFile::open(path.to_owned(), expected)?;
-    let read = file.check_stored_hashes().and_then(|()| file.blocks(&file.whole(), ReadMode::Buffered));
+    let read = file.check_stored_hashes().and_then(|()| file.blocks(&file.whole(), DiskAccess::Buffered));
     read.context(|| path.display())
 }
 
@@ -131,8 +131,8 @@ impl ShardFile {
     /// See [`read_header`].
     pub fn open(path: PathBuf, expected: ShardIdentity) -> Result<Self> {
         let open = || {
-            let file = pread::open(&path, ReadMode::Buffered)?;
-            Self::read_head(FileStatus::of(&file)?, file, &path, expected, ReadMode::Buffered)
+            let file = pread::open(&path, DiskAccess::Buffered)?;
+            Self::read_head(FileStatus::of(&file)?, file, &path, expected, DiskAccess::Buffered)
         };
         open().context(|| path.display())
     }
@@ -141,7 +141,12 @@ impl ShardFile {
     ///
     /// # Errors
     /// See [`read_header`].
-    pub fn open_for_small_reads(path: &Path, table: PathBuf, expected: ShardIdentity, mode: ReadMode) -> Result<Self> {
+    pub fn open_for_small_reads(
+        path: &Path,
+        table: PathBuf,
+        expected: ShardIdentity,
+        mode: DiskAccess,
+    ) -> Result<Self> {
         let open = || -> Result<Self> {
             let file = pread::open(path, mode)?;
             let status = FileStatus::of(&file)?;
@@ -158,7 +163,13 @@ impl ShardFile {
         open().context(|| path.display())
     }
 
-    fn read_head(status: FileStatus, file: File, path: &Path, expected: ShardIdentity, mode: ReadMode) -> Result<Self> {
+    fn read_head(
+        status: FileStatus,
+        file: File,
+        path: &Path,
+        expected: ShardIdentity,
+        mode: DiskAccess,
+    ) -> Result<Self> {
         if status.bytes < HEADER_BYTES as u64 {
             return Err(corrupt(format!("it has {} bytes, less than a header", status.bytes)));
         }
@@ -197,7 +208,7 @@ impl ShardFile {
     /// # Errors
     /// `NotFound` for the block hashes of a shard of one block, `InvalidInput` for a range outside the shard,
     /// `PermissionDenied` for a wrong key, `Corrupt`, or I/O errors.
-    pub fn read(&self, read: &ShardPartRead, mode: ReadMode) -> Result<ShardBlocks> {
+    pub fn read(&self, read: &ShardPartRead, mode: DiskAccess) -> Result<ShardBlocks> {
         let checked = || {
             if let Some(key) = &read.key {
                 key.check(self.header.shard, &self.hash(mode)?)?;
@@ -233,14 +244,14 @@ impl ShardFile {
     }
 
     /// Reads and verifies whole blocks.
-    fn read_blocks(&self, blocks: &Range<usize>, mode: ReadMode) -> Result<AlignedBuffer> {
+    fn read_blocks(&self, blocks: &Range<usize>, mode: DiskAccess) -> Result<AlignedBuffer> {
         let data = pread::read_data(&self.file, self.header.data_offset() + blocks.start, blocks.len(), mode)?;
         verify_blocks(&data, self.checksums(blocks)).context(|| format!("from byte {}", blocks.start))?;
         Ok(data)
     }
 
     /// Reads and verifies whole pages. `None` without a valid page table.
-    fn read_pages(&self, pages: &Range<usize>, mode: ReadMode) -> Result<Option<(AlignedBuffer, PageEntries)>> {
+    fn read_pages(&self, pages: &Range<usize>, mode: DiskAccess) -> Result<Option<(AlignedBuffer, PageEntries)>> {
         let Some(table) = self.page_table.as_ref().filter(|table| !table.is_damaged()) else { return Ok(None) };
         let (blocks, (hashes, _)) = (block_numbers(pages), self.hashes(mode)?.as_chunks());
         // The data comes first: a read that must not wait is more likely to fail there.
@@ -251,14 +262,14 @@ impl ShardFile {
     }
 
     /// Returns the blocks that cover `range`.
-    fn blocks(&self, range: &Range<usize>, mode: ReadMode) -> Result<ShardBlocks> {
+    fn blocks(&self, range: &Range<usize>, mode: DiskAccess) -> Result<ShardBlocks> {
         let blocks = self.widen(range, BLOCK_BYTES);
         let data = self.read_blocks(&blocks, mode)?.into_bytes().into();
         Ok(ShardBlocks { offset: blocks.start as u32, data, checksums: self.checksums(&blocks).to_vec() })
     }
 
     /// Returns the chunks that cover `range`, followed by their proof.
-    fn proven_chunks(&self, range: &Range<usize>, mode: ReadMode) -> Result<ShardBlocks> {
+    fn proven_chunks(&self, range: &Range<usize>, mode: DiskAccess) -> Result<ShardBlocks> {
         let (block_hashes, _) = self.hashes(mode)?.as_chunks();
         let [chunks, pages, blocks] = [HASH_CHUNK_BYTES, PAGE_BYTES, BLOCK_BYTES].map(|unit| self.widen(range, unit));
         let paged = if chunks == blocks { None } else { self.read_pages(&pages, mode)? };
@@ -279,23 +290,23 @@ impl ShardFile {
     }
 
     /// Returns the block hashes: none for a shard of one block. For a file of format 1, they are computed from the data.
-    fn hashes(&self, mode: ReadMode) -> Result<&[u8]> {
+    fn hashes(&self, mode: DiskAccess) -> Result<&[u8]> {
         if self.header.hashes_checksum.is_some() || self.header.checksums.len() == 1 {
             return self.check_stored_hashes().map(|()| &self.stored_hashes[..]);
         }
         if let Some(hashes) = self.computed_hashes.get() {
             return Ok(hashes);
         }
-        if mode == ReadMode::NoWait {
+        if mode == DiskAccess::NoWait {
             // This takes too long for a thread that must not wait.
             return Err(Error::io("compute the block hashes", Errno::AGAIN.into()));
         }
-        let hashes = block_hashes(&self.read_blocks(&self.whole(), ReadMode::Buffered)?);
+        let hashes = block_hashes(&self.read_blocks(&self.whole(), DiskAccess::Buffered)?);
         Ok(self.computed_hashes.get_or_init(|| hashes))
     }
 
     /// Returns the hash of the shard, from its block hashes or from its only block.
-    fn hash(&self, mode: ReadMode) -> Result<ShardHash> {
+    fn hash(&self, mode: DiskAccess) -> Result<ShardHash> {
         if let Some(hash) = self.hash.get() {
             return Ok(*hash);
         }
@@ -313,7 +324,7 @@ impl ShardFile {
         }
     }
 
-    fn block_hashes(&self, mode: ReadMode) -> Result<ShardBlocks> {
+    fn block_hashes(&self, mode: DiskAccess) -> Result<ShardBlocks> {
         let hashes = self.hashes(mode)?;
         if hashes.is_empty() {
             let message = format!("shard {} has one block and no block hashes", self.header.shard);

@@ -5,7 +5,7 @@
 
 use super::data_dir::{DataDir, StripeGroup};
 use super::page_table::{PageEntries, RECORD_BYTES};
-use super::pread::{self, ReadMode};
+use super::pread::{self, DiskAccess};
 use blake3::hazmat::ChainingValue;
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -27,14 +27,14 @@ impl PageTableFile {
     /// Opens a table. `None` if it is missing or unusable.
     ///
     /// # Errors
-    /// Those that say nothing about the file: of [`ReadMode::NoWait`], and a lack of descriptors.
-    pub fn open(path: PathBuf, mode: ReadMode) -> Result<Option<Self>> {
+    /// Those that say nothing about the file: of [`DiskAccess::NoWait`], and a lack of descriptors.
+    pub fn open(path: PathBuf, mode: DiskAccess) -> Result<Option<Self>> {
         match pread::open(&path, mode).if_found() {
             Ok(file) => {
                 let file = file.inspect(pread::disable_readahead);
                 Ok(file.map(|file| PageTableFile { file, path, is_damaged: AtomicBool::new(false) }))
             }
-            Err(error) if mode == ReadMode::NoWait || error.is_out_of_descriptors() => Err(error),
+            Err(error) if mode == DiskAccess::NoWait || error.is_out_of_descriptors() => Err(error),
             Err(error) => {
                 log_damage(&path, &error);
                 Ok(None)
@@ -50,12 +50,12 @@ impl PageTableFile {
     /// Reads the entries of the blocks with these hashes, from block `first` on. `None` if the table is damaged.
     ///
     /// # Errors
-    /// Those of [`ReadMode::NoWait`].
-    pub fn read(&self, first: usize, block_hashes: &[ChainingValue], mode: ReadMode) -> Result<Option<PageEntries>> {
+    /// Those of [`DiskAccess::NoWait`].
+    pub fn read(&self, first: usize, block_hashes: &[ChainingValue], mode: DiskAccess) -> Result<Option<PageEntries>> {
         let records = pread::read_vec(&self.file, first * RECORD_BYTES, block_hashes.len() * RECORD_BYTES, mode);
         match records.and_then(|records| PageEntries::decode(&records, block_hashes)) {
             Ok(entries) => Ok(Some(entries)),
-            Err(error) if mode == ReadMode::NoWait => Err(error),
+            Err(error) if mode == DiskAccess::NoWait => Err(error),
             Err(error) => {
                 self.is_damaged.store(true, Ordering::Relaxed);
                 log_damage(&self.path, &error);
@@ -73,9 +73,9 @@ fn log_damage(path: &Path, error: &Error) {
 pub fn is_stored(path: &Path, table: &[u8]) -> bool {
     let holds_table = |file: File| -> Result<bool> {
         let has_length = file.metadata().io(|| "stat")?.len() == table.len() as u64;
-        Ok(has_length && pread::read_vec(&file, 0, table.len(), ReadMode::Buffered)? == table)
+        Ok(has_length && pread::read_vec(&file, 0, table.len(), DiskAccess::Buffered)? == table)
     };
-    match pread::open(path, ReadMode::Buffered).and_then(holds_table).if_found() {
+    match pread::open(path, DiskAccess::Buffered).and_then(holds_table).if_found() {
         Ok(Some(true)) => return true,
         Ok(None) => {}
         Ok(Some(false)) => warn!(path = %path.display(), "a page table is damaged"),

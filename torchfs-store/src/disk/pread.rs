@@ -11,7 +11,7 @@ use torchfs_core::{Error, ErrorKind, IoContext, Result};
 
 /// How a read uses the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadMode {
+pub enum DiskAccess {
     /// Fails instead of waiting for the disk. It also fails if the kernel, the file system or a seccomp profile lacks such
     /// reads. So its errors mean nothing, and the caller repeats the read in another mode.
     NoWait,
@@ -22,11 +22,11 @@ pub enum ReadMode {
 }
 
 /// Opens a file for reading.
-pub fn open(path: &Path, mode: ReadMode) -> Result<File> {
+pub fn open(path: &Path, mode: DiskAccess) -> Result<File> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
     let opened = match mode {
-        ReadMode::NoWait => rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED),
-        ReadMode::Buffered | ReadMode::Direct => rustix::fs::openat(CWD, path, flags, Mode::empty()),
+        DiskAccess::NoWait => rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED),
+        DiskAccess::Buffered | DiskAccess::Direct => rustix::fs::openat(CWD, path, flags, Mode::empty()),
     };
     opened.map(File::from).io(|| "open")
 }
@@ -38,15 +38,15 @@ pub fn disable_readahead(file: &File) {
 }
 
 /// Reads `len` bytes of a header or table.
-pub fn read_vec(file: &File, offset: usize, len: usize, mode: ReadMode) -> Result<Vec<u8>> {
+pub fn read_vec(file: &File, offset: usize, len: usize, mode: DiskAccess) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     read_at_least(file, offset, &mut bytes, len, mode)?;
     Ok(bytes)
 }
 
-/// Reads `len` bytes of data. With [`ReadMode::Direct`], no other thread may use the file.
-pub fn read_data(file: &File, offset: usize, len: usize, mode: ReadMode) -> Result<AlignedBuffer> {
-    if mode == ReadMode::Direct {
+/// Reads `len` bytes of data. With [`DiskAccess::Direct`], no other thread may use the file.
+pub fn read_data(file: &File, offset: usize, len: usize, mode: DiskAccess) -> Result<AlignedBuffer> {
+    if mode == DiskAccess::Direct {
         let skipped = offset % ALIGN_BYTES;
         let read = direct::past_page_cache(file, |_| -> Result<AlignedBuffer> {
             let mut buffer = AlignedBuffer::take((skipped + len).next_multiple_of(ALIGN_BYTES));
@@ -63,13 +63,13 @@ pub fn read_data(file: &File, offset: usize, len: usize, mode: ReadMode) -> Resu
     Ok(buffer)
 }
 
-fn read_at_least(file: &File, offset: usize, buffer: &mut [u8], len: usize, mode: ReadMode) -> Result<()> {
+fn read_at_least(file: &File, offset: usize, buffer: &mut [u8], len: usize, mode: DiskAccess) -> Result<()> {
     let mut filled = 0;
     while filled < len {
         let (at, rest) = ((offset + filled) as u64, &mut buffer[filled..]);
         let count = match mode {
-            ReadMode::NoWait => rustix::io::preadv2(file, &mut [IoSliceMut::new(rest)], at, ReadWriteFlags::NOWAIT),
-            ReadMode::Buffered | ReadMode::Direct => rustix::io::pread(file, rest, at),
+            DiskAccess::NoWait => rustix::io::preadv2(file, &mut [IoSliceMut::new(rest)], at, ReadWriteFlags::NOWAIT),
+            DiskAccess::Buffered | DiskAccess::Direct => rustix::io::pread(file, rest, at),
         };
         match count {
             Ok(0) => return Err(Error::new(ErrorKind::Corrupt, format!("it ends at byte {at}"))),

@@ -6,7 +6,7 @@
 
 use super::direct::DIRECT_BYTES_MIN;
 use super::lru::ShardLru;
-use super::pread::ReadMode;
+use super::pread::DiskAccess;
 use parking_lot::Mutex;
 use std::ops::Range;
 use torchfs_core::ShardId;
@@ -23,9 +23,9 @@ pub struct ReadHistory(Mutex<ShardLru<u64>>);
 
 impl ReadHistory {
     /// Records a read of a range within the shard, and returns its mode.
-    pub fn record(&self, shard: ShardId, range: &Range<usize>) -> ReadMode {
+    pub fn record(&self, shard: ShardId, range: &Range<usize>) -> DiskAccess {
         if range.len() < DIRECT_BYTES_MIN {
-            return ReadMode::Buffered;
+            return DiskAccess::Buffered;
         }
         // Only whole blocks count, because adjacent ranges share the block between them.
         let blocks = range.start.div_ceil(BLOCK_BYTES)..range.end / BLOCK_BYTES;
@@ -33,6 +33,6 @@ impl ReadHistory {
         let mut shards = self.0.lock();
         let earlier = shards.get(shard).copied().unwrap_or(0);
         shards.insert(shard, earlier | covered, SHARDS_MAX);
-        if earlier & covered == 0 { ReadMode::Direct } else { ReadMode::Buffered }
+        if earlier & covered == 0 { DiskAccess::Direct } else { DiskAccess::Buffered }
     }
 }

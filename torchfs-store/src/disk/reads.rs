@@ -5,7 +5,7 @@
 
 use super::direct::DIRECT_BYTES_MIN;
 use super::file::{ShardFile, ShardIdentity, ShardPart, ShardPartRead};
-use super::pread::ReadMode;
+use super::pread::DiskAccess;
 use super::{DiskStore, Inner, closed};
 use futures::{StreamExt, stream};
 use std::sync::Arc;
@@ -85,10 +85,10 @@ impl DiskStore {
         let (expected, size) = (self.0.expected(reads[0].shard)?, reads[0].size);
         let mut answers = Vec::with_capacity(reads.len());
         if size == ReadSize::Small
-            && let Ok(file) = self.0.open_shard(expected, ReadMode::NoWait)
+            && let Ok(file) = self.0.open_shard(expected, DiskAccess::NoWait)
         {
             // The read that waits reports all errors.
-            answers.extend(reads.iter().map_while(|read| file.read(&read.wanted, ReadMode::NoWait).ok()).map(Ok));
+            answers.extend(reads.iter().map_while(|read| file.read(&read.wanted, DiskAccess::NoWait).ok()).map(Ok));
         }
         let parts: Vec<ShardPartRead> = reads[answers.len()..].iter().map(|read| read.wanted.clone()).collect();
         if !parts.is_empty() {
@@ -111,20 +111,20 @@ impl Inner {
         let shard = expected.shard;
         let open = || ShardFile::open(self.data_dir.shard(shard), expected);
         let file = match size {
-            ReadSize::Small => self.open_shard(expected, ReadMode::Buffered),
+            ReadSize::Small => self.open_shard(expected, DiskAccess::Buffered),
             ReadSize::Large => open().map(Arc::new),
         };
         let read = |part: &ShardPartRead| {
             let answer = file.as_ref().map_err(Error::clone).and_then(|file| match size {
-                ReadSize::Small => file.read(part, ReadMode::Buffered),
+                ReadSize::Small => file.read(part, DiskAccess::Buffered),
                 ReadSize::Large => file.read(part, self.read_history.record(shard, &file.range_of(&part.part))),
             });
-            self.check_read(shard, answer, || open()?.read(part, ReadMode::Buffered))
+            self.check_read(shard, answer, || open()?.read(part, DiskAccess::Buffered))
         };
         parts.iter().map(read).collect()
     }
 
-    fn open_shard(&self, expected: ShardIdentity, mode: ReadMode) -> Result<Arc<ShardFile>> {
+    fn open_shard(&self, expected: ShardIdentity, mode: DiskAccess) -> Result<Arc<ShardFile>> {
         let (shard, dir) = (expected.shard, &self.data_dir);
         let open = || ShardFile::open_for_small_reads(&dir.shard(shard), dir.page_table(shard), expected, mode);
         self.open_shards.get_or_open(shard, open)

@@ -50,17 +50,17 @@ impl ReadCounts {
 }
 
 /// A stored shard of random bytes.
-struct StoredShard {
+struct RandomShard {
     id: ShardId,
     data: Bytes,
     hash: ShardHash,
 }
 
-impl StoredShard {
+impl RandomShard {
     async fn put(store: &DiskStore, stripe: u64, len: usize) -> Self {
         let mut data = vec![0; len];
         StdRng::seed_from_u64(len as u64).fill_bytes(&mut data);
-        let stored = StoredShard { id: shard(stripe, 0), hash: ShardHash::of(&data), data: data.into() };
+        let stored = RandomShard { id: shard(stripe, 0), hash: ShardHash::of(&data), data: data.into() };
         put(store, stored.id, &stored.data).await.expect("put");
         stored
     }
@@ -121,7 +121,7 @@ async fn every_range_is_proven() {
     let mut rng = StdRng::seed_from_u64(1);
     let lengths = [1, 1025, 5000, BLOCK_BYTES, BLOCK_BYTES + 1, 200_000, 262_144, 262_145, 266_241, 333_333, 790_528];
     for (stripe, len) in (1..).zip(lengths) {
-        let (stored, len) = (StoredShard::put(&store, stripe, len).await, len as u32);
+        let (stored, len) = (RandomShard::put(&store, stripe, len).await, len as u32);
         for round in 0..60 {
             let start =
                 if round % 4 == 0 { len - 1 - rng.random_range(0..len.min(6000)) } else { rng.random_range(0..len) };
@@ -134,7 +134,7 @@ async fn every_range_is_proven() {
 #[tokio::test]
 async fn a_lone_sample_costs_two_reads_and_little_more_than_its_bytes() {
     let (_root, store) = new_store();
-    let stored = StoredShard::put(&store, 1, SHARD_BYTES_MAX).await;
+    let stored = RandomShard::put(&store, 1, SHARD_BYTES_MAX).await;
     let starts = (0..SHARD_BYTES_MAX as u32 - SAMPLE_BYTES).step_by(3 * SAMPLE_BYTES as usize);
     let samples: Vec<Range<u32>> = starts.map(|start| start..start + SAMPLE_BYTES).collect();
     let (count, wanted) = (samples.len() as u64, samples.len() as u64 * u64::from(SAMPLE_BYTES));
@@ -164,7 +164,7 @@ async fn a_lone_sample_costs_two_reads_and_little_more_than_its_bytes() {
 #[tokio::test]
 async fn only_the_second_read_of_a_large_range_fills_the_page_cache() {
     let (_root, store) = new_store();
-    let stored = StoredShard::put(&store, 1, 2_000_000).await;
+    let stored = RandomShard::put(&store, 1, 2_000_000).await;
     if !has_direct_io(&file_of(&store, stored.id)) {
         return;
     }
@@ -185,7 +185,7 @@ async fn only_the_second_read_of_a_large_range_fills_the_page_cache() {
 async fn a_file_system_in_memory_serves_all_reads() {
     let Ok(root) = tempfile::tempdir_in("/dev/shm") else { return torchfs_skip::skip("there is no /dev/shm") };
     let store = open_with(root.path(), None);
-    let stored = StoredShard::put(&store, 1, 700_001).await;
+    let stored = RandomShard::put(&store, 1, 700_001).await;
     for range in [SAMPLE, 1000..700_001, 1000..700_001] {
         assert_eq!(stored.get(&store, range).await, Ok(()));
     }
@@ -194,7 +194,7 @@ async fn a_file_system_in_memory_serves_all_reads() {
 #[tokio::test]
 async fn a_small_read_reports_damage_in_each_part_of_the_shard_file() {
     let (_root, store) = new_store();
-    let stored = StoredShard::put(&store, 1, 300_000).await;
+    let stored = RandomShard::put(&store, 1, 300_000).await;
     let (path, data_offset) = (file_of(&store, stored.id), format::HEADER_BYTES + block_hashes_len(300_000));
     // The header, a block hash, the sample, and the rest of its first page, from which the proof is computed.
     for at in [20, format::HEADER_BYTES + 100, data_offset + 75_000, data_offset + 69_700] {
@@ -212,8 +212,8 @@ async fn a_small_read_reports_damage_in_each_part_of_the_shard_file() {
 #[tokio::test]
 async fn a_bad_page_table_costs_whole_blocks_until_a_scrub() {
     let (_root, store) = new_store();
-    let stored = StoredShard::put(&store, 1, 300_000).await;
-    let other = StoredShard::put(&store, 2, 300_001 + BLOCK_BYTES).await;
+    let stored = RandomShard::put(&store, 1, 300_000).await;
+    let other = RandomShard::put(&store, 2, 300_001 + BLOCK_BYTES).await;
     let path = store.0.data_dir.page_table(stored.id);
     let (good, cheap) = (fs::read(&path).expect("reads"), stored.sample_cost(&store).await);
     assert_eq!(cheap, (4 * tree::PAGE_BYTES + RECORD_BYTES) as u64);
@@ -237,7 +237,7 @@ async fn a_bad_page_table_costs_whole_blocks_until_a_scrub() {
 #[tokio::test]
 async fn a_data_directory_goes_back_to_the_release_before_page_tables_and_forth() {
     let (root, store) = new_store();
-    let (kept, deleted) = (StoredShard::put(&store, 1, 300_000).await, StoredShard::put(&store, 0x5000, 300_000).await);
+    let (kept, deleted) = (RandomShard::put(&store, 1, 300_000).await, RandomShard::put(&store, 0x5000, 300_000).await);
     let file = fs::read(file_of(&store, kept.id)).expect("reads");
     assert!(file[8] == 2 && file[format::HEADER_BYTES..] == [&block_hashes(&kept.data)[..], &kept.data].concat());
     // That release writes no table, and deletes none.
@@ -253,10 +253,10 @@ async fn a_data_directory_goes_back_to_the_release_before_page_tables_and_forth(
 #[tokio::test]
 async fn only_large_shards_take_space_for_a_page_table() {
     let (root, store) = new_store();
-    let small = StoredShard::put(&store, 1, 262_143).await;
+    let small = RandomShard::put(&store, 1, 262_143).await;
     assert!(!root.path().join("pages").exists());
     store.delete(vec![small.id]).await.expect("deletes");
-    let large = StoredShard::put(&store, 2, SHARD_BYTES_MAX).await;
+    let large = RandomShard::put(&store, 2, SHARD_BYTES_MAX).await;
     assert_eq!(store.load().expect("load").used_bytes, (SHARD_BYTES_MAX + 4096 + 40_960) as u64);
     store.delete(vec![large.id]).await.expect("deletes");
     store.remove_empty_groups().await.expect("removes");
@@ -267,12 +267,12 @@ async fn only_large_shards_take_space_for_a_page_table() {
 #[tokio::test]
 async fn an_open_shard_is_closed_when_it_is_deleted_or_replaced() {
     let (_root, store) = new_store();
-    let first = StoredShard::put(&store, 1, 300_000).await;
+    let first = RandomShard::put(&store, 1, 300_000).await;
     assert_eq!((first.get(&store, SAMPLE).await, open_files(&store)), (Ok(()), 2));
     store.delete(vec![first.id]).await.expect("deletes");
     assert_eq!((open_files(&store), first.get(&store, SAMPLE).await), (0, Err(ErrorKind::Stale)));
 
-    let second = StoredShard::put(&store, 1, 400_000).await;
+    let second = RandomShard::put(&store, 1, 400_000).await;
     assert_eq!(second.get(&store, SAMPLE).await, Ok(()));
     flip(&file_of(&store, second.id), 350_000);
     put(&store, second.id, &second.data).await.expect("repair replaces it");
@@ -281,7 +281,7 @@ async fn an_open_shard_is_closed_when_it_is_deleted_or_replaced() {
     fs::remove_file(file_of(&store, second.id)).expect("another program deletes it");
     assert_eq!((second.get(&store, SAMPLE).await, open_files(&store)), (Err(ErrorKind::Stale), 0));
 
-    let third = StoredShard::put(&store, 2, 100_000).await;
+    let third = RandomShard::put(&store, 2, 100_000).await;
     assert_eq!((third.get(&store, SAMPLE).await, open_files(&store)), (Ok(()), 1));
     store.close().await;
     assert_eq!(open_files(&store), 0);
@@ -293,7 +293,7 @@ async fn open_shards_take_a_share_of_the_descriptors_and_none_that_was_deleted_m
     let open = |id| ShardFile::open(file_of(&store, id), store.0.expected(id)?);
     let open_shards = OpenShards::new(160);
     for stripe in 0..30 {
-        let id = StoredShard::put(&store, stripe, 100).await.id;
+        let id = RandomShard::put(&store, stripe, 100).await.id;
         open_shards.get_or_open(id, || open(id)).expect("opens");
         assert!(open_files(&store) <= 10);
     }
