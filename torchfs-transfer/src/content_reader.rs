@@ -79,11 +79,11 @@ impl ContentReader {
     }
 
     fn start_fetches(&mut self) {
-        let window_bytes = self.reader.window_bytes();
         while self.fetches.len() < EXTENTS_AHEAD_MAX
-            && self.fetches.iter().map(|(range, _)| range.bytes()).sum::<u64>() < window_bytes
+            && self.fetches.iter().map(|(range, _)| range.bytes()).sum::<u64>() < self.reader.window_bytes()
             && let Some(range) = self.ranges.pop_front()
         {
+            self.reader.count_nodes(&range);
             let (reader, wanted) = (self.reader.clone(), range.clone());
             let fetch = tokio::spawn(async move { reader.read_pieces(wanted).await });
             self.fetches.push_back((range, AbortOnDropHandle::new(fetch)));

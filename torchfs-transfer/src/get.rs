@@ -283,6 +283,9 @@ impl<'a> TreeDownload<'a> {
             let group = if can_wait { self.plan.take_complete() } else { self.plan.take_any() };
             let Some(group) = group else { break };
             self.bytes_in_flight += group.bytes;
+            if let Some((_, piece)) = group.wants.first() {
+                self.client.content().count_nodes(piece);
+            }
             self.fetches.spawn(fetch(self.client.clone(), group, self.options.progress.clone()));
         }
     }

@@ -20,7 +20,8 @@ use turmoil::Sim;
 const CARRIED_PER_BYTE_MAX: f64 = 1.1;
 
 /// The part of the links that becomes useful bytes. The time of a transfer includes connecting and its commit.
-const SHARE_MIN: f64 = 0.8;
+const GET_SHARE_MIN: f64 = 0.88;
+const PUT_SHARE_MIN: f64 = 0.8;
 
 /// The file has as many stripes of 4+2 for each node, so that all can have equal parts.
 const STRIPE_BYTES: usize = 16 << 20;
@@ -79,9 +80,9 @@ pub fn check(sim: &mut Sim<'_>, machines: &Arc<Machines>, seed: u64, rate: Optio
     sim.client(next_ip(&mut unused), async move { Ok(prepare(&connect().await, stores).await?) });
     run(sim);
     for (work, limit) in rate.map_or(CASES.to_vec(), cases_at) {
-        let (count, useful_bytes) = match work {
-            LinkWork::Put => (1, content.len() as f64 * STORED_PER_BYTE),
-            LinkWork::Get(clients) => (clients, (clients * content.len()) as f64),
+        let (count, useful_bytes, share_min) = match work {
+            LinkWork::Put => (1, content.len() as f64 * STORED_PER_BYTE, PUT_SHARE_MIN),
+            LinkWork::Get(clients) => (clients, (clients * content.len()) as f64, GET_SHARE_MIN),
         };
         let clients: Vec<IpAddr> = (0..count).map(|_| next_ip(&mut unused)).collect();
         let (limited, megabytes) = match limit {
@@ -110,7 +111,7 @@ pub fn check(sim: &mut Sim<'_>, machines: &Arc<Machines>, seed: u64, rate: Optio
         let carried = links.carried_bytes() as f64 / useful_bytes;
         let result = format!("{name}: {share:.2} of the links, {carried:.2} bytes per byte");
         println!("{result}");
-        if !(SHARE_MIN..=1.0).contains(&share) || !(1.0..=CARRIED_PER_BYTE_MAX).contains(&carried) {
+        if !(share_min..=1.0).contains(&share) || !(1.0..=CARRIED_PER_BYTE_MAX).contains(&carried) {
             machines.violation(result);
         }
     }

@@ -175,6 +175,14 @@ fn limited_links_are_filled_with_useful_bytes() {
     assert!(output.status.success() && text(&output).contains("bytes per byte"), "{}", text(&output));
 }
 
+/// The smallest window of a reader has stripes on only 18 of the nodes.
+#[test]
+#[ignore = "long tier"]
+fn a_short_transfer_uses_the_links_of_24_nodes_from_its_start() {
+    let output = simulate(1, &["--bandwidth", "--stores", "24", "--rate", "8"]);
+    assert!(output.status.success() && text(&output).contains("bytes per byte"), "{}", text(&output));
+}
+
 #[test]
 #[ignore = "long tier"]
 fn a_planted_bug_is_found() {

@@ -156,6 +156,15 @@ impl RangeReader {
         self.stripes.read_window_bytes().max(self.group.as_ref().map_or(0, |group| group.window_bytes()))
     }
 
+    /// Makes the window count the storage nodes of a range at once. Call it before a task reads the range: otherwise the
+    /// window grows only when that task runs, and further nodes stay idle until the caller looks at it again.
+    #[doc(hidden)]
+    pub fn count_nodes(&self, range: &FileRange) {
+        if let (Some(stripe), None) = (range.stripe(), self.usable_group()) {
+            self.stripes.count_nodes(stripe);
+        }
+    }
+
     /// The URL of the object that has the bytes of a file which are [only at an origin](FileContent::origin_bytes).
     ///
     /// # Errors

@@ -2,6 +2,8 @@
 //!
 //! - Each node has a [window](super::window) and a queue. Requests that a reader waits for leave the queue first.
 //! - Small requests that a reader or writer waits for, and spare requests, do not queue.
+//! - An [optional](FlowPosition::optional) request stays in the queue while needed ones keep its node busy, for up to
+//!   [`OPTIONAL_WAIT`].
 //! - A request is [late](super::latency) by its time at the node, never by its time in the queue. No request is late while
 //!   most nodes are as slow. Spare requests for late ones have a budget.
 //! - A node that is always late is bypassed: other shards replace its own, and only one request at a time probes it.
@@ -30,6 +32,12 @@ pub(super) const SMALL_REQUEST_BYTES: u64 = 256 << 10;
 
 /// Prefetches get one of this many turns while readers wait too. A reader may soon wait for them.
 const PREFETCH_TURNS: u64 = 4;
+
+/// A node is busy with this many requests: one is on the link while it works on the other.
+const BUSY_REQUESTS: usize = 2;
+
+/// An optional request takes its usual turn after this time. The links are then so slow that decoding costs little.
+const OPTIONAL_WAIT: Duration = Duration::from_millis(250);
 
 /// Wait for a node that sends nothing, while no response time is known.
 const WAIT_UNKNOWN: Duration = Duration::from_millis(250);
@@ -81,6 +89,8 @@ struct NodeFlow {
     queue: BTreeMap<SlotKey, QueuedRequest>,
     /// Bytes of the requests that have left the queue and not ended.
     admitted_bytes: u64,
+    /// Requests in the queue or in the window that are not optional.
+    needed_requests: usize,
     admissions: u64,
     sent: BTreeMap<SlotKey, SentShardRequest>,
     last_request: Instant,
@@ -94,6 +104,8 @@ type SlotKey = (u64, u64);
 struct QueuedRequest {
     bytes: u64,
     priority: ReadPriority,
+    /// Until this time, an optional request leaves the queue only if its node is not busy.
+    yields_until: Option<Instant>,
     waker: Option<Waker>,
 }
 
@@ -113,6 +125,7 @@ struct SentShardRequest {
 pub(super) struct FlowPosition {
     number: u64,
     priority: ReadPriority,
+    is_optional: bool,
 }
 
 /// One request, from the queue to its answer. Dropping it makes room for the next.
@@ -123,6 +136,8 @@ pub(super) struct RequestSlot {
     key: SlotKey,
     bytes: u64,
     is_queued: bool,
+    /// Whether it counts in [`NodeFlow::needed_requests`].
+    is_needed: bool,
     created: Instant,
 }
 
@@ -148,7 +163,8 @@ impl FlowControl {
 
     /// The end of the queues, with the priority of the caller.
     pub(super) fn position(&self) -> FlowPosition {
-        FlowPosition { number: self.next_number.fetch_add(1, Ordering::Relaxed), priority: ReadPriority::current() }
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        FlowPosition { number, priority: ReadPriority::current(), is_optional: false }
     }
 
     /// [`FlowControl::position`], or `None` if a request of this size need not queue.
@@ -161,13 +177,24 @@ impl FlowControl {
         let (number, created) = (self.next_number.fetch_add(1, Ordering::Relaxed), Instant::now());
         let key = (position.map_or(number, |position| position.number), number);
         let mut state = self.state.lock();
-        let flow = state.nodes.entry(node).or_insert_with(|| NodeFlow::new(self.window_bytes_min, created));
-        flow.last_request = created;
+        let flow = state.use_node(node, self.window_bytes_min, created);
+        let is_needed = position.is_some_and(|position| !position.is_optional);
         if let Some(position) = position {
-            flow.queue.insert(key, QueuedRequest { bytes, priority: position.priority.clone(), waker: None });
+            let yields_until = position.is_optional.then(|| created + OPTIONAL_WAIT);
+            let priority = position.priority.clone();
+            flow.queue.insert(key, QueuedRequest { bytes, priority, yields_until, waker: None });
+            flow.needed_requests += usize::from(is_needed);
             flow.admit();
         }
-        RequestSlot { flow: self.clone(), node, key, bytes, is_queued: position.is_some(), created }
+        RequestSlot { flow: self.clone(), node, key, bytes, is_queued: position.is_some(), is_needed, created }
+    }
+
+    /// Counts nodes as in use before their first request.
+    pub(super) fn note_in_use(&self, nodes: impl Iterator<Item = NodeId>) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        for node in nodes {
+            state.use_node(node, self.window_bytes_min, now);
+        }
     }
 
     /// The size into which reads from these nodes are cut: a power of two, up to a whole shard on fast links.
@@ -182,9 +209,18 @@ impl FlowControl {
 
     /// Bytes that keep all nodes in use busy: two shards for each, or more if its delay needs that.
     pub(super) fn busy_bytes(&self) -> u64 {
+        self.sum_in_use(|window| (2 * window.delay_bytes()).max(2 * SHARD_BYTES_MAX as u64))
+    }
+
+    /// The same for a caller that takes its answers in order. Shards that have arrived then wait for those of earlier
+    /// stripes, so the two shards do not cover the delay too.
+    pub(super) fn ordered_busy_bytes(&self) -> u64 {
+        self.sum_in_use(|window| 2 * window.delay_bytes() + 2 * SHARD_BYTES_MAX as u64)
+    }
+
+    fn sum_in_use(&self, bytes: impl Fn(&NodeWindow) -> u64) -> u64 {
         let (state, now) = (self.state.lock(), Instant::now());
-        let in_use = state.nodes.values().filter(|flow| now < flow.last_request + IN_USE);
-        in_use.map(|flow| (2 * flow.window.delay_bytes()).max(2 * SHARD_BYTES_MAX as u64)).sum()
+        state.nodes.values().filter(|flow| now < flow.last_request + IN_USE).map(|flow| bytes(&flow.window)).sum()
     }
 
     pub(super) fn known_nodes(&self) -> usize {
@@ -237,7 +273,20 @@ impl FlowControl {
     }
 }
 
+impl FlowPosition {
+    /// The same position for an optional request: one whose read can do without it, but may end sooner with it.
+    pub(super) fn optional(&self) -> FlowPosition {
+        FlowPosition { is_optional: true, ..self.clone() }
+    }
+}
+
 impl FlowState {
+    fn use_node(&mut self, node: NodeId, window_bytes_min: u64, now: Instant) -> &mut NodeFlow {
+        let flow = self.nodes.entry(node).or_insert_with(|| NodeFlow::new(window_bytes_min, now));
+        flow.last_request = now;
+        flow
+    }
+
     fn node(&mut self, node: NodeId) -> &mut NodeFlow {
         self.nodes.get_mut(&node).expect("the node of a slot is known")
     }
@@ -268,6 +317,7 @@ impl NodeFlow {
             latency: NodeLatency::default(),
             queue: BTreeMap::new(),
             admitted_bytes: 0,
+            needed_requests: 0,
             admissions: 0,
             sent: BTreeMap::new(),
             last_request: now,
@@ -281,10 +331,13 @@ impl NodeFlow {
 
     /// Takes requests from the queue while the window has room.
     fn admit(&mut self) {
+        let (now, is_running_dry) = (Instant::now(), self.needed_requests < BUSY_REQUESTS);
+        let is_due = |request: &QueuedRequest| is_running_dry || request.yields_until.is_none_or(|until| until <= now);
         while self.admitted_bytes < self.window.bytes() {
             let is_readers_turn = !(self.admissions + 1).is_multiple_of(PREFETCH_TURNS);
-            let preferred = self.queue.iter().find(|(_, request)| request.priority.is_waited_for() == is_readers_turn);
-            let next = preferred.or(self.queue.first_key_value()).map(|(key, _)| *key);
+            let due = || self.queue.iter().filter(|(_, request)| is_due(request));
+            let preferred = due().find(|(_, request)| request.priority.is_waited_for() == is_readers_turn);
+            let next = preferred.or_else(|| due().next()).map(|(key, _)| *key);
             let Some(request) = next.and_then(|key| self.queue.remove(&key)) else { return };
             self.admitted_bytes += request.bytes;
             self.admissions += 1;
@@ -417,8 +470,11 @@ impl Drop for RequestSlot {
         let mut state = self.flow.state.lock();
         let flow = state.node(self.node);
         flow.sent.remove(&self.key);
-        if self.is_queued && flow.queue.remove(&self.key).is_none() {
-            flow.admitted_bytes -= self.bytes;
+        if self.is_queued {
+            if flow.queue.remove(&self.key).is_none() {
+                flow.admitted_bytes -= self.bytes;
+            }
+            flow.needed_requests -= usize::from(self.is_needed);
             flow.admit();
         }
     }

@@ -1,16 +1,18 @@
 //! Reads and writes over links of limited bandwidth fill them, send nothing twice, and do not fail for being slow.
 
+use super::flow::{FlowControl, FlowPosition, RequestSlot};
 use super::links_test::LinkedStores;
-use super::rig_test::StripeRig;
+use super::rig_test::{StripeRig, Trouble};
 use super::{StripeIo, StripeRead};
 use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::MetaSession;
 use crate::shard::fault::Fault;
+use crate::shard::{ShardRead, ShardStore};
 use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::future::join_all;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -41,6 +43,20 @@ impl LinkRig {
     async fn read_stripes(&self, io: &StripeIo, count: usize) {
         let read = async |_| assert!(io.read(&self.stripe, 0..STRIPE_BYTES).await.expect("read") == self.content);
         stream::iter(0..count).map(read).buffered(3).collect::<()>().await;
+    }
+
+    /// The stripe with copies of its data shards on nodes further on, as turns place them. Its parity is not there.
+    async fn rotated_without_parity(&self, by: usize) -> Arc<Stripe> {
+        let mut stripe = Stripe::clone(&self.stripe);
+        stripe.nodes.rotate_left(by);
+        for index in 0..4 {
+            let [from, to] =
+                [&*self.stripe, &stripe].map(|stripe| self.rig.memory(stripe.nodes[index].expect("stored")));
+            let shard = stripe.shard(index);
+            let copy = from.get(ShardRead { shard, range: 0..STRIPE_BYTES / 4 }).await.expect("read");
+            to.put(shard, copy.data, copy.checksums).await.expect("stored");
+        }
+        Arc::new(stripe)
     }
 
     /// Reads 128 files of 100 KB that lie apart.
@@ -77,6 +93,43 @@ async fn a_large_read_fills_the_links_of_all_nodes_at_any_rate_and_delay() {
             links.rate(stripes(count), links.read_stripes(&links.client(), count as usize)).await / (6.0 * rate);
         assert!(share > 0.85, "{share} of {rate} bytes per second at {delay_ms} ms");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_nodes_that_take_turns_with_data_shards_are_not_asked_for_parity() {
+    let links = LinkRig::new(50.0 * MB, Duration::from_millis(1)).await;
+    let turns = [links.stripe.clone(), links.rotated_without_parity(4).await, links.rotated_without_parity(2).await];
+    // A request for parity would find none, and report that.
+    (4..6).for_each(|index| links.rig.make(Trouble::Lost, &links.stripe, index));
+    let io = links.client();
+    let read = async |number: usize| drop(io.read_pieces(&turns[number % 3], 0..STRIPE_BYTES).await.expect("read"));
+    let rate = links.rate(stripes(6), stream::iter(0..6).map(read).buffered(4).collect::<()>()).await;
+    assert!(rate > 0.9 * 6.0 * 50.0 * MB, "{rate}");
+    assert_eq!(links.rig.reported().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_optional_request_waits_until_its_node_runs_dry_or_it_has_waited_long() {
+    let flow = FlowControl::new(StripeRig::new(1).stores, 1 << 20);
+    let slot = |position: FlowPosition| flow.slot(NodeId(1), 1000, Some(&position));
+    let is_admitted = |slot: &RequestSlot| slot.admitted().now_or_never().is_some();
+    let mut needed: Vec<RequestSlot> = (0..4).map(|_| slot(flow.position())).collect();
+    let old = slot(flow.position().optional());
+    assert!(!is_admitted(&old));
+    sleep(Duration::from_secs(1)).await;
+    let new = slot(flow.position().optional());
+    needed.truncate(2);
+    assert!(is_admitted(&old) && !is_admitted(&new));
+    needed.truncate(1);
+    assert!(is_admitted(&new));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_read_window_covers_the_delay_beside_two_shards_for_each_node() {
+    let links = LinkRig::new(50.0 * MB, Duration::from_millis(10)).await;
+    let io = links.client();
+    links.read_stripes(&io, 3).await;
+    assert!((stripes(3) + 6 * 500_000..stripes(5)).contains(&io.read_window_bytes()), "{}", io.read_window_bytes());
 }
 
 #[tokio::test(start_paused = true)]

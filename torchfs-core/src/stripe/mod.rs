@@ -220,7 +220,12 @@ impl StripeIo {
     /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.
     #[must_use]
     pub fn read_window_bytes(&self) -> u64 {
-        self.shared.reads.busy_bytes().max(READ_WINDOW_BYTES_MIN).min(self.shared.read_window_bytes_max)
+        self.shared.reads.ordered_busy_bytes().max(READ_WINDOW_BYTES_MIN).min(self.shared.read_window_bytes_max)
+    }
+
+    /// Makes [`StripeIo::read_window_bytes`] count the nodes of a stripe that is about to be read.
+    pub(crate) fn count_nodes(&self, stripe: &Stripe) {
+        self.shared.reads.note_in_use(stripe.nodes.iter().flatten().copied());
     }
 
     /// The part of [`StripeIo::write_window_bytes`] that gives each node two shards. It leaves out what delay adds, which

@@ -4,7 +4,8 @@
 //! cancelled. Every answer is [verified](super::block_read). A shard with a wrong one is not used at all.
 //!
 //! A read that needs all data shards can use any k. It stands in the queues of all nodes, and takes those that admit it
-//! first. Idle nodes admit it at once, and then the data shards are preferred.
+//! first. Idle nodes admit it at once, and then the data shards are preferred. Parity must be decoded, so its requests are
+//! [optional](FlowPosition::optional) unless a data shard cannot be used.
 //!
 //! # Too few shards
 //! A node without a shard may have deleted it or lost it. Only metadata knows, so it is asked.
@@ -201,6 +202,19 @@ impl<'a> StripeRangeRead<'a> {
         self.restoring_bytes() <= self.wanted_bytes() + self.wanted_bytes() / EXCESS_PARTS
     }
 
+    fn is_wanted(&self, index: usize) -> bool {
+        self.wanted.iter().any(|piece| usize::from(piece.index) == index)
+    }
+
+    /// Whether the read can do without a shard, because the nodes of all wanted ones can be expected to send them.
+    fn is_optional(&self, index: usize) -> bool {
+        let is_usable = |index: usize| {
+            self.shards[index].failure.is_none()
+                && self.stripe.nodes[index].is_some_and(|node| !self.shared.reads.is_always_late(node))
+        };
+        !self.is_wanted(index) && self.wanted.iter().all(|piece| is_usable(piece.index.into()))
+    }
+
     /// Requests `range` of a shard from its node, if it has one that has not failed. With a stage, the request queues.
     fn request(&mut self, index: usize, range: &Range<u32>, queued_as: Option<RequestStage>) {
         let shard = &mut self.shards[index];
@@ -209,8 +223,10 @@ impl<'a> StripeRangeRead<'a> {
             return;
         };
         let read = BlockRead::new(self.stripe, index, range);
-        let slot = Arc::new(self.shared.reads.slot(node, read.range.len() as u64, queued_as.and(self.position)));
-        shard.asked.push(PendingRequest { read, slot, stage: queued_as.unwrap_or(RequestStage::Queued) });
+        let position = queued_as.and(self.position);
+        let optional = position.filter(|_| self.is_optional(index)).map(FlowPosition::optional);
+        let slot = Arc::new(self.shared.reads.slot(node, read.range.len() as u64, optional.as_ref().or(position)));
+        self.shards[index].asked.push(PendingRequest { read, slot, stage: queued_as.unwrap_or(RequestStage::Queued) });
         if queued_as.is_none() {
             self.begin(index, self.shards[index].asked.len() - 1);
         }
@@ -227,8 +243,7 @@ impl<'a> StripeRangeRead<'a> {
 
     fn send(&mut self, index: usize, at: usize, stage: RequestStage) {
         let is_replaced = |other: usize| self.shards[other].failure.is_some() || self.has_late_request(other);
-        let is_wanted = self.wanted.iter().any(|piece| usize::from(piece.index) == index);
-        if !is_wanted && self.wanted.iter().any(|piece| is_replaced(piece.index.into())) {
+        if !self.is_wanted(index) && self.wanted.iter().any(|piece| is_replaced(piece.index.into())) {
             self.shards[index].is_spare = true;
             self.shared.spare_requests.add(1);
         }
@@ -245,7 +260,13 @@ impl<'a> StripeRangeRead<'a> {
         shard.asked.retain(|asked| asked.read.range != answer.range);
         match answer.result {
             Ok(bytes) => shard.held.push(VerifiedRange { start: answer.range.start, bytes }),
-            Err(error) => shard.failure = Some(error),
+            Err(error) => {
+                shard.failure = Some(error);
+                // The offers are made again, because they may no longer be optional.
+                for shard in &mut self.shards {
+                    shard.asked.retain(|asked| asked.stage != RequestStage::Offered);
+                }
+            }
         }
     }
 
@@ -360,7 +381,7 @@ impl<'a> StripeRangeRead<'a> {
         let (flow, data) = (&self.shared.reads, usize::from(self.shape.profile.data));
         let mut order: Vec<usize> = (data..self.shards.len()).chain(0..data).collect();
         order.sort_by_cached_key(|&index| {
-            let is_other = self.wanted.iter().all(|piece| usize::from(piece.index) != index);
+            let is_other = !self.is_wanted(index);
             self.stripe.nodes[index].map(|node| (flow.is_always_late(node), is_other, flow.backlog_percent(node)))
         });
         order
