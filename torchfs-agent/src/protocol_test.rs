@@ -327,6 +327,22 @@ async fn a_snapshot_is_made_once_found_listed_and_removed() {
 }
 
 #[tokio::test]
+async fn an_agent_watches_for_changes_only_once_it_has_used_live_data() {
+    let rig = AgentRig::start().await;
+    rig.client.mkdir_all("/data").await.unwrap();
+    rig.client.write_file("/data/a", "one").await.unwrap();
+    rig.client.create_snapshot("/data", "v1").await.unwrap();
+    let mut peer = rig.peer().await;
+    let bound = peer.ok(json!({"op": "open_frozen", "path": "/data@v1"}), b"").await["inode"].clone();
+    let read = json!({"op": "read", "directory": "/data@v1", "bound": bound, "count": 1});
+    assert!(peer.call(read, b"a").await.0.ends_with(b"one"));
+    peer.ok(json!({"op": "stats"}), b"").await;
+    assert_eq!(rig.client.meta().seen(), None);
+    peer.ok(json!({"op": "stat", "path": "/data/a"}), b"").await;
+    eventually(async || rig.client.meta().seen().is_some()).await;
+}
+
+#[tokio::test]
 async fn a_snapshot_has_a_digest_and_is_compared_and_restored() {
     let rig = AgentRig::start().await;
     let mut peer = rig.peer().await;

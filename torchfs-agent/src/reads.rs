@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::OwnedSemaphorePermit;
+use torchfs_core::meta::FROZEN_VERSION;
 use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::{BatchEntry, BatchReader, FileKey};
 
@@ -30,6 +31,10 @@ pub async fn open_batch(peer: &AgentPeer, request: AgentRequest, mut payload: &[
     }
     let ranges = if request.ranges { take_ranges(&mut payload, count)? } else { vec![(0, u64::MAX); count] };
     let versions: &[[u8; 24]] = if request.versions { take_column(&mut payload, count)? } else { &[] };
+    let is_frozen = |version: &[u8; 24]| version[8..16] == FROZEN_VERSION.0.to_le_bytes();
+    if versions.is_empty() || !versions.iter().all(is_frozen) {
+        peer.agent.use_live_data().await;
+    }
     if let Some(handle) = request.handle {
         if request.versions {
             return Err(RequestError::invalid("a handle has its version: leave out `versions`"));

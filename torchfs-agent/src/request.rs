@@ -71,6 +71,13 @@ impl AgentOp {
         matches!(self, Mkdir | Rename | Copy | CopyFiles | Remove | Rmdir | Touch | Commit | Put)
     }
 
+    /// Whether it gains from a lease, unless it is bound to a snapshot. A read decides that by its files, and an
+    /// order of live files asks for the lease itself.
+    pub fn uses_live_data(self) -> bool {
+        use AgentOp::{Announce, AnnounceRecords, Hello, OpenFrozen, Orders, Read, Stats, Stop, Sync};
+        !matches!(self, Hello | OpenFrozen | Read | Announce | AnnounceRecords | Orders | Stats | Sync | Stop)
+    }
+
     pub fn is_about_snapshots(self) -> bool {
         matches!(
             self,

@@ -73,7 +73,7 @@ pub async fn serve(
     settings: AgentSettings,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
-    client.allow_write_back().await;
+    client.vfs().start_queue();
     let info = AgentInfo {
         protocol: PROTOCOL,
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -101,6 +101,9 @@ impl AgentSession {
             Err(error) => return self.stream.answer(error.header()).await,
         };
         let (op, peer, stream) = (request.op, &self.peer, &mut self.stream);
+        if request.bound.is_none() && op.uses_live_data() {
+            peer.agent.use_live_data().await;
+        }
         let header = match op {
             AgentOp::Hello => self.hello(&request).await,
             AgentOp::Read => match open_with_appends(peer, request, &payload).await {

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, RwLock, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -63,6 +63,7 @@ pub struct AgentState {
     /// The agent ends, and takes no further requests.
     pub closing: CancellationToken,
     pub receipt: Receipt,
+    has_used_live_data: OnceCell<()>,
 }
 
 /// One share of the memory budget.
@@ -123,7 +124,14 @@ impl AgentState {
             stop: CancellationToken::new(),
             closing: CancellationToken::new(),
             receipt,
+            has_used_live_data: OnceCell::new(),
         }
+    }
+
+    /// Precedes each request that may name live data. Until the first, the agent takes no lease and watches no changes,
+    /// so the readers of snapshots leave the metadata leader alone.
+    pub async fn use_live_data(&self) {
+        self.has_used_live_data.get_or_init(|| Box::pin(self.client.allow_write_back())).await;
     }
 
     /// Updates the receipt, if no change is queued or refused.
