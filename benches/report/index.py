@@ -8,7 +8,7 @@ import os
 import re
 import time
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import jobs
@@ -52,7 +52,7 @@ def train(agent: FrontEnd, cluster: Any, path: str, samples: int, sample_bytes: 
         waits.append(time.monotonic() - began)
         if not epoch:
             start, started = leader_traffic(agent, cluster), time.monotonic()
-        sizes = {len(sample) for batch in (first, *islice(batches, BATCHES)) for sample in batch}
+        sizes = {len(sample) for batch in chain([first], islice(batches, BATCHES)) for sample in batch}
         expect(sizes == {sample_bytes}, f"a sample does not have {sample_bytes} bytes")
         del batches
         began = time.monotonic()
