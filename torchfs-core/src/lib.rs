@@ -181,6 +181,9 @@ pub use progress::Progress;
 pub use remote_path::RemotePath;
 #[doc(hidden)]
 pub use torchfs_protocol::IfFound;
+#[cfg(feature = "cache")]
+#[doc(hidden)]
+pub use torchfs_protocol::direct_io;
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub use torchfs_protocol::group;

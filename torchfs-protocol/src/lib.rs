@@ -23,6 +23,9 @@ pub mod credentials;
 #[cfg(feature = "runtime")]
 pub mod descriptors;
 #[cfg(feature = "runtime")]
+#[doc(hidden)]
+pub mod direct_io;
+#[cfg(feature = "runtime")]
 pub mod disk_monitor;
 pub mod error;
 #[cfg(feature = "network")]

@@ -5,11 +5,11 @@
 //! any address, and the device requires aligned addresses. So the bytes pass through a small buffer that stays in the
 //! processor's cache.
 
-use super::buffer::{ALIGN_BYTES, AlignedBuffer};
-use rustix::fs::{AtFlags, OFlags, StatxFlags};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use torchfs_core::direct_io::{AlignedBuffer, direct_alignment};
 
 /// Minimum size of writes and reads past the page cache. Smaller ones cost little and are more likely to be read soon.
 pub const DIRECT_BYTES_MIN: usize = 256 * 1024;
@@ -46,7 +46,7 @@ pub fn write(file: &File, parts: [&[u8]; 2]) -> std::io::Result<usize> {
 /// # Errors
 /// Those of fcntl(2).
 pub fn past_page_cache<T>(file: &File, access: impl FnOnce(usize) -> T) -> std::io::Result<Option<T>> {
-    let Some(align) = alignment(file) else { return Ok(None) };
+    let Some(align) = direct_alignment(file) else { return Ok(None) };
     let flags = rustix::fs::fcntl_getfl(file)?;
     match rustix::fs::fcntl_setfl(file, flags | OFlags::DIRECT) {
         Err(Errno::INVAL) => return Ok(None),
@@ -55,15 +55,6 @@ pub fn past_page_cache<T>(file: &File, access: impl FnOnce(usize) -> T) -> std::
     let result = access(align);
     rustix::fs::fcntl_setfl(file, flags)?;
     Ok(Some(result))
-}
-
-/// Returns the alignment that O_DIRECT requires for addresses, offsets and lengths. `None` if the kernel does not
-/// report it or the file does not support it.
-fn alignment(file: &File) -> Option<usize> {
-    let stat = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
-    let align = stat.stx_dio_mem_align.max(stat.stx_dio_offset_align) as usize;
-    let known = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::DIOALIGN);
-    (known && stat.stx_dio_offset_align > 0 && ALIGN_BYTES.is_multiple_of(align)).then_some(align)
 }
 
 /// Fills `chunk` with the bytes of the concatenated parts from offset `at`.
@@ -80,6 +71,7 @@ fn fill(chunk: &mut [u8], parts: [&[u8]; 2], at: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use torchfs_core::direct_io::ALIGN_BYTES;
 
     #[test]
     fn the_parts_are_written_in_order() {
@@ -92,7 +84,7 @@ mod tests {
             let total = first + second;
             let written = write(&file, parts).expect("written");
             assert!(written <= total && file.metadata().expect("metadata").len() == written as u64);
-            if total < DIRECT_BYTES_MIN || alignment(&file).is_none() {
+            if total < DIRECT_BYTES_MIN || direct_alignment(&file).is_none() {
                 assert_eq!(written, 0);
             } else {
                 assert!(total - written < ALIGN_BYTES, "{written} of {total}");

@@ -2,7 +2,6 @@
 //!
 //! All functions block, unless their mode is [`DiskAccess::NoWait`].
 
-use super::buffer::AlignedBuffer;
 use super::direct;
 use super::format::{HEADER_BYTES, ShardHeader, array_at};
 use super::page_table::{PageEntries, table_bytes};
@@ -17,6 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use torchfs_core::checksum::{block_checksums, verify_blocks};
+use torchfs_core::direct_io::AlignedBuffer;
 use torchfs_core::integrity::{HASH_BYTES, ReadKey, ShardHash, block_hashes};
 use torchfs_core::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use torchfs_core::shard::ShardBlocks;
@@ -194,13 +194,31 @@ impl ShardFile {
     }
 
     /// Returns the bytes of the shard that a part asks for.
-    pub fn range_of(&self, part: &ShardPart) -> Range<usize> {
+    fn range_of(&self, part: &ShardPart) -> Range<usize> {
         match part {
             ShardPart::Data(range) | ShardPart::ProvenChunks(range) => {
                 range.start as usize..range.end.min(self.header.bytes) as usize
             }
             ShardPart::BlockHashes => 0..0,
         }
+    }
+
+    /// How to read a part, if no other thread uses this file. See [`pread::access_for`].
+    pub fn access_for(&self, part: &ShardPart) -> DiskAccess {
+        let (range, start) = (self.range_of(part), self.header.data_offset());
+        pread::access_for(&self.file, start + range.start..start + range.end)
+    }
+
+    /// Makes the kernel begin to read what a part needs.
+    pub fn prefetch(&self, part: &ShardPart) {
+        let (range, start) = (self.range_of(part), self.header.data_offset());
+        if range.is_empty() {
+            return;
+        }
+        let table = self.page_table.as_ref().filter(|_| matches!(part, ShardPart::ProvenChunks(_)));
+        let data = self.widen(&range, if table.is_some() { PAGE_BYTES } else { BLOCK_BYTES });
+        pread::prefetch(&self.file, start + data.start..start + data.end);
+        table.inspect(|table| table.prefetch(block_numbers(&data)));
     }
 
     /// Reads a part of the shard.

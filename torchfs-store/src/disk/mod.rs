@@ -7,7 +7,6 @@
 //! After a power cut a shard is whole or absent, and every acknowledged shard is there. Files are never changed in
 //! place.
 
-mod buffer;
 mod damage;
 mod data_dir;
 mod direct;
@@ -22,7 +21,6 @@ mod open_shards;
 mod page_table;
 mod page_table_file;
 mod pread;
-mod read_history;
 mod reads;
 #[cfg(test)]
 mod reads_test;
@@ -43,7 +41,6 @@ use crate::disk::file::ShardIdentity;
 use crate::disk::journal::{Journal, JournalSettings};
 use crate::disk::meter::LoadMeter;
 use crate::disk::open_shards::OpenShards;
-use crate::disk::read_history::ReadHistory;
 use crate::disk::space::DiskSpace;
 use crate::disk::write::DamagedFile;
 use crate::engine::StorageEngine;
@@ -92,7 +89,6 @@ struct Inner {
     durable: FsyncCoordinator,
     journal: Arc<Journal>,
     open_shards: OpenShards,
-    read_history: ReadHistory,
     disk: Arc<DiskMonitor>,
     damage: DamagedShards,
     meter: LoadMeter,
@@ -130,7 +126,6 @@ impl DiskStore {
             durable: FsyncCoordinator::default(),
             journal: Arc::new(Journal::new(settings, segments)),
             open_shards: OpenShards::new(torchfs_core::descriptors::limit()),
-            read_history: ReadHistory::default(),
             damage,
             meter: LoadMeter::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),

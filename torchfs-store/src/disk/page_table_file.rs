@@ -9,6 +9,7 @@ use super::pread::{self, DiskAccess};
 use blake3::hazmat::ChainingValue;
 use std::collections::HashSet;
 use std::fs::{self, File};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use torchfs_core::{Error, IfFound, IoContext, Result, ShardId};
@@ -45,6 +46,11 @@ impl PageTableFile {
     /// Whether a read has failed.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    /// Makes the kernel begin to read the records of these blocks.
+    pub fn prefetch(&self, blocks: Range<usize>) {
+        pread::prefetch(&self.file, blocks.start * RECORD_BYTES..blocks.end * RECORD_BYTES);
     }
 
     /// Reads the entries of the blocks with these hashes, from block `first` on. `None` if the table is damaged.

@@ -1,13 +1,18 @@
 //! Opens files and reads exact ranges of them: only from the page cache, through it, or past it.
 
-use super::buffer::{ALIGN_BYTES, AlignedBuffer};
 use super::direct;
 use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::File;
 use std::io::IoSliceMut;
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::path::Path;
+use torchfs_core::direct_io::{ALIGN_BYTES, AlignedBuffer};
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
+
+/// Marks lie at multiples of this, so that reads of about the same range agree on them.
+const MARK_SPACING: usize = direct::DIRECT_BYTES_MIN / 2;
 
 /// How a read uses the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +40,32 @@ pub fn open(path: &Path, mode: DiskAccess) -> Result<File> {
 pub fn disable_readahead(file: &File) {
     // Advice changes no result, and a file system may refuse it.
     let _ = rustix::fs::fadvise(file, 0, None, Advice::Random);
+}
+
+/// Makes the kernel begin to read a range into the page cache.
+pub fn prefetch(file: &File, range: Range<usize>) {
+    let _ = rustix::fs::fadvise(file, range.start as u64, NonZeroU64::new(range.len() as u64), Advice::WillNeed);
+}
+
+/// Chooses whether a read bypasses the page cache. New pages would take much of a node's processor time, and help only a
+/// range that is read again while the kernel still has them.
+///
+/// So a large read leaves one page of its range in the page cache, as a mark. A read that finds the mark fills in the
+/// others. This serves a crowd and a dataset that fits in memory, and lets streams pass.
+pub fn access_for(file: &File, range: Range<usize>) -> DiskAccess {
+    if range.len() < direct::DIRECT_BYTES_MIN {
+        return DiskAccess::Buffered;
+    }
+    // Not the first page, which a neighbouring range or the header may have brought in.
+    let mark = (range.start + MARK_SPACING / 2).next_multiple_of(MARK_SPACING);
+    disable_readahead(file);
+    let probe = rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut [0])], mark as u64, ReadWriteFlags::NOWAIT);
+    let _ = rustix::fs::fadvise(file, 0, None, Advice::Normal);
+    if probe != Err(Errno::AGAIN) {
+        return DiskAccess::Buffered;
+    }
+    prefetch(file, mark..mark + 1);
+    DiskAccess::Direct
 }
 
 /// Reads `len` bytes of a header or table.

@@ -1,7 +1,8 @@
-//! The reads of one request. Those of a shard and a size share one open file and, if they wait for the disk, one thread.
+//! The reads of one request. Those of a shard and a size share one open file.
 //!
-//! Small reads use a file that stays open, and first try the page cache on the calling thread. Large reads open the file
-//! for themselves, because they may bypass the page cache.
+//! Small reads use a file that stays open, and first try the page cache on the calling thread. One other thread then asks
+//! the disk for all the rest at once, because a thread for each would cost more than its read. Large reads open the file
+//! for themselves, because they may bypass the page cache. Each file that must be opened gets a thread.
 
 use super::direct::DIRECT_BYTES_MIN;
 use super::file::{ShardFile, ShardIdentity, ShardPart, ShardPartRead};
@@ -38,6 +39,18 @@ struct NumberedRead {
     number: usize,
 }
 
+/// The reads of one shard and size that must wait for the disk.
+struct WaitingReads {
+    expected: ShardIdentity,
+    size: ReadSize,
+    /// Set if the shard is open for small reads.
+    file: Option<Arc<ShardFile>>,
+    parts: Vec<ShardPartRead>,
+    numbers: Vec<usize>,
+}
+
+type NumberedAnswer = (usize, Result<ShardBlocks>);
+
 impl DiskStore {
     /// Returns an answer for each read. Those with a key are answered only if it fits.
     pub(super) async fn read_many(&self, reads: Vec<(ShardRead, Option<ReadKey>)>) -> Vec<Result<ShardBlocks>> {
@@ -58,45 +71,60 @@ impl DiskStore {
             wanted.push(NumberedRead { shard, start, size, wanted: ShardPartRead { part, key }, number });
         }
         wanted.sort_unstable_by_key(|read| (read.shard, read.size, read.start));
-        let mut reading = Vec::new();
-        for reads in wanted.chunk_by(|one, other| (one.shard, one.size) == (other.shard, other.size)) {
-            reading.push(self.read_shard_parts(reads));
-        }
-        let mut answers: Vec<_> = stream::iter(reading).buffer_unordered(SHARDS_AT_ONCE).concat().await;
+        let mut answers = Vec::with_capacity(count);
+        let groups = wanted.chunk_by(|one, other| (one.shard, one.size) == (other.shard, other.size));
+        let waiting = groups.filter_map(|reads| self.read_without_waiting(reads, &mut answers));
+        let (open, closed): (Vec<_>, Vec<_>) = waiting.partition(|reads| reads.file.is_some());
+        let threads =
+            Some(open).filter(|open| !open.is_empty()).into_iter().chain(closed.into_iter().map(|it| vec![it]));
+        let reading: Vec<_> = threads.map(|groups| self.read_on_thread(groups)).collect();
+        answers.extend(stream::iter(reading).buffer_unordered(SHARDS_AT_ONCE).concat().await);
         answers.sort_unstable_by_key(|(number, _)| *number);
-        let mut answers: Vec<_> = answers.into_iter().map(|(_, answer)| answer).collect();
+        wanted.sort_unstable_by_key(|read| read.number);
+        let finish = |((_, answer), read): (NumberedAnswer, NumberedRead)| match read.wanted.part {
+            ShardPart::ProvenChunks(_) => answer.map_err(error_of_proven_read),
+            ShardPart::Data(_) | ShardPart::BlockHashes => answer,
+        };
+        let mut answers: Vec<_> = answers.into_iter().zip(wanted).map(finish).collect();
         answers.resize_with(count, || Err(too_many_bytes()));
         answers
     }
 
-    async fn read_shard_parts(&self, reads: &[NumberedRead]) -> Vec<(usize, Result<ShardBlocks>)> {
-        let answers = self.read_parts(reads).await.unwrap_or_else(|error| vec![Err(error); reads.len()]);
-        let numbered = |(read, answer): (&NumberedRead, Result<ShardBlocks>)| match read.wanted.part {
-            ShardPart::ProvenChunks(_) => (read.number, answer.map_err(error_of_proven_read)),
-            ShardPart::Data(_) | ShardPart::BlockHashes => (read.number, answer),
-        };
-        reads.iter().zip(answers).map(numbered).collect()
+    /// Answers the reads of one shard and size as far as that needs no disk, and returns the others.
+    fn read_without_waiting(&self, reads: &[NumberedRead], answers: &mut Vec<NumberedAnswer>) -> Option<WaitingReads> {
+        let expected = if self.0.reads.is_closed() { Err(closed()) } else { self.0.expected(reads[0].shard) };
+        let refuse = |error: &Error| answers.extend(reads.iter().map(|read| (read.number, Err(error.clone()))));
+        let (expected, size) = (expected.inspect_err(refuse).ok()?, reads[0].size);
+        let file = (size == ReadSize::Small).then(|| self.0.open_shard(expected, DiskAccess::NoWait).ok()).flatten();
+        let before = answers.len();
+        if let Some(file) = &file {
+            // The read that waits reports all errors.
+            let ready =
+                |read: &NumberedRead| Some((read.number, Ok(file.read(&read.wanted, DiskAccess::NoWait).ok()?)));
+            answers.extend(reads.iter().map_while(ready));
+        }
+        let rest = &reads[answers.len() - before..];
+        let (parts, numbers) = rest.iter().map(|read| (read.wanted.clone(), read.number)).unzip();
+        (!rest.is_empty()).then_some(WaitingReads { expected, size, file, parts, numbers })
     }
 
-    async fn read_parts(&self, reads: &[NumberedRead]) -> Result<Vec<Result<ShardBlocks>>> {
-        if self.0.reads.is_closed() {
-            return Err(closed());
-        }
-        let (expected, size) = (self.0.expected(reads[0].shard)?, reads[0].size);
-        let mut answers = Vec::with_capacity(reads.len());
-        if size == ReadSize::Small
-            && let Ok(file) = self.0.open_shard(expected, DiskAccess::NoWait)
-        {
-            // The read that waits reports all errors.
-            answers.extend(reads.iter().map_while(|read| file.read(&read.wanted, DiskAccess::NoWait).ok()).map(Ok));
-        }
-        let parts: Vec<ShardPartRead> = reads[answers.len()..].iter().map(|read| read.wanted.clone()).collect();
-        if !parts.is_empty() {
-            let read = self.reading(move |inner| Ok(inner.read_from_disk(expected, size, &parts))).await?;
-            read.iter().filter_map(|answer| answer.as_ref().err()).for_each(|error| self.note_failure(error));
-            answers.extend(read);
-        }
-        Ok(answers)
+    async fn read_on_thread(&self, groups: Vec<WaitingReads>) -> Vec<NumberedAnswer> {
+        let numbers: Vec<usize> = groups.iter().flat_map(|reads| &reads.numbers).copied().collect();
+        let read = self.reading(move |inner| {
+            for WaitingReads { file, parts, .. } in &groups {
+                file.iter().for_each(|file| parts.iter().for_each(|read| file.prefetch(&read.part)));
+            }
+            let read = |reads: WaitingReads| inner.read_from_disk(reads.expected, reads.size, &reads.parts);
+            Ok(groups.into_iter().flat_map(read).collect::<Vec<_>>())
+        });
+        let answers = match read.await {
+            Ok(answers) => {
+                answers.iter().filter_map(|answer| answer.as_ref().err()).for_each(|error| self.note_failure(error));
+                answers
+            }
+            Err(error) => vec![Err(error); numbers.len()],
+        };
+        numbers.into_iter().zip(answers).collect()
     }
 }
 
@@ -117,7 +145,7 @@ impl Inner {
         let read = |part: &ShardPartRead| {
             let answer = file.as_ref().map_err(Error::clone).and_then(|file| match size {
                 ReadSize::Small => file.read(part, DiskAccess::Buffered),
-                ReadSize::Large => file.read(part, self.read_history.record(shard, &file.range_of(&part.part))),
+                ReadSize::Large => file.read(part, file.access_for(&part.part)),
             });
             self.check_read(shard, answer, || open()?.read(part, DiskAccess::Buffered))
         };

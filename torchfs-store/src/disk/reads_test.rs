@@ -169,7 +169,11 @@ async fn only_the_second_read_of_a_large_range_fills_the_page_cache() {
         return;
     }
     let mut passes = Vec::new();
-    for _ in 0..3 {
+    for number in 0..6 {
+        if number == 3 {
+            let file = fs::File::open(file_of(&store, stored.id)).expect("opens");
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("evicted");
+        }
         let pass = ReadCounts::of(async {
             for range in [700_000..1_300_000, 0..700_000, 1_300_000..2_000_000] {
                 stored.get_here(&store, ReadSize::Large, range).await;
@@ -178,7 +182,10 @@ async fn only_the_second_read_of_a_large_range_fills_the_page_cache() {
         passes.push(pass.await.disk_bytes);
     }
     println!("bytes from the disk: {passes:?}");
-    assert!((2_000_000..2_300_000).contains(&passes[0]) && passes[1] > 1_800_000 && passes[2] == 0, "{passes:?}");
+    for since_eviction in passes.chunks(3) {
+        let is_read_twice = (2_000_000..2_300_000).contains(&since_eviction[0]) && since_eviction[1] > 1_800_000;
+        assert!(is_read_twice && since_eviction[2] == 0, "{passes:?}");
+    }
 }
 
 #[tokio::test]

@@ -1,15 +1,17 @@
-//! [`AlignedBuffer`]: memory for the data of shards. Large buffers are reused, because new pages cost more than the read
-//! that fills them.
+//! What access past the page cache needs (O_DIRECT, see open(2)): its alignment, and an [`AlignedBuffer`]. Large buffers
+//! are reused, because new pages cost more than the read that fills them.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustix::fs::{AtFlags, StatxFlags};
 use std::collections::VecDeque;
+use std::fs::File;
 use std::ops::{Deref, DerefMut, Range};
 
 /// Alignment of the buffers. Files that require more for O_DIRECT use the page cache.
 pub const ALIGN_BYTES: usize = 4096;
 
-/// Room after the content. The longest proof fits.
+/// Room after the content. The longest proof of a part of a shard fits.
 const SPARE_BYTES: usize = 1024;
 
 /// Minimum size of reused buffers. The allocator serves smaller ones without page faults.
@@ -20,6 +22,16 @@ const IDLE_BYTES_MAX: usize = 64 << 20;
 
 static POOL: Mutex<BufferPool> = Mutex::new(BufferPool { idle: VecDeque::new(), idle_bytes: 0 });
 
+/// Returns the alignment that O_DIRECT requires for addresses, offsets and lengths. `None` if the kernel does not
+/// report it or the file does not support it.
+#[must_use]
+pub fn direct_alignment(file: &File) -> Option<usize> {
+    let stat = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
+    let align = stat.stx_dio_mem_align.max(stat.stx_dio_offset_align) as usize;
+    let known = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::DIOALIGN);
+    (known && stat.stx_dio_offset_align > 0 && ALIGN_BYTES.is_multiple_of(align)).then_some(align)
+}
+
 /// Bytes that begin at an aligned address, until they are [narrowed](AlignedBuffer::narrow).
 pub struct AlignedBuffer {
     memory: Vec<u8>,
@@ -27,7 +39,8 @@ pub struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Returns a buffer of `len` bytes. It may hold the data of another shard, so the caller overwrites all that it uses.
+    /// Returns a buffer of `len` bytes. It may hold earlier data, so the caller overwrites all that it uses.
+    #[must_use]
     pub fn take(len: usize) -> Self {
         let needed = ALIGN_BYTES + len + SPARE_BYTES;
         let memory = if needed < POOLED_BYTES_MIN {
@@ -46,13 +59,14 @@ impl AlignedBuffer {
         self.content = self.content.start + part.start..self.content.start + part.end;
     }
 
-    /// Appends at most [`SPARE_BYTES`].
+    /// Appends at most 1 KiB.
     pub fn append(&mut self, bytes: &[u8]) {
         self.memory[self.content.end..][..bytes.len()].copy_from_slice(bytes);
         self.content.end += bytes.len();
     }
 
     /// Shares the content. A small part of a buffer is copied, so that it does not keep the rest in memory.
+    #[must_use]
     pub fn into_bytes(self) -> Bytes {
         let is_small_part = self.len() < POOLED_BYTES_MIN.min(self.memory.len() / 2);
         if is_small_part { Bytes::copy_from_slice(&self) } else { Bytes::from_owner(self) }
