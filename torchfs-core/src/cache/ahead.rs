@@ -7,6 +7,7 @@
 use super::chunks::cut;
 use super::entry::{CacheEntry, EntryHold};
 use super::fetched_part::FetchedPart;
+use super::readers::processor_wait;
 use super::{
     AnsweredRequest, Availability, ByteSource, CHUNK_BYTES, Cache, CachedFile, DataFile, EpochRow, EpochStats, Index,
     Shared,
@@ -145,7 +146,7 @@ impl PendingFetch {
         false
     }
 
-    pub(super) async fn accept(&mut self, data: Bytes) {
+    async fn accept(&mut self, data: Bytes) {
         let units = super::unwritten_units(data.len());
         // The semaphore is never closed. If a sender is dropped, readers fetch that part.
         let permit = self.shared.unwritten.clone().acquire_many_owned(units).await;
@@ -221,10 +222,11 @@ impl Cache {
     /// Returns the file, opened as by [`Cache::open_file`]. So it cannot be evicted between this call and the first read.
     #[must_use]
     pub fn opened(&self, file: DataFile) -> Option<CachedFile> {
-        let found = self.shared.index().availability(file.key);
-        let pinned = self.open_file(file.key, file.bytes);
+        let pinned;
         let (changed, may_have_work, announced) = {
             let mut index = self.shared.index();
+            let found = index.availability(file.key);
+            pinned = self.open_in(&mut index, file.key, file.bytes);
             index.pace.opened(file.bytes, Instant::now());
             let Index { epochs, residency, .. } = &mut *index;
             let (order, file) = residency.orders().reader_of(file);
@@ -285,7 +287,13 @@ impl Cache {
 
     /// Records a request of a program to the mount, and its answer.
     pub(crate) fn request_answered(&self, request: &AnsweredRequest) {
-        self.shared.index().epochs.request_answered(request);
+        let mut index = self.shared.index();
+        if !index.epochs.readers.needs_wait(request) {
+            return index.epochs.request_answered(request, None);
+        }
+        drop(index);
+        let wait = processor_wait(request.thread);
+        self.shared.index().epochs.request_answered(request, Some(wait));
     }
 
     /// Returns when there may be something to prefetch, or to [write](Cache::write_due).
@@ -377,11 +385,6 @@ impl Shared {
 }
 
 impl PendingFetch {
-    /// A whole file that has its room and is held once. It is written at once, like a warmed one.
-    pub(super) fn of_kept(shared: &Arc<Shared>, entry: &Arc<CacheEntry>) -> PendingFetch {
-        PendingFetch::expected(shared, entry, cut(0..entry.len, PART_BYTES).collect(), FetchCause::Warming)
-    }
-
     /// Makes readers wait for some parts of an entry. The parts have their room, and the entry is held once for this.
     fn expected(
         shared: &Arc<Shared>,
@@ -393,10 +396,10 @@ impl PendingFetch {
         // Warmed files count when they are on the disk. Other processes copy files from there, too.
         let is_written_later = cause == FetchCause::Order && !shared.peers.are_present();
         let mut parts = VecDeque::new();
-        for run in runs {
+        for (hold, run) in std::iter::repeat_n(hold, runs.len()).zip(runs) {
             let (sender, receiver) = oneshot::channel();
             parts.push_back(PendingPart { range: run.clone(), sender });
-            hold.clone().expect(run, receiver, is_written_later);
+            hold.expect(run, receiver, is_written_later);
         }
         PendingFetch { shared: shared.clone(), key: entry.key, len: entry.len, parts, cause }
     }

@@ -20,7 +20,7 @@ enum Chunk {
     Missing,
     /// Some pages are stored, or all of them and the checksum is not known yet.
     Partial,
-    /// Found at start. The checksum is the one that it must have.
+    /// Found at start, or written past the page cache. The checksum is the one that it must have.
     Unverified(u32),
     /// Written or verified by this process.
     Stored(u32),
@@ -83,6 +83,12 @@ impl ChunkMap {
     pub fn found(len: u64, checksums: &[u32]) -> Self {
         let chunks = checksums.iter().map(|&checksum| (Chunk::Unverified(checksum), 0)).collect();
         ChunkMap { len, chunks, stored_bytes: len, ..ChunkMap::empty(0) }
+    }
+
+    /// A file of one chunk that was just written.
+    pub fn whole(len: u64, checksum: u32, now: u64) -> Self {
+        let chunks = vec![(Chunk::Stored(checksum), now)];
+        ChunkMap { len, chunks, stored_bytes: len, last_use: now, ..ChunkMap::empty(0) }
     }
 
     pub fn stored_bytes(&self) -> u64 {
@@ -175,7 +181,7 @@ impl ChunkMap {
         (chunk_at(range.start)..=chunk_at(range.end - 1)).filter(is_due).collect()
     }
 
-    /// The first chunk of a range that was found at start and is not verified yet, with the checksum that it must have.
+    /// The first chunk of a range that is not verified yet, with the checksum that it must have.
     pub fn unverified(&self, range: &Range<u64>) -> Option<(u32, u32)> {
         (chunk_at(range.start)..=chunk_at(range.end - 1)).find_map(|chunk| match self.chunks[chunk as usize].0 {
             Chunk::Unverified(checksum) => Some((chunk, checksum)),
@@ -191,6 +197,12 @@ impl ChunkMap {
             // An emptied map keeps its node, which is larger than all else that a small file needs.
             self.pages = BTreeMap::new();
         }
+    }
+
+    /// Makes the next read verify a complete chunk.
+    pub fn distrust(&mut self, chunk: u32, checksum: u32) {
+        self.confirm(chunk, checksum);
+        self.chunks[chunk as usize].0 = Chunk::Unverified(checksum);
     }
 
     /// The checksums of all chunks, if all are stored.

@@ -41,9 +41,9 @@ impl Descriptors {
         open.entry(name).or_insert_with(|| Arc::new(file)).clone()
     }
 
-    pub fn close(&self, name: u64) {
-        let closed = self.open.lock().0.remove(&name);
-        drop(closed);
+    /// The file is closed when the result is dropped.
+    pub fn close(&self, name: u64) -> Option<Arc<File>> {
+        self.open.lock().0.remove(&name)
     }
 
     /// Returns whether any file was open.

@@ -4,26 +4,30 @@
 //! lock                    held by the process that uses the directory
 //! index                   one record per complete file
 //! pins                    pinned paths; absent if none was ever pinned
-//! files/<2 hex>/<name>    content, byte for byte; sparse unless complete
+//! files/<2 hex>/<name>    content, byte for byte; sparse unless complete. Or a segment of several small files
 //! mounts/<number>/        the same again, for each further process that uses the directory at the same time
 //! ```
 //! After a restart, only files in the index are used. All others under `files` are deleted. Only a new index is synced:
 //! after a power cut, the checksums in the index show which content is intact. A damaged index is replaced by an empty
 //! one.
 
-use super::index_file::{IndexFile, IndexRecord, StoredIndex};
+use super::chunks::uncovered;
+use super::index_file::{IndexFile, IndexRecord, MEMBER_BYTES_MAX, StoredIndex};
 use super::instance_dir::{check_without_index, lock_instance_dir};
+use crate::direct_io::{AlignedBuffer, direct_alignment};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
 use crate::private_dir::list;
+use bytes::Bytes;
 use parking_lot::Mutex;
+use rustix::buffer::spare_capacity;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, Metadata};
 use std::io::IoSliceMut;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,6 +43,8 @@ pub(super) struct Disk {
     spares: Mutex<SpareFiles>,
     /// Sum of all [`DiskReservation`]s.
     writing_bytes: AtomicU64,
+    /// Whether its file system can free a part of a file, which segments need.
+    pub has_holes: bool,
     _lock: File,
 }
 
@@ -100,9 +106,10 @@ impl Disk {
             let sub = files.join(format!("{number:02x}"));
             std::fs::create_dir_all(&sub).io(|| format!("create {}", sub.display()))?;
         }
-        let next_name = records.iter().map(|record| record.name + 1).max().unwrap_or(0);
-        let (next_name, spares) = (AtomicU64::new(next_name), Mutex::default());
-        Ok((Disk { dir: dir.into(), index, next_name, spares, writing_bytes: AtomicU64::new(0), _lock: lock }, records))
+        let next_name = records.iter().map(|record| record.name.max(record.location().0) + 1).max().unwrap_or(0);
+        let (next_name, (spares, writing_bytes)) = (AtomicU64::new(next_name), Default::default());
+        let has_holes = punch(&lock, 0..1);
+        Ok((Disk { dir: dir.into(), index, next_name, spares, writing_bytes, has_holes, _lock: lock }, records))
     }
 
     /// The directory of this process: the one that was given or, if other processes use it too, a subdirectory.
@@ -126,10 +133,26 @@ impl Disk {
     /// `Corrupt` if it has another length or hard links, `NotFound` if it was deleted, or what the operating system
     /// reports.
     pub fn open_file(&self, name: u64, len: u64) -> Result<File> {
+        self.open_own(name, Some(len))
+    }
+
+    /// As [`Disk::open_file`], for a segment of any length.
+    pub fn open_segment(&self, name: u64) -> Result<File> {
+        self.open_own(name, None)
+    }
+
+    /// Creates an empty segment.
+    pub fn make_segment(&self, name: u64) -> Result<File> {
+        let path = self.path(name);
+        File::create_new(&path).io(|| format!("create {}", path.display()))
+    }
+
+    fn open_own(&self, name: u64, len: Option<u64>) -> Result<File> {
         let path = self.path(name);
         let file = File::options().read(true).write(true).open(&path);
         let file = file.io(|| format!("open {}", path.display()))?;
         let found = file.metadata().io(|| format!("stat {}", path.display()))?;
+        let len = len.unwrap_or(found.len());
         if !is_own(&found, len) {
             let (bytes, names) = (found.len(), found.nlink());
             let message = format!("{} has {bytes} bytes and {names} names instead of {len} and one", path.display());
@@ -173,6 +196,13 @@ impl Disk {
             file.set_len(len).io(|| format!("set the length of {}", path.display()))?;
         }
         Ok(file)
+    }
+
+    /// Opens an open file a second time, for [`write_direct`]. `None` if its file system has no direct writes.
+    pub fn open_direct(&self, name: u64, open: &File) -> Option<File> {
+        direct_alignment(open)?;
+        let file = File::options().write(true).custom_flags(OFlags::DIRECT.bits() as i32).open(self.path(name)).ok()?;
+        (file.metadata().ok()?.ino() == open.metadata().ok()?.ino()).then_some(file)
     }
 
     /// Renames a spare file to `path`, if there is a spare one and `path` does not exist.
@@ -235,12 +265,12 @@ impl Disk {
         }
     }
 
-    /// Records that a file is complete.
+    /// Records that files are complete.
     ///
     /// # Errors
-    /// What the operating system reports. The file is then not found after a restart.
-    pub fn complete(&self, record: &IndexRecord, is_cached: impl Fn(&IndexRecord) -> bool) -> Result<()> {
-        self.index.append(record)?;
+    /// What the operating system reports. The files are then not found after a restart.
+    pub fn complete(&self, records: &[IndexRecord], is_cached: impl Fn(&IndexRecord) -> bool) -> Result<()> {
+        self.index.append(records)?;
         self.index.rewrite_when_due(is_cached)
     }
 }
@@ -272,9 +302,7 @@ pub(super) fn punch(file: &File, range: Range<u64>) -> bool {
 /// # Errors
 /// What the operating system reports.
 pub(super) fn checksum(file: &File, chunk: Range<u64>) -> Result<u32> {
-    let mut bytes = vec![0; (chunk.end - chunk.start) as usize];
-    read_at(file, &mut bytes, chunk.start)?;
-    Ok(crc32c::crc32c(&bytes))
+    Ok(crc32c::crc32c(&read_range(file, chunk)?))
 }
 
 /// Writes to a cache file at a position.
@@ -285,6 +313,20 @@ pub(super) fn write_at(file: &File, bytes: &[u8], offset: u64) -> Result<()> {
     file.write_all_at(bytes, offset).io(|| "write to the cache")
 }
 
+/// Writes the pieces of a whole chunk past the page cache, and returns its checksum.
+///
+/// # Errors
+/// What the operating system reports.
+pub(super) fn write_direct(file: &File, pieces: impl Iterator<Item = Bytes>, offset: u64) -> Result<u32> {
+    let (mut chunk, mut at) = (AlignedBuffer::take(super::CHUNK_BYTES as usize), 0);
+    for piece in pieces {
+        chunk[at..at + piece.len()].copy_from_slice(&piece);
+        at += piece.len();
+    }
+    let checksum = crc32c::crc32c(&chunk);
+    write_at(file, &chunk, offset).map(|()| checksum)
+}
+
 /// Reads bytes that the kernel has in memory, without waiting for the disk (RWF_NOWAIT, preadv2(2)). Returns false if
 /// that is not all of them.
 pub(super) fn read_nonblocking(file: &File, out: &mut [u8], offset: u64) -> bool {
@@ -292,12 +334,23 @@ pub(super) fn read_nonblocking(file: &File, out: &mut [u8], offset: u64) -> bool
     preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT).is_ok_and(|read| read == bytes)
 }
 
-/// Fills `out` from a cache file.
+/// Reads a range of a cache file.
 ///
 /// # Errors
-/// What the operating system reports.
-pub(super) fn read_at(file: &File, out: &mut [u8], offset: u64) -> Result<()> {
-    file.read_exact_at(out, offset).io(|| "read from the cache")
+/// What the operating system reports, or `Io` if the file ends before.
+pub(super) fn read_range(file: &File, range: Range<u64>) -> Result<Bytes> {
+    let len = (range.end - range.start) as usize;
+    let mut bytes = Vec::with_capacity(len);
+    while bytes.len() < len {
+        let at = range.start + bytes.len() as u64;
+        match pread(file, spare_capacity(&mut bytes), at) {
+            Ok(0) => return Err(Error::io("read from the cache", std::io::ErrorKind::UnexpectedEof.into())),
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(Error::io("read from the cache", error.into())),
+        }
+    }
+    bytes.truncate(len);
+    Ok(bytes.into())
 }
 
 fn file_path(files: &Path, name: u64) -> PathBuf {
@@ -309,21 +362,39 @@ pub(super) fn content_path(dir: &Path, name: u64) -> PathBuf {
     file_path(&dir.join("files"), name)
 }
 
-/// Deletes all files that have no record, and returns the records whose file exists at its full length.
+/// Frees all content that has no record, and returns the records whose content exists at its full length.
 fn retain_complete(files: &Path, records: Vec<IndexRecord>) -> Result<Vec<IndexRecord>> {
     let mut newest: BTreeMap<FileKey, usize> = BTreeMap::new();
     for (number, record) in records.iter().enumerate() {
         newest.insert(record.key(), number);
     }
-    let is_whole = |record: &IndexRecord| {
-        let whole = record.checksums.len() as u64 == record.len.div_ceil(super::CHUNK_BYTES);
-        whole && std::fs::metadata(file_path(files, record.name)).is_ok_and(|found| is_own(&found, record.len))
+    // The length of each segment, and the pages of its members.
+    let mut segments: BTreeMap<u64, (u64, Vec<Range<u64>>)> = BTreeMap::new();
+    let own_len = |name| std::fs::metadata(file_path(files, name)).ok().filter(|it| it.nlink() == 1).map(|it| it.len());
+    let mut is_whole = |record: &IndexRecord| {
+        if record.checksums.len() as u64 != record.len.div_ceil(super::CHUNK_BYTES) {
+            return false;
+        }
+        let Some(place) = record.place else { return own_len(record.name) == Some(record.len) };
+        let (len, members) =
+            segments.entry(place.segment).or_insert_with(|| (own_len(place.segment).unwrap_or(0), Vec::new()));
+        let pages = (1..=MEMBER_BYTES_MAX).contains(&record.len).then(|| place.pages(record.len));
+        pages.filter(|pages| pages.end <= *len).map(|pages| members.push(pages)).is_some()
     };
     let kept: Vec<IndexRecord> = (records.into_iter().enumerate())
         .filter(|(number, record)| newest.get(&record.key()) == Some(number) && is_whole(record))
         .map(|(_, record)| record)
         .collect();
-    let names: HashSet<PathBuf> = kept.iter().map(|record| file_path(files, record.name)).collect();
+    for (name, (len, mut members)) in segments.into_iter().filter(|(_, (_, members))| !members.is_empty()) {
+        members.sort_unstable_by_key(|pages| pages.start);
+        let unused = uncovered(0..len, members);
+        if !unused.is_empty() {
+            let path = file_path(files, name);
+            let file = File::options().write(true).open(&path).io(|| format!("open {}", path.display()))?;
+            unused.into_iter().for_each(|range| _ = punch(&file, range));
+        }
+    }
+    let names: HashSet<PathBuf> = kept.iter().map(|record| file_path(files, record.location().0)).collect();
     for directory in list(files)? {
         for path in list(&directory)? {
             if !names.contains(&path) {
@@ -355,7 +426,7 @@ mod tests {
         let (disk, _) = Disk::open(dir.path(), ClusterId(5)).expect("opened");
         let number = |file: &File| file.metadata().expect("stat").ino();
         let first = number(&disk.make_file(1, 100).expect("made"));
-        disk.complete(&record(1, 100), |_| true).expect("noted");
+        disk.complete(&[record(1, 100)], |_| true).expect("noted");
         disk.spare(1, 100, 150);
         disk.make_file(2, 60).expect("made");
         assert!(!disk.path(1).exists());
@@ -402,7 +473,7 @@ mod tests {
         write_at(&disk.make_file(7, 100).expect("made anew"), &[3; 100], 0).expect("written");
         assert!(std::fs::read(&link).expect("reads") == [1; 100]);
         assert!(std::fs::read(dir.path().join("files/00/other")).expect("reads") == [0; 100]);
-        disk.complete(&record(2, 100), |_| true).expect("noted");
+        disk.complete(&[record(2, 100)], |_| true).expect("noted");
         std::fs::hard_link(disk.path(2), dir.path().join("files/01/third")).expect("linked");
         drop(disk);
         let (_, records) = Disk::open(dir.path(), ClusterId(5)).expect("opened again");
@@ -418,9 +489,9 @@ mod tests {
         for number in 0..4 {
             disk.make_file(number, 100).expect("made");
         }
-        disk.complete(&record(0, 100), |_| true).expect("noted");
-        disk.complete(&record(1, 200), |_| true).expect("noted");
-        disk.complete(&record(2, 100), |_| true).expect("noted");
+        disk.complete(&[record(0, 100)], |_| true).expect("noted");
+        disk.complete(&[record(1, 200)], |_| true).expect("noted");
+        disk.complete(&[record(2, 100)], |_| true).expect("noted");
         drop(disk);
         // A crash in the middle of a record.
         let index = dir.path().join("index");
@@ -446,7 +517,7 @@ mod tests {
             let dir = tempfile::tempdir().expect("directory");
             let (disk, _) = Disk::open(dir.path(), ClusterId(1)).expect("opened");
             disk.make_file(0, 100).expect("made");
-            disk.complete(&record(0, 100), |_| true).expect("noted");
+            disk.complete(&[record(0, 100)], |_| true).expect("noted");
             drop(disk);
             std::fs::create_dir(dir.path().join("recover")).expect("made");
             let (index, kept) = (dir.path().join("index"), dir.path().join("recover/1.data"));

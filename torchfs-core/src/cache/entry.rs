@@ -5,7 +5,7 @@ use super::budget::MemoryPermit;
 use super::chunks::{ChunkMap, widen};
 use super::disk;
 use super::fetched_part::{FetchedPart, part_result};
-use super::index_file::IndexRecord;
+use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::{FetchSender, FetchedRange, InflightFetches, SharedFetch};
 use super::readahead::{FetchRequest, Readahead};
 use super::{ByteSource, CHUNK_BYTES, RoomFor, SMALL_FILE_BYTES_MAX, Shared, unwritten_units};
@@ -15,9 +15,15 @@ use crate::waits::ReadPriority;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// How long fetched bytes may wait for earlier writes past the page cache. A disk that takes longer is slower than that.
+const DIRECT_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// A file in the cache.
 #[derive(Debug)]
@@ -34,8 +40,12 @@ pub(super) struct CacheEntry {
 pub(super) struct EntryState {
     /// Whether there is a file on the disk, with content or without.
     pub has_file: bool,
+    /// Set if that file is a [segment](super::segments).
+    pub place: Option<SegmentPlace>,
     /// Whether fetched bytes first stay in [memory](super::delayed_writes).
     pub is_written_later: bool,
+    /// Whether its reader has waited for [`DIRECT_WAIT_MAX`]. The page cache then takes the rest of the file.
+    pub is_disk_behind: bool,
     /// The tick of the latest open.
     pub opened: u64,
     pub chunks: ChunkMap,
@@ -50,12 +60,24 @@ impl CacheEntry {
     }
 
     pub fn found(record: IndexRecord) -> Self {
-        CacheEntry::new(record.key(), record.len, record.name, ChunkMap::found(record.len, &record.checksums))
+        let chunks = ChunkMap::found(record.len, &record.checksums);
+        let mut entry = CacheEntry::new(record.key(), record.len, record.name, chunks);
+        entry.state.get_mut().place = record.place;
+        entry
     }
 
     fn new(key: FileKey, len: u64, name: u64, chunks: ChunkMap) -> Self {
         let (has_file, fetches, readahead) = (chunks.stored_bytes() > 0, InflightFetches::default(), Weak::new());
-        let state = EntryState { has_file, is_written_later: false, opened: 0, chunks, fetches, readahead };
+        let state = EntryState {
+            has_file,
+            place: None,
+            is_written_later: false,
+            is_disk_behind: false,
+            opened: 0,
+            chunks,
+            fetches,
+            readahead,
+        };
         CacheEntry { key, len, name, content: RwLock::default(), state: Mutex::new(state) }
     }
 
@@ -87,6 +109,11 @@ impl CacheEntry {
 }
 
 impl EntryState {
+    /// Records that nothing of it is on the disk.
+    pub fn clear(&mut self, len: u64) {
+        (self.chunks, self.has_file, self.place) = (ChunkMap::empty(len), false, None);
+    }
+
     fn is_available(&self, len: u64) -> bool {
         // Most gaps of a large file need not be listed to see that.
         let is_possible = self.chunks.is_complete() || self.chunks.stored_bytes() + self.fetches.bytes() >= len;
@@ -115,10 +142,10 @@ impl Clone for EntryHold {
 
 impl Drop for EntryHold {
     fn drop(&mut self) {
-        // The index stays locked until the end, so that no reader can open the file in between.
+        // The index stays locked, so that no reader can open the file in between.
         let mut index = self.shared.index();
         if index.release(&self.entry) {
-            self.shared.descriptors.close(self.entry.name);
+            let file = self.shared.descriptors.close(self.entry.name);
             let was_used = {
                 let mut state = self.entry.state();
                 state.readahead = Weak::new();
@@ -127,6 +154,8 @@ impl Drop for EntryHold {
             if !was_used {
                 index.forget_empty(&self.entry);
             }
+            drop(index);
+            drop(file);
         }
     }
 }
@@ -145,9 +174,9 @@ impl Drop for IncomingBytes {
 
 /// Removes a fetch from the list, however it ends.
 #[derive(Debug)]
-struct FetchGuard {
-    entry: Arc<CacheEntry>,
-    number: u64,
+pub(super) struct FetchGuard {
+    pub entry: Arc<CacheEntry>,
+    pub number: u64,
 }
 
 impl FetchGuard {
@@ -183,7 +212,7 @@ impl PendingWrite {
         let PendingWrite { fetched, guard, .. } = self;
         if let Some(hold) = EntryHold::again(shared, &guard.entry) {
             let incoming = hold.incoming_bytes();
-            hold.store(fetched, RoomFor::Prefetch, (incoming, guard, permit));
+            hold.store(fetched, RoomFor::Prefetch, false, (incoming, guard, permit));
         }
     }
 }
@@ -219,14 +248,23 @@ impl EntryHold {
                 Err(error) => return guard.failed(sender, error),
             };
             // Readers go on while the bytes are written. The semaphore bounds how much waits for the disk.
-            let unwritten =
-                shared.unwritten.clone().acquire_many_owned(unwritten_units(fetched.bytes() as usize)).await;
+            let mut turn = pin!(shared.unwritten.clone().acquire_many_owned(unwritten_units(fetched.bytes() as usize)));
+            // Only a source with a window promises the timers of the runtime.
+            let is_stream = entry.len > SMALL_FILE_BYTES_MAX && source.readahead_bytes().is_some();
+            let unwritten = if !is_stream {
+                turn.await
+            } else if let Ok(unwritten) = timeout(DIRECT_WAIT_MAX, &mut turn).await {
+                unwritten
+            } else {
+                entry.state().is_disk_behind = true;
+                turn.await
+            };
             drop(sender.send(Ok(fetched.clone())));
             let Some(hold) = EntryHold::again(&shared, &entry) else {
                 return shared.counters.unkept_bytes.add(fetched.bytes());
             };
             let (incoming, is_oversize) = (hold.incoming_bytes(), entry.len > shared.limit_bytes);
-            hold.store(fetched, RoomFor::Reader { since, is_oversize }, (incoming, guard, unwritten));
+            hold.store(fetched, RoomFor::Reader { since, is_oversize }, is_stream, (incoming, guard, unwritten));
         });
         fetch
     }
@@ -249,7 +287,7 @@ impl EntryHold {
                         drop((self, incoming));
                         shared.write_later(PendingWrite { fetched, guard, memory: None }, permit);
                     } else {
-                        self.store(fetched, RoomFor::Prefetch, (incoming, guard, permit));
+                        self.store(fetched, RoomFor::Prefetch, false, (incoming, guard, permit));
                     }
                 }
                 Err(error) => {
@@ -276,15 +314,17 @@ impl EntryHold {
         IncomingBytes { shared: self.shared.clone(), bytes }
     }
 
-    /// Stores bytes on another thread, if there is room and the disk accepts them. Then drops `held`.
-    fn store(self, fetched: FetchedRange, purpose: RoomFor, held: impl Send + 'static) {
+    /// Stores bytes on another thread, if there is room and the disk accepts them. Then drops `held`. The bytes of a stream
+    /// pass the page cache: new pages cost more than receiving them, and their reader has them from memory.
+    fn store(self, fetched: FetchedRange, purpose: RoomFor, is_stream: bool, held: impl Send + 'static) {
         let (bytes, writers) = (fetched.bytes(), self.shared.writers.clone());
         // Prefetched bytes have their room already.
         let search = (purpose != RoomFor::Prefetch).then(|| self.shared.reserve(self.entry.key, bytes, purpose));
         writers.run(bytes, move || {
             let EntryHold { shared, entry } = &self;
+            let is_direct = is_stream && !entry.state().is_disk_behind;
             if search.is_none_or(|search| shared.finish_reserve(search, || shared.reserve(entry.key, bytes, purpose))) {
-                let new_bytes = self.write_with_room(&fetched, purpose).unwrap_or_else(|error| {
+                let new_bytes = self.write_with_room(&fetched, purpose, is_direct).unwrap_or_else(|error| {
                     tracing::debug!(%error, "fetched bytes are not cached");
                     shared.counters.unkept_bytes.add(bytes);
                     0
@@ -310,13 +350,13 @@ impl EntryHold {
     }
 
     /// Writes if the disk has room, after evicting other content if necessary. Returns how many bytes are new.
-    fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor) -> Result<u64> {
+    pub fn write_with_room(&self, fetched: &FetchedRange, purpose: RoomFor, is_direct: bool) -> Result<u64> {
         let Some(_reservation) = self.shared.reserve_disk(fetched.bytes(), purpose) else {
             return Err(Error::new(ErrorKind::NoSpace, "other data fills the disk of the cache"));
         };
-        match self.write(fetched) {
+        match self.write(fetched, is_direct) {
             Err(error) if error.kind() == ErrorKind::NoSpace && self.shared.free_disk(fetched.bytes(), purpose) > 0 => {
-                self.write(fetched)
+                self.write(fetched, is_direct)
             }
             written => written,
         }

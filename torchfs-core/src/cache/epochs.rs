@@ -104,7 +104,7 @@ pub(super) struct Epochs {
     begun: u64,
     /// The sequence number of the epoch from which a file was last opened.
     read: u64,
-    readers: Readers,
+    pub readers: Readers,
     detector: EpochDetector,
     /// How many epochs without an announced order have started.
     unannounced: u64,
@@ -253,11 +253,11 @@ impl Epochs {
     }
 
     /// The mount answered a request of a program.
-    pub fn request_answered(&mut self, request: &AnsweredRequest) {
+    pub fn request_answered(&mut self, request: &AnsweredRequest, processor_wait: Option<Duration>) {
         let read = self.all.iter_mut().rfind(|epoch| epoch.sequence == self.read);
         // Readers of named orders alternate all the time. They are between two epochs only when one begins.
         let is_named = read.as_ref().is_some_and(|epoch| epoch.name.is_some());
-        let time = self.readers.answered(request, if is_named { self.begun } else { self.read });
+        let time = self.readers.answered(request, processor_wait, if is_named { self.begun } else { self.read });
         if let (Some(time), Some(epoch)) = (time, read) {
             epoch.stats.reader_time += time;
         }

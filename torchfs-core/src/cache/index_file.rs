@@ -3,11 +3,13 @@
 //!
 //! ```text
 //! header     "TFSCACHE", format version, cluster, CRC32C of these
-//! records    one per file that became complete: length, CRC32C, then the record in postcard
+//! records    one per file that became complete: length, CRC32C, then the record in postcard, and its place
+//!            if it is in a segment
 //! ```
 //! Records are appended. When the index has doubled, it is rewritten without the files that left the cache. So its size
 //! depends on the cache, and not on the number of epochs.
 
+use super::chunks::PAGE_BYTES;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey, InodeId, Version};
 use parking_lot::Mutex;
@@ -37,6 +39,9 @@ const NEW_NAME: &str = "index.new";
 /// A shorter index is never rewritten.
 const REWRITTEN_BYTES_MIN: u64 = 1 << 20;
 
+/// A member of a segment is one chunk, so it is stored whole or not at all.
+pub(super) const MEMBER_BYTES_MAX: u64 = super::CHUNK_BYTES;
+
 /// A complete file in the index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IndexRecord {
@@ -46,11 +51,38 @@ pub(super) struct IndexRecord {
     pub name: u64,
     /// CRC32C of each chunk. A record without any says that the file is no longer complete.
     pub checksums: Vec<u32>,
+    /// It follows the other fields, where earlier releases do not look. They find no file `name`, and drop the record.
+    #[serde(skip)]
+    pub place: Option<SegmentPlace>,
+}
+
+/// Where a file begins that shares a [segment](super::segments) with others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct SegmentPlace {
+    /// The name of the content file.
+    pub segment: u64,
+    pub offset: u32,
+}
+
+impl SegmentPlace {
+    /// The bytes of a member of this length, with its padding.
+    pub fn pages(self, len: u64) -> Range<u64> {
+        u64::from(self.offset)..u64::from(self.offset) + len.next_multiple_of(PAGE_BYTES)
+    }
 }
 
 impl IndexRecord {
     pub fn new(key: FileKey, len: u64, name: u64, checksums: Vec<u32>) -> Self {
-        IndexRecord { ino: key.ino.0, version: key.version.0, len, name, checksums }
+        IndexRecord { ino: key.ino.0, version: key.version.0, len, name, checksums, place: None }
+    }
+
+    pub fn in_segment(self, place: SegmentPlace) -> Self {
+        IndexRecord { place: Some(place), ..self }
+    }
+
+    /// The name of its content file, and where it begins in that.
+    pub fn location(&self) -> (u64, u64) {
+        self.place.map_or((self.name, 0), |place| (place.segment, place.offset.into()))
     }
 
     pub fn key(&self) -> FileKey {
@@ -135,12 +167,12 @@ impl IndexFile {
         Ok(IndexFile { dir: dir.to_owned(), cluster, tail, rewriting })
     }
 
-    /// Adds a file.
+    /// Adds files.
     ///
     /// # Errors
-    /// What the operating system reports. The file is then not found after a restart.
-    pub fn append(&self, record: &IndexRecord) -> Result<()> {
-        let bytes = encode(record)?;
+    /// What the operating system reports. The files are then not found after a restart.
+    pub fn append(&self, records: &[IndexRecord]) -> Result<()> {
+        let bytes = records.iter().map(encode).collect::<Result<Vec<_>>>()?.concat();
         self.tail.lock().append(&bytes).io(|| format!("write to {}", self.path().display()))
     }
 
@@ -253,7 +285,10 @@ fn header(cluster: ClusterId) -> Vec<u8> {
 
 /// Length, CRC32C, then the record in postcard.
 fn encode(record: &IndexRecord) -> Result<Vec<u8>> {
-    let body = postcard::to_allocvec(record);
+    let body = match record.place {
+        Some(place) => postcard::to_allocvec(&(record, place)),
+        None => postcard::to_allocvec(record),
+    };
     let body = body.map_err(|error| Error::caused(ErrorKind::Io, "encode a record of the cache's index", error))?;
     let mut bytes = Vec::with_capacity(8 + body.len());
     bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
@@ -329,7 +364,8 @@ fn parse_record(bytes: &[u8]) -> Option<(IndexRecord, &[u8])> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    Some((postcard::from_bytes(body).ok()?, rest))
+    let (record, place): (IndexRecord, _) = postcard::take_from_bytes(body).ok()?;
+    Some((if place.is_empty() { record } else { record.in_segment(postcard::from_bytes(place).ok()?) }, rest))
 }
 
 /// A record for tests.
@@ -369,7 +405,7 @@ mod tests {
         let mut read = |cluster| reader.read_new(root.path(), ClusterId(cluster)).map(|more| more.records);
         assert_eq!(read(2), None);
         assert_eq!(read(1), Some(vec![]));
-        (0..2).for_each(|number| index.append(&record(number, 100)).expect("noted"));
+        (0..2).for_each(|number| index.append(&[record(number, 100)]).expect("noted"));
         assert_eq!(read(1), Some(vec![record(0, 100), record(1, 100)]));
         assert_eq!(read(1), Some(vec![]));
         // Half a record is being written.
@@ -380,7 +416,7 @@ mod tests {
         file.write_all(&next[5..]).expect("writes");
         assert_eq!(read(1), Some(vec![record(2, 100)]));
         let index = opened(root.path());
-        index.append(&record(7, 100)).expect("noted");
+        index.append(&[record(7, 100)]).expect("noted");
         let more = reader.read_new(root.path(), ClusterId(1)).expect("is there");
         assert!(more.is_new_index && more.records == [record(7, 100)]);
     }
@@ -394,7 +430,7 @@ mod tests {
         let mut reader = IndexReader::default();
         let mut rewritten = 0;
         for number in 0..2000 {
-            index.append(&long_record(number)).expect("noted");
+            index.append(&[long_record(number)]).expect("noted");
             index.rewrite_when_due(|record| record.name + 100 > number).expect("written");
             let bytes = std::fs::metadata(dir.path().join("index")).expect("stat").len();
             assert!(bytes < REWRITTEN_BYTES_MIN + 210 * one, "{bytes} bytes after {number}");
@@ -416,7 +452,7 @@ mod tests {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..500 {
-                        index.append(&long_record(next.fetch_add(1, Ordering::Relaxed))).expect("noted");
+                        index.append(&[long_record(next.fetch_add(1, Ordering::Relaxed))]).expect("noted");
                         index.rewrite_when_due(|record| record.name % 7 == 0).expect("written");
                     }
                 });
@@ -451,7 +487,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let index = opened(dir.path());
         for number in 0..600 {
-            index.append(&long_record(number)).expect("noted");
+            index.append(&[long_record(number)]).expect("noted");
             if number == 10 {
                 std::fs::remove_file(dir.path().join("index")).expect("removed");
             }
@@ -469,7 +505,7 @@ mod tests {
         let mut failed = 0;
         let mut add = |numbers: Range<u64>| {
             for number in numbers {
-                index.append(&long_record(number)).expect("noted");
+                index.append(&[long_record(number)]).expect("noted");
                 failed += u64::from(index.rewrite_when_due(|record| record.name >= 1200).is_err());
             }
             failed
@@ -486,11 +522,11 @@ mod tests {
     fn an_incomplete_record_is_overwritten_by_the_next() {
         let dir = tempfile::tempdir().expect("directory");
         let index = opened(dir.path());
-        index.append(&record(1, 100)).expect("noted");
+        index.append(&[record(1, 100)]).expect("noted");
         let half = &encode(&long_record(2)).expect("encodes")[..2000];
         let mut file = File::options().append(true).open(dir.path().join("index")).expect("opens");
         file.write_all(half).expect("writes");
-        index.append(&record(3, 100)).expect("noted");
+        index.append(&[record(3, 100)]).expect("noted");
         assert_eq!(read(dir.path()), [record(1, 100), record(3, 100)]);
     }
 
@@ -503,6 +539,11 @@ mod tests {
         assert_eq!(parse(&bytes, ClusterId(1)), [record(3, 5)]);
         assert_eq!(&bytes[HEADER_BYTES..HEADER_BYTES + 4], 6u32.to_le_bytes(), "ino, version, len, name, one checksum");
         assert!(parse(&bytes, ClusterId(2)).is_empty());
+        let member = record(4, 5).in_segment(SegmentPlace { segment: 9, offset: 4096 });
+        let encoded = encode(&member).expect("encoded");
+        assert_eq!(encoded[8..], [4, 1, 5, 4, 1, 7, 9, 0x80, 0x20]);
+        assert_eq!(parse_record(&encoded).expect("parsed").0, member);
+        assert_eq!(postcard::from_bytes(&encoded[8..]), Ok(record(4, 5)), "as earlier releases read it");
     }
 
     #[test]

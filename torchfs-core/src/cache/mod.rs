@@ -73,6 +73,7 @@ mod readahead;
 mod readers;
 mod reading;
 mod room;
+mod segments;
 mod stream;
 mod warm;
 mod writers;
@@ -116,8 +117,9 @@ use pace::Pace;
 use parking_lot::Mutex;
 use peer_caches::PeerCaches;
 use pins::PinFile;
+use rustc_hash::FxHashMap;
+use segments::Segments;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -217,6 +219,7 @@ pub struct Cache {
 #[derive(Debug)]
 struct Shared {
     disk: Disk,
+    segments: Segments,
     descriptors: Descriptors,
     buffers: Arc<ReadBuffers>,
     pins: PinFile,
@@ -227,8 +230,6 @@ struct Shared {
     counters: Counters,
     /// Bounds the bytes that readers have received and that are not on the disk yet.
     unwritten: Arc<Semaphore>,
-    /// Held by the group of passing files that is being written, so that the earliest group ends first.
-    keeping: tokio::sync::Mutex<()>,
     writers: Arc<Writers>,
     delayed_writes: DelayedWrites,
     /// Held while disk space is reserved.
@@ -302,7 +303,7 @@ fn unwritten_units(bytes: usize) -> u32 {
 struct Index {
     residency: ResidencyEngine<Arc<CacheEntry>>,
     /// The entries that are held, by name.
-    open: HashMap<u64, Arc<CacheEntry>>,
+    open: FxHashMap<u64, Arc<CacheEntry>>,
     epochs: Epochs,
     pace: Pace,
     warmings: Warmings,
@@ -326,18 +327,20 @@ impl Cache {
         let pin_set = if pins.read().is_empty() { PinSet::default() } else { PinSet::Unknown };
         let mut index = Index {
             residency: ResidencyEngine::new(limit_bytes, eviction, prefetch, pin_set),
-            open: HashMap::new(),
+            open: FxHashMap::default(),
             epochs: Epochs::default(),
             pace: Pace::default(),
             warmings: Warmings::default(),
             prefetched_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES),
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
         };
+        let segments = Segments::of(&records);
         records.into_iter().for_each(|record| index.add_found(record));
         let buffers = ReadBuffers::new(read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let shared = Arc::new(Shared {
             peers: PeerCaches::new(&dir, disk.dir(), cluster),
             disk,
+            segments,
             descriptors: Descriptors::new(crate::descriptors::limit()),
             pins,
             limit_bytes,
@@ -345,7 +348,6 @@ impl Cache {
             index: SerialMutex::new(index),
             counters: Counters::default(),
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_UNITS_MAX)),
-            keeping: tokio::sync::Mutex::default(),
             writers: Arc::default(),
             delayed_writes: DelayedWrites::new(limit_bytes, buffers.budget.clone()),
             buffers,
@@ -392,10 +394,14 @@ impl Cache {
     /// this one.
     #[must_use]
     pub fn open_file(&self, key: FileKey, len: u64) -> Option<CachedFile> {
+        self.open_in(&mut self.shared.index(), key, len)
+    }
+
+    /// [`Cache::open_file`] for a caller that has the index. It must not drop the result meanwhile.
+    fn open_in(&self, index: &mut Index, key: FileKey, len: u64) -> Option<CachedFile> {
         if len == 0 || len > CACHED_FILE_BYTES_MAX || self.shared.limit_bytes == 0 {
             return None;
         }
-        let mut index = self.shared.index();
         let entry = match index.entry(key) {
             Some(entry) if entry.len != len => return None,
             Some(entry) => {
@@ -409,7 +415,6 @@ impl Cache {
             }
         };
         index.hold(&entry);
-        drop(index);
         entry.state().opened = self.shared.buffers.tick();
         Some(CachedFile::new(self.shared.clone(), entry))
     }
@@ -460,18 +465,21 @@ impl Shared {
         // Files on their way to the disk are not there yet. Until then, as many bytes of evicted files may stay.
         let spare_bytes_max = self.limit_bytes / SPARE_PART + self.incoming_bytes.load(Ordering::Relaxed);
         // An entry that was never written has no file.
-        for entry in evicted.iter().filter(|entry| entry.state().has_file) {
+        for entry in self.remove_members(evicted).into_iter().filter(|entry| entry.state().has_file) {
             self.disk.spare(entry.name, entry.len, spare_bytes_max);
         }
     }
 
-    /// Records in the index that a file is complete, for the next start and for other processes in the directory.
+    /// Records in the index that files are complete, for the next start and for other processes in the directory.
     /// Blocks on the disk.
-    fn complete(&self, record: &IndexRecord) {
+    fn complete(&self, records: &[IndexRecord]) {
+        if records.is_empty() {
+            return;
+        }
         let is_cached =
             |record: &IndexRecord| self.index().entry(record.key()).is_some_and(|entry| entry.name == record.name);
         // Without the record, the file is only fetched again after a restart.
-        if let Err(error) = self.disk.complete(record, is_cached) {
+        if let Err(error) = self.disk.complete(records, is_cached) {
             tracing::debug!(%error, "a file is missing in the index of the cache");
         }
     }

@@ -51,6 +51,20 @@ impl ByteSource for CountedSource {
     }
 }
 
+#[derive(Debug)]
+struct WindowedSource(Arc<dyn ByteSource>);
+
+#[async_trait]
+impl ByteSource for WindowedSource {
+    async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
+        self.0.fetch(range).await
+    }
+
+    fn readahead_bytes(&self) -> Option<u64> {
+        Some(16 * MIB)
+    }
+}
+
 struct PartsRig {
     cache: Cache,
     traffic: Arc<Traffic>,
@@ -127,6 +141,43 @@ async fn samples_fetch_their_own_pages_and_are_cached() {
             assert!(fetched <= most, "{fetched} bytes from shards of {shard_bytes}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_passes_the_page_cache_and_is_verified_at_its_next_read() {
+    let (rig, len) = (PartsRig::new(64 * MIB), 24 * MIB + 5000);
+    let mut shard = rig.open(1, len);
+    shard.source = Arc::new(WindowedSource(shard.source));
+    shard.scan(0..len).await;
+    assert_eq!(rig.fetched().await, len);
+    let file = std::fs::File::options().read(true).write(true).open(shard.file.path()).expect("opens");
+    if crate::direct_io::direct_alignment(&file).is_none() {
+        return torchfs_skip::skip("the temporary directory has no O_DIRECT");
+    }
+    assert!(!disk::read_nonblocking(&file, &mut [0], 20 * MIB), "it is not in the page cache");
+    disk::write_at(&file, &[0; 4096], 20 * MIB).expect("written");
+    drop(shard);
+    rig.open(1, len).scan(0..len).await;
+    assert_eq!(rig.fetched().await, MIB);
+    let PartsRig { cache, dir, .. } = rig;
+    drop(cache);
+    assert_eq!(Cache::builder(dir.path()).max_bytes(64 * MIB).open().expect("opened").stats().used_bytes, len);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_page_cache_takes_a_stream_that_has_waited_for_the_disk() {
+    let (rig, len) = (PartsRig::new(64 * MIB), 24 * MIB);
+    let mut shard = rig.open(1, len);
+    shard.source = Arc::new(WindowedSource(shard.source));
+    let slow_disk = async {
+        let _writes = rig.cache.shared.unwritten.acquire_many(UNWRITTEN_UNITS_MAX as u32).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    };
+    tokio::join!(slow_disk, shard.scan(0..len));
+    assert_eq!(rig.fetched().await, len);
+    let entry = rig.cache.shared.index().entry(FileKey::new(1, 1)).expect("cached");
+    assert!(entry.state().chunks.is_complete());
+    assert_eq!(entry.state().chunks.unverified(&(0..len)), None, "no chunk was written directly");
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,13 +4,16 @@
 //! An epoch reads each file once, so any file that the next epoch needs is worth one hit. A full cache of such files
 //! therefore stays as it is, and the rest of the epoch passes it without an entry, a task or a write.
 
-use super::entry::{CacheEntry, EntryHold};
-use super::{ByteSource, Cache, CachedFile, Index, PendingFetch, Shared};
+use super::entry::{CacheEntry, EntryHold, FetchGuard};
+use super::index_file::MEMBER_BYTES_MAX;
+use super::inflight::{FetchSender, FetchedRange};
+use super::{ByteSource, Cache, CachedFile, Index, RoomFor, Shared, unwritten_units};
 use crate::blocking::blocking;
 use crate::error::Result;
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::{DataFile, InsertCause};
+use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -49,7 +52,23 @@ struct FileSources {
     copied: Vec<(usize, Bytes)>,
     missing: Vec<usize>,
     /// Those that the cache will keep, of the copied and the missing ones.
-    kept: Vec<(usize, PendingFetch)>,
+    kept: Vec<(usize, KeptFile, FetchSender)>,
+}
+
+/// A file that has its room. Its readers wait for the fetch, and get the bytes from memory until this is dropped.
+struct KeptFile {
+    /// The part of its room that it has not filled.
+    unused_bytes: u64,
+    _fetch: FetchGuard,
+    hold: EntryHold,
+}
+
+impl Drop for KeptFile {
+    fn drop(&mut self) {
+        if self.unused_bytes > 0 {
+            self.hold.shared.release(self.hold.entry.key, self.unused_bytes);
+        }
+    }
 }
 
 impl Cache {
@@ -75,31 +94,37 @@ impl Cache {
                 contents[number] = bytes.ok();
             }
             self.shared.count_fetched(fetched_bytes);
-            let _turn = if kept.is_empty() { None } else { Some(self.shared.keeping.lock().await) };
-            for (number, mut pending) in kept {
-                let Some(content) = &contents[number] else { continue };
+            let mut written = Vec::with_capacity(kept.len());
+            for (number, file, sender) in kept {
+                let Some(content) = contents[number].clone() else { continue };
+                let Ok(fetched) = FetchedRange::new(0..file.hold.entry.len, vec![content.clone()]) else { continue };
                 fetched_bytes -= if missing.binary_search(&number).is_ok() { content.len() as u64 } else { 0 };
-                while let Some(range) = pending.next_range() {
-                    pending.accept(content.slice(range.start as usize..range.end as usize)).await;
-                }
+                drop(sender.send(Ok(fetched)));
+                written.push((file, content));
             }
             self.shared.counters.unkept_bytes.add(fetched_bytes);
+            self.shared.keep(written).await;
         };
-        let ((), read) = tokio::join!(fetch, read_cached(cached, source));
+        let ((), read) = tokio::join!(fetch, read_cached(self.shared.clone(), cached, source));
         read.into_iter().for_each(|(number, bytes)| contents[number] = bytes);
         contents
     }
 }
 
 /// Reads all complete files on one thread, and then waits for the others.
-async fn read_cached(cached: Vec<(usize, EntryHold)>, source: &dyn PassingSource) -> Vec<(usize, Option<Bytes>)> {
+async fn read_cached(
+    shared: Arc<Shared>,
+    cached: Vec<(usize, EntryHold)>,
+    source: &dyn PassingSource,
+) -> Vec<(usize, Option<Bytes>)> {
     if cached.is_empty() {
         return Vec::new();
     }
     let read_complete = move || {
         let (mut read, mut others) = (Vec::with_capacity(cached.len()), Vec::new());
-        for (number, hold) in cached {
-            match hold.read_whole() {
+        let members = shared.read_members(&cached.iter().map(|(_, hold)| hold).collect::<Vec<_>>());
+        for ((number, hold), member) in cached.into_iter().zip(members) {
+            match member.or_else(|| hold.read_whole()) {
                 Some(bytes) => read.push((number, Some(bytes))),
                 None => others.push((number, hold)),
             }
@@ -121,13 +146,55 @@ async fn read_cached(cached: Vec<(usize, EntryHold)>, source: &dyn PassingSource
 }
 
 impl Shared {
+    /// Writes files on another thread. Waits while too much other data is not written yet.
+    async fn keep(self: &Arc<Self>, files: Vec<(KeptFile, Bytes)>) {
+        if files.is_empty() {
+            return;
+        }
+        let (shared, bytes) = (self.clone(), files.iter().map(|(_, content)| content.len()).sum());
+        let unwritten = self.unwritten.clone().acquire_many_owned(unwritten_units(bytes)).await;
+        self.writers.run(bytes as u64, move || {
+            shared.write_kept(files);
+            drop((shared, unwritten));
+        });
+    }
+
+    /// Writes the small files as one segment, and each other one by itself. So are all if the segment fails: a disk that is
+    /// nearly full may have room for some. Blocks on the disk.
+    fn write_kept(self: &Arc<Self>, files: Vec<(KeptFile, Bytes)>) {
+        let is_small = |(file, _): &(KeptFile, Bytes)| self.disk.has_holes && file.hold.entry.len <= MEMBER_BYTES_MAX;
+        let (mut members, mut others): (Vec<_>, Vec<_>) = files.into_iter().partition(is_small);
+        if !members.is_empty() {
+            let contents: Vec<_> = members.iter().map(|(file, content)| (&*file.hold.entry, content)).collect();
+            match self.write_segment(&contents) {
+                Ok(stored) => {
+                    members.iter_mut().zip(stored).filter(|it| it.1).for_each(|((it, _), _)| it.unused_bytes = 0)
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "small files are cached one by one");
+                    others.append(&mut members);
+                }
+            }
+        }
+        for (mut file, content) in others {
+            let fetched = FetchedRange::new(0..file.hold.entry.len, vec![content]);
+            match fetched.and_then(|fetched| file.hold.write_with_room(&fetched, RoomFor::Prefetch, false)) {
+                Ok(new_bytes) => file.unused_bytes -= new_bytes,
+                Err(error) => {
+                    tracing::debug!(%error, "fetched bytes are not cached");
+                    self.counters.unkept_bytes.add(file.unused_bytes);
+                }
+            }
+        }
+    }
+
     /// Holds the cached files, and makes room for those to keep, all under one lock. Blocks on the disk.
     fn choose_sources(
         self: &Arc<Self>,
         files: &[(DataFile, FileWorth)],
         worth: &dyn Fn(FileKey) -> FileWorth,
     ) -> FileSources {
-        let (mut sources, mut kept, mut evicted) = (FileSources::default(), Vec::new(), Vec::new());
+        let (mut sources, mut evicted) = (FileSources::default(), Vec::new());
         let mut index = self.index();
         for (number, (file, _)) in files.iter().enumerate() {
             match index.entry(file.key).filter(|entry| entry.len == file.bytes) {
@@ -155,11 +222,13 @@ impl Shared {
             index.hold(&entry);
             let older = index.residency.reserve(file.key, file.bytes).unwrap_or_default();
             evicted.extend(index.evicted(older));
-            kept.push((number, entry));
+            let (_, fetch, sender) = entry.state().fetches.add(0..file.bytes, ReadPriority::current());
+            let _fetch = FetchGuard { entry: entry.clone(), number: fetch };
+            let hold = EntryHold::new(self.clone(), entry);
+            sources.kept.push((number, KeptFile { unused_bytes: file.bytes, _fetch, hold }, sender));
         }
         index.prefetched_files.add(sources.missing.len() as u64);
         drop(index);
-        sources.kept = kept.into_iter().map(|(number, entry)| (number, PendingFetch::of_kept(self, &entry))).collect();
         self.remove(&evicted);
         if !self.peers.are_absent() {
             sources.missing.retain(|&number| {

@@ -8,7 +8,7 @@ use super::disk;
 use super::index_file::{IndexReader, IndexRecord};
 use super::instance_dir::instance_dirs;
 use crate::ids::{ClusterId, FileKey};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs::File;
@@ -120,13 +120,12 @@ impl PeerState {
 }
 
 fn read_checked(dir: &Path, record: &IndexRecord, range: &Range<u64>) -> Option<Bytes> {
-    let file = File::open(disk::content_path(dir, record.name)).ok()?;
-    let mut bytes = BytesMut::zeroed((range.end - range.start) as usize);
-    disk::read_at(&file, &mut bytes, range.start).ok()?;
+    let (name, start) = record.location();
+    let file = File::open(disk::content_path(dir, name)).ok()?;
+    let bytes = disk::read_range(&file, start + range.start..start + range.end).ok()?;
     let first = (range.start / super::CHUNK_BYTES) as usize;
     let checksums = record.checksums.get(first..)?;
     let chunks = bytes.chunks(super::CHUNK_BYTES as usize);
     let is_whole = chunks.len() <= checksums.len();
-    (is_whole && chunks.zip(checksums).all(|(chunk, checksum)| crc32c::crc32c(chunk) == *checksum))
-        .then(|| bytes.freeze())
+    (is_whole && chunks.zip(checksums).all(|(chunk, checksum)| crc32c::crc32c(chunk) == *checksum)).then_some(bytes)
 }

@@ -104,21 +104,13 @@ impl AddAssign for ReaderTime {
 }
 
 /// The threads that send requests to a mount.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Readers {
     threads: HashMap<u32, ReaderThread>,
-    /// How long a thread has waited for a processor since it started.
-    processor_wait: fn(u32) -> Duration,
 }
 
-impl Default for Readers {
-    fn default() -> Self {
-        Readers { threads: HashMap::new(), processor_wait }
-    }
-}
-
-/// From the kernel's statistics. Zero if there are none.
-fn processor_wait(thread: u32) -> Duration {
+/// How long a thread has waited for a processor since it started. Zero if the kernel does not tell.
+pub(super) fn processor_wait(thread: u32) -> Duration {
     let text = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).unwrap_or_default();
     let nanos = text.split_whitespace().nth(1).and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))
@@ -137,15 +129,23 @@ struct ReaderThread {
 }
 
 impl Readers {
+    /// Whether a request needs the [`processor_wait`] of its thread. That takes too long for a caller with a lock.
+    pub fn needs_wait(&self, request: &AnsweredRequest) -> bool {
+        // The time of a thread that has never read is not counted.
+        self.threads.get(&request.thread).is_some_and(|thread| {
+            request.began > thread.answered + SWITCH && (thread.epoch.is_some() || request.waits.has_read)
+        })
+    }
+
     /// Records a request. If the thread read from a file, returns the time that counts for `epoch`, the current one.
-    pub fn answered(&mut self, request: &AnsweredRequest, epoch: u64) -> Option<ReaderTime> {
+    pub fn answered(&mut self, request: &AnsweredRequest, wait: Option<Duration>, epoch: u64) -> Option<ReaderTime> {
         if self.threads.len() >= THREADS_MAX && !self.threads.contains_key(&request.thread) {
             self.forget_idle(request.ended);
         }
         let (answered, processor_wait, pending) = (request.began, Duration::ZERO, ReaderTime::default());
         let new = || ReaderThread { answered, processor_wait, epoch: None, pending };
         let thread = self.threads.entry(request.thread).or_insert_with(new);
-        let time = thread.time_of(request, self.processor_wait);
+        let time = thread.time_of(request, wait);
         thread.pending += time;
         thread.answered = thread.answered.max(request.ended);
         if request.waits.has_announced {
@@ -172,12 +172,11 @@ impl Readers {
 
 impl ReaderThread {
     /// The time that a request adds. If requests overlap, as the kernel's readahead does, each moment counts once.
-    fn time_of(&mut self, request: &AnsweredRequest, processor_wait: fn(u32) -> Duration) -> ReaderTime {
+    fn time_of(&mut self, request: &AnsweredRequest, processor_wait: Option<Duration>) -> ReaderTime {
         let between = request.began.saturating_duration_since(self.answered);
         let mut switch = SWITCH;
-        // The time of a thread that has never read is not counted, so it is not worth a look at /proc.
-        if between > SWITCH && (self.epoch.is_some() || request.waits.has_read) {
-            let before = std::mem::replace(&mut self.processor_wait, processor_wait(request.thread));
+        if let Some(processor_wait) = processor_wait {
+            let before = std::mem::replace(&mut self.processor_wait, processor_wait);
             // The mount's thread also waits for a processor before it takes the request, for about as long.
             switch += 2 * self.processor_wait.saturating_sub(before);
         }
@@ -203,14 +202,15 @@ mod tests {
     /// One thread that sends one request after the other.
     struct Program {
         readers: Readers,
+        processor_wait: Duration,
         now: Instant,
         time: ReaderTime,
     }
 
     impl Program {
         fn new() -> Program {
-            let readers = Readers { processor_wait: |_| Duration::ZERO, ..Readers::default() };
-            Program { readers, now: Instant::now(), time: ReaderTime::default() }
+            let (readers, processor_wait) = Default::default();
+            Program { readers, processor_wait, now: Instant::now(), time: ReaderTime::default() }
         }
 
         fn computes(&mut self, time: Duration) {
@@ -220,7 +220,9 @@ mod tests {
         fn waits(&mut self, epoch: u64, time: Duration, waits: Waits) {
             let (began, ended) = (self.now, self.now + time);
             self.now = ended;
-            let counted = self.readers.answered(&AnsweredRequest { thread: 7, began, ended, waits }, epoch);
+            let request = AnsweredRequest { thread: 7, began, ended, waits };
+            let wait = self.readers.needs_wait(&request).then_some(self.processor_wait);
+            let counted = self.readers.answered(&request, wait, epoch);
             self.time += counted.unwrap_or_default();
         }
 
@@ -256,7 +258,7 @@ mod tests {
     fn a_reader_that_waits_for_a_processor_does_not_compute() {
         let mut program = Program::new();
         program.reads(0, MS, Duration::ZERO);
-        program.readers.processor_wait = |_| 4 * MS;
+        program.processor_wait = 4 * MS;
         program.computes(10 * MS);
         program.reads(0, MS, Duration::ZERO);
         assert_eq!((program.time.compute_us, program.time.mount_us), (1900, 10_100));
@@ -304,7 +306,7 @@ mod tests {
         for from in 0..4 {
             let waits = Waits { storage: 10 * MS, has_read: true, ..Waits::default() };
             let request = AnsweredRequest { thread: 7, began: now + from * MS, ended: now + (10 + from) * MS, waits };
-            time += readers.answered(&request, 0).unwrap_or_default();
+            time += readers.answered(&request, None, 0).unwrap_or_default();
         }
         assert_eq!((time.storage_us, time.total_us()), (13_000, 13_000));
     }
@@ -314,7 +316,7 @@ mod tests {
         let (mut readers, now) = (Readers::default(), Instant::now());
         for thread in 0..3 * THREADS_MAX as u32 {
             let request = AnsweredRequest { thread, began: now, ended: now, waits: Waits::default() };
-            readers.answered(&request, 0);
+            readers.answered(&request, None, 0);
             assert!(readers.threads.len() <= THREADS_MAX);
         }
     }

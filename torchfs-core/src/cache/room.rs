@@ -169,8 +169,9 @@ impl Shared {
                 let removed = index.residency.remove(key);
                 let evicted = index.evicted(removed);
                 drop(index);
+                let freed = evicted.iter().map(|entry| entry.stored_bytes()).sum();
                 self.remove(&evicted);
-                Some(evicted.iter().map(|entry| entry.stored_bytes()).sum())
+                Some(freed)
             }
             Victim::Parts(entry, before) => {
                 drop(index);

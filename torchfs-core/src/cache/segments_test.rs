@@ -1,0 +1,202 @@
+//! Small files that pass a cache in groups: what they cost, and what stays of them after evictions, restarts and damage.
+
+use super::super::index_file::MEMBER_BYTES_MAX;
+use super::super::{ByteSource, Cache, FileWorth, PassingSource};
+use super::*;
+use crate::ids::FileKey;
+use crate::policy::DataFile;
+use async_trait::async_trait;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+const FILE_BYTES: u64 = 12_000;
+const PADDED_BYTES: u64 = 3 * PAGE_BYTES;
+
+fn content(file: DataFile) -> Bytes {
+    (0..file.bytes).map(|at| (at ^ (at >> 8) ^ (file.key.ino.0 * 31) | 1) as u8).collect()
+}
+
+fn files(numbers: impl IntoIterator<Item = u64>) -> Vec<DataFile> {
+    numbers.into_iter().map(|ino| DataFile { key: FileKey::new(ino, 1), bytes: FILE_BYTES }).collect()
+}
+
+#[derive(Debug)]
+struct CountedFile(DataFile, Arc<AtomicU64>);
+
+#[async_trait]
+impl ByteSource for CountedFile {
+    async fn fetch(&self, range: Range<u64>) -> Result<Bytes> {
+        self.1.fetch_add(1, Relaxed);
+        Ok(content(self.0).slice(range.start as usize..range.end as usize))
+    }
+}
+
+/// The fetches of files with these inodes fail.
+struct CountedGroup<'a>(&'a [DataFile], Arc<AtomicU64>, Range<u64>);
+
+#[async_trait]
+impl PassingSource for CountedGroup<'_> {
+    async fn fetch_files(&self, numbers: &[usize]) -> Vec<Result<Bytes>> {
+        self.1.fetch_add(numbers.len() as u64, Relaxed);
+        let fetch = |file: DataFile| match self.2.contains(&file.key.ino.0) {
+            true => Err(Error::new(ErrorKind::Unavailable, "no node answers")),
+            false => Ok(content(file)),
+        };
+        numbers.iter().map(|&number| fetch(self.0[number])).collect()
+    }
+
+    async fn source_of(&self, number: usize) -> Result<Arc<dyn ByteSource>> {
+        Ok(Arc::new(CountedFile(self.0[number], self.1.clone())))
+    }
+}
+
+fn open(dir: &Path, files: u64) -> Cache {
+    Cache::builder(dir).max_bytes(files * FILE_BYTES).open().expect("opened")
+}
+
+/// Reads a group, which replaces the cached files with these inodes. Returns how many files were fetched.
+async fn pass(cache: &Cache, group: &[DataFile], replaced: Range<u64>) -> u64 {
+    let source = CountedGroup(group, Arc::default(), 0..0);
+    let worth = move |key: FileKey| if replaced.contains(&key.ino.0) { FileWorth::Foreign } else { FileWorth::Needed };
+    let read = cache.pass_files(group.iter().map(|&file| (file, FileWorth::Needed)).collect(), worth, &source).await;
+    assert!(read.into_iter().eq(group.iter().map(|&file| Some(content(file)))));
+    cache.settle().await;
+    source.1.load(Relaxed)
+}
+
+async fn fetched_alone(cache: &Cache, file: DataFile) -> u64 {
+    let fetches = Arc::<AtomicU64>::default();
+    let read = cache.read_file(file.key, file.bytes, CountedFile(file, fetches.clone())).await;
+    assert!(read.expect("read") == content(file));
+    cache.settle().await;
+    fetches.load(Relaxed)
+}
+
+fn content_files(dir: &Path) -> Vec<PathBuf> {
+    let list = |dir: PathBuf| std::fs::read_dir(dir).expect("lists").map(|entry| entry.expect("entry").path());
+    list(dir.join("files")).flat_map(list).collect()
+}
+
+/// Without the blocks in which a file system lists the holes of a file.
+fn stored_files(dir: &Path) -> u64 {
+    content_files(dir).iter().map(|path| path.metadata().expect("stat").blocks() * 512 / PADDED_BYTES).sum()
+}
+
+fn read_calls() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io").expect("read");
+    counts.lines().find_map(|line| line.strip_prefix("syscr: ")).expect("a count").parse().expect("a number")
+}
+
+#[tokio::test]
+async fn a_group_is_one_file_and_its_neighbours_share_one_read() {
+    let dir = tempfile::tempdir().expect("directory");
+    let cache = open(dir.path(), 100);
+    assert_eq!(pass(&cache, &files(0..100), 0..0).await, 100);
+    assert_eq!(content_files(dir.path()).len(), 1);
+    let hold = |file: &DataFile| {
+        let entry = cache.shared.index().entry(file.key).expect("cached");
+        EntryHold::again(&cache.shared, &entry).expect("held")
+    };
+    let wanted = files((50..90).rev().chain(0..40).chain([7]));
+    let holds: Vec<EntryHold> = wanted.iter().map(hold).collect();
+    let (idle, before) = (read_calls(), read_calls());
+    let read = cache.shared.read_members(&holds.iter().collect::<Vec<_>>());
+    assert_eq!(read_calls() - before - (before - idle), 3, "the repeated file divides its run");
+    assert!(read.into_iter().eq(wanted.iter().map(|&file| Some(content(file)))));
+    assert_eq!(fetched_alone(&cache, wanted[3]).await, 0);
+    let ready = cache.with_content(wanted[4], Bytes::copy_from_slice);
+    assert!(ready.is_none_or(|ready| ready == content(wanted[4])));
+}
+
+#[tokio::test]
+async fn evicted_members_free_their_space_and_stay_evicted_after_a_restart() {
+    let dir = tempfile::tempdir().expect("directory");
+    let cache = open(dir.path(), 100);
+    pass(&cache, &files(0..100), 0..0).await;
+    pass(&cache, &files(100..140), 0..40).await;
+    assert_eq!((content_files(dir.path()).len(), stored_files(dir.path())), (2, 100));
+    drop(cache);
+    let cache = open(dir.path(), 200);
+    assert_eq!(cache.stats().files, 100);
+    assert_eq!(pass(&cache, &files(40..140), 0..0).await, 0);
+    drop(cache);
+    let cache = open(dir.path(), 100);
+    pass(&cache, &files(200..260), 40..100).await;
+    assert_eq!((content_files(dir.path()).len(), stored_files(dir.path())), (2, 100), "the first segment is gone");
+    assert_eq!(pass(&cache, &files((100..140).chain(200..260)), 0..0).await, 0);
+}
+
+#[tokio::test]
+async fn a_full_disk_evicts_only_as_many_members_as_it_needs() {
+    let dir = tempfile::tempdir().expect("directory");
+    let cache = open(dir.path(), 100);
+    pass(&cache, &files(0..100), 0..0).await;
+    assert!(cache.free_disk(3 * FILE_BYTES));
+    assert_eq!((cache.stats().files, stored_files(dir.path())), (97, 97));
+}
+
+#[tokio::test]
+async fn files_whose_segment_cannot_be_written_are_kept_one_by_one() {
+    let dir = tempfile::tempdir().expect("directory");
+    let cache = open(dir.path(), 100);
+    // The entries take the names before it.
+    std::fs::create_dir(cache.shared.disk.path(20)).expect("in the way");
+    assert_eq!(pass(&cache, &files(0..20), 0..0).await, 20);
+    assert_eq!(pass(&cache, &files(0..20), 0..0).await, 0);
+    assert_eq!(content_files(dir.path()).len(), 21);
+}
+
+#[tokio::test]
+async fn a_start_frees_what_the_index_does_not_name() {
+    let dir = tempfile::tempdir().expect("directory");
+    pass(&open(dir.path(), 100), &files(0..100), 0..0).await;
+    let index = File::options().write(true).open(dir.path().join("index")).expect("opens");
+    index.set_len(index.metadata().expect("stat").len() / 2).expect("cut");
+    let cache = open(dir.path(), 100);
+    let kept = cache.stats().files;
+    assert!((40..60).contains(&kept) && stored_files(dir.path()) == kept, "{kept}");
+    assert_eq!(pass(&cache, &files(0..100), 0..0).await, 100 - kept);
+}
+
+#[tokio::test]
+async fn damaged_members_are_fetched_again() {
+    let dir = tempfile::tempdir().expect("directory");
+    pass(&open(dir.path(), 100), &files(0..100), 0..0).await;
+    let segment = File::options().write(true).open(&content_files(dir.path())[0]).expect("opens");
+    for member in [5, 6] {
+        segment.write_all_at(&[0], member * PADDED_BYTES + 100).expect("damaged");
+    }
+    let cache = open(dir.path(), 100);
+    assert_eq!(fetched_alone(&cache, files([5])[0]).await, 1);
+    segment.set_len(90 * PADDED_BYTES).expect("cut");
+    assert_eq!(pass(&cache, &files(0..100), 0..0).await, 11);
+    assert_eq!(pass(&cache, &files(0..100), 0..0).await, 0);
+    assert_eq!(cache.stats().used_bytes, 100 * FILE_BYTES);
+}
+
+#[tokio::test]
+async fn another_process_copies_members() {
+    let dir = tempfile::tempdir().expect("directory");
+    let first = open(dir.path(), 100);
+    pass(&first, &files(0..20), 0..0).await;
+    let second = open(dir.path(), 100);
+    assert_eq!(fetched_alone(&second, files([19])[0]).await, 0);
+    assert_eq!(pass(&second, &files(0..21), 0..0).await, 1);
+}
+
+#[tokio::test]
+async fn failed_fetches_return_their_room_and_files_of_any_size_are_kept() {
+    let dir = tempfile::tempdir().expect("directory");
+    let cache = open(dir.path(), 1000);
+    let sizes = [1, 500, PAGE_BYTES, MEMBER_BYTES_MAX, MEMBER_BYTES_MAX + 1, 7, 700];
+    let group: Vec<_> = (0..).zip(sizes).map(|(ino, bytes)| DataFile { key: FileKey::new(ino, 1), bytes }).collect();
+    let judged = group.iter().map(|&file| (file, FileWorth::Needed)).collect();
+    let read = cache.pass_files(judged, |_| FileWorth::Needed, &CountedGroup(&group, Arc::default(), 5..7)).await;
+    assert_eq!(read.iter().flatten().count(), 5);
+    cache.settle().await;
+    assert_eq!((cache.stats().files, cache.stats().used_bytes), (5, sizes[..5].iter().sum()));
+    assert_eq!(content_files(dir.path()).len(), 2);
+    assert_eq!(pass(&cache, &group, 0..0).await, 2);
+}
