@@ -196,7 +196,11 @@ impl RangeReader {
 
     fn read_many_boxed(&self, ranges: Vec<FileRange>) -> BoxFuture<'_, Vec<Result<Bytes>>> {
         Box::pin(async move {
-            let mut answers: Vec<(usize, Result<Bytes>)> = self.read_each(ranges).collect().await;
+            let wanted: Vec<(FileKey, Range<u64>)> = ranges.iter().map(|range| (range.key, range.offsets())).collect();
+            // Only failed ranges need a future of their own.
+            let (mut answers, failed): (Vec<_>, Vec<_>) =
+                self.fetch_each(ranges).collect::<Vec<_>>().await.into_iter().partition(|(_, answer)| answer.is_ok());
+            answers.extend(self.follow_moved(wanted, stream::iter(failed)).collect::<Vec<_>>().await);
             answers.sort_unstable_by_key(|(number, _)| *number);
             answers.into_iter().map(|(_, answer)| answer).collect()
         })
@@ -204,7 +208,16 @@ impl RangeReader {
 
     /// As [`RangeReader::read_many`], but returns each answer as soon as it is complete, with the index of its range.
     pub fn read_each(&self, ranges: Vec<FileRange>) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + '_ {
-        let wanted: Vec<(FileKey, Range<u64>)> = ranges.iter().map(|range| (range.key, range.offsets())).collect();
+        let wanted = ranges.iter().map(|range| (range.key, range.offsets())).collect();
+        self.follow_moved(wanted, self.fetch_each(ranges))
+    }
+
+    /// Repeats the reads of `wanted` ranges whose content has moved.
+    fn follow_moved<'a>(
+        &'a self,
+        wanted: Vec<(FileKey, Range<u64>)>,
+        answers: impl Stream<Item = (usize, Result<Bytes>)> + Send + 'a,
+    ) -> impl Stream<Item = (usize, Result<Bytes>)> + Send + 'a {
         let follow = move |(number, answer): (usize, Result<Bytes>)| {
             let (key, offsets) = wanted[number].clone();
             async move {
@@ -214,7 +227,7 @@ impl RangeReader {
                 }
             }
         };
-        self.fetch_each(ranges).map(follow).buffer_unordered(MOVED_RANGES_MAX)
+        answers.map(follow).buffer_unordered(MOVED_RANGES_MAX)
     }
 
     /// Reads a range again if its stripe was deleted and the file still has its version. Otherwise returns `error`.

@@ -144,6 +144,12 @@ impl PartialRead {
         }
     }
 
+    /// Its bytes, if they have arrived in one piece.
+    fn take_whole(&mut self) -> Option<Bytes> {
+        let is_whole = matches!(&self.pieces[..], [(_, bytes)] if bytes.len() == self.read.range.len());
+        self.pieces.pop_if(|_| is_whole).map(|(_, bytes)| bytes)
+    }
+
     /// Joins the pieces, or reads the range again if some are missing.
     fn finish<'a>(&mut self, io: &'a StripeIo) -> impl Future<Output = Result<Bytes>> + use<'a> {
         self.pieces.sort_unstable_by_key(|(start, _)| *start);
@@ -206,6 +212,9 @@ impl<'a> BatchRead<'a> {
             while self.finishing.len() < RETRIES_IN_FLIGHT
                 && let Some(number) = self.ready.pop_front()
             {
+                if let Some(bytes) = self.reads[number].take_whole() {
+                    return Some((number, Ok(bytes)));
+                }
                 self.finishing.push(self.reads[number].finish(self.io).map(move |answer| (number, answer)).boxed());
             }
             tokio::select! {

@@ -97,9 +97,17 @@ impl BatchFile {
 
     /// Locates a range that lies within the file.
     async fn locate(&self, reader: &RangeReader, range: Range<u64>) -> Result<FileRange> {
-        let Some((stripe, at)) = self.place.clone() else { return self.content(reader).await?.range(range) };
+        match self.locate_known(&range) {
+            Some(located) => located,
+            None => self.content(reader).await?.range(range),
+        }
+    }
+
+    /// As [`BatchFile::locate`], unless that takes a request.
+    fn locate_known(&self, range: &Range<u64>) -> Option<Result<FileRange>> {
+        let Some((stripe, at)) = self.place.clone() else { return Some(self.content.get()?.range(range.clone())) };
         let at = at.saturating_add(range.start as u32);
-        Ok(FileRange::at(self.file.key, range, Location::Stripe { stripe, at }))
+        Some(Ok(FileRange::at(self.file.key, range.clone(), Location::Stripe { stripe, at })))
     }
 
     /// This version as a source for the cache.
@@ -118,10 +126,13 @@ impl BatchFile {
 
 /// Fetches exactly these ranges from storage, with few requests for each node.
 pub async fn fetch_ranges(reader: &RangeReader, ranges: &[(Arc<BatchFile>, Range<u64>)]) -> Vec<Result<Bytes>> {
-    let locating: Vec<_> = ranges.iter().map(|(file, range)| file.locate(reader, range.clone()).boxed()).collect();
-    let located: Vec<Result<_>> = stream::iter(locating).buffered(LOOKUPS_AT_A_TIME).collect().await;
-    let mut reads = Vec::with_capacity(located.len());
-    let located: Vec<Result<()>> = located.into_iter().map(|range| range.map(|range| reads.push(range))).collect();
+    let known: Vec<_> = ranges.iter().map(|(file, range)| file.locate_known(range)).collect();
+    let unknown = ranges.iter().zip(&known).filter(|(_, known)| known.is_none());
+    let locating: Vec<_> = unknown.map(|((file, range), _)| file.locate(reader, range.clone()).boxed()).collect();
+    let mut asked = stream::iter(locating).buffered(LOOKUPS_AT_A_TIME).collect::<Vec<_>>().await.into_iter();
+    let mut reads = Vec::with_capacity(ranges.len());
+    let located = known.into_iter().filter_map(|known| known.or_else(|| asked.next()));
+    let located: Vec<Result<()>> = located.map(|range| range.map(|range| reads.push(range))).collect();
     let mut answers = reader.read_many(reads).await.into_iter();
     let missing = || Err(Error::new(ErrorKind::Cancelled, "a range was not read"));
     located.into_iter().map(|located| located.and_then(|()| answers.next().unwrap_or_else(missing))).collect()

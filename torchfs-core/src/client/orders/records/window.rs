@@ -10,6 +10,8 @@ use super::part::{OrderPart, RecordKey, RecordSite};
 use crate::error::Result;
 use crate::policy::EpochProgress;
 use crate::policy::follower::{EntryIndex, FollowerRules, OrderFollower, PartHeader, PlacedPart};
+use rustc_hash::FxHashMap;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -61,12 +63,18 @@ struct RecordSlots<T> {
     front: u64,
     /// The bytes of all places before the end of the slots.
     planned_bytes: u64,
-    /// The unread records, with their places.
-    unread: BTreeSet<(RecordKey, u64)>,
-    /// Those of them that were not offered for fetching.
+    unread: UnreadPlaces,
+    /// The unread records that were not offered for fetching.
     unoffered: BTreeSet<(RecordSite, u64)>,
     /// Bytes of the slots with content.
     ahead_bytes: u64,
+}
+
+/// The places of the unread records. Most have only one.
+#[derive(Debug, Default)]
+struct UnreadPlaces {
+    first: FxHashMap<RecordKey, u64>,
+    further: BTreeSet<(RecordKey, u64)>,
 }
 
 #[derive(Debug)]
@@ -282,7 +290,7 @@ impl<T> RecordSlots<T> {
         self.slots.push_back(RecordSlot { start_bytes: self.planned_bytes, is_read: false, record, content: None });
         if let Some((key, site)) = record {
             self.planned_bytes += u64::from(key.len);
-            self.unread.insert((key, place));
+            self.unread.push(key, place);
             self.unoffered.insert((site, place));
         }
     }
@@ -300,11 +308,40 @@ impl<T> RecordSlots<T> {
         let slot = &mut self.slots[(place - self.front) as usize];
         slot.is_read = true;
         let Some((key, site)) = slot.record.take() else { return };
-        self.unread.remove(&(key, place));
+        self.unread.remove(key, place);
         match slot.content.take() {
             Some(_) => self.ahead_bytes -= u64::from(key.len),
             None => _ = self.unoffered.remove(&(site, place)),
         }
+    }
+}
+
+impl UnreadPlaces {
+    /// `place` is after all others.
+    fn push(&mut self, key: RecordKey, place: u64) {
+        if *self.first.entry(key).or_insert(place) != place {
+            self.further.insert((key, place));
+        }
+    }
+
+    fn remove(&mut self, key: RecordKey, place: u64) {
+        let next = self.find_further(key, 0);
+        match (self.first.entry(key), next) {
+            (Entry::Occupied(first), None) if *first.get() == place => _ = first.remove(),
+            (Entry::Occupied(mut first), Some(next)) if *first.get() == place => {
+                first.insert(next);
+                self.further.remove(&(key, next));
+            }
+            _ => _ = self.further.remove(&(key, place)),
+        }
+    }
+
+    fn find(&self, key: RecordKey, from: u64) -> Option<u64> {
+        Some(*self.first.get(&key)?).filter(|&first| first >= from).or_else(|| self.find_further(key, from))
+    }
+
+    fn find_further(&self, key: RecordKey, from: u64) -> Option<u64> {
+        self.further.range((key, from)..).next().filter(|(found, _)| *found == key).map(|&(_, place)| place)
     }
 }
 
@@ -313,7 +350,7 @@ impl<T> EntryIndex for RecordSlots<T> {
     type Entries = OrderPart;
 
     fn find(&self, _: &VecDeque<PlacedPart<OrderPart>>, key: RecordKey, from: u64) -> Option<u64> {
-        self.unread.range((key, from)..).next().filter(|(found, _)| *found == key).map(|&(_, place)| place)
+        self.unread.find(key, from)
     }
 
     fn is_unread(&self, _: &PlacedPart<OrderPart>, place: u64) -> bool {

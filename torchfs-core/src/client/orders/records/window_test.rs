@@ -30,6 +30,12 @@ fn with_share(bytes: u64) -> RecordWindow<u64> {
     window
 }
 
+fn unread(window: &RecordWindow<u64>) -> Vec<(RecordKey, u64)> {
+    let UnreadPlaces { first, further } = &window.follower.index.unread;
+    assert!(further.iter().all(|(key, place)| first[key] < *place));
+    first.iter().map(|(key, place)| (*key, *place)).chain(further.iter().copied()).collect()
+}
+
 /// Fetches what is due, and returns the offsets of each group.
 fn fetch(window: &mut RecordWindow<u64>) -> Vec<Vec<u64>> {
     let mut groups = Vec::new();
@@ -60,7 +66,7 @@ fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
         assert!(window.follower.index.slots.len() as u64 <= LEAD_RECORDS);
     }
     assert_eq!(
-        (window.follower.index.ahead_bytes, window.follower.index.unread.len(), window.follower.index.unoffered.len()),
+        (window.follower.index.ahead_bytes, unread(&window).len(), window.follower.index.unoffered.len()),
         (0, 0, 0)
     );
 }
@@ -239,10 +245,10 @@ proptest! {
             }
             let slots = window.follower.index.slots.iter().filter(|slot| slot.record.is_some());
             let fetched = slots.clone().filter(|slot| slot.content.is_some()).count();
-            prop_assert_eq!(window.follower.index.unread.len(), slots.count());
-            prop_assert_eq!(window.follower.index.unoffered.len(), window.follower.index.unread.len() - fetched);
+            prop_assert_eq!(unread(&window).len(), slots.count());
+            prop_assert_eq!(window.follower.index.unoffered.len(), unread(&window).len() - fetched);
             prop_assert_eq!(window.follower.index.ahead_bytes, 10 * fetched as u64);
-            for &(key, place) in &window.follower.index.unread {
+            for (key, place) in unread(&window) {
                 let (part, at) = window.part_at(place).unwrap();
                 prop_assert_eq!(part.entry(at).map(|entry| entry.0), Some(key));
             }
