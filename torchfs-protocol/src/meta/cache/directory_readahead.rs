@@ -2,6 +2,7 @@
 //!
 //! - Lookups of one name after the other list the directory from there on, with all that is needed to open the files.
 //!   Further pages follow only while the listed entries are used, so a few lookups in a large directory stay cheap.
+//! - Lookups that go backwards, as those of a shuffled epoch, list it from the beginning instead, so that pages do not overlap.
 //! - Lookups of missing names, as before each new file, list the directory from the beginning. They list about as many
 //!   entries as the lookups cost.
 
@@ -38,6 +39,12 @@ struct DirectoryLookups {
     ino: InodeId,
     /// Lookups that needed a request.
     missed: u32,
+    /// The name of the last of them.
+    last_missed: Option<Name>,
+    /// Whether one was before its predecessor.
+    is_shuffled: bool,
+    /// Whether a page has begun at the first name.
+    is_from_start: bool,
     /// Lookups answered from memory.
     used: u64,
     listed: u64,
@@ -54,6 +61,9 @@ impl DirectoryLookups {
         DirectoryLookups {
             ino,
             missed: 0,
+            last_missed: None,
+            is_shuffled: false,
+            is_from_start: false,
             used: 0,
             listed: 0,
             next_entries: FIRST_ENTRIES,
@@ -66,10 +76,11 @@ impl DirectoryLookups {
 
 impl DirectoryReadahead {
     /// Counts a lookup of an existing name that needed a request. Returns the query to send now, if any. Call
-    /// [`DirectoryReadahead::listed`] with its result.
-    pub fn missed(&mut self, parent: InodeId, name: &Name) -> Option<MetaQuery> {
+    /// [`DirectoryReadahead::listed`] with its result. `upto` is as for [`DirectoryReadahead::absent`].
+    pub fn missed(&mut self, parent: InodeId, name: &Name, upto: Option<Option<&Name>>) -> Option<MetaQuery> {
         let directory = self.directory(parent);
         directory.missed += 1;
+        directory.is_shuffled |= directory.last_missed.replace(name.clone()).is_some_and(|last| *name < last);
         let is_used = directory.used * USED_PART >= directory.listed;
         if directory.missed < LOOKUPS_MIN || directory.is_listing || !is_used {
             return None;
@@ -77,7 +88,14 @@ impl DirectoryReadahead {
         directory.is_listing = true;
         let limit = directory.next_entries;
         directory.next_entries = (limit * 2).min(ENTRIES_MAX);
-        Some(MetaQuery::List { ino: parent, after: Some(name.clone()), limit, extents: true })
+        let after = match upto {
+            _ if !directory.is_shuffled => Some(name),
+            _ if !std::mem::replace(&mut directory.is_from_start, true) => None,
+            Some(Some(upto)) if upto < name => Some(upto),
+            // Its page was evicted or has changed.
+            _ => Some(name),
+        };
+        Some(MetaQuery::List { ino: parent, after: after.cloned(), limit, extents: true })
     }
 
     /// Counts a lookup of a missing name that needed a request. `upto` is the last known name of the directory, if its
@@ -135,7 +153,7 @@ mod tests {
 
     /// The number of entries requested when a name is looked up.
     fn asked(readahead: &mut DirectoryReadahead, number: u32) -> Option<u32> {
-        match readahead.missed(DIRECTORY, &name(number)) {
+        match readahead.missed(DIRECTORY, &name(number), None) {
             Some(MetaQuery::List { ino: DIRECTORY, after: Some(after), limit, extents: true })
                 if after == name(number) =>
             {
@@ -153,7 +171,7 @@ mod tests {
         let mut expected = FIRST_ENTRIES;
         for _ in 0..8 {
             assert_eq!(asked(&mut readahead, 4), Some(expected));
-            assert_eq!(asked(&mut readahead, 5), None, "one at a time");
+            assert_eq!(asked(&mut readahead, 4), None, "one at a time");
             readahead.listed(DIRECTORY, expected as usize);
             (0..expected).for_each(|_| readahead.used(DIRECTORY));
             expected = (expected * 2).min(ENTRIES_MAX);
@@ -181,20 +199,41 @@ mod tests {
     }
 
     #[test]
+    fn shuffled_lookups_list_each_name_once() {
+        let (mut readahead, mut listed, mut requests) = (DirectoryReadahead::default(), 0_u32, 0);
+        for number in (0..1000).map(|step| (step * 617 + 500) % 1000) {
+            if number < listed {
+                readahead.used(DIRECTORY);
+                continue;
+            }
+            requests += 1;
+            let upto = listed.checked_sub(1).map(name);
+            if let Some(MetaQuery::List { after, limit, .. }) =
+                readahead.missed(DIRECTORY, &name(number), upto.as_ref().map(Some))
+            {
+                assert_eq!(after, upto);
+                readahead.listed(DIRECTORY, limit as usize);
+                listed += limit;
+            }
+        }
+        assert!(listed >= 1000 && requests < 200, "{listed} names, {requests} requests");
+    }
+
+    #[test]
     fn unused_entries_stop_the_readahead() {
         let mut readahead = DirectoryReadahead::default();
         assert_eq!((0..4).find_map(|number| asked(&mut readahead, number)), Some(FIRST_ENTRIES));
         readahead.listed(DIRECTORY, FIRST_ENTRIES as usize);
-        assert_eq!((0..1000).find_map(|number| asked(&mut readahead, number)), None);
+        assert_eq!((4..1000).find_map(|number| asked(&mut readahead, number)), None);
         (0..u64::from(FIRST_ENTRIES) / USED_PART).for_each(|_| readahead.used(DIRECTORY));
-        assert_eq!(asked(&mut readahead, 9), Some(2 * FIRST_ENTRIES));
+        assert_eq!(asked(&mut readahead, 1000), Some(2 * FIRST_ENTRIES));
     }
 
     #[test]
     fn directories_are_tracked_separately_and_their_number_is_bounded() {
         let mut readahead = DirectoryReadahead::default();
         for ino in 0..10_000 {
-            assert_eq!(readahead.missed(InodeId(ino), &name(1)), None);
+            assert_eq!(readahead.missed(InodeId(ino), &name(1), None), None);
         }
         assert_eq!(readahead.directories.len(), DIRECTORIES_MAX);
         assert_eq!(readahead.directory(InodeId(9_999)).missed, 1);

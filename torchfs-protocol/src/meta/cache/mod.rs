@@ -168,7 +168,7 @@ impl CacheState {
     /// Returns the query that lists the next part of a directory, if this lookup makes it worthwhile.
     fn page_ahead(&mut self, directory: InodeId, name: &Name, answer: &Result<QueryReply>) -> Option<MetaQuery> {
         match answer {
-            Ok(_) => self.readahead.missed(directory, name),
+            Ok(_) => self.readahead.missed(directory, name, self.answers.names_upto(directory)),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let upto = self.answers.names_upto(directory).map(Option::<&Name>::cloned);
                 self.readahead.absent(directory, upto)
