@@ -17,8 +17,8 @@ from runs import Figures, alternate, with_spread
 from work import print_head, print_row, start_cluster
 
 SAMPLE_BYTES = [110_000]
-# The workers and the blocking threads of the runtime. Their number grows with the cores or with the work.
-POOL_THREAD_PREFIX = "tokio-"
+# The threads of the runtime, and those that receive requests from the kernel. Their number grows with the cores or the work.
+POOL_THREAD_PREFIXES = ("tokio-", "fuser-")
 # Parts that take less in every run are left out.
 SHOWN_US_MIN = 0.01
 
@@ -33,7 +33,7 @@ def nanoseconds(front_end: FrontEnd) -> Figures:
     for thread in sorted(Path(f"/proc/{front_end.pid}/task").iterdir(), key=lambda path: int(path.name)):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             name = "main" if thread.name == str(front_end.pid) else (thread / "comm").read_text().strip()
-            if not name.startswith(POOL_THREAD_PREFIX):
+            if not name.startswith(POOL_THREAD_PREFIXES):
                 # Threads of one name count as one, which can only understate the rate.
                 key = f"thread `{name}`"
                 times[key] = times.get(key, 0) + int((thread / "schedstat").read_text().split()[0])

@@ -79,7 +79,8 @@ pub struct MountOptions {
     pub no_exec: bool,
     /// Other users may use the mount, within the permission bits. Default: true if root mounts.
     pub allow_other: bool,
-    /// Threads that receive requests from the kernel. The work itself runs on the tokio runtime.
+    /// Threads that receive requests from the kernel. They answer those that need no waiting, and the others run on the
+    /// tokio runtime. Default: one for two cores, from 2 to 16.
     pub threads: usize,
     /// How long the kernel may cache names and attributes. The mount invalidates them earlier if another client changes
     /// them. docs/semantics.md promises one second.
@@ -101,7 +102,7 @@ impl Default for MountOptions {
             read_only: false,
             no_exec: false,
             allow_other: rustix::process::geteuid().is_root(),
-            threads: 2,
+            threads: std::thread::available_parallelism().map_or(2, |cores| (cores.get() / 2).clamp(2, 16)),
             kernel_ttl: Duration::from_secs(1),
             commit_interval: Duration::from_secs(5),
             local_locks: false,

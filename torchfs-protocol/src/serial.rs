@@ -36,7 +36,9 @@ fn thread_time() -> Duration {
 }
 
 fn record(name: &str, began: Duration) {
-    let took = thread_time().saturating_sub(began);
+    // The interval includes one reading of the clock, which takes longer than most locks are held.
+    let (ended, again) = (thread_time(), thread_time());
+    let took = ended.saturating_sub(began).saturating_sub(again.saturating_sub(ended));
     let mut times = TIMES.lock();
     let total = times.entry(name.to_owned()).or_default();
     total.nanoseconds += took.as_nanos() as u64;
