@@ -17,13 +17,12 @@ from typing import Any
 
 import jobs
 import peers
-from cluster import Cluster  # type: ignore[import-not-found,unused-ignore]
 from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import BASELINE, CURRENT, DEADLINE_SECONDS, LOADER_OPTIONS, FrontEnd, Samples, Version, in_job, mark
 from options import DEFAULT_SYSTEMS, MIB, SYSTEMS, parse_flags
 from runs import Figures, alternate, column, median, ratios, with_spread
 from torch.utils.data import DataLoader
-from work import MB, print_head, print_row
+from work import MB, print_head, print_row, start_cluster
 
 SAMPLE_BYTES = [110_000, 12_000]
 WINDOW_BYTES_MAX = 256 * MIB
@@ -31,17 +30,9 @@ WINDOW_BYTES_MAX = 256 * MIB
 REFERENCES = {"litdata": "of LitData", "webdataset": "of webdataset", "baseline": "of the baseline"}
 
 
-class BaselineCluster(Cluster):
-    """A `Cluster` derives its address from the process id. This one runs beside another, so it has an address of its own."""
-
-    address = property(lambda _: "127.255.0.1", lambda _, _derived: None)
-
-
 class TorchFSServers:
-    def __init__(self, version: Version, kind: type[Cluster]) -> None:
-        os.environ["TORCHFS_CREDENTIALS"] = tempfile.mkdtemp(prefix="credentials-")
-        self.version, self.cluster = version, kind(version.program)
-        self.cluster.wait_until_whole()
+    def __init__(self, version: Version, *, is_encrypted: bool = False) -> None:
+        self.version, self.cluster = version, start_cluster(version.program, is_encrypted=is_encrypted)
         self.pids = [node.process.pid for node in self.cluster.metas + self.cluster.stores]
 
     def store(self, samples: Samples, form: str) -> None:
@@ -87,6 +78,7 @@ class Comparison:
         known = {
             "torchfs": System("torchfs", "files", jobs.announced_files),
             "window": System("torchfs", "files", partial(windowed_files, flags)),
+            "tls": System("tls", "files", partial(windowed_files, flags)),
             "tar": System("torchfs", "tars", announced_tars),
             "mount": System("torchfs", "files", jobs.announced_files),
             "baseline": System("baseline", "files", jobs.announced_files),
@@ -104,9 +96,11 @@ class Comparison:
         if "minio" in needed:
             self.servers["minio"] = peers.MinIO()
         if "torchfs" in needed:
-            self.servers["torchfs"] = TorchFSServers(CURRENT, Cluster)
+            self.servers["torchfs"] = TorchFSServers(CURRENT)
+        if "tls" in needed:
+            self.servers["tls"] = TorchFSServers(CURRENT, is_encrypted=True)
         if "baseline" in needed and BASELINE:
-            self.servers["baseline"] = TorchFSServers(BASELINE, BaselineCluster)
+            self.servers["baseline"] = TorchFSServers(BASELINE)
 
     def store(self, samples: Samples) -> None:
         stored = {(system.servers, system.form) for system in self.systems.values() if system.servers}
@@ -159,7 +153,7 @@ class Comparison:
         window = window_bytes(samples, self.flags)
         sizes = f"{samples.total_bytes / MB:,.0f} MB, caches of {samples.cache_bytes / MB:,.0f} MB"
         sizes += f", shards of {peers.shard_bytes(samples) / MB:.2g} MB"
-        if "window" in self.systems:
+        if {"window", "tls"} & self.systems.keys():
             sizes += f", a window of {window / MIB:.3g} MiB"
             expect(window <= samples.cache_bytes, f"the window is larger than the cache ({sizes}): change --window or --samples")
         self.store(samples)

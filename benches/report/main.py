@@ -21,8 +21,8 @@ from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-f
 from options import add_flags
 
 HERE = Path(__file__).resolve().parent
-# The rows of the section `mounts` that the project's README repeats.
-README_ROWS = ("import images", "cold epoch, 4 readers, announced", "warm epoch, read-only")
+# The rows of the section `mounts` that the project's README repeats, beside the worst one.
+README_ROWS = ("import images", "read the checkpoint", "cold epoch, 4 readers, announced", "warm epoch, read-only")
 LINKS = ["--seconds", "8", "--files", "10000"]
 TINY_LINKS = ["--seconds", "0.3", "--files", "200", "client:6:20", "crowd:6:2:2", "delay:6:20:20", "small:1000"]
 # The only network is loopback. When the shell ends, the kernel ends all processes and removes all mounts of a section.
@@ -43,6 +43,7 @@ class Section:
 # These sections run jobs with PyTorch. Flags can make them much longer, and each job has a deadline of its own.
 JOB_SECTIONS = {
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
+    "scattered": Section("samples without neighbours, as each machine of a large job reads them", 1800),
     "scale": Section("time to the first batch, and memory, as the number of files grows", 4 * 3600),
     "metadata": Section("listings, snapshots against cp -al, and single creates, as the tree grows", 4 * 3600),
     "index": Section("the start of a job on a snapshot, with a listing and with an index", 4 * 3600),
@@ -51,7 +52,6 @@ JOB_SECTIONS = {
 SECTIONS = {
     **JOB_SECTIONS,
     "mounts": Section("the same work on TorchFS, SeaweedFS and the local disk", 1800),
-    "large": Section("a cold large file on a mount, in turns with SeaweedFS", 1800),
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 150),
     "copies": Section("put, get and sync against cp", 150),
@@ -62,18 +62,18 @@ SECTIONS = {
 
 
 def arguments() -> argparse.Namespace:
-    sections = "".join(f"  {name:9}{section.summary}\n" for name, section in SECTIONS.items())
+    sections = "".join(f"  {name:11}{section.summary}\n" for name, section in SECTIONS.items())
     parser = argparse.ArgumentParser(
         prog="benches/run",
-        description="Prints the tables of benches/README.md. All take about an hour; run nothing else meanwhile.",
+        description="Prints the tables of benches/README.md. All take about two hours; run nothing else meanwhile.",
         epilog=f"sections:\n{sections}\n"
         "examples:\n"
         "  benches/run loaders --bytes 12000 --systems torchfs,litdata --runs 3\n"
         "  BASELINE=old/target/release/torchfs BASELINE_PACKAGE=old/torchfs-py/src benches/run loaders scale\n\n"
         "environment:\n"
         "  TORCHFS           the program to measure; default: cargo builds it\n"
-        "  BASELINE          another torchfs, for `loaders`, `scale`, `metadata`, `mounts`, `large` and `writes`\n"
-        "  BASELINE_PACKAGE  the directory that contains its Python package, for `loaders`, `scale` and `metadata`\n"
+        "  BASELINE          another torchfs, for `loaders`, `scattered`, `scale`, `metadata`, `mounts` and `writes`\n"
+        "  BASELINE_PACKAGE  the directory that contains its Python package, for the first four of these\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
@@ -100,7 +100,7 @@ def arguments() -> argparse.Namespace:
             parser.error(f"{variable} is {given}, which is no program")
     if os.environ.get("BASELINE"):
         has_package = Path(os.environ.get("BASELINE_PACKAGE") or os.devnull, "torchfs/__init__.py").exists()
-        if not has_package and {"loaders", "scale", "metadata"} & set(options.sections or SECTIONS):
+        if not has_package and {"loaders", "scattered", "scale", "metadata"} & set(options.sections or SECTIONS):
             parser.error("BASELINE needs its Python package: set BASELINE_PACKAGE to torchfs-py/src of its sources")
     elif any(name.startswith("baseline") for name in options.systems or ()):
         parser.error("--systems names the baseline: set BASELINE and BASELINE_PACKAGE")
@@ -170,7 +170,7 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         if name == "index":
             variables.append(f"INDEX_GENERATOR={index_generator()}")
         return ["env", *variables, python, *program]
-    weed = ["--weed", weed_program()] if name in ("mounts", "large", "writes") else []
+    weed = ["--weed", weed_program()] if name in ("mounts", "writes") else []
     return [sys.executable, *program, *weed]
 
 
@@ -218,7 +218,9 @@ def loader_rates(loaders: str) -> str:
 
 def mount_rows(mounts: str) -> str:
     rows = [line for line in mounts.splitlines() if line.startswith("|")]
-    return "\n".join(rows[:2] + [row for start in README_ROWS for row in rows if row.startswith(f"| {start}")])
+    at = rows[0].split("|").index(" TorchFS / SeaweedFS ")
+    worst = min(rows[2:], key=lambda row: float(row.split("|")[at].split()[0]))
+    return "\n".join(rows[:2] + [row for row in rows if row == worst or row[2:].startswith(README_ROWS)])
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The same work on TorchFS, SeaweedFS and the local disk, one after the other."""
+"""The same work on TorchFS, SeaweedFS and the local disk, in turns."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import contextlib
 import os
 import statistics
 import sys
-import traceback
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from functools import partial
 
 from options import parse_flags
@@ -23,7 +21,6 @@ from work import (
     make_files,
     print_head,
     print_row,
-    ratio,
     read_seconds,
     scaled,
     seconds,
@@ -33,13 +30,6 @@ from work import (
 IMAGES, IMAGE_BYTES = scaled(4000), 110_000
 CHECKPOINT_BYTES = scaled(512 * MB)
 WARM_EPOCHS = 3
-
-
-@dataclass
-class Column:
-    title: str
-    rates: dict[str, float] = field(default_factory=dict)
-    is_complete: bool = False
 
 
 def writing(system: LocalDisk) -> Iterator[tuple[str, float]]:
@@ -73,51 +63,33 @@ def reading(system: LocalDisk, images: list[str]) -> Iterator[tuple[str, float]]
             yield f"cold epoch, {name}, announced, files/s", IMAGES / elapsed
 
 
-def measure(title: str, start: Callable[[], LocalDisk], images: list[str]) -> Column:
-    measured = Column(title)
-    try:
-        with contextlib.closing(start()) as system:
-            measured.title = system.name
-            measured.rates.update(writing(system))
-            measured.rates.update(reading(system, images))
-        measured.is_complete = True
-    except Exception:
-        traceback.print_exc()
-    return measured
-
-
-def compare_with_baseline(baseline: str, images: list[str]) -> None:
-    """Two versions differ less than two runs do, so they take turns."""
-
-    def run(program: str | None) -> Figures:
-        with contextlib.closing(TorchFS(program)) as system:
-            return dict([*writing(system), *reading(system, images)])
-
-    flags = parse_flags()
-    ours, theirs = alternate(flags, "mounts", {"TorchFS": partial(run, None), "baseline": partial(run, baseline)}).values()
-    print(f"\nRuns of each: {flags.runs}.\n")
-    print_head("work", "TorchFS", "baseline", "TorchFS / baseline")
-    for work in ours[0]:
-        print_row(work, *map(with_spread, (column(ours, work), column(theirs, work), ratios(ours, theirs, work))))
+def run(start: Callable[[], LocalDisk], images: list[str], titles: dict[str, str], name: str) -> Figures:
+    """Each run has new servers, because SeaweedFS cannot run beside another system. Notes the title of the system."""
+    with contextlib.closing(start()) as system:
+        titles[name] = system.name
+        return dict([*writing(system), *reading(system, images)])
 
 
 def main() -> None:
-    weed = sys.argv[sys.argv.index("--weed") + 1]
+    flags, weed = parse_flags(), sys.argv[sys.argv.index("--weed") + 1]
+    starts: dict[str, Callable[[], LocalDisk]] = {"TorchFS": TorchFS, "TLS": partial(TorchFS, is_encrypted=True)}
+    if baseline := os.environ.get("BASELINE"):
+        starts["baseline"] = partial(TorchFS, baseline)
+    if weed:
+        starts["SeaweedFS"] = partial(SeaweedFS, weed)
+    starts["local"] = LocalDisk
     (MEMORY / "checkpoint").write_bytes(os.urandom(CHECKPOINT_BYTES))
     images = make_files(MEMORY / "images", IMAGES, IMAGE_BYTES)
     keep_cores_awake()
-    local = measure("local disk", LocalDisk, images)
-    peer = measure("SeaweedFS", lambda: SeaweedFS(weed), images)
-    ours = measure("TorchFS", TorchFS, images)
-    columns = [ours, peer, local]
-    print_head("work", *(each.title for each in columns), "TorchFS / SeaweedFS")
-    for work in max((each.rates for each in columns), key=len):
-        cells = [f"{each.rates[work]:,.0f}" if work in each.rates else "failed" for each in columns]
-        is_compared = work in ours.rates and work in peer.rates
-        print_row(work, *cells, ratio(ours.rates[work], peer.rates[work]) if is_compared else "")
-    if baseline := os.environ.get("BASELINE"):
-        compare_with_baseline(baseline, images)
-    sys.exit(0 if all(each.is_complete for each in columns) else 1)
+    titles: dict[str, str] = {}
+    results = alternate(flags, "mounts", {name: partial(run, start, images, titles, name) for name, start in starts.items()})
+    ours, references = results["TorchFS"], [name for name in ("baseline", "SeaweedFS") if name in results]
+    print(f"Runs of each: {flags.runs}.\n")
+    print_head("work", *map(titles.__getitem__, results), *(f"TorchFS / {name}" for name in references))
+    for work in ours[0]:
+        figures = [column(runs, work) for runs in results.values()] + [ratios(ours, results[name], work) for name in references]
+        print_row(work, *map(with_spread, figures))
+    sys.exit(0 if weed else "SeaweedFS is missing: install micromamba, or name the program `weed` in WEED")
 
 
 if __name__ == "__main__":

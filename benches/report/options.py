@@ -10,6 +10,7 @@ MIB = 1 << 20
 SYSTEMS = {
     "torchfs": "TorchFS, full shuffle",
     "window": "TorchFS, window",
+    "tls": "TorchFS, window, with TLS",
     "tar": "TorchFS, tar records",
     "mount": "TorchFS, mount",
     "baseline": "baseline, full shuffle",
@@ -19,7 +20,7 @@ SYSTEMS = {
     "s3torchconnector": "s3torchconnector",
     "local": "local disk",
 }
-DEFAULT_SYSTEMS = ["torchfs", "window", "tar", "litdata", "webdataset", "local"]
+DEFAULT_SYSTEMS = ["torchfs", "window", "tls", "tar", "litdata", "webdataset", "local"]
 # The default window has an eighth of the samples, and a window needs 64.
 SAMPLES_MIN = 640
 
@@ -47,12 +48,12 @@ def systems(text: str) -> list[str]:
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("loaders, scale, metadata, index, serial, large, and mounts with BASELINE").add_argument
+    add = parser.add_argument_group("loaders, scattered, scale, metadata, index, serial and mounts").add_argument
     add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; with --tiny 1)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
-    add = parser.add_argument_group("loaders and serial").add_argument
-    add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000, and for `loaders` also 12000)")
-    add("--samples", type=sample_count, metavar="N", help="samples of each size (default: 880 MB of them)")
+    add = parser.add_argument_group("loaders, scattered and serial").add_argument
+    add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000 and 12000, or one of them)")
+    add("--samples", type=sample_count, metavar="N", help="samples of each size (default: 880 MB of them; for `scattered` 40000)")
     add = parser.add_argument_group("loaders").add_argument
     default = f"{','.join(DEFAULT_SYSTEMS)}, and baseline if BASELINE is set"
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")

@@ -67,8 +67,9 @@ class Bindfs(LocalDisk):
 class TorchFS(LocalDisk):
     takes_orders = True
 
-    def __init__(self, baseline: str | None = None, *, has_write_back: bool = False) -> None:
-        self.name, self.cluster = "baseline" if baseline else "TorchFS", start_cluster(baseline)
+    def __init__(self, baseline: str | None = None, *, has_write_back: bool = False, is_encrypted: bool = False) -> None:
+        self.name = "baseline" if baseline else "with TLS" if is_encrypted else "TorchFS"
+        self.cluster = start_cluster(baseline, is_encrypted=is_encrypted)
         if has_write_back:
             wait_until("the cluster has write-back", self.cluster.try_write_back)
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Sequence
@@ -19,15 +21,25 @@ IS_TINY = "--tiny" in sys.argv
 MEMORY = Path("/dev/shm")
 DIRECTORIES = 40
 MB = 1_000_000
+CLUSTER_NUMBERS = itertools.count(1)
 
 
 def scaled(number: int) -> int:
     return number // 50 if IS_TINY else number
 
 
-def start_cluster(program: str | None = None, **options: Any) -> Any:
-    """Commands of this process then use it."""
-    cluster = Cluster(program or os.environ["TORCHFS"], **options)
+class EncryptedCluster(Cluster):
+    """By default, connections within one machine are not encrypted, and all others are."""
+
+    def node(self, name: str, *arguments: object) -> Any:
+        return super().node(name, *arguments, "--encryption", "always")
+
+
+def start_cluster(program: str | None = None, *, is_encrypted: bool = False, **options: Any) -> Any:
+    """Commands of this process then use it. Earlier clusters may go on, at their own addresses."""
+    os.environ["TORCHFS_CREDENTIALS"] = tempfile.mkdtemp(prefix="credentials-")
+    kind = EncryptedCluster if is_encrypted else Cluster
+    cluster = kind(program or os.environ["TORCHFS"], address=f"127.0.{next(CLUSTER_NUMBERS) % 256}.1", **options)
     cluster.wait_until_whole()
     os.environ.update(cluster.environment)
     return cluster
